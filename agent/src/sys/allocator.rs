@@ -1,6 +1,6 @@
 //! How long jemalloc keeps memory that was freed before the kernel gets it back.
 //!
-//! Watches nothing; changes every arena of this process. What is built in (`.cargo/config.toml`) is short, for
+//! Watches nothing; changes every arena of this process. What is built in ([`OPTIONS`]) is short, for
 //! a node that shall take little memory. A server among others frees and takes many megabytes a second while
 //! it is written to, for which the kernel would find and clear pages anew: a seventh of its CPU time.
 
@@ -14,6 +14,14 @@ use tikv_jemalloc_sys::mallctl;
 const KEPT: isize = 60_000;
 /// And by others, as it is built in.
 const BUILT_IN: isize = 200;
+
+/// jemalloc's `malloc_conf`: one arena per CPU, and freed memory returns to the kernel soon. It is a symbol and
+/// not a build setting because `cargo install` does not read the project's `.cargo/config.toml`.
+// SAFETY: jemalloc declares this name as a weak `const char *` for programs to define. A reference to an array
+// has the layout of that pointer, and the bytes end with a NUL.
+#[unsafe(export_name = "_rjem_malloc_conf")]
+#[used]
+static OPTIONS: &[u8; 56] = b"percpu_arena:percpu,dirty_decay_ms:200,muzzy_decay_ms:0\0";
 
 /// Has memory that was freed kept for a minute, or given back soon. It is for processes whose allocator is
 /// jemalloc.
