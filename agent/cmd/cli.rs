@@ -145,6 +145,11 @@ pub(crate) enum Command {
         /// The shell
         shell: Shell,
     },
+    /// Write a man page for each command
+    Man {
+        /// Output directory, such as /usr/local/share/man/man1
+        dir: PathBuf,
+    },
     /// Print the version of the program and of the Kubernetes API it serves
     Version {
         /// Form of the output

@@ -463,6 +463,7 @@ impl Settings {
             etcd_listen: self.etcd_listen,
             write_out: Some(pintle_agent::sys::write_out),
             keep_memory: Some(pintle_agent::sys::keep_memory),
+            commit: crate::version::commit(),
             datastore: self.datastore.clone(),
             raft_port: self.raft_port.unwrap_or(defaults.raft_port),
             raft_advertise: self.raft_advertise,

@@ -28,6 +28,7 @@ mod table;
 mod telemetry;
 mod token;
 mod up;
+mod version;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -35,7 +36,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser};
 
-use crate::cli::{Cli, Command, Output, SnapshotCommand};
+use crate::cli::{Cli, Command, SnapshotCommand};
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -146,7 +147,10 @@ fn run(cli: Cli) -> Result<()> {
             std::io::stdout().write_all(&script)?;
             Ok(())
         }
-        Command::Version { output } => version(output),
+        Command::Man { dir } => std::fs::create_dir_all(&dir)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
+            .with_context(|| format!("failed to write man pages to {}", dir.display())),
+        Command::Version { output } => Ok(version::run(output)?),
     }
 }
 
@@ -156,25 +160,6 @@ fn need_root(command: &str, why: &str) -> Result<()> {
         return Ok(());
     }
     bail!("must run as root: {why}; try `sudo pintle {command}`")
-}
-
-fn version(output: Output) -> Result<()> {
-    let (program, api) = (
-        env!("CARGO_PKG_VERSION"),
-        pintle_control_plane::run::KUBERNETES_VERSION,
-    );
-    let mut out = std::io::stdout();
-    match output {
-        Output::Text => writeln!(out, "pintle {program}\nKubernetes API {api}")?,
-        Output::Json => {
-            writeln!(
-                out,
-                "{}",
-                serde_json::json!({"pintle": program, "kubernetes": api})
-            )?;
-        }
-    }
-    Ok(())
 }
 
 /// For a node: few threads, since an idle one must cost nothing.

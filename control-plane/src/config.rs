@@ -74,6 +74,8 @@ pub struct ControlPlaneConfig {
     pub write_out: Option<WriteOut>,
     /// How the allocator is told that this server is one of several.
     pub keep_memory: Option<KeepMemory>,
+    /// The commit that `/version` reports; `None`: unknown.
+    pub commit: Option<&'static str>,
 }
 
 /// Life of a node's certificate unless the operator says otherwise.
@@ -106,6 +108,7 @@ impl Default for ControlPlaneConfig {
             etcd_listen: None,
             write_out: None,
             keep_memory: None,
+            commit: None,
         }
     }
 }

@@ -237,7 +237,7 @@ impl ControlPlane {
             node_proxy: Arc::new(sessions.clone()),
             default_tolerations: config.default_tolerations,
             usual_forwarding: config.forwarding,
-            version: version(),
+            version: version(config.commit),
             clock: Arc::new(SystemClock),
         }))
         .await?;
@@ -800,13 +800,14 @@ async fn renew_certificates(control_plane: ControlPlane, shutdown: CancellationT
     }
 }
 
-pub(crate) fn version() -> VersionInfo {
+pub(crate) fn version(commit: Option<&str>) -> VersionInfo {
     VersionInfo {
         major: "1".to_owned(),
         minor: "36".to_owned(),
         git_version: KUBERNETES_VERSION.to_owned(),
-        git_commit: String::new(),
-        git_tree_state: "clean".to_owned(),
+        git_commit: commit.unwrap_or_default().to_owned(),
+        // The build does not look for uncommitted changes.
+        git_tree_state: String::new(),
         build_date: "1970-01-01T00:00:00Z".to_owned(),
         go_version: String::new(),
         compiler: "rustc".to_owned(),

@@ -44,7 +44,7 @@ impl TestApi {
             node_proxy: Arc::new(Sessions::default()),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
-            version: version(),
+            version: version(None),
             clock: Arc::new(SystemClock),
         }))
         .await

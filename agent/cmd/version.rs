@@ -1,0 +1,52 @@
+//! `pintle version`: the release, the Kubernetes API version and the commit.
+
+use std::io::{self, Write};
+
+use pintle_control_plane::run::KUBERNETES_VERSION;
+
+use crate::cli::Output;
+
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// The commit this binary was built from, if the build script could determine it.
+pub(crate) fn commit() -> Option<&'static str> {
+    Some(env!("PINTLE_BUILD_COMMIT")).filter(|commit| !commit.is_empty())
+}
+
+pub(crate) fn run(output: Output) -> io::Result<()> {
+    writeln!(io::stdout(), "{}", render(output, commit()))
+}
+
+fn render(output: Output, commit: Option<&str>) -> String {
+    match output {
+        Output::Text => {
+            let commit = commit.unwrap_or("unknown");
+            format!("pintle {RELEASE}\nKubernetes API {KUBERNETES_VERSION}\ncommit {commit}")
+        }
+        Output::Json => {
+            serde_json::json!({"pintle": RELEASE, "kubernetes": KUBERNETES_VERSION, "commit": commit})
+                .to_string()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn commit_is_reported_or_declared_unknown() {
+        for (commit, line, field) in [
+            (Some("560a92d"), "commit 560a92d", json!("560a92d")),
+            (None, "commit unknown", Value::Null),
+        ] {
+            assert_eq!(render(Output::Text, commit).lines().nth(2), Some(line));
+            assert_eq!(
+                serde_json::from_str::<Value>(&render(Output::Json, commit)).unwrap(),
+                json!({"pintle": RELEASE, "kubernetes": KUBERNETES_VERSION, "commit": field})
+            );
+        }
+    }
+}
