@@ -26,6 +26,7 @@ use crate::stream::{NodeProxy, NodeStream};
 mod bad_input;
 mod crud;
 mod deletion;
+mod depth;
 mod evictions;
 mod fencing;
 mod informers;

@@ -35,14 +35,25 @@ fn push_index(path: &mut String, index: usize) {
 struct State {
     path: String,
     duplicates: Vec<String>,
+    depth: usize,
 }
+
+/// The recursion limit of `serde_json`, here for every format: YAML aliases nest a value more
+/// deeply than its text.
+const RECURSION_LIMIT: usize = 128;
 
 struct Seed<'a>(&'a mut State);
 
 impl<'de> DeserializeSeed<'de> for Seed<'_> {
     type Value = Value;
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
-        deserializer.deserialize_any(self)
+        if self.0.depth == RECURSION_LIMIT {
+            return Err(serde::de::Error::custom("recursion limit exceeded"));
+        }
+        self.0.depth += 1;
+        let value = deserializer.deserialize_any(Seed(self.0));
+        self.0.depth -= 1;
+        value
     }
 }
 

@@ -22,6 +22,7 @@ pub const ANNOUNCED_BY: &str = "pintle.io/announced-by";
 
 pub mod balancing;
 pub mod defaults;
+pub mod depth;
 pub mod external;
 pub mod field;
 pub mod gvk;

@@ -45,6 +45,9 @@ pub enum PatchError {
         /// How many there would be.
         actual: usize,
     },
+    /// A JSON patch operation would nest the object too deeply.
+    #[error(transparent)]
+    TooDeep(#[from] crate::depth::TooDeep),
     /// An element of a merge list has no merge key.
     #[error("map: {element} does not contain declared merge key: {key}")]
     NoMergeKey {
@@ -90,7 +93,10 @@ pub enum PatchError {
 impl PatchError {
     /// True where the patch is well formed but does not fit the object: 422, else 400.
     pub fn is_unprocessable(&self) -> bool {
-        matches!(self, Self::Operation(_) | Self::CopiedTooMuch { .. })
+        matches!(
+            self,
+            Self::Operation(_) | Self::CopiedTooMuch { .. } | Self::TooDeep(_)
+        )
     }
 
     /// True where the patch is more than the API takes at once: 413.

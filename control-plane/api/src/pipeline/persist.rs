@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use jiff::Timestamp;
 use pintle_kube_types::Object;
+use pintle_kube_types::depth::{self, MAX_DEPTH, TooDeep};
 use pintle_kube_types::status::{Reason, Status};
 use pintle_store::{Compare, Op, Rejection, StoreError, Txn};
 
@@ -83,6 +84,7 @@ impl Core {
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
+        check_depth(object, None)?;
         self.put(resource, key, object, 0, effects, dry_run).await
     }
 
@@ -95,6 +97,7 @@ impl Core {
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
+        check_depth(object, Some(current))?;
         self.put(
             resource,
             &current.key,
@@ -211,6 +214,17 @@ impl Core {
             .map_err(store_failed)?;
         *shared = Some((lease, now));
         Ok(lease)
+    }
+}
+
+/// Refuses an object that nests too deeply to be read again. One that was stored before the limit
+/// existed may keep its depth, so that it can still be updated and finalized.
+fn check_depth(object: &Object, current: Option<&Current>) -> Result<(), Status> {
+    let levels = depth::of_object(object);
+    match current {
+        _ if levels <= MAX_DEPTH => Ok(()),
+        Some(current) if levels <= depth::of_object(&current.object()?) => Ok(()),
+        _ => Err(Status::new(Reason::Invalid, TooDeep.to_string())),
     }
 }
 

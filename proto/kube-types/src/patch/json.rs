@@ -8,6 +8,7 @@ use json_patch::PatchOperation;
 use serde_json::Value;
 
 use super::PatchError;
+use crate::depth::{self, MAX_DEPTH, TooDeep};
 
 /// As many operations as the API accepts in one patch.
 pub const MAX_OPERATIONS: usize = 10_000;
@@ -25,15 +26,33 @@ pub fn apply_json_patch(current: &Value, patch: &[u8]) -> Result<Value, PatchErr
     }
     let mut value = current.clone();
     let mut copied = 0;
+    // An object stored before the limit existed may keep its depth.
+    let max_depth = MAX_DEPTH.max(depth::of_value(current));
     for operation in &patch.0 {
-        if let PatchOperation::Copy(copy) = operation {
-            copied += value.pointer(copy.from.as_str()).map_or(0, encoded_len);
-            if copied > MAX_COPIED_BYTES {
-                return Err(PatchError::CopiedTooMuch {
-                    limit: MAX_COPIED_BYTES,
-                    actual: copied,
-                });
+        let mut source = |from: &str| {
+            let source = value.pointer(from);
+            copied += source.map_or(0, encoded_len);
+            source.map_or(0, depth::of_value)
+        };
+        // Checked before the operation runs: even dropping too deep a value overflows the stack.
+        let reached = match operation {
+            PatchOperation::Add(op) => op.path.count() + depth::of_value(&op.value),
+            PatchOperation::Replace(op) => op.path.count() + depth::of_value(&op.value),
+            PatchOperation::Copy(op) => op.path.count() + source(op.from.as_str()),
+            // Measuring the subtree costs as much as copying it, so it shares that budget.
+            PatchOperation::Move(op) if op.path.count() > op.from.count() => {
+                op.path.count() + source(op.from.as_str())
             }
+            PatchOperation::Move(_) | PatchOperation::Remove(_) | PatchOperation::Test(_) => 0,
+        };
+        if copied > MAX_COPIED_BYTES {
+            return Err(PatchError::CopiedTooMuch {
+                limit: MAX_COPIED_BYTES,
+                actual: copied,
+            });
+        }
+        if reached > max_depth {
+            return Err(TooDeep.into());
         }
         json_patch::patch(&mut value, slice::from_ref(operation)).map_err(PatchError::Operation)?;
     }

@@ -1,0 +1,34 @@
+//! The limit on how deeply an object may nest.
+//!
+//! Cloning, encoding and dropping a JSON value recurse, and `serde_json` parses at most 127
+//! levels. An object must stay below that even inside a list, a table or a watch event.
+
+use serde_json::Value;
+
+use crate::Object;
+
+/// Levels of maps and lists that a stored object may have, itself and `managedFields` included.
+pub const MAX_DEPTH: usize = 100;
+
+/// A write would nest an object more deeply than [`MAX_DEPTH`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid object: expected at most {MAX_DEPTH} levels of nesting")]
+pub struct TooDeep;
+
+/// Levels of maps and lists in a value; 0 for a scalar.
+pub fn of_value(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => of_container(items.iter()),
+        Value::Object(fields) => of_container(fields.values()),
+        _ => 0,
+    }
+}
+
+/// Levels of maps and lists in an object, itself included.
+pub fn of_object(object: &Object) -> usize {
+    of_container(object.0.values())
+}
+
+fn of_container<'a>(children: impl Iterator<Item = &'a Value>) -> usize {
+    1 + children.map(of_value).max().unwrap_or(0)
+}
