@@ -18,6 +18,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use pintle_api::auth::authenticate::PeerCertificate;
+use pintle_api::auth::impersonate;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -154,10 +155,12 @@ async fn connection(
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        let router = if is_grpc(&request) {
-            services.grpc.clone()
-        } else {
+        let router = if !is_grpc(&request) {
             services.rest.clone()
+        } else if impersonate::is_requested(request.headers()) {
+            refuse_impersonation()
+        } else {
+            services.grpc.clone()
         };
         router.oneshot(request.map(Body::new))
     });
@@ -189,6 +192,14 @@ async fn connection(
     if let Err(error) = served {
         tracing::debug!(error, "connection");
     }
+}
+
+/// The gRPC services identify a caller by its own key or token, which cannot be impersonated.
+fn refuse_impersonation() -> Router {
+    Router::new().fallback(|| async {
+        tonic::Status::permission_denied("impersonation is not supported on gRPC routes")
+            .into_http::<Body>()
+    })
 }
 
 fn is_grpc<B>(request: &Request<B>) -> bool {
@@ -305,5 +316,19 @@ mod tests {
         let first = bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let error = bind(first.local_addr().unwrap(), false).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
+    }
+
+    #[tokio::test]
+    async fn grpc_routes_refuse_impersonation() {
+        let stop = CancellationToken::new();
+        let mut sender = connect(Router::new(), &stop).await;
+        let mut call = request("pintle.node.v1.NodeRelay/Open", Body::empty());
+        let headers = call.headers_mut();
+        headers.insert(CONTENT_TYPE, "application/grpc".parse().unwrap());
+        headers.insert("impersonate-user", "nobody".parse().unwrap());
+        let response = sender.send_request(call).await.unwrap();
+        let status = tonic::Status::from_header_map(response.headers()).unwrap();
+        assert_eq!(status.code(), tonic::Code::PermissionDenied);
+        stop.cancel();
     }
 }

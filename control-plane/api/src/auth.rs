@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 pub mod authenticate;
 pub mod authorize;
+pub mod impersonate;
 
 /// Group whose members may do everything.
 pub const GROUP_MASTERS: &str = "system:masters";

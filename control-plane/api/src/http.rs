@@ -19,6 +19,7 @@ use pintle_kube_types::status::Status;
 use crate::auth::UserInfo;
 use crate::auth::authenticate::PeerCertificate;
 use crate::auth::authorize::authorize_path;
+use crate::auth::impersonate;
 use crate::pipeline::Core;
 use crate::request::path::ResourcePath;
 use crate::{discovery, openapi};
@@ -66,6 +67,13 @@ async fn dispatch(
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let (parts, body) = request.into_parts();
+    // Impersonation is checked even on the paths that need no credentials.
+    let impersonated = if impersonate::is_requested(&parts.headers) {
+        let requester = authenticate(&core, &parts)?;
+        Some(impersonate::effective_user(requester, &parts.headers)?)
+    } else {
+        None
+    };
     if let Some(response) = health::serve(&core, &parts) {
         return Ok(response);
     }
@@ -75,7 +83,7 @@ async fn dispatch(
             &serde_json::to_value(&core.config().version).unwrap_or_default(),
         ));
     }
-    let user = authenticate(&core, &parts)?;
+    let user = impersonated.map_or_else(|| authenticate(&core, &parts), Ok)?;
     if let Some(path) = path {
         return resource::serve(core, user, path, Request::from_parts(parts, body)).await;
     }

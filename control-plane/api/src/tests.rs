@@ -29,6 +29,7 @@ mod deletion;
 mod depth;
 mod evictions;
 mod fencing;
+mod impersonation;
 mod informers;
 mod lists;
 mod nodes;

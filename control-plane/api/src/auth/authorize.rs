@@ -9,6 +9,7 @@ use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::status::Status;
 use serde_json::Value;
 
+use super::impersonate::Subject;
 use super::{GROUP_AUTHENTICATED, GROUP_MASTERS, SERVICE_ACCOUNT_PREFIX, UserInfo};
 use crate::pipeline::{Attributes, Core, Verb};
 use crate::storage::key;
@@ -91,6 +92,12 @@ pub(crate) fn authorize_path(user: &UserInfo, verb: &str, path: &str) -> Result<
         "",
         format!("User {:?} cannot {verb} path {path:?}", user.name),
     ))
+}
+
+/// Whether the user has the `impersonate` verb on a subject. Administrators have it on every
+/// subject; as in Kubernetes' default policy, no controller, scheduler or node has it on any.
+pub(crate) fn may_impersonate(user: &UserInfo, _subject: &Subject<'_>) -> bool {
+    user.in_group(GROUP_MASTERS)
 }
 
 fn forbidden(attributes: &Attributes, why: &str) -> Status {

@@ -136,7 +136,7 @@ impl Query {
     }
 }
 
-fn percent_decode(text: &str) -> String {
+pub(crate) fn percent_decode(text: &str) -> String {
     let bytes = text.as_bytes();
     if !bytes.contains(&b'%') {
         return text.to_owned();

@@ -1,0 +1,57 @@
+//! Impersonation applies to every route.
+
+use super::*;
+
+const NOBODY: (&str, &str) = ("impersonate-user", "nobody");
+const MASTERS: (&str, &str) = ("impersonate-group", GROUP_MASTERS);
+
+#[tokio::test]
+async fn a_request_has_only_the_permissions_of_the_impersonated_user() {
+    let api = Api::start().await;
+    api.create(PODS, pod("p")).await;
+    api.create(CONFIG_MAPS, config_map("keep")).await;
+    let of_pods = [
+        "",
+        "?watch=1",
+        "/p/log",
+        "/p/exec",
+        "/p/attach",
+        "/p/portforward",
+    ];
+    let mut paths = of_pods.map(|rest| format!("{PODS}{rest}")).to_vec();
+    paths.extend(["/metrics", "/api/v1/nodes/n/proxy/metrics"].map(String::from));
+    for path in paths {
+        let response = api.send(Method::GET, &path, &[NOBODY], "").await;
+        assert_eq!(response.status(), 403, "{path}");
+    }
+    for path in ["/api", "/version", "/readyz"] {
+        assert_eq!(api.call(Method::GET, path, &[NOBODY], "").await.code, 200);
+    }
+    let keep = format!("{CONFIG_MAPS}/keep");
+    assert_eq!(
+        api.call(Method::DELETE, &keep, &[NOBODY], "").await.body["message"],
+        r#"configmaps "keep" is forbidden: User "nobody" cannot delete resource "configmaps" in API group "" in the namespace "default""#
+    );
+    let deleted = api.call(Method::DELETE, &keep, &[NOBODY, MASTERS], "");
+    assert_eq!(deleted.await.code, 200);
+}
+
+#[tokio::test]
+async fn impersonation_needs_the_verb_and_a_user() {
+    let api = Api::start().await;
+    let jane = api.as_user("jane");
+    for path in [PODS, "/api", "/version", "/readyz"] {
+        let refused = jane.call(Method::GET, path, &[NOBODY, MASTERS], "").await;
+        assert_eq!(
+            refused.body["message"],
+            r#"users "nobody" is forbidden: User "jane" cannot impersonate resource "users" in API group "" at the cluster scope"#
+        );
+        for header in [
+            MASTERS,
+            ("impersonate-uid", "1"),
+            ("impersonate-extra-a", "b"),
+        ] {
+            assert_eq!(api.call(Method::GET, path, &[header], "").await.code, 400);
+        }
+    }
+}
