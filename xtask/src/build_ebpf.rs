@@ -1,5 +1,5 @@
-//! `cargo xtask build-ebpf`: compiles the BPF programs into `target/bpf/pintle.bpf.o`, which
-//! the agent's build script embeds.
+//! `cargo xtask build-ebpf`: compiles the BPF programs into `agent-ebpf/pintle.bpf.o`, which the
+//! agent embeds. The object is committed, so only a change of the programs needs this toolchain.
 //!
 //! The programs need `core` built for `bpfel-unknown-none`, so a compiler with the source of
 //! its own library, and bpf-linker. Two pairs will do: a rustup nightly with `rust-src`, or
@@ -8,15 +8,18 @@
 //! to the agent's log, for debugging them.
 
 mod stack;
+mod stamp;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::command::{find, is_root, output};
 use crate::{setup, target_dir};
 
+/// The committed object, relative to the workspace.
+const OBJECT: &str = "agent-ebpf/pintle.bpf.o";
 /// LLVM that Debian's `rustc-web` is built with, and so the one bpf-linker must read.
 const DEBIAN_LLVM: &str = "/usr/lib/llvm-22";
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
@@ -48,19 +51,38 @@ struct Toolchain {
     linker: PathBuf,
 }
 
-/// Where the object lies after [`run`]; `agent/build.rs` looks there.
-pub(crate) fn object(workspace: &Path) -> PathBuf {
-    target_dir(workspace).join("bpf/pintle.bpf.o")
+/// Compiles the object and records its sources.
+pub(crate) fn run(workspace: &Path) -> Result<()> {
+    let object = compile(workspace, workspace, "pintle-bpf")?;
+    install(&object, &workspace.join(OBJECT))?;
+    stamp::write(workspace, is_logging())
 }
 
-/// Builds the object and returns its path.
-pub(crate) fn run(workspace: &Path) -> Result<PathBuf> {
-    build(workspace, "pintle-bpf", object(workspace))
+/// Compiles the object only if its sources have changed.
+pub(crate) fn refresh(workspace: &Path) -> Result<()> {
+    if stamp::is_current(workspace, is_logging())? {
+        return Ok(());
+    }
+    run(workspace)
+}
+
+/// Fails unless the object matches its sources.
+pub(crate) fn check(workspace: &Path) -> Result<()> {
+    ensure!(
+        stamp::is_current(workspace, is_logging())?,
+        "{OBJECT} does not match its sources; run `cargo xtask build-ebpf` and commit the result"
+    );
+    Ok(())
+}
+
+fn is_logging() -> bool {
+    std::env::var_os(LOG).is_some()
 }
 
 /// Builds the programs that `cargo xtask bench net` measures with.
-pub(crate) fn run_bench(workspace: &Path) -> Result<PathBuf> {
-    build(workspace, "pintle-bpf-bench", bench_object(workspace))
+pub(crate) fn run_bench(workspace: &Path) -> Result<()> {
+    let object = compile(workspace, workspace, "pintle-bpf-bench")?;
+    install(&object, &bench_object(workspace))
 }
 
 /// Where they lie after that.
@@ -68,11 +90,12 @@ pub(crate) fn bench_object(workspace: &Path) -> PathBuf {
     target_dir(workspace).join("bpf/bench.bpf.o")
 }
 
-fn build(workspace: &Path, name: &str, object: PathBuf) -> Result<PathBuf> {
+/// Compiles the binary `name` of the checkout at `sources` and returns the object.
+pub(crate) fn compile(workspace: &Path, sources: &Path, name: &str) -> Result<Vec<u8>> {
     let toolchain = toolchain(workspace)?;
     let target = target_dir(workspace).join("bpf-build");
     println!("build-ebpf: compiling with {}", toolchain.name);
-    run_cargo(workspace, &toolchain, &target, name)?;
+    run_cargo(sources, &toolchain, &target, name)?;
     let built = target.join(TARGET).join("release").join(name);
     let stripped = target.join(name).with_extension("o");
     std::fs::copy(&built, &stripped).with_context(|| format!("reading {}", built.display()))?;
@@ -80,9 +103,31 @@ fn build(workspace: &Path, name: &str, object: PathBuf) -> Result<PathBuf> {
     let bytes = std::fs::read(&stripped);
     let bytes = bytes.with_context(|| format!("reading {}", stripped.display()))?;
     stack::check(&bytes)?;
-    install(&stripped, &object)?;
-    println!("build-ebpf: {}", object.display());
-    Ok(object)
+    Ok(bytes)
+}
+
+/// rustc's flags. BTF names source files, so the directories of the building machine are mapped away.
+fn rustflags(workspace: &Path, toolchain: &Toolchain) -> Result<String> {
+    let sysroot = output(Command::new(&toolchain.rustc).args(["--print", "sysroot"]))?;
+    let mut roots = vec![
+        Path::new(sysroot.trim()).join("lib/rustlib/src"),
+        workspace.to_path_buf(),
+    ];
+    let registries = cargo_home().and_then(|home| home.join("registry/src").read_dir().ok());
+    roots.extend(
+        registries
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|it| it.path()),
+    );
+    let mut flags = vec!["-Cdebuginfo=2".to_owned(), "-Clink-arg=--btf".to_owned()];
+    flags.extend(
+        roots
+            .iter()
+            .map(|root| format!("--remap-path-prefix={}=.", root.display())),
+    );
+    Ok(flags.join("\x1f"))
 }
 
 fn run_cargo(workspace: &Path, toolchain: &Toolchain, target: &Path, name: &str) -> Result<()> {
@@ -115,13 +160,12 @@ fn run_cargo(workspace: &Path, toolchain: &Toolchain, target: &Path, name: &str)
         .env("RUSTC", &toolchain.rustc)
         // `-Z build-std` on a compiler that is not called nightly.
         .env("RUSTC_BOOTSTRAP", "1")
-        .env("RUSTFLAGS", "-C debuginfo=2 -C link-arg=--btf")
+        .env("CARGO_ENCODED_RUSTFLAGS", rustflags(workspace, toolchain)?)
         .env("CARGO_TARGET_DIR", target);
-    if std::env::var_os(LOG).is_some() {
+    if is_logging() {
         command.args(["--features", "log"]);
     }
     for name in [
-        "CARGO_ENCODED_RUSTFLAGS",
         "CARGO_BUILD_TARGET",
         "RUSTC_WRAPPER",
         "RUSTC_WORKSPACE_WRAPPER",
@@ -148,16 +192,16 @@ fn run_quietly(program: &Path, object: &Path) -> Result<()> {
 }
 
 /// Puts the object in place only when it differs, so that an unchanged one rebuilds nothing.
-fn install(built: &Path, object: &Path) -> Result<()> {
-    let bytes = std::fs::read(built).with_context(|| format!("reading {}", built.display()))?;
+fn install(bytes: &[u8], object: &Path) -> Result<()> {
+    println!("build-ebpf: {}", object.display());
     if std::fs::read(object).is_ok_and(|old| old == bytes) {
         return Ok(());
     }
     if let Some(dir) = object.parent() {
         std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     }
-    let partial = built.with_extension("tmp");
-    std::fs::write(&partial, &bytes).with_context(|| format!("writing {}", partial.display()))?;
+    let partial = object.with_extension("tmp");
+    std::fs::write(&partial, bytes).with_context(|| format!("writing {}", partial.display()))?;
     std::fs::rename(&partial, object).with_context(|| format!("writing {}", object.display()))
 }
 
@@ -222,15 +266,18 @@ fn has_debian_llvm() -> bool {
 fn linker(workspace: &Path) -> Option<PathBuf> {
     let own = tools(workspace).join("bin").join(LINKER);
     find(LINKER).or_else(|| {
-        let cargo_home = std::env::var_os("CARGO_HOME")
-            .map(PathBuf::from)
-            .or_else(|| std::env::home_dir().map(|home| home.join(".cargo")));
-        cargo_home
+        cargo_home()
             .map(|home| home.join("bin").join(LINKER))
             .into_iter()
             .chain([own])
             .find(|path| path.exists())
     })
+}
+
+fn cargo_home() -> Option<PathBuf> {
+    std::env::var_os("CARGO_HOME")
+        .map(PathBuf::from)
+        .or_else(|| std::env::home_dir().map(|home| home.join(".cargo")))
 }
 
 fn tools(workspace: &Path) -> PathBuf {

@@ -68,22 +68,12 @@ use places::PlacesMap;
 /// Owner of the host's network namespace.
 const HOST: u32 = 0;
 
-/// The compiled programs; empty when they were not compiled.
-static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("PINTLE_BPF_OBJECT"));
-
-/// Whether this program has no BPF programs in it.
-pub(super) fn is_built_without() -> bool {
-    OBJECT.is_empty()
-}
+/// The compiled programs, from `cargo xtask build-ebpf`.
+static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../agent-ebpf/pintle.bpf.o");
 
 /// Why there is no data path, or why a change did not get into it.
 #[derive(Debug, thiserror::Error)]
 pub enum DataPathError {
-    /// The program was compiled without the BPF object.
-    #[error(
-        "this `pintle` was built without its BPF programs, so Services have no data path; hint: build it with `cargo xtask build`"
-    )]
-    BuiltWithout,
     /// bpffs is not mounted and cannot be.
     #[error("cannot mount bpffs at {path}; hint: `pintle` needs to run as root")]
     Mount {
@@ -166,7 +156,7 @@ pub enum DataPathError {
     Clock(#[source] io::Error),
     /// A map has no room for another entry.
     #[error(
-        "the BPF map {map} is full: what is in it goes on, and new entries are refused; hint: give the maps more memory with `dataPathMemory`, and restart the agent"
+        "the BPF map {map} is full: existing entries keep working, and new entries are refused; hint: raise `dataPathMemory` and restart the agent"
     )]
     MapFull {
         /// Its name.
@@ -334,9 +324,6 @@ impl DataPath {
     }
 
     fn open_with(config: &ServiceConfig, tcx: bool) -> Result<Self, DataPathError> {
-        if is_built_without() {
-            return Err(DataPathError::BuiltWithout);
-        }
         bpffs::mount_for(&config.bpffs_dir)?;
         let links_dir = config.bpffs_dir.join("links");
         std::fs::create_dir_all(&links_dir).map_err(|source| DataPathError::CreateDirectory {

@@ -22,12 +22,8 @@ pub(crate) struct TestNode {
 static ALONE: Mutex<()> = Mutex::new(());
 
 impl TestNode {
-    /// `None`, with the reason printed, where the kernel or the build lacks something.
+    /// `None`, with the reason printed, where the kernel lacks something.
     pub(crate) fn new(name: &str) -> Option<Self> {
-        if datapath::is_built_without() {
-            skip("built without the BPF object (cargo xtask build-ebpf)");
-            return None;
-        }
         if !nix::unistd::geteuid().is_root() {
             skip("not root");
             return None;
