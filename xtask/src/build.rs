@@ -1,51 +1,51 @@
-//! `cargo xtask build`: the release binary with the BPF programs inside.
+//! `cargo xtask build`: the release binary, and the programs that benchmarks run beside it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 
 use crate::command::run;
-use crate::layout;
+use crate::{build_ebpf, target_dir};
 
-/// Percent of the list of functions; with fewer it is worth making anew.
-const STALE: u32 = 80;
+/// The size that the release binary may not exceed.
+pub(crate) const MAX_BINARY_MIB: f64 = 100.0;
 
-/// Builds `target/release/pintle` and gives its path.
+/// Builds `target/release/pintle` and returns its path.
 pub(crate) fn run_build(workspace: &Path) -> Result<PathBuf> {
-    let binary = run_rustc(workspace, &[])?;
-    let megabytes = binary.metadata().context("looking at the binary")?.len() as f64 / 1_048_576.0;
-    println!("build: {} ({megabytes:.1} MiB)", binary.display());
-    let found = std::fs::read_to_string(layout::link::found(workspace)).unwrap_or_default();
-    if found.parse().is_ok_and(|percent: u32| percent < STALE) {
-        println!(
-            "build: of the functions in xtask/layout.txt this program has {found} %, and takes more \
-             memory than it need; `cargo xtask layout` writes them down anew"
-        );
-    }
+    release(workspace, &["--bin", "pintle"])?;
+    let binary = target_dir(workspace).join("release/pintle");
+    println!("build: {} ({:.1} MiB)", binary.display(), mib(&binary)?);
     Ok(binary)
 }
 
-/// The same with further options of rustc.
-pub(crate) fn run_rustc(workspace: &Path, options: &[&str]) -> Result<PathBuf> {
-    crate::build_ebpf::run(workspace)?;
-    let mut cargo = Command::new("cargo");
-    cargo.args([
-        "rustc",
-        "--release",
-        "--package",
-        "pintle",
-        "--bin",
-        "pintle",
-    ]);
-    // Not position-independent: a pod's shim is this binary again, and the relocations of a
-    // PIE of this size would cost every shim megabytes of memory of its own.
-    cargo.args(["--", "-C", "relocation-model=static"]);
-    layout::link::link_with_this(&mut cargo, workspace)?;
-    run(cargo.args(options).current_dir(workspace))?;
-    let binary = crate::target_dir(workspace).join("release/pintle");
-    if !binary.exists() {
-        bail!("cargo build left no {}", binary.display());
-    }
-    Ok(binary)
+/// Fails if a release binary is larger than [`MAX_BINARY_MIB`].
+pub(crate) fn check_size(binary: &Path) -> Result<()> {
+    let size = mib(binary)?;
+    ensure!(
+        size <= MAX_BINARY_MIB,
+        "the binary has {size:.1} MiB; the limit is {MAX_BINARY_MIB} MiB"
+    );
+    Ok(())
+}
+
+/// Builds an example of `package` with the release profile and returns its path.
+pub(crate) fn example(workspace: &Path, package: &str, name: &str) -> Result<PathBuf> {
+    release(workspace, &["--package", package, "--example", name])?;
+    Ok(target_dir(workspace).join("release/examples").join(name))
+}
+
+/// `pintle` is always selected, so that every build resolves the same features and shares its dependencies.
+fn release(workspace: &Path, targets: &[&str]) -> Result<()> {
+    build_ebpf::refresh(workspace)?;
+    run(Command::new("cargo")
+        .args(["build", "--release", "--package", "pintle"])
+        .args(targets)
+        .current_dir(workspace))
+}
+
+fn mib(file: &Path) -> Result<f64> {
+    let metadata = file.metadata();
+    let metadata = metadata.with_context(|| format!("failed to stat {}", file.display()))?;
+    Ok(metadata.len() as f64 / 1_048_576.0)
 }

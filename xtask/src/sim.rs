@@ -67,7 +67,9 @@ fn cargo(workspace: &Path) -> Command {
     let mut cargo = Command::new("cargo");
     cargo
         .current_dir(workspace)
-        .args(["test", "--release", "--package", "pintle-store", "--lib"]);
+        .args(["test", "--release", "--package", "pintle-store", "--lib"])
+        // Gives the dependencies the features that they have in the release build.
+        .args(["--package", "pintle"]);
     for name in ["pintle-store", "openraft"] {
         for check in ["debug-assertions", "overflow-checks"] {
             let setting = format!("profile.release.package.{name}.{check}=true");

@@ -12,7 +12,7 @@ mod place;
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ use anyhow::{Context, Result, bail};
 
 use super::memory::{cpu_ticks, peak_rss_mib, rss_mib};
 use super::{Figure, report};
-use crate::command::{find, run};
+use crate::command::find;
 use crate::setup;
 use place::{API, Place};
 
@@ -60,11 +60,7 @@ spec: {selector: {app: none}, ports: [{port: 80}]}
 
 /// Builds the hollow nodes.
 pub(crate) fn build_fleet(workspace: &Path) -> Result<PathBuf> {
-    run(Command::new("cargo")
-        .args(["build", "--release", "--package", "pintle"])
-        .args(["--example", "fleet"])
-        .current_dir(workspace))?;
-    Ok(crate::target_dir(workspace).join("release/examples/fleet"))
+    crate::build::example(workspace, "pintle", "fleet")
 }
 
 /// Measures everything and reports.

@@ -14,14 +14,13 @@ mod place;
 mod trial;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::{Figure, report_with_details};
 use crate::cluster::need_root;
-use crate::command::{find, output, run};
+use crate::command::{find, output};
 use crate::{build_ebpf, setup};
 use place::{Cluster, Kind, Place};
 use trial::{Results, Subject, WORKS, Way, Work, count};
@@ -71,15 +70,8 @@ const MOST_NFTABLES: u32 = 10_000;
 
 /// Builds the BPF programs, and the nodes and the load with them inside.
 pub(crate) fn build_net(workspace: &Path) -> Result<PathBuf> {
-    build_ebpf::run(workspace)?;
     build_ebpf::run_bench(workspace)?;
-    // With both packages named, what `cargo xtask build` has compiled serves here too.
-    run(Command::new("cargo")
-        .args(["build", "--release", "--package", "pintle"])
-        .args(["--package", "pintle-agent"])
-        .args(["--example", "net"])
-        .current_dir(workspace))?;
-    Ok(crate::target_dir(workspace).join("release/examples/net"))
+    crate::build::example(workspace, "pintle-agent", "net")
 }
 
 /// Measures everything and reports.

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 
 use super::memory::{cpu_ticks, processes, pss_mib};
 use super::{Figure, report};
+use crate::build::MAX_BINARY_MIB;
 use crate::command::{find, quiet};
 use crate::demo::show;
 use crate::journey::{Journey, Kubectl, STEPS, fetch, fetch_until, travel};
@@ -120,7 +121,13 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
         ),
         figure("a pod's shim (PSS)", "MiB", shim_pss, 2.0, 2.0),
         figure("idle CPU", "% of a core", idle_cpu, 1.0, 1.0),
-        figure("release binary", "MiB", vec![size], 60.0, 60.0),
+        figure(
+            "release binary",
+            "MiB",
+            vec![size],
+            MAX_BINARY_MIB,
+            MAX_BINARY_MIB,
+        ),
     ];
     for step in STEPS {
         let samples: Vec<_> = journeys.iter().filter_map(|it| it.at(step)).collect();
