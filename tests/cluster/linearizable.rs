@@ -49,6 +49,7 @@ enum Fault {
 }
 
 #[test]
+#[ignore = "full: soak"]
 fn answers_and_watches_are_of_one_history() {
     let seconds = number("PINTLE_FAULT_SECONDS").unwrap_or(SECONDS);
     let seed = number("PINTLE_SEED").unwrap_or_else(rand::random);

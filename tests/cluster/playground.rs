@@ -9,8 +9,10 @@ use crate::harness::node::{cgroups, pintle_binary, run, target_dir, traces_of, w
 const MACHINES: [&str; 5] = ["agent-1", "agent-2", "server-1", "server-2", "server-3"];
 
 fn cluster(words: &[&str]) -> Command {
-    let mut command = Command::new("cargo");
-    command.args(["xtask", "cluster"]).args(words);
+    let built = std::env::var_os("PINTLE_XTASK");
+    let mut command = Command::new(built.as_deref().unwrap_or("cargo".as_ref()));
+    command.args(built.is_none().then_some("xtask"));
+    command.arg("cluster").args(words);
     command.current_dir(workspace());
     command
 }

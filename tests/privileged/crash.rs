@@ -15,6 +15,7 @@ use crate::harness::node::{Node, text};
 const KILLS: u32 = 50;
 
 #[test]
+#[ignore = "full: kill loop"]
 fn fifty_kills_lose_nothing_and_leak_nothing() {
     let Some(mut node) = Node::start() else {
         return;

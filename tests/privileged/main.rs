@@ -1,6 +1,6 @@
 //! End-to-end tests: the real `pintle` binary, the real kubectl, real namespaces, as root.
 //!
-//! One module per story. They run one after another (see `harness::node`) and clean up, so a
+//! One module per story. Each runs in its own process (see `harness::node`) and cleans up, so a
 //! second run sees the same machine.
 
 #![allow(

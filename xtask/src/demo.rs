@@ -30,7 +30,7 @@ pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
     if !is_root() {
         bail!("the demo starts a node, which needs root: sudo cargo xtask demo");
     }
-    setup::run_setup(workspace)?;
+    setup::require(&setup::BUILD_NEEDS)?;
     let pintle = build::run_build(workspace)?;
     start(&pintle)?;
     let kubectl = Kubectl {
@@ -64,8 +64,9 @@ pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
     );
     println!(
         "demo: done. The node keeps running; look around with\n  \
-         export KUBECONFIG={KUBECONFIG}\n  kubectl get pods -o wide\n  {} status\n\
+         export KUBECONFIG={KUBECONFIG}\n  {} get pods -o wide\n  {} status\n\
          and stop it with `{} down`.",
+        kubectl.program.display(),
         pintle.display(),
         pintle.display()
     );

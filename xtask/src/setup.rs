@@ -10,20 +10,33 @@ use anyhow::{Context, Result, bail};
 
 use crate::command::{find, is_root, output, quiet, run};
 
-/// What any task may need: a program, and the Debian package that brings it.
-const NEEDS: [(&str, &str); 11] = [
-    ("cc", "gcc"),
-    ("make", "make"),
+/// What compiling needs: a program, and the Debian package that provides it.
+pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
+
+/// What tests and benchmarks need besides.
+const TEST_NEEDS: [(&str, &str); 6] = [
     ("ip", "iproute2"),
     ("ethtool", "ethtool"),
-    ("dpkg-deb", "dpkg"),
-    ("qemu-system-x86_64", "qemu-system-x86"),
-    ("cpio", "cpio"),
-    ("depmod", "kmod"),
     ("busybox", "busybox-static"),
     ("etcdctl", "etcd-client"),
     ("iptables", "iptables"),
+    ("kubectl", KUBECTL_PACKAGE),
 ];
+
+/// A Cargo subcommand, and the version that is installed if the PATH has none.
+pub(crate) struct CargoTool {
+    name: &'static str,
+    version: &'static str,
+}
+
+pub(crate) const NEXTEST: CargoTool = CargoTool {
+    name: "cargo-nextest",
+    version: "0.9.132",
+};
+pub(crate) const DENY: CargoTool = CargoTool {
+    name: "cargo-deny",
+    version: "0.19.0",
+};
 
 /// The Debian package that holds kubectl 1.20.
 const KUBECTL_PACKAGE: &str = "kubernetes-client";
@@ -37,15 +50,7 @@ const KUBERNETES_VERSION: &str = "1.34";
 
 /// Installs every missing program.
 pub(crate) fn run_setup(workspace: &Path) -> Result<()> {
-    let mut packages: Vec<&str> = NEEDS
-        .iter()
-        .filter(|(program, _)| find(program).is_none())
-        .map(|(_, package)| *package)
-        .collect();
-    if find("kubectl").is_none() {
-        packages.push(KUBECTL_PACKAGE);
-    }
-    install(&packages)?;
+    require(&[&BUILD_NEEDS[..], &TEST_NEEDS].concat())?;
     debian_kubectl(workspace)?;
     etcd(workspace)?;
     cni_plugins(workspace)?;
@@ -59,7 +64,86 @@ pub(crate) fn run_test_setup(workspace: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Installs Debian packages that are not there yet; nothing to do for an empty list.
+/// Installs the package of each program that is not on the PATH.
+pub(crate) fn require(needs: &[(&str, &str)]) -> Result<()> {
+    let missing = needs.iter().filter(|(program, _)| find(program).is_none());
+    install(&missing.map(|(_, package)| *package).collect::<Vec<_>>())
+}
+
+/// The tool on the PATH, or else under target/tools: conda-forge's build if it can be had, compiled if not.
+pub(crate) fn cargo_tool(workspace: &Path, tool: &CargoTool) -> Result<PathBuf> {
+    let CargoTool { name, version } = tool;
+    if let Some(program) = find(name) {
+        return Ok(program);
+    }
+    let dir = crate::target_dir(workspace).join(format!("tools/{name}-{version}"));
+    let program = dir.join("bin").join(name);
+    if !program.exists()
+        && let Err(error) = conda(&dir, &format!("{name}={version}"))
+    {
+        println!("setup: {error:#}; compiling {name} {version}");
+        run(Command::new("cargo")
+            .args([
+                "install",
+                "--locked",
+                "--quiet",
+                "--debug",
+                name,
+                "--version",
+                version,
+                "--root",
+            ])
+            .arg(&dir)
+            .env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+    }
+    Ok(program)
+}
+
+/// Installs a package of conda-forge, given as `NAME=VERSION`, into `dir`.
+pub(crate) fn conda(dir: &Path, package: &str) -> Result<()> {
+    let micromamba =
+        find("micromamba").with_context(|| format!("no micromamba to install {package}"))?;
+    println!("setup: installing {package} from conda-forge");
+    quiet(
+        Command::new(micromamba)
+            .args(["create", "--yes", "--quiet", "--channel", "conda-forge"])
+            .args(["--override-channels", "--prefix"])
+            .arg(dir)
+            .arg(package),
+    )
+}
+
+/// Reads another Debian suite into package lists under target/, and returns the options that make apt use them.
+/// The machine's own sources stay as they are.
+pub(crate) fn suite(workspace: &Path, name: &str) -> Result<Vec<String>> {
+    refresh_package_lists()?;
+    let mirrors = output(Command::new("apt-get").args([
+        "indextargets",
+        "--format",
+        "$(REPO_URI)",
+        "Created-By: Packages",
+        "Codename: bookworm",
+    ]))?;
+    let mirror = mirrors.lines().next();
+    let mirror = mirror.context("apt knows no mirror of Debian 12")?;
+    let dir = crate::target_dir(workspace).join("apt").join(name);
+    for sub in ["lists/partial", "cache/archives/partial"] {
+        std::fs::create_dir_all(dir.join(sub))?;
+    }
+    let sources = dir.join("sources.list");
+    std::fs::write(&sources, format!("deb {mirror} {name} main\n"))?;
+    let settings = [
+        ("Dir::Etc::sourcelist", sources),
+        ("Dir::Etc::sourceparts", PathBuf::from("/dev/null")),
+        ("Dir::State::lists", dir.join("lists")),
+        ("Dir::Cache", dir.join("cache")),
+    ];
+    let options = settings.map(|(name, path)| format!("-o{name}={}", path.display()));
+    update(&options)?;
+    Ok(options.to_vec())
+}
+
+/// Installs Debian packages. Fails rather than remove one that conflicts.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
     if packages.is_empty() {
         return Ok(());
@@ -72,7 +156,13 @@ pub(crate) fn install(packages: &[&str]) -> Result<()> {
     refresh_package_lists()?;
     let attempt = || {
         run(apt()
-            .args(["install", "-y", "-qq", "--no-install-recommends"])
+            .args([
+                "install",
+                "-y",
+                "-qq",
+                "--no-install-recommends",
+                "--no-remove",
+            ])
             .args(packages))
     };
     // Lists that are there may still be old, or of some of the archives only.
@@ -137,19 +227,7 @@ fn kube_apiserver(workspace: &Path) {
     if find("kube-apiserver").is_some() || dir.join("bin/kube-apiserver").exists() {
         return;
     }
-    let Some(micromamba) = find("micromamba") else {
-        println!("setup: no kube-apiserver, and no micromamba to install one: its test is skipped");
-        return;
-    };
-    println!("setup: installing a kube-apiserver from conda-forge");
-    let mut create = Command::new(micromamba);
-    create
-        .args(["create", "--yes", "--quiet", "--channel", "conda-forge"])
-        .arg("--override-channels")
-        .arg("--prefix")
-        .arg(&dir)
-        .arg(format!("{KUBERNETES_PACKAGE}={KUBERNETES_VERSION}"));
-    if let Err(error) = quiet(&mut create) {
+    if let Err(error) = conda(&dir, &format!("{KUBERNETES_PACKAGE}={KUBERNETES_VERSION}")) {
         println!("setup: {error:#}; the test that needs it is skipped");
     }
 }

@@ -1,250 +1,157 @@
-//! `cargo xtask test`: everything that must hold, in the order of cheapest first.
+//! `cargo xtask test`: everything that must hold, cheapest first. `.ci/run` calls exactly this.
 //!
-//! Setup → house rules → rustfmt → images → BPF programs → clippy → unit tests → release build →
-//! end-to-end tests with the release binary → VM. The first failure ends the run. `.ci/run` calls exactly this.
-//!
-//! All of it is built with the release profile, see [`Crates::product`].
+//! The default run needs one build, with the dev profile. `--full` adds the release build, runs the end-to-end
+//! tests against that, and adds the tests marked `#[ignore = "full: …"]` and the remaining VMs.
+//! `.config/nextest.toml` says which tests run side by side.
 
-use std::ffi::OsString;
-use std::fs;
-use std::io::{BufRead, BufReader};
+mod lint;
+mod report;
+
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::sync::{Mutex, mpsc};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
-use cargo_metadata::{Artifact, Message, MetadataCommand, TargetKind};
+use anyhow::{Context, Result, ensure};
 
-use crate::command::run;
-use crate::{build, build_ebpf, images, setup, tidy, vm};
+use crate::{build, build_ebpf, images, released, setup, target_dir, tidy, vm};
+use report::Report;
 
-/// Runs every test. With `quick`, leaves out what needs root or a VM.
-pub(crate) fn run_tests(workspace: &Path, quick: bool) -> Result<()> {
-    if !quick {
-        step("setup", || setup::run_test_setup(workspace))?;
-    }
-    step("house rules", || tidy::run(workspace))?;
-    step("rustfmt", || {
-        run(Command::new("cargo")
-            .args(["fmt", "--all", "--check"])
-            .current_dir(workspace))
-    })?;
-    if !quick {
-        step("images", || images::run(workspace).map(drop))?;
-        step("BPF programs", || build_ebpf::run(workspace).map(drop))?;
-    }
-    let mut programs = Vec::new();
-    step("clippy and the tests' build", || {
-        for crates in [Crates::product(workspace)?, Crates::tasks()] {
-            programs.extend(build_tests(workspace, &crates)?);
+/// The product's crates. xtask is built apart, since it would turn on other features of their dependencies.
+const PRODUCT: [&str; 3] = ["--workspace", "--exclude", "xtask"];
+const XTASK: [&str; 2] = ["--package", "xtask"];
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Only what needs neither root nor a VM
+    #[arg(long, conflicts_with = "full")]
+    quick: bool,
+    /// Also soaks, kill loops, the upgrade from the last release and every VM, with the release binary
+    #[arg(long)]
+    full: bool,
+    /// Only the unit tests of this crate, such as pintle-controllers
+    #[arg(long, short, value_name = "CRATE", conflicts_with = "test")]
+    package: Option<String>,
+    /// Only this integration test binary, such as controllers, privileged or cluster
+    #[arg(long, value_name = "NAME")]
+    test: Option<String>,
+    /// Only tests whose name contains one of these
+    filters: Vec<String>,
+}
+
+impl Options {
+    /// Cargo's target selection, if only some tests are wanted.
+    fn selection(&self) -> Option<Vec<&str>> {
+        match (self.package.as_deref(), self.test.as_deref()) {
+            (Some(package @ ("xtask" | "pintle")), _) => Some(vec!["--package", package, "--bins"]),
+            // With `pintle` selected too, dependencies have the features that they were already built with.
+            (Some(package), _) => Some(vec!["--package", "pintle", "--package", package, "--lib"]),
+            (None, Some(test)) => Some([&PRODUCT[..], &["--test", test]].concat()),
+            (None, None) => (!self.filters.is_empty()).then(|| PRODUCT.to_vec()),
         }
-        Ok(())
-    })?;
-    let (end_to_end, unit): (Vec<_>, Vec<_>) = programs.iter().partition(|it| it.is_end_to_end);
-    step("unit tests", || run_all(unit, None))?;
-    if quick {
-        return Ok(());
     }
-    // After the tests, which leave a pintle of their own where this one belongs.
-    let mut pintle = None;
-    step("build", || {
-        pintle = Some(build::run_build(workspace)?);
-        Ok(())
-    })?;
-    let pintle = pintle.unwrap_or_default();
-    step("end-to-end tests", || run_all(end_to_end, Some(&pintle)))?;
-    step("VM with Debian's kernels", || {
-        vm::run_vm(workspace, &pintle, None)
+
+    /// The profile in `.config/nextest.toml`.
+    fn profile(&self) -> &'static str {
+        match (self.quick, self.full) {
+            (true, _) => "quick",
+            (_, true) => "full",
+            _ => "default",
+        }
+    }
+}
+
+/// Runs the checks and tests that `options` select.
+pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
+    let selection = options.selection();
+    if !options.quick && options.package.is_none() {
+        step("setup", || {
+            setup::run_test_setup(workspace)?;
+            images::run(workspace)
+        })?;
+    }
+    build_ebpf::check(workspace)?;
+    if selection.is_none() {
+        step("house rules", || tidy::run(workspace))?;
+        step("rustfmt", || lint::rustfmt(workspace))?;
+        step("licences and bans", || lint::deny(workspace))?;
+        step("clippy and build", || {
+            lint::clippy_bpf(workspace)?;
+            lint::build_with_clippy(workspace, &XTASK)?;
+            lint::build_with_clippy(workspace, &PRODUCT)
+        })?;
+    }
+
+    let mut pintle = target_dir(workspace).join("debug/pintle");
+    let mut env = vec![("PINTLE_XTASK", target_dir(workspace).join("debug/xtask"))];
+    if options.full {
+        pintle = step("release build", || build::run_build(workspace))?;
+        build::check_size(&pintle)?;
+        let released = step("last release", || released::binary(workspace))?;
+        env.extend([
+            ("PINTLE_BIN", pintle.clone()),
+            ("PINTLE_RELEASED_BIN", released),
+        ]);
+    }
+
+    let mut report = Report::default();
+    let mut run = |targets: &[&str]| nextest(workspace, options, targets, &env, &mut report);
+    let outcome = step("tests", || match &selection {
+        Some(targets) => run(targets),
+        None => run(&XTASK).and_then(|()| run(&PRODUCT)),
     })
-}
-
-/// Crates that are checked and tested together, with the options of cargo that they need.
-struct Crates(Vec<OsString>);
-
-impl Crates {
-    /// What users get. It is built with the release profile, in which Pintle's own crates have what the dev
-    /// profile would give them: so what others wrote is compiled once for the tests and for the release.
-    fn product(workspace: &Path) -> Result<Self> {
-        let members = MetadataCommand::new()
-            .current_dir(workspace)
-            .no_deps()
-            .exec()
-            .context("reading the workspace")?;
-        let checked = members.packages.iter().map(|member| {
-            format!(
-                "[profile.release.package.{}]\n\
-                 opt-level = 0\n\
-                 debug = \"line-tables-only\"\n\
-                 debug-assertions = true\n\
-                 overflow-checks = true\n\
-                 strip = false\n",
-                member.name
-            )
-        });
-        let dir = crate::target_dir(workspace);
-        fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
-        let file = dir.join("checked.toml");
-        fs::write(&file, checked.collect::<String>())
-            .with_context(|| format!("writing {}", file.display()))?;
-        let words = ["--release", "--workspace", "--exclude", "xtask", "--config"];
-        let mut options: Vec<OsString> = words.map(OsString::from).to_vec();
-        options.push(file.into());
-        Ok(Self(options))
-    }
-
-    /// This program, which is there in the dev profile already.
-    fn tasks() -> Self {
-        Self(["--package", "xtask"].map(OsString::from).to_vec())
-    }
-
-    fn cargo(&self, workspace: &Path, command: &str) -> Command {
-        let mut cargo = Command::new("cargo");
-        cargo.arg(command).args(&self.0).current_dir(workspace);
-        cargo
-    }
-}
-
-/// A program of tests.
-struct Tests {
-    executable: PathBuf,
-    /// Where cargo would run it.
-    dir: PathBuf,
-    /// Starts whole nodes: one test at a time.
-    is_end_to_end: bool,
-}
-
-impl Tests {
-    /// What cargo has built, if it is a program of tests.
-    fn of(workspace: &Path, built: Artifact) -> Result<Option<Self>> {
-        let Some(executable) = built.executable.filter(|_| built.profile.test) else {
-            return Ok(None);
-        };
-        if built.target.is_kind(TargetKind::Bench) || built.target.is_kind(TargetKind::Example) {
-            return Ok(None);
+    .and_then(|()| {
+        if options.quick || selection.is_some() {
+            return Ok(());
         }
-        let dir = built.manifest_path.parent().context("a manifest at /")?;
-        Ok(Some(Self {
-            executable: executable.into(),
-            is_end_to_end: dir.as_std_path() == workspace && built.target.is_kind(TargetKind::Test),
-            dir: dir.into(),
-        }))
-    }
-
-    /// For people: without the hash that cargo puts after it.
-    fn name(&self) -> String {
-        let file = self
-            .executable
-            .file_stem()
-            .unwrap_or_default()
-            .to_string_lossy();
-        let name = file.rsplit_once('-').map_or(&*file, |(name, _hash)| name);
-        name.to_owned()
-    }
-
-    /// Runs to the end; each line that it prints is shown with its name. End-to-end tests are of this program.
-    fn run(&self, pintle: Option<&Path>) -> Result<()> {
-        let name = self.name();
-        let (output, end) = std::io::pipe()?;
-        let mut command = Command::new(&self.executable);
-        command
-            .current_dir(&self.dir)
-            .env("CARGO_MANIFEST_DIR", &self.dir)
-            .stdout(end.try_clone()?)
-            .stderr(end);
-        if let Some(pintle) = pintle {
-            command.arg("--test-threads=1").env("PINTLE_BIN", pintle);
-        }
-        let mut program = command
-            .spawn()
-            .with_context(|| format!("starting {name}"))?;
-        // It has the other end of the pipe, too.
-        drop(command);
-        let label = name.clone();
-        let (reading, end_of_output) = mpsc::channel::<()>();
-        thread::spawn(move || {
-            let lines = BufReader::new(output).split(b'\n').map_while(Result::ok);
-            lines.for_each(|line| println!("{label}: {}", String::from_utf8_lossy(&line)));
-            drop(reading);
-        });
-        let status = program
-            .wait()
-            .with_context(|| format!("waiting for {name}"))?;
-        // What a failed test has left running may keep the pipe open for ever.
-        let _shown = end_of_output.recv_timeout(Duration::from_secs(5));
-        if !status.success() {
-            bail!("{name} ({}): {status}", self.executable.display());
+        let only = (!options.full).then_some(vm::Kernel::Stable);
+        step("VM", || vm::run_vm(workspace, &pintle, only))?;
+        if options.full {
+            step("VM with systemd", || vm::run_systemd(workspace, &pintle))?;
         }
         Ok(())
+    });
+    println!("\n{report}");
+    outcome?;
+    if std::env::var_os("CI").is_some() {
+        report.check_skips()?;
     }
+    Ok(())
 }
 
-/// Builds all targets of these at once and gives the tests among them. Where cargo is asked for some packages
-/// and then for others, it builds what they depend on again for each, with other features.
-///
-/// Clippy compiles them, which is one build less than `cargo clippy` beside it. A warning is an error.
-fn build_tests(workspace: &Path, crates: &Crates) -> Result<Vec<Tests>> {
-    let mut cargo = crates
-        .cargo(workspace, "test")
-        .args(["--all-targets", "--no-run"])
-        .arg("--message-format=json")
-        .env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("starting cargo test")?;
-    let messages = cargo.stdout.take().context("reading what cargo says")?;
-    let mut programs = Vec::new();
-    let mut findings = 0;
-    for message in Message::parse_stream(BufReader::new(messages)) {
-        match message.context("reading what cargo says")? {
-            Message::CompilerMessage(finding) => {
-                findings += 1;
-                eprint!("{}", finding.message.rendered.unwrap_or_default());
-            }
-            Message::CompilerArtifact(built) => programs.extend(Tests::of(workspace, built)?),
-            _ => {}
-        }
+/// Runs the tests of `targets` and adds their results to `report`.
+fn nextest(
+    workspace: &Path,
+    options: &Options,
+    targets: &[&str],
+    env: &[(&str, PathBuf)],
+    report: &mut Report,
+) -> Result<()> {
+    // nextest keeps its files in the workspace, wherever Cargo's target directory is.
+    let junit = workspace.join(format!("target/nextest/{}/junit.xml", options.profile()));
+    if junit.exists() {
+        std::fs::remove_file(&junit).context("failed to remove the last test report")?;
     }
-    if !cargo.wait().context("waiting for cargo test")?.success() {
-        bail!("the tests cannot be built: see above");
+    let mut command = Command::new(setup::cargo_tool(workspace, &setup::NEXTEST)?);
+    command
+        .args(["nextest", "run", "--profile", options.profile()])
+        .args(options.full.then_some("--run-ignored=all"))
+        .args(targets)
+        .args(&options.filters)
+        .envs(env.iter().cloned())
+        .envs([lint::CLIPPY])
+        .current_dir(workspace);
+    let status = command.status().context("failed to start cargo-nextest")?;
+    if status.success() || junit.exists() {
+        report.add(&std::fs::read_to_string(&junit).context("failed to read the test report")?)?;
     }
-    if findings > 0 {
-        bail!("clippy finds something to mend: see above");
-    }
-    Ok(programs)
+    ensure!(status.success(), "cargo nextest failed: {status}");
+    Ok(())
 }
 
-/// Runs programs two at a time, since they wait as much as they compute. The first failure ends the run when
-/// what runs beside it has ended.
-fn run_all(mut tests: Vec<&Tests>, pintle: Option<&Path>) -> Result<()> {
-    // The largest take longest, and the last one to end should be a short one.
-    tests.sort_by_key(|it| it.executable.metadata().map_or(0, |file| file.len()));
-    let queue = Mutex::new(tests);
-    let take = || queue.lock().map_or(None, |mut tests| tests.pop());
-    let lane = || {
-        while let Some(tests) = take() {
-            if let Err(error) = tests.run(pintle) {
-                while take().is_some() {}
-                return Err(error);
-            }
-        }
-        Ok(())
-    };
-    thread::scope(|scope| {
-        let lanes = [scope.spawn(lane), scope.spawn(lane)];
-        let ended = lanes.map(|lane| {
-            lane.join()
-                .unwrap_or_else(|_| bail!("a lane of tests broke"))
-        });
-        ended.into_iter().collect()
-    })
-}
-
-fn step(name: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+fn step<T>(name: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
     println!("\n=== {name}");
     let started = Instant::now();
-    work()?;
+    let result = work();
     println!("=== {name}: {:.0} s", started.elapsed().as_secs_f64());
-    Ok(())
+    result
 }

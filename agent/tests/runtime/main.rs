@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
+use libtest_mimic::{Arguments, Trial};
 use pintle_agent::dns::{Dns, DnsConfig, KeeperConfig, release};
 use pintle_agent::runtime::{
     ContainerStatus, ExecSpec, Mount, Propagation, RuntimeError, RuntimeEvent, Seccomp,
@@ -68,39 +69,28 @@ fn main() -> ExitCode {
         Some("keep-sockets") => return pintle_shim::keep(args),
         _ => {}
     }
-    let filter = first
-        .and_then(|arg| arg.into_string().ok())
-        .unwrap_or_default();
-    if filter == "--list" {
-        for (name, _) in CASES {
-            println!("{name}: test");
-        }
-        return ExitCode::SUCCESS;
-    }
+    let trials = CASES.iter().map(|case| {
+        Trial::test(case.0, || {
+            run(case);
+            Ok(())
+        })
+    });
+    let mut arguments = Arguments::from_args();
+    // Cases run side by side only as processes of their own, under nextest.
+    arguments.test_threads = Some(1);
+    libtest_mimic::run(&arguments, trials.collect()).exit_code()
+}
+
+fn run((_, case): &Case) {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: not root");
-        return ExitCode::SUCCESS;
-    }
-    if !std::path::Path::new("/bin/busybox").exists() {
+    } else if !std::path::Path::new("/bin/busybox").exists() {
         println!("skipped: no /bin/busybox");
-        return ExitCode::SUCCESS;
-    }
-    let filter = if filter.starts_with('-') {
-        String::new()
     } else {
-        filter
-    };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap();
-    for (name, case) in CASES.iter().filter(|(name, _)| name.contains(&filter)) {
-        let start = Instant::now();
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(case());
-        println!("{name} ... ok ({:?})", start.elapsed());
     }
-    ExitCode::SUCCESS
 }
 
 async fn runs_and_logs() {

@@ -259,10 +259,7 @@ fn traffic_out_of_the_cluster_has_the_nodes_address() {
     let state = tempfile::tempdir().unwrap();
     let (host, a, outside) = (Namespace::new(), Namespace::new(), Namespace::new());
     let node = build(&host, state.path(), None);
-    if let Some(problem) = node.problem() {
-        crate::service::testing::skip(&problem);
-        return;
-    }
+    assert_eq!(node.problem(), None);
     attach(&host, &node, "uid-a", &a);
     let (near, far) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2));
     let path = outside.path.clone();

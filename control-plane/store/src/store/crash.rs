@@ -32,6 +32,7 @@ fn config(dir: &Path) -> StoreConfig {
 
 /// The writer. Does nothing unless the test below started it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the child process of acknowledged_writes_survive_kill_9"]
 async fn writer_process() {
     let Some(dir) = std::env::var_os(DIRECTORY) else {
         return;
@@ -65,6 +66,7 @@ fn start_writer(dir: &Path) -> Child {
         .args([
             "--exact",
             "store::crash::writer_process",
+            "--ignored",
             "--nocapture",
             "--test-threads=1",
         ])

@@ -381,6 +381,7 @@ const SMALL: &str = "PINTLE_STORE_SMALL_DISK";
 
 /// Runs on a file system of a few MiB. Does nothing unless the test below started it.
 #[tokio::test]
+#[ignore = "the child process of a_small_disk_fills_up_and_is_cleared"]
 async fn small_disk_process() {
     let Some(root) = std::env::var_os(SMALL) else {
         return;
@@ -424,7 +425,7 @@ fn a_small_disk_fills_up_and_is_cleared() {
     let dir = tempfile::tempdir().unwrap();
     let script = format!(
         "mount -t tmpfs -o size=24m none {dir} && exec {exe} --exact \
-         store::disks::small_disk_process --nocapture --test-threads=1",
+         store::disks::small_disk_process --ignored --nocapture --test-threads=1",
         dir = dir.path().display(),
         exe = std::env::current_exe().unwrap().display(),
     );

@@ -696,11 +696,8 @@ async fn history_is_forgotten_by_itself() {
 
 /// Prints numbers for people; asserts no time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a measurement"]
 async fn prints_latencies() {
-    if std::env::var_os("PINTLE_STORE_BENCH").is_none() {
-        eprintln!("skipped: set PINTLE_STORE_BENCH to measure");
-        return;
-    }
     let parent =
         std::env::var_os("PINTLE_STORE_BENCH_DIR").map_or_else(std::env::temp_dir, Into::into);
     let dir = tempfile::tempdir_in(parent).unwrap();

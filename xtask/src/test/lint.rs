@@ -1,0 +1,84 @@
+//! The static checks of `cargo xtask test`: rustfmt, cargo-deny and clippy.
+
+use std::io::BufReader;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use cargo_metadata::Message;
+
+use crate::command::run;
+use crate::{setup, target_dir};
+
+/// Makes clippy the compiler of Pintle's crates, which saves a second pass over them and their dependencies.
+pub(super) const CLIPPY: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+
+/// The packages that are outside the workspace.
+const EXCLUDED: [&str; 3] = [
+    "agent-ebpf",
+    "control-plane/fuzz",
+    "control-plane/store/fuzz",
+];
+
+pub(super) fn rustfmt(workspace: &Path) -> Result<()> {
+    let check = |dir: &Path, all: Option<&str>| {
+        run(Command::new("cargo")
+            .args(["fmt", "--check"])
+            .args(all)
+            .current_dir(dir))
+    };
+    check(workspace, Some("--all"))?;
+    EXCLUDED
+        .iter()
+        .try_for_each(|dir| check(&workspace.join(dir), None))
+}
+
+pub(super) fn deny(workspace: &Path) -> Result<()> {
+    run(Command::new(setup::cargo_tool(workspace, &setup::DENY)?)
+        .args([
+            "--workspace",
+            "--locked",
+            "check",
+            "licenses",
+            "bans",
+            "sources",
+        ])
+        .current_dir(workspace))
+}
+
+/// Lints the BPF programs for the host's target, which needs no BPF toolchain.
+pub(super) fn clippy_bpf(workspace: &Path) -> Result<()> {
+    run(Command::new("cargo")
+        .args(["clippy", "--locked", "--quiet", "--", "--deny", "warnings"])
+        .env("CARGO_TARGET_DIR", target_dir(workspace).join("bpf-clippy"))
+        .current_dir(workspace.join("agent-ebpf")))
+}
+
+/// Builds every target of `packages` with [`CLIPPY`]. A warning is an error.
+pub(super) fn build_with_clippy(workspace: &Path, packages: &[&str]) -> Result<()> {
+    let mut cargo = Command::new("cargo")
+        .args([
+            "test",
+            "--locked",
+            "--all-targets",
+            "--no-run",
+            "--message-format=json",
+        ])
+        .args(packages)
+        .envs([CLIPPY])
+        .current_dir(workspace)
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("failed to start cargo test")?;
+    let messages = cargo.stdout.take().context("cargo has no output")?;
+    let mut warnings = 0;
+    for message in Message::parse_stream(BufReader::new(messages)) {
+        if let Message::CompilerMessage(it) = message.context("failed to read cargo's output")? {
+            warnings += 1;
+            eprint!("{}", it.message.rendered.unwrap_or_default());
+        }
+    }
+    ensure!(cargo.wait()?.success(), "failed to build the tests");
+    ensure!(warnings == 0, "clippy reported {warnings} warnings");
+    Ok(())
+}
