@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pintle_agent::config::PodPlugins;
+use pintle_agent::config::{PodPlugins, SysctlAllowlist};
 use pintle_agent::node::Thresholds;
 use pintle_agent::node::object::may_label;
 use pintle_agent::session::membership::Membership;
@@ -59,6 +59,8 @@ pub(crate) struct ConfigFile {
     raft_advertise: Option<IpAddr>,
     max_pods: Option<u32>,
     pod_pids_limit: Option<u64>,
+    #[serde(default)]
+    allowed_unsafe_sysctls: SysctlAllowlist,
     #[serde(default)]
     eviction_hard: BTreeMap<String, String>,
     cgroup_parent: Option<PathBuf>,
@@ -229,6 +231,8 @@ pub(crate) struct Settings {
     pub(crate) datastore: Option<DatastoreConfig>,
     pub(crate) max_pods: u32,
     pub(crate) pod_pids_limit: Option<u64>,
+    #[serde(default)]
+    pub(crate) allowed_sysctls: SysctlAllowlist,
     /// Where pods' cgroups go and the Service programs attach; `None`: the root of cgroup v2.
     pub(crate) cgroup_parent: Option<PathBuf>,
     pub(crate) registries: BTreeMap<String, Vec<String>>,
@@ -358,6 +362,7 @@ impl Settings {
             datastore,
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
+            allowed_sysctls: file.allowed_unsafe_sysctls,
             eviction_hard: thresholds(&file.eviction_hard)?,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
@@ -424,6 +429,7 @@ impl Settings {
             pod_plugins,
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
+            allowed_sysctls: file.allowed_unsafe_sysctls,
             eviction_hard: thresholds(&file.eviction_hard)?,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
@@ -810,7 +816,8 @@ fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
         path: path.to_path_buf(),
         source,
     })?;
-    if text.trim().is_empty() {
+    let is_blank = |line: &str| line.is_empty() || line.starts_with('#');
+    if text.lines().map(str::trim).all(is_blank) {
         return Ok(ConfigFile::default());
     }
     serde_saphyr::from_str(&text).map_err(|error| ConfigError::Parse {
@@ -915,6 +922,25 @@ pub(crate) mod tests {
             panic!("not `up`")
         };
         Settings::resolve(&cli.instance, &up, None)
+    }
+
+    #[test]
+    fn packaged_config_is_valid_as_shipped_and_uncommented() {
+        let shipped = include_str!("../packaging/config.yaml");
+        let uncommented = shipped.replace("\n# ", "\n## ").replace("\n#", "\n");
+        let (common, _) = uncommented.split_once("# --- Servers only").unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, bind, suits_agents) in [
+            (shipped, "127.0.0.1", true),
+            (common, "127.0.0.1", true),
+            (uncommented.as_str(), "192.0.2.10", false),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            let settings = resolve(&["--config", file.path().to_str().unwrap()]).unwrap();
+            assert_eq!(settings.bind.to_string(), bind);
+            let agent = super::ConfigFile::of_agent(Some(file.path()));
+            assert_eq!(agent.is_ok(), suits_agents);
+        }
     }
 
     #[test]

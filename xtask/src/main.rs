@@ -16,10 +16,12 @@ mod cluster;
 mod codegen;
 mod command;
 mod demo;
+mod dist;
 mod fuzz;
 mod images;
 mod journey;
-mod layout;
+mod peers;
+mod released;
 mod setup;
 mod sim;
 mod test;
@@ -46,23 +48,28 @@ struct Cli {
 enum Task {
     /// Install what building, the demo and the tests need and this machine lacks
     Setup,
-    /// Compile the BPF programs into target/bpf/
+    /// Compile the BPF programs into agent-ebpf/pintle.bpf.o
     BuildEbpf,
     /// Build target/release/pintle with the BPF programs inside
     Build,
+    /// Build a .deb, a tarball and their checksums into target/dist/
+    Dist {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+    },
     /// Install, build, start a node, apply web.yaml and show it reachable
     Demo,
-    /// Install what is missing and run every test
-    Test {
-        /// Only what needs neither root nor a VM
-        #[arg(long)]
-        quick: bool,
-    },
+    /// Install what is missing, lint, and run the tests
+    Test(test::Options),
     /// Boot Debian's kernels in a VM and check limits and the data path there
     Vm {
         /// Only this one
         #[arg(long, value_enum)]
         kernel: Option<vm::Kernel>,
+        /// Test the package on Debian with systemd instead: install, upgrade, reboot, remove
+        #[arg(long, conflicts_with = "kernel")]
+        systemd: bool,
         /// A binary built before, instead of a fresh release build
         #[arg(long, value_name = "FILE")]
         pintle: Option<PathBuf>,
@@ -99,8 +106,11 @@ enum Task {
         #[arg(long, value_name = "FILE", requires = "target")]
         input: Option<PathBuf>,
     },
-    /// Watch a node at work and write down which functions it calls, for the linker (root)
+    #[command(hide = true)]
     Layout,
+    /// Build the previous release for the upgrade tests and print its path
+    #[command(hide = true)]
+    Released,
     /// Check the house rules: arrows between crates, file length, module docs
     Tidy,
     /// Regenerate the gRPC code from proto/proto/*.proto and the field numbers of protobuf bodies
@@ -127,7 +137,7 @@ enum Cluster {
 
 #[derive(Subcommand)]
 enum Bench {
-    /// The store beside Debian's etcd under the same load: puts, reads, watches, memory, and three
+    /// The store beside etcd 3.5 under the same load: puts, reads, watches, memory, and three
     /// members of each: puts, fail-over
     Store {
         /// A binary built before, instead of a fresh release build
@@ -191,12 +201,7 @@ fn target_dir(workspace: &Path) -> PathBuf {
 }
 
 fn main() -> ExitCode {
-    let done = if layout::link::is_called() {
-        layout::link::run(&workspace())
-    } else {
-        run(Cli::parse().task)
-    };
-    match done {
+    match run(Cli::parse().task) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
@@ -209,12 +214,17 @@ fn run(task: Task) -> Result<()> {
     let workspace = workspace();
     match task {
         Task::Setup => setup::run_test_setup(&workspace),
-        Task::BuildEbpf => build_ebpf::run(&workspace).map(drop),
+        Task::BuildEbpf => build_ebpf::run(&workspace),
         Task::Build => build::run_build(&workspace).map(drop),
         Task::Demo => demo::run_demo(&workspace),
-        Task::Test { quick } => test::run_tests(&workspace, quick),
-        Task::Vm { kernel, pintle } => {
-            setup::run_setup(&workspace)?;
+        Task::Test(options) => test::run_tests(&workspace, &options),
+        Task::Dist { pintle } => dist::run(&workspace, &binary(&workspace, pintle)?),
+        Task::Vm {
+            systemd: true,
+            pintle,
+            ..
+        } => vm::run_systemd(&workspace, &binary(&workspace, pintle)?),
+        Task::Vm { kernel, pintle, .. } => {
             vm::run_vm(&workspace, &binary(&workspace, pintle)?, kernel)
         }
         Task::Bench {
@@ -277,7 +287,11 @@ fn run(task: Task) -> Result<()> {
             seconds,
             input,
         } => fuzz::run(&workspace, target.as_deref(), seconds, input.as_deref()),
-        Task::Layout => layout::record::run(&workspace),
+        Task::Layout => {
+            println!("layout: not needed; the binary is linked without a recorded function order");
+            Ok(())
+        }
+        Task::Released => released::binary(&workspace).map(|path| println!("{}", path.display())),
         Task::Tidy => tidy::run(&workspace),
         Task::Codegen => codegen::run(&workspace),
     }

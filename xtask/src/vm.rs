@@ -4,23 +4,27 @@
 //! A hand-made initramfs (busybox, pintle, kubectl, the demo's images and the kernel modules they
 //! need) is booted with QEMU's software emulation. The guest runs tests/vm/guest.sh and reports on
 //! its console. Emulation is slow: behaviour is checked here, never time.
+//!
+//! [`systemd`] tests the package in a second VM, a complete Debian system.
 
+mod console;
 mod kernel;
+mod qemu;
+mod systemd;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::ValueEnum;
 
 use crate::command::{find, output, quiet};
-use crate::{images, setup};
+use crate::{dist, images, setup};
 pub(crate) use kernel::Kernel;
+pub(crate) use systemd::run_systemd;
 
 /// What the node uses of the kernel that Debian builds as modules.
 const MODULES: [&str; 15] = [
@@ -41,20 +45,26 @@ const MODULES: [&str; 15] = [
     "tun",
 ];
 
-/// How long the guest may take in all.
-const PATIENCE: Duration = Duration::from_mins(20);
-
 /// Boots the VM, with each kernel or with this one, and fails unless every check passed.
 pub(crate) fn run_vm(workspace: &Path, pintle: &Path, only: Option<Kernel>) -> Result<()> {
+    setup::require(&[
+        ("busybox", "busybox-static"),
+        ("cpio", "cpio"),
+        ("depmod", "kmod"),
+        ("ip", "iproute2"),
+    ])?;
     let dir = crate::target_dir(workspace).join("vm");
     fs::create_dir_all(&dir)?;
+    let stripped = dir.join("pintle");
+    dist::strip(pintle, &stripped)?;
     let debs = crate::target_dir(workspace).join("debs");
     let kernels = only.as_ref().map(std::slice::from_ref);
     for kernel in kernels.unwrap_or(Kernel::value_variants()) {
-        let (image, modules) = kernel.unpacked(&dir, &debs)?;
-        let initrd = initramfs(workspace, &dir, &debs, pintle, &modules)?;
+        let (image, modules) = kernel.unpacked(workspace, &dir)?;
+        let initrd = initramfs(workspace, &dir, &debs, &stripped, &modules)?;
         let log = dir.join(format!("console-{}.log", kernel.name()));
-        boot(&image, &initrd, &log)?;
+        let mut machine = qemu::machine(workspace, &image, "")?;
+        console::run(machine.arg("-initrd").arg(initrd), &log)?;
     }
     Ok(())
 }
@@ -192,64 +202,4 @@ fn add_modules(root: &Path, modules: &Path) -> Result<String> {
     let lines = lines.join("\n").replace(".ko.xz", ".ko") + "\n";
     fs::write(inside.join("modules.dep"), lines)?;
     Ok(found.join(" "))
-}
-
-fn boot(kernel: &Path, initrd: &Path, log: &Path) -> Result<()> {
-    println!("vm: booting {} under emulation", kernel.display());
-    let mut child = Command::new("qemu-system-x86_64")
-        .args([
-            "-accel",
-            "tcg,thread=multi",
-            "-cpu",
-            // QEMU before 8.0 gets the flags wrong after `cmpxchg16b`, and Linux 6.12 falls over that.
-            "max,-cx16",
-            "-m",
-            "3072",
-            "-smp",
-            "2",
-        ])
-        .args(["-nographic", "-no-reboot", "-nic", "none", "-kernel"])
-        .arg(kernel)
-        .arg("-initrd")
-        .arg(initrd)
-        .args(["-append", "console=ttyS0 quiet panic=-1"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("starting qemu-system-x86_64")?;
-    let console = BufReader::new(child.stdout.take().context("the console")?);
-    let (send, lines) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        for line in console.split(b'\n').map_while(std::result::Result::ok) {
-            let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-            if send.send(line).is_err() {
-                break;
-            }
-        }
-    });
-    let started = Instant::now();
-    let (mut passed, mut failed, mut done, mut all) = (0, Vec::new(), false, String::new());
-    while let Ok(line) = lines.recv_timeout(PATIENCE.saturating_sub(started.elapsed())) {
-        println!("  {line}");
-        all.push_str(&line);
-        all.push('\n');
-        if let Some(name) = line.strip_prefix("vm: fail ") {
-            failed.push(name.to_owned());
-        }
-        passed += usize::from(line.starts_with("vm: pass "));
-        done |= line == "vm: done";
-    }
-    drop(child.kill());
-    drop(child.wait());
-    fs::write(log, all)?;
-    if !failed.is_empty() || !done {
-        let end = if done {
-            ""
-        } else {
-            "the guest did not finish; "
-        };
-        bail!("{end}failed: {failed:?} (console in {})", log.display());
-    }
-    println!("vm: {passed} passed, 0 failed");
-    Ok(())
 }

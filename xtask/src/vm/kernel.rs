@@ -30,13 +30,13 @@ impl Kernel {
     }
 
     /// Its image, and the folder of its modules, which are under `dir`.
-    pub(super) fn unpacked(self, dir: &Path, debs: &Path) -> Result<(PathBuf, PathBuf)> {
+    pub(super) fn unpacked(self, workspace: &Path, dir: &Path) -> Result<(PathBuf, PathBuf)> {
         let root = dir.join(format!("kernel-{}", self.name()));
         if !root.join("boot").exists() {
             setup::refresh_package_lists()?;
             let lists = match self {
                 Self::Stable => Vec::new(),
-                Self::Backports => backports(&dir.join("apt"))?,
+                Self::Backports => setup::suite(workspace, "bookworm-backports")?,
             };
             let depends = output(Command::new("apt-cache").args(&lists).args([
                 "depends",
@@ -50,40 +50,15 @@ impl Kernel {
                 .find(|name| name.starts_with("linux-image-6"))
                 .with_context(|| format!("{NEWEST} names no kernel package"))?;
             println!("vm: unpacking {package}");
-            setup::unpack(&setup::download_by(&lists, debs, package)?, &root)?;
+            let debs = crate::target_dir(workspace).join("debs");
+            let partial = tempfile::tempdir_in(dir)?;
+            setup::unpack(&setup::download_by(&lists, &debs, package)?, partial.path())?;
+            fs::rename(&partial, &root)?;
         }
         let image = only_child(&root.join("boot"), "vmlinuz-")?;
         let modules = only_child(&root.join("lib/modules"), "")?;
         Ok((image, modules))
     }
-}
-
-/// Has apt read Debian's backports into lists in `dir`, and gives the options by which it uses these. What the
-/// machine itself installs from stays as it is.
-fn backports(dir: &Path) -> Result<Vec<String>> {
-    let mirrors = output(Command::new("apt-get").args([
-        "indextargets",
-        "--format",
-        "$(REPO_URI)",
-        "Created-By: Packages",
-        "Codename: bookworm",
-    ]))?;
-    let mirror = mirrors.lines().next();
-    let mirror = mirror.context("apt knows no mirror of Debian 12")?;
-    for sub in ["lists/partial", "cache/archives/partial"] {
-        fs::create_dir_all(dir.join(sub))?;
-    }
-    let sources = dir.join("sources.list");
-    fs::write(&sources, format!("deb {mirror} bookworm-backports main\n"))?;
-    let settings = [
-        ("Dir::Etc::sourcelist", sources),
-        ("Dir::Etc::sourceparts", PathBuf::from("/dev/null")),
-        ("Dir::State::lists", dir.join("lists")),
-        ("Dir::Cache", dir.join("cache")),
-    ];
-    let options = settings.map(|(name, path)| format!("-o{name}={}", path.display()));
-    setup::update(&options)?;
-    Ok(options.to_vec())
 }
 
 fn only_child(dir: &Path, prefix: &str) -> Result<PathBuf> {

@@ -1,0 +1,28 @@
+# Settings of pintle.service and pintle-agent.service. Restart the unit to apply a change; pods keep
+# running. Every field is optional, and unknown fields are rejected. The full list is in
+# configuration.md, under /usr/share/doc/pintle/docs or /usr/local/share/doc/pintle/docs.
+
+# --- Servers and agents
+
+# Default: the host name.
+#nodeName: node1
+# Default: the source address of the default route (on an agent, of the route to the server).
+#nodeIp: 192.0.2.10
+#nodeLabels: {disk: ssd}
+#maxPods: 110
+#registries: {docker.io: {mirrors: ["https://mirror.example.com"]}}
+# Default: the nameservers of /etc/resolv.conf.
+#dns: {upstreams: ["192.0.2.53:53"]}
+
+# --- Servers only
+
+# Listen address of the API. With the default, 127.0.0.1, no other machine can join.
+#bind: 192.0.2.10
+#port: 6443
+# Additional names for the API's serving certificate.
+#tlsSans: [api.example.com]
+# Choose these before the first start. They must not overlap the host's networks.
+#podCidr: 10.244.0.0/16
+#serviceCidr: 10.96.0.0/16
+# Unused addresses on the nodes' subnet, for Services of type LoadBalancer.
+#loadBalancerRanges: [192.0.2.240/28]

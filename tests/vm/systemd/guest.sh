@@ -1,0 +1,141 @@
+#!/bin/bash
+# Runs at each boot of the Debian VM of `cargo xtask vm --systemd`: boot N calls boot_N, and the
+# machine reboots if there is a boot_N+1. The first failed check ends the test. Files in /vm persist
+# across boots. xtask/src/vm/console.rs reads the lines that start with "vm: ".
+set -u -o pipefail
+export HOME=/root KUBECONFIG=/etc/pintle/admin.kubeconfig SYSTEMD_PAGER= SYSTEMD_COLORS=0
+cd /vm || exit 1
+
+boot_1() {
+    check checksums-match sha256sum --check SHA256SUMS
+    check package-installs dpkg --install pintle_*.deb
+    check install-starts-nothing units_are inactive inactive
+    check completions-and-man-pages ls /usr/share/{bash-completion/completions/pintle,zsh/vendor-completions/_pintle} \
+        /usr/share/fish/vendor_completions.d/pintle.fish /usr/share/man/man1/pintle{,-up,-agent,-snapshot-save}.1.gz
+    check starts-with-the-example-config timeout 400 systemctl enable --now pintle
+    check api-reports-the-commit api_reports_the_commit
+    check image-imports pintle image import nginx-1.27.tar
+    check web-applies kubectl apply --validate=false -f manifests/web.yaml
+    eventually web-reachable web_reachable
+    identity >identity
+
+    # dpkg runs the same steps for a reinstallation as for an upgrade.
+    echo 'maxPods: 77' >>/etc/pintle/config.yaml
+    local before server
+    before=$(pods) server=$(systemctl show -P MainPID pintle)
+    request_until /run/upgraded >requests 2>&1 &
+    check package-upgrades dpkg --install pintle_*.deb
+    eventually upgrade-restarts-the-server restarted "$server"
+    eventually edited-config-is-kept-and-read prints 77 get node/vm '{.status.capacity.pods}'
+    eventually web-reachable-after-upgrade web_reachable
+    touch /run/upgraded && wait
+    check upgrade-leaves-pods-untouched prints "$before" pods
+    check upgrade-loses-no-request prints ok sort -u requests
+}
+
+boot_2() {
+    eventually starts-at-boot units_are active inactive
+    eventually web-reachable-after-reboot web_reachable
+    check reboot-keeps-the-cluster prints "$(<identity)" identity
+
+    check package-removes dpkg --remove pintle
+    check removal-stops-the-units units_are inactive inactive
+    eventually removal-cleans-the-host prints '' leftovers
+    check removal-keeps-the-config grep -x 'maxPods: 77' /etc/pintle/config.yaml
+    check package-purges dpkg --purge pintle
+    check purge-deletes-the-config test ! -e /etc/pintle/config.yaml
+
+    # The same objects and images come back, so removal kept the data.
+    check tarball-installs install_tarball
+    eventually web-reachable-from-the-kept-data web_reachable
+    check removal-keeps-the-cluster prints "$(<identity)" identity
+}
+
+get() { kubectl get --request-timeout=60s "$1" -o "jsonpath=$2"; }
+identity() { get deployment/web-api '{.metadata.uid}'; }
+web_address() { get service/web-api '{.spec.clusterIP}'; }
+fetch() { timeout 60 busybox wget -q -O- "http://$1/" | grep nginx:1.27; }
+web_reachable() { fetch "$(web_address)" && prints 3 get deployment/web-api '{.status.readyReplicas}'; }
+
+# Changes when a pod is replaced or a container restarted.
+pods() {
+    get pods '{range .items[*]}{.metadata.uid} {.status.podIP} {.status.containerStatuses[*].restartCount} {end}' &&
+        busybox pidof nginx
+}
+
+request_until() { # FILE
+    local address
+    address=$(web_address)
+    until [ -e "$1" ]; do
+        fetch "$address" >/dev/null && echo ok || echo lost
+        sleep 1
+    done
+}
+
+units_are() { # SERVER_STATE AGENT_STATE
+    prints "$1" systemctl show -P ActiveState pintle && prints "$2" systemctl show -P ActiveState pintle-agent
+}
+
+restarted() { # OLD_PID
+    local pid
+    pid=$(systemctl show -P MainPID pintle)
+    [ "$pid" != "$1" ] && [ "/proc/$pid/exe" -ef /usr/bin/pintle ] && units_are active inactive
+}
+
+api_reports_the_commit() {
+    local commit
+    commit=$(pintle version | grep -oP '^commit \K.+') &&
+        kubectl get --raw /version | grep -E "\"gitCommit\": ?\"${commit#unknown}\""
+}
+
+leftovers() {
+    busybox pidof nginx pintle pintle-shim pintle-sockets
+    ip -o link | grep ': pt'
+    grep pintle /proc/mounts
+    find /usr/bin /sys/fs/{cgroup,bpf} /etc/systemd/system/multi-user.target.wants -maxdepth 1 -name 'pintle*'
+}
+
+# As in docs/install.md.
+install_tarball() {
+    tar -xzf pintle-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir &&
+        mkdir -p /etc/pintle && cp -n /usr/local/etc/pintle/config.yaml /etc/pintle/ &&
+        systemctl daemon-reload && timeout 400 systemctl enable --now pintle
+}
+
+prints() { # EXPECTED COMMAND...
+    local actual
+    actual=$("${@:2}") && [ "$actual" = "$1" ] && return
+    echo "${*:2}: expected '$1', got '$actual'"
+    return 1
+}
+
+check() { within 0 "$@"; }        # NAME COMMAND...: must succeed at the first attempt
+eventually() { within 300 "$@"; } # NAME COMMAND...: is retried
+within() {
+    local deadline=$((SECONDS + $1)) name=$2
+    until "${@:3}" >/run/check.out 2>&1; do
+        ((SECONDS < deadline)) || fail "$name"
+        sleep 3
+    done
+    echo "vm: pass $name (at $SECONDS s)"
+}
+
+fail() {
+    echo "vm: fail $1"
+    cat /run/check.out
+    journalctl --boot --unit pintle --lines 60
+    timeout 60 kubectl get pods,events -A -o wide
+    sync
+    exit 1
+}
+
+echo >>boots
+boot=$(wc -l <boots)
+echo "vm: boot $boot, kernel $(uname -r)"
+"boot_$boot"
+if declare -F "boot_$((boot + 1))" >/dev/null; then
+    echo "vm: reboot"
+else
+    echo "vm: done"
+    systemctl poweroff --force --force
+fi

@@ -1,0 +1,95 @@
+//! Finds QEMU: on the PATH, or else Debian's packages unpacked under target/tools.
+//!
+//! The packages are never installed, because apt would remove a `qemu-utils` of another version.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::command::{find, output, quiet};
+use crate::setup;
+
+const PROGRAM: &str = "qemu-system-x86_64";
+const PACKAGE: &str = "qemu-system-x86";
+
+/// An emulated machine that boots `kernel` with these extra parameters. It has no NIC, its console
+/// is standard output, and QEMU exits when the guest reboots or panics.
+pub(super) fn machine(workspace: &Path, kernel: &Path, parameters: &str) -> Result<Command> {
+    let mut qemu = program(workspace)?;
+    qemu.args(["-accel", "tcg,thread=multi", "-m", "3072", "-smp", "2"])
+        // QEMU before 8.0 gets the flags wrong after `cmpxchg16b`, which crashes Linux 6.12.
+        .args(["-cpu", "max,-cx16"])
+        .args(["-nographic", "-no-reboot", "-nic", "none", "-kernel"])
+        .arg(kernel)
+        .arg("-append")
+        // The kernel's timer check fails spuriously when the host is busy.
+        .arg(format!(
+            "console=ttyS0 quiet panic=-1 no_timer_check {parameters}"
+        ));
+    Ok(qemu)
+}
+
+fn program(workspace: &Path) -> Result<Command> {
+    if let Some(program) = find(PROGRAM) {
+        return Ok(Command::new(program));
+    }
+    let tools = crate::target_dir(workspace).join("tools");
+    let root = tools.join(PACKAGE);
+    // A cached tree also depends on libraries of the host, which may have changed.
+    if quiet(unpacked(&root)?.arg("--version")).is_err() {
+        println!("vm: unpacking Debian's QEMU");
+        fs::create_dir_all(&tools)?;
+        setup::refresh_package_lists()?;
+        unpack(&tools, &root).or_else(|_| {
+            setup::update(&[])?;
+            unpack(&tools, &root)
+        })?;
+    }
+    unpacked(&root)
+}
+
+fn unpacked(root: &Path) -> Result<Command> {
+    let libraries = ["usr/lib", "lib"].map(|dir| root.join(dir).join("x86_64-linux-gnu"));
+    let mut qemu = Command::new(root.join("usr/bin").join(PROGRAM));
+    qemu.env("QEMU_MODULE_DIR", libraries[0].join("qemu"))
+        .env("LD_LIBRARY_PATH", std::env::join_paths(&libraries)?);
+    for base in [root.join("usr/share"), PathBuf::from("/usr/share")] {
+        for firmware in ["qemu", "seabios"] {
+            qemu.arg("-L").arg(base.join(firmware));
+        }
+    }
+    Ok(qemu)
+}
+
+/// Unpacks into `root` the packages that installing QEMU would add to this host.
+fn unpack(tools: &Path, root: &Path) -> Result<()> {
+    let plan = [
+        "--simulate",
+        "install",
+        "--reinstall",
+        "--no-install-recommends",
+        PACKAGE,
+    ];
+    let plan = output(Command::new("apt-get").args(plan))?;
+    let packages = plan
+        .lines()
+        .filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    let staging = tempfile::tempdir_in(tools)?;
+    let [debs, files] = ["debs", "files"].map(|name| staging.path().join(name));
+    fs::create_dir(&debs)?;
+    quiet(
+        Command::new("apt-get")
+            .arg("download")
+            .args(packages)
+            .current_dir(&debs),
+    )?;
+    for deb in fs::read_dir(&debs)? {
+        setup::unpack(&deb?.path(), &files)?;
+    }
+    if root.exists() {
+        fs::remove_dir_all(root)?;
+    }
+    Ok(fs::rename(files, root)?)
+}
