@@ -18,13 +18,12 @@ use crate::duration;
     version,
     max_term_width = 100,
     after_help = "Start here:\n  \
-        pintle up                                  a whole cluster on this machine, as root\n  \
+        pintle up                                  start a single-node cluster (as root)\n  \
         export KUBECONFIG=/etc/pintle/admin.kubeconfig\n  \
         kubectl apply -f web.yaml                  in another terminal\n  \
-        pintle status                              what runs, and what is wrong\n\n\
-        More machines: `pintle up --bind ADDR` here, then `pintle token create`, which prints the\n\
-        command that makes another machine a node of this cluster, or with `--role server`\n\
-        another server."
+        pintle status                              check its health\n\n\
+        To add nodes, start with `pintle up --bind ADDR`, then run `pintle token create`, which\n\
+        prints the join command. Use `--role server` to add a server."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -41,7 +40,7 @@ pub(crate) const RUN_DIR: &str = "/run/pintle";
 /// Which instance a command speaks of: several may run on one machine.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Instance {
-    /// Where everything that outlives a reboot is kept
+    /// Directory for persistent state
     #[arg(
         long,
         global = true,
@@ -50,7 +49,7 @@ pub(crate) struct Instance {
         env = "PINTLE_DATA_DIR"
     )]
     pub(crate) data_dir: PathBuf,
-    /// Where sockets and other things of this boot are kept; it names the instance
+    /// Directory for sockets and other runtime state; identifies the instance
     #[arg(
         long,
         global = true,
@@ -63,86 +62,86 @@ pub(crate) struct Instance {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Start the control plane and this machine's node: a server
+    /// Start a server: the control plane and this machine's node
     ///
-    /// With --join and --token it becomes another server of a cluster that runs elsewhere, and
-    /// later starts need neither. Three servers outlive the loss of one, five that of two.
+    /// With --join and --token, join an existing cluster as an additional server. Later starts need
+    /// neither. Three servers tolerate one failure, five tolerate two.
     ///
     /// Runs in the foreground and prints `ready` when the node is Ready. Stop it with Ctrl-C or
     /// SIGTERM: pods keep running, and the next `pintle up` adopts them. `pintle down` stops them.
     #[command(visible_alias = "server")]
     Up(Box<Up>),
-    /// Start this machine as a node of a cluster that runs elsewhere
+    /// Start a worker node of an existing cluster
     ///
-    /// The first time give --join and --token, which `pintle token create` prints on a server.
-    /// Later starts need neither. Like `pintle up`, it runs in the foreground, prints `ready`, and
-    /// leaves pods running when it ends; `down`, `reset`, `status` and `image` work as there.
+    /// The first start needs --join and --token, which `pintle token create` prints on a server.
+    /// Like `pintle up`, it runs in the foreground, prints `ready`, and leaves pods running when it
+    /// exits. `down`, `reset`, `status` and `image` work as on a server.
     Agent(Box<Agent>),
-    /// Stop the node and its pods and remove every trace on the host; keep the data
+    /// Stop the node and its pods and clean up the host; keep the data directory
     Down,
-    /// Like `down`, and delete the data directory: the cluster is gone
+    /// Run `down`, then delete the data directory, including any cluster state in it
     Reset {
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long, short = 'y')]
         yes: bool,
     },
-    /// Show what runs, what is wrong and how to mend it
+    /// Show component health, suggested fixes and this node's pods
     Status {
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// Save the cluster to a file, verify such a file, restore one
+    /// Save, verify and restore cluster snapshots
     ///
-    /// A snapshot holds all objects and the cluster's private keys (its CA and the key of service
-    /// accounts), so that the restored cluster is the same for agents, pods and kubeconfigs. Keep
-    /// it like a password. It does not hold images or the data of volumes.
+    /// A snapshot contains all API objects and the cluster's private keys (the CA and the service
+    /// account signing key), so existing credentials stay valid after a restore. It is not
+    /// encrypted: store it as a secret. It contains no images or volume data.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// List, fetch and remove the node's container images
+    /// Import, pull, list and remove this node's container images
     #[command(subcommand)]
     Image(ImageCommand),
-    /// See the node's data path: Services, flows, policies, and what is dropped and why
+    /// Inspect this node's data path: Services, connections, policies and drops
     ///
-    /// Reads what the kernel has, so it works on any node, and while no agent runs there.
+    /// Reads the pinned BPF maps, so it works while the agent is down, except with --follow.
     #[command(
         subcommand,
-        after_help = "Why does a pod not reach something? On the pod's node:\n  \
+        after_help = "To debug a connection, run on the client pod's node:\n  \
             pintle net trace default/client web         a Service, by name\n  \
             pintle net trace client 10.244.1.7:5432     an address and a port\n  \
-            pintle net drops --follow                   what is dropped while you try\n  \
-            pintle net flows --follow client            what it connects to, and where that leads"
+            pintle net drops --follow                   stream drops\n  \
+            pintle net flows --follow client            stream a pod's connections and their backends"
     )]
     Net(NetCommand),
-    /// List and remove the servers of the cluster; go on with the last one
+    /// List and remove servers, or recover from quorum loss
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Make, list and revoke the tokens that machines join the cluster with
+    /// Create, list and revoke join tokens
     #[command(subcommand)]
     Token(TokenCommand),
     /// Connect containers of other runtimes to the pod network, as a CNI plugin
     ///
-    /// `pintle cni install` makes the plugin `pintle-cni` and a network `pintle` known to container
-    /// runtimes on this machine: containerd, CRI-O, Podman, and whatever else speaks CNI 0.3.1 to
-    /// 1.1.0. Their containers get addresses of this node's pod range; pods and Services reach them,
-    /// and they reach pods and Services. They stay connected while Pintle is restarted.
+    /// `pintle cni install` installs the plugin `pintle-cni` and the network `pintle` for
+    /// containerd, CRI-O, Podman and other runtimes that support CNI 0.3.1 to 1.1.0. Their
+    /// containers get addresses from this node's pod CIDR and can communicate with pods and
+    /// Services. They stay connected while Pintle restarts.
     ///
-    /// Without a command it is the plugin itself, which a runtime calls with CNI_COMMAND in the
-    /// environment and the network's configuration on standard input.
+    /// Without a subcommand this is the plugin itself, which a runtime calls with CNI_COMMAND in
+    /// the environment and the network configuration on standard input.
     Cni {
         #[command(subcommand)]
         command: Option<CniCommand>,
     },
     /// Print a kubeconfig with a new client certificate for a user
     ///
-    /// What the user may do hangs on the groups: members of system:masters may do everything,
-    /// others may so far only use discovery. A certificate cannot be revoked: keep --ttl short.
+    /// Members of system:masters have full access; other users are limited to API discovery. A
+    /// certificate cannot be revoked, so keep --ttl short.
     Kubeconfig(Kubeconfig),
     /// Print a completion script for a shell
     ///
     /// For bash: `pintle completion bash > /etc/bash_completion.d/pintle`
     Completion {
-        /// The shell
+        /// Shell to generate completions for
         shell: Shell,
     },
     /// Write a man page for each command
@@ -152,7 +151,7 @@ pub(crate) enum Command {
     },
     /// Print the version of the program and of the Kubernetes API it serves
     Version {
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
@@ -161,11 +160,11 @@ pub(crate) enum Command {
 /// `pintle up`. A flag wins over the config file, which wins over the default.
 #[derive(Debug, Args)]
 pub(crate) struct Up {
-    /// A server of the cluster to join as another server
+    /// Join an existing cluster as an additional server, via this server
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) join: Option<String>,
-    /// Token to join with, of `pintle token create --role server`; the environment keeps it out
-    /// of the list of processes
+    /// Join token from `pintle token create --role server`; use the environment variable to keep it
+    /// out of the process list
     #[arg(
         long,
         value_name = "TOKEN",
@@ -173,29 +172,28 @@ pub(crate) struct Up {
         hide_env_values = true
     )]
     pub(crate) token: Option<String>,
-    /// Port at which other servers reach this one's store; open only when there are others
-    /// [default: 2380]
+    /// Port for Raft traffic between servers; closed on a single server [default: 2380]
     #[arg(long, value_name = "PORT")]
     pub(crate) raft_port: Option<u16>,
-    /// Address at which they reach it [default: that of the API]
+    /// Raft address advertised to other servers [default: the API's advertised address]
     #[arg(long, value_name = "ADDR")]
     pub(crate) raft_advertise: Option<IpAddr>,
-    /// Keep the cluster's state in an etcd v3 that you operate, instead of in Pintle's own store
-    /// [default prefix of the keys: /pintle]
+    /// Store cluster state in an external etcd v3 instead of the built-in store [default key
+    /// prefix: /pintle]
     ///
-    /// etcds:// for one that is reached over https. Every machine that is started with the same
-    /// address is a server of the same cluster, without --join. The keys lie under PREFIX, the
-    /// cluster's private keys among them: who can read them has the cluster. Saving, restoring and
-    /// members are then etcd's: `etcdctl snapshot save`, `etcdctl member list`.
+    /// Use etcds:// for TLS. All machines started with the same URL are servers of one cluster,
+    /// without --join. The cluster's private keys are stored under PREFIX, so read access to it
+    /// grants full control of the cluster. Use etcd's tools for backups and membership:
+    /// `etcdctl snapshot save`, `etcdctl member list`.
     #[arg(long, value_name = "etcd://HOST:PORT[,HOST:PORT...][/PREFIX]")]
     pub(crate) datastore: Option<EtcdAddress>,
-    /// Certificates, in PEM, that vouch for an etcds:// datastore
+    /// CA bundle (PEM) used to verify the servers of an etcds:// datastore
     #[arg(long, value_name = "FILE")]
     pub(crate) datastore_ca: Option<PathBuf>,
-    /// Client certificate to show it, in PEM; needs --datastore-key
+    /// Client certificate (PEM) for the datastore; requires --datastore-key
     #[arg(long, value_name = "FILE")]
     pub(crate) datastore_cert: Option<PathBuf>,
-    /// Private key of that certificate, in PEM
+    /// Private key (PEM) for --datastore-cert
     #[arg(long, value_name = "FILE")]
     pub(crate) datastore_key: Option<PathBuf>,
     /// Where to write the administrator's kubeconfig [default: /etc/pintle/admin.kubeconfig]
@@ -203,15 +201,15 @@ pub(crate) struct Up {
     pub(crate) kubeconfig: Option<PathBuf>,
     /// Address the API listens on [default: 127.0.0.1]
     ///
-    /// For a cluster of several machines give an address that the others reach this one at, or
-    /// 0.0.0.0 for all of this machine's.
+    /// For a multi-node cluster, use an address that the other machines can reach, or 0.0.0.0 for
+    /// all addresses.
     #[arg(long, value_name = "ADDR")]
     pub(crate) bind: Option<IpAddr>,
-    /// Address at which other machines and pods reach the API [default: --bind, or with 0.0.0.0
-    /// the node's address]
+    /// API address advertised to nodes and pods [default: --bind, or the node IP if that is
+    /// 0.0.0.0]
     #[arg(long, value_name = "ADDR")]
     pub(crate) advertise: Option<IpAddr>,
-    /// Another name or address the API's certificate is to be valid for; may be repeated
+    /// Additional subject alternative name (DNS or IP) for the API certificate; may be repeated
     #[arg(long = "tls-san", value_name = "NAME")]
     pub(crate) tls_sans: Vec<String>,
     /// Port the API listens on [default: 6443]
@@ -220,28 +218,32 @@ pub(crate) struct Up {
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// Address of this node [default: the source address of the default route]
+    /// IP address of this node [default: the source address of the default route]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
-    /// Addresses for pods, shared out among nodes as /24s [default: 10.244.0.0/16]; for IPv6 too, a
-    /// second range after a comma, of which nodes get /64s: 10.244.0.0/16,fd00:244::/48
+    /// Pod CIDR; each node is allocated a /24 [default: 10.244.0.0/16]
+    ///
+    /// For dual stack, append an IPv6 CIDR (a /64 per node): 10.244.0.0/16,fd00:244::/48
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pub(crate) pod_cidr: Option<ClusterCidr>,
-    /// Addresses for Services [default: 10.96.0.0/16]; for IPv6 too: 10.96.0.0/16,fd00:96::/108
+    /// Service CIDR [default: 10.96.0.0/16]
+    ///
+    /// For dual stack, append an IPv6 CIDR: 10.96.0.0/16,fd00:96::/108
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pub(crate) service_cidr: Option<ClusterCidr>,
-    /// Domain of the cluster's names [default: cluster.local]
+    /// Cluster DNS domain [default: cluster.local]
     #[arg(long, value_name = "DOMAIN")]
     pub(crate) cluster_domain: Option<String>,
-    /// Serve the store over etcd's v3 API there, to client certificates of the group
-    /// system:masters; http://127.0.0.1:PORT serves it unencrypted to everybody on this machine
-    /// [default: not served]
+    /// Serve the etcd v3 API on this address [default: disabled]
+    ///
+    /// Clients need a certificate in the group system:masters. http://127.0.0.1:PORT serves all
+    /// local users without TLS or authentication.
     #[arg(long, value_name = "[https://]ADDR:PORT")]
     pub(crate) etcd_listen: Option<EtcdListen>,
-    /// Settings in YAML; the README lists them
+    /// Configuration file (YAML); see docs/configuration.md
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Return when the node is Ready and leave it running in the background
+    /// Run in the background; return when the node is Ready
     #[arg(long)]
     pub(crate) detach: bool,
 }
@@ -249,10 +251,10 @@ pub(crate) struct Up {
 /// `pintle agent`.
 #[derive(Debug, Args)]
 pub(crate) struct Agent {
-    /// A server of the cluster to join; on a machine that joined, where the cluster is now
+    /// Server to join; on a node that has already joined, the server's new address
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) join: Option<String>,
-    /// Token to join with; the environment keeps it out of the list of processes
+    /// Join token; use the environment variable to keep it out of the process list
     #[arg(
         long,
         value_name = "TOKEN",
@@ -263,13 +265,13 @@ pub(crate) struct Agent {
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// Address of this node [default: the one it reaches the server from]
+    /// IP address of this node [default: the source address of the route to the server]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
-    /// Settings in YAML; the README lists them
+    /// Configuration file (YAML); see docs/configuration.md
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Return when the node is Ready and leave it running in the background
+    /// Run in the background; return when the node is Ready
     #[arg(long)]
     pub(crate) detach: bool,
 }
@@ -278,61 +280,60 @@ pub(crate) struct Agent {
 pub(crate) enum SnapshotCommand {
     /// Save the running cluster to a file, consistent at one revision
     ///
-    /// Run it on any server; the cluster goes on meanwhile. The file is there whole, verified and
-    /// on disk, or not at all, and only its owner can read it. A file of that name is replaced.
+    /// Runs online, on any server. The file is verified, synced and renamed into place atomically,
+    /// replacing any existing file. Only its owner can read it.
     Save {
         /// The file to write
         file: PathBuf,
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// Verify every byte of a snapshot and show what is in it
+    /// Verify a snapshot's checksums and summarise its contents
     Status {
-        /// The file
+        /// Snapshot file
         file: PathBuf,
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// Make this machine the only server of the cluster in a snapshot
+    /// Restore a snapshot, with this machine as the cluster's only server
     ///
-    /// Stop every server of the cluster first. --data-dir must hold no cluster; an agent's or a
-    /// server's images and pods in it may stay. Then start `pintle up` with the settings of
-    /// before, at an address that agents know (else restart them with `--join` and the new one).
-    /// Agents, pods, tokens and kubeconfigs of the cluster go on; what was written after the
-    /// snapshot is lost, and what was deleted or revoked after it is back. Other servers `pintle
-    /// reset` and join anew.
+    /// Stop all servers first. --data-dir must contain no cluster state; images and pods may
+    /// remain. Then run `pintle up` with the previous settings, at an address that the agents know
+    /// (or restart them with `--join` and the new address). Existing tokens, certificates and
+    /// kubeconfigs stay valid. All changes since the snapshot are undone, including deletions and
+    /// revocations. Run `pintle reset` on the other servers and rejoin them.
     Restore {
-        /// The file
+        /// Snapshot file
         file: PathBuf,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImageCommand {
-    /// Bring images in from OCI layouts or docker archives (a folder, .tar or .tar.gz)
+    /// Import images from OCI layouts or Docker archives
     Import {
-        /// What to import
+        /// Directories, .tar or .tar.gz files
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
     },
-    /// Fetch an image from its registry
+    /// Pull an image from its registry
     Pull {
-        /// Such as nginx:1.27
+        /// Image reference, such as nginx:1.27
         reference: String,
     },
     /// List the images of this node
     #[command(alias = "list")]
     Ls {
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
     /// Remove images
     #[command(alias = "remove")]
     Rm {
-        /// References or image ids
+        /// Image references or IDs
         #[arg(required = true)]
         references: Vec<String>,
     },
@@ -341,94 +342,93 @@ pub(crate) enum ImageCommand {
 /// Where container runtimes look for plugins and networks.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CniPlaces {
-    /// Folder of the runtimes' plugins
+    /// CNI plugin directory
     #[arg(long, value_name = "DIR", default_value = "/opt/cni/bin")]
     pub(crate) bin_dir: PathBuf,
-    /// Folder of the runtimes' networks
+    /// CNI network configuration directory
     #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
     pub(crate) conf_dir: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CniCommand {
-    /// Make the plugin and a network `pintle` known to the runtimes of this machine
+    /// Install the plugin and the network configuration `pintle`
     ///
-    /// The plugin is a link to this program, and the network a file that may be edited: chain
-    /// `portmap` behind `pintle-cni` for ports on the node, for example. With --run-dir and
-    /// --data-dir it is the network of another instance. Then, for example:
+    /// The plugin is a link to this binary. You can edit the configuration, for example to chain
+    /// `portmap` after `pintle-cni` for host ports. --run-dir and --data-dir select another
+    /// instance. Example:
     ///
     ///   podman run --network pintle ...
     #[command(verbatim_doc_comment)]
     Install(CniPlaces),
-    /// Remove both; containers that are connected stay so
+    /// Remove the plugin and its configuration; running containers stay connected
     Uninstall(CniPlaces),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetCommand {
-    /// List the Services that this node translates, and how often they were asked for here
+    /// List the Services programmed on this node, with connection counts
     #[command(alias = "service")]
     Services(NetList),
-    /// List the endpoints that their connections go to
+    /// List Service backends
     #[command(alias = "endpoints")]
     Backends(NetList),
-    /// List who talks with whom, as far as the data path has to remember it
+    /// List tracked connections
     ///
-    /// Sockets that asked for a Service, over TCP while they are open, connections from outside and
-    /// from virtual machines in pods, and those of pods with NetworkPolicies. The oldest are
-    /// forgotten; what needs no help is not in here.
+    /// The data path tracks sockets that use a Service (TCP sockets while they are open),
+    /// connections from external clients and from VMs in pods, and connections of pods isolated by
+    /// NetworkPolicies. Other connections are not listed, and the oldest entries are evicted.
     ///
-    /// With --follow it prints a line for each connection instead, as it is opened, refused or
-    /// ended: who asks, what for, and the endpoint that the Service gives him. These are the
-    /// connections of pods and to them, by way of Services or not, as far as this node sees how they
-    /// begin: from other nodes and from outside it sees those to Services, and to pods with
-    /// NetworkPolicies. What these deny is opened by its socket first, and refused whenever it tries.
-    /// Ends are those of TCP connections by way of Services. A socket that connects has no port yet.
-    /// Nothing is recorded while nobody follows.
+    /// --follow prints a line when a connection is opened, refused or closed, with its client,
+    /// destination and selected backend. It covers connections from and to pods, via a Service or
+    /// not. Connections from other nodes and external clients appear only if they target a Service
+    /// or an isolated pod. A connection denied by policy appears as opened, then as refused at each
+    /// retry. Closes are reported only for TCP via a Service. A connecting socket has no source
+    /// port yet. Events are recorded only while a client follows them.
     #[command(after_help = "Examples:\n  \
-            pintle net flows                             what is remembered\n  \
+            pintle net flows                             tracked connections\n  \
             pintle net flows --follow                    each new connection, until Ctrl-C\n  \
-            pintle net flows --follow default/web        of that pod or Service\n  \
-            pintle net flows --follow refused            that did not get through, and why\n  \
-            pintle net flows --follow -o json | jq .     a JSON object a line")]
+            pintle net flows --follow default/web        filter by pod or Service\n  \
+            pintle net flows --follow refused            refused connections, with the reason\n  \
+            pintle net flows --follow -o json | jq .     one JSON object per line")]
     Flows {
-        /// Print connections as they are opened, refused and ended, until Ctrl-C
+        /// Stream connection events until Ctrl-C
         #[arg(long, short)]
         follow: bool,
         #[command(flatten)]
         list: NetList,
     },
-    /// List what NetworkPolicies make of the pods here; with NAMESPACE/NAME all that one allows
+    /// List the NetworkPolicy state of local pods; with NAMESPACE/NAME, show one pod's rules
     Policy(NetList),
-    /// Show how much was dropped or refused for which reason, and the newest of it
+    /// Show drop and rejection counts by reason, and the most recent drops
     Drops {
-        /// Go on with what is dropped from now on, until Ctrl-C
+        /// Stream new drops until Ctrl-C
         #[arg(long, short)]
         follow: bool,
-        /// Only for this reason, such as policy-ingress
+        /// Filter by reason, such as policy-ingress
         #[arg(long, value_name = "REASON")]
         reason: Option<String>,
-        /// Form of the output; JSON has a line for each
+        /// Output format; json prints one object per line
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// Say step by step what would become of a connection, and what is in its way
+    /// Trace a connection through Service translation, policies and routing
     ///
-    /// Nothing is sent. Fails when nothing gets through.
+    /// Sends no packets. Exits non-zero if the connection would fail.
     #[command(after_help = "Examples:\n  \
-            pintle net trace client web                     pod and Service of namespace default\n  \
-            pintle net trace shop/cart bank/ledger:https    a port by its name\n  \
+            pintle net trace client web                     pod and Service in the default namespace\n  \
+            pintle net trace shop/cart bank/ledger:https    a named port\n  \
             pintle net trace client 10.96.0.10:53/UDP       an address\n  \
-            pintle net trace 198.51.100.7 192.0.2.1:30080   from outside, to a node port\n  \
-            pintle net trace node1 pod/web:80               from a node, to a pod")]
+            pintle net trace 198.51.100.7 192.0.2.1:30080   from an external client to a NodePort\n  \
+            pintle net trace node1 pod/web:80               from a node to a pod")]
     Trace {
-        /// The pod, node or address that the connection is from
+        /// Source pod, node or address
         #[arg(value_name = "SRC")]
         source: String,
-        /// The Service, pod or address that it is to: DST[:PORT][/PROTOCOL]
+        /// Destination Service, pod or address: DST[:PORT][/PROTOCOL]
         #[arg(value_name = "DST")]
         destination: String,
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
@@ -437,38 +437,38 @@ pub(crate) enum NetCommand {
 /// What the lists of `pintle net` have in common.
 #[derive(Debug, Args)]
 pub(crate) struct NetList {
-    /// Only lines that have this in them, such as a name or an address
+    /// Show only lines that contain this text, such as a name or an address
     pub(crate) filter: Option<String>,
-    /// Form of the output
+    /// Output format
     #[arg(long, short, value_enum, default_value_t = Output::Text)]
     pub(crate) output: Output,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token and print it; nothing else ever shows its secret
+    /// Create a join token; its secret is printed only once
     Create {
-        /// What the machine becomes: a node, or another server with its node
+        /// Role of the joining machine: a worker node (agent) or an additional server
         #[arg(long, value_enum, default_value_t = TokenRole::Agent)]
         role: TokenRole,
-        /// How long it is good for, such as 30m, 24h or 7d
+        /// Time until the token expires, such as 30m, 24h or 7d
         #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration::parse)]
         ttl: Duration,
-        /// A note for `pintle token list`
+        /// Description shown by `pintle token list`
         #[arg(long, value_name = "TEXT", default_value = "")]
         description: String,
     },
     /// List the tokens, without their secrets
     #[command(alias = "ls")]
     List {
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// Revoke tokens; machines that joined with them stay
+    /// Revoke tokens; machines that have already joined are unaffected
     #[command(alias = "rm")]
     Revoke {
-        /// Ids of tokens, or whole tokens
+        /// Token IDs or full tokens
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
     },
@@ -483,33 +483,33 @@ pub(crate) enum TokenRole {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// List the servers, and which of them leads
+    /// List the servers and show the leader
     #[command(alias = "ls")]
     List {
-        /// Form of the output
+        /// Output format
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
-    /// Remove a server for ever
+    /// Remove a server permanently
     ///
-    /// For one that is gone for good, or before it is taken away. What it still sends is refused;
-    /// to come back it has to `pintle reset` and join anew. More than half of the servers must be
-    /// there. Its Node stays until `kubectl delete node`.
+    /// Use it for a failed server, or before decommissioning one. Requires quorum. The removed
+    /// server is rejected until it runs `pintle reset` and rejoins. Its Node object remains until
+    /// `kubectl delete node`.
     #[command(alias = "rm")]
     Remove {
-        /// As `pintle member list` shows it
+        /// Member ID from `pintle member list`
         #[arg(value_name = "ID")]
         id: u64,
     },
-    /// Go on with this server alone, when more than half of the servers are gone for good
+    /// Recover from permanent quorum loss by making this server the only member
     ///
-    /// Run it while the server is stopped, on the one of those left that has the highest revision:
-    /// without --yes the command says which it has, and changes nothing. Then start the server as
-    /// before. It has all that it had; its data of before are kept beside it. Servers of before
-    /// are refused: they `pintle reset` and join anew. Never run it on two servers, nor start the
-    /// lost ones again: that makes two clusters.
+    /// Stop the server first, and choose the survivor with the highest revision: the command prints
+    /// the revision before it asks for confirmation. Then start the server as usual. It keeps its
+    /// state, and a backup remains in the data directory. Former members are rejected until they
+    /// run `pintle reset` and rejoin. Never recover two servers or restart the lost ones with their
+    /// old data: either causes split brain.
     Recover {
-        /// Do not ask
+        /// Skip the confirmation prompt
         #[arg(long, short = 'y')]
         yes: bool,
     },
@@ -524,7 +524,7 @@ pub(crate) struct Kubeconfig {
     /// A group the user is a member of; may be repeated
     #[arg(long = "group", value_name = "NAME")]
     pub(crate) groups: Vec<String>,
-    /// How long the certificate is good for, such as 12h or 30d
+    /// Time until the certificate expires, such as 12h or 30d
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = duration::parse)]
     pub(crate) ttl: Duration,
     /// Write it to this file, readable by its owner only, instead of standard output

@@ -1,4 +1,4 @@
-//! `pintle status`: what runs, what is wrong and how to mend it.
+//! `pintle status`: component health, suggested fixes and the node's pods.
 
 use std::io::Write;
 use std::path::Path;
@@ -52,7 +52,7 @@ fn text(status: &StatusResponse) -> Result<()> {
     for check in &status.checks {
         let row = [
             &check.component,
-            &check.name,
+            label(&check.name),
             word(check.health()),
             &check.detail,
         ];
@@ -64,7 +64,9 @@ fn text(status: &StatusResponse) -> Result<()> {
         writeln!(
             out,
             "hint: {} {}: {}",
-            check.component, check.name, check.hint
+            check.component,
+            label(&check.name),
+            check.hint
         )?;
     }
     writeln!(out)?;
@@ -134,6 +136,17 @@ fn json(status: &StatusResponse) -> Result<()> {
         serde_json::to_string_pretty(&value)?
     )?;
     Ok(())
+}
+
+/// A check's name in text output. Scripts select checks by the names in JSON, which stay as released.
+fn label(name: &str) -> &str {
+    match name {
+        "clients outside" => "external traffic",
+        "packets" => "tc attachment",
+        "compiler" => "bpf jit",
+        "room" => "conntrack",
+        name => name,
+    }
 }
 
 fn word(health: Health) -> &'static str {

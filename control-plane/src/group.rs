@@ -129,11 +129,11 @@ impl Group {
             health.failure.is_none() && health.full.is_none() && health.leader.is_some(),
             detail(&health),
             if health.full.is_some() {
-                "free disk space: writes work again by themselves"
+                "free disk space: writes resume automatically"
             } else if health.failure.is_some() {
                 "repair the disk under --data-dir, then restart `pintle up`"
             } else {
-                "start the other servers: more than half of them are needed; when they are gone for good, see `pintle member recover --help`"
+                "start the other servers to restore quorum; if they are permanently lost, see `pintle member recover --help`"
             },
         )
     }

@@ -480,7 +480,7 @@ impl ControlPlane {
             } else {
                 nodes.join(", ")
             },
-            "an agent connects by itself; its log says what keeps it from doing so",
+            "agents reconnect automatically; check their logs for connection errors",
         );
         let mut checks = vec![api, store, sessions];
         if let Some(etcd) = self.inner.etcd {

@@ -94,7 +94,7 @@ impl State {
                     None => (format!("{address}, revision {revision}"), ""),
                     Some(Trouble::Passing(cause)) => (
                         cause,
-                        "see to etcd (`etcdctl endpoint health`): the API works again by itself",
+                        "check etcd (`etcdctl endpoint health`): the API recovers automatically",
                     ),
                     Some(Trouble::Lasting(cause)) => (cause, "restart `pintle up`"),
                 };

@@ -208,7 +208,7 @@ fn a_denied_connection_is_explained() {
         events.contains("NoPodSelected")
     });
     let status = text(&node.pintle(&["status"]).output().expect("runs").stdout);
-    assert!(status.contains("programs on interfaces by"), "{status}");
+    assert!(status.contains("programs attached via"), "{status}");
     // The kernel goes on without the agent, and so does what is seen of it.
     node.signal(Signal::SIGTERM);
     check(&node);

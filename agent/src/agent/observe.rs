@@ -137,29 +137,29 @@ impl Agent {
             hint: hint.to_owned(),
         };
         let packets = if has_tcx() {
-            "programs on interfaces by TCX: others' programs there are left alone"
+            "programs attached via TCX, alongside any third-party programs"
         } else {
-            "programs on interfaces by clsact filters; Linux 6.6 has TCX, which leaves others' alone"
+            "programs attached via clsact filters; TCX requires Linux 6.6"
         };
         let mut checks = vec![check("packets", CheckHealth::Ok, packets.to_owned(), "")];
         let network = self.inner.network.get();
         if let Some(has_netkit) = network.and_then(|network| network.has_netkit()) {
             let pods = if has_netkit {
-                "new ones are connected by netkit: what they answer clients outside leaves without waiting in the node"
+                "new pods are connected by netkit"
             } else {
-                "new ones are connected by veth; Linux 6.10 has netkit, if it is built with CONFIG_NETKIT"
+                "new pods are connected by veth; netkit requires Linux 6.10 with CONFIG_NETKIT"
             };
             checks.push(check("pods", CheckHealth::Ok, pods.to_owned(), ""));
         }
         checks.push(match probe_ending() {
             Ok(()) => {
-                let detail = "end when their endpoint is gone".to_owned();
+                let detail = "aborted when their backend is lost".to_owned();
                 check("connections", CheckHealth::Ok, detail, "")
             }
             Err(error) => check(
                 "connections",
                 CheckHealth::Degraded,
-                format!("wait until TCP gives up when their endpoint is gone: {error}"),
+                format!("hang until the TCP timeout when their backend is lost: {error}"),
                 "use a kernel with CONFIG_INET_DIAG_DESTROY",
             ),
         });
@@ -168,7 +168,7 @@ impl Agent {
             checks.push(check(
                 "compiler",
                 CheckHealth::Degraded,
-                "the kernel interprets BPF programs, which is slow".to_owned(),
+                "the JIT is disabled, so BPF programs run slowly".to_owned(),
                 "sysctl -w net.core.bpf_jit_enable=1",
             ));
         }
@@ -191,7 +191,7 @@ impl Agent {
         });
         if let Some(usage) = fullest {
             let detail = format!(
-                "{} is the fullest: {} of {} entries",
+                "highest usage: {}, {} of {} entries",
                 usage.map, usage.entries, usage.capacity
             );
             checks.push(check("maps", CheckHealth::Ok, detail, ""));

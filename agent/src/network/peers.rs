@@ -52,7 +52,7 @@ impl Peers<'_> {
                 && let Err(error) = self.connect_6(netlink, peer, ipv6, &mut overlay)
             {
                 problems.push(format!(
-                    "no way to the IPv6 addresses of the pods of node {} ({}): {}",
+                    "cannot reach the IPv6 addresses of the pods of node {} ({}): {}",
                     peer.name,
                     ipv6.pods,
                     describe::chain(&error)
@@ -72,7 +72,7 @@ impl Peers<'_> {
             if !netlink.has_route_to(peer.address)? {
                 // There may be one soon, and then nothing is missing.
                 problems.push(format!(
-                    "no way to the pods of node {} ({}): this node has no route to {} ({}); hint: give each node the address that the others reach it at with --node-ip",
+                    "cannot reach the pods of node {} ({}): this node has no route to {} ({}); hint: set --node-ip on each node to an address that the others can reach",
                     peer.name, peer.pods, peer.address, error.source
                 ));
             }
@@ -82,7 +82,7 @@ impl Peers<'_> {
             };
             if let Err(error) = overlaid {
                 problems.push(format!(
-                    "no way to the pods of node {} ({}): it shares no link with this one, and the kernel does not take it into the VXLAN ({}); hint: that needs the module vxlan",
+                    "cannot reach the pods of node {} ({}): it shares no link with this one, and VXLAN setup failed ({}); hint: load the vxlan kernel module",
                     peer.name, peer.pods, describe::chain(&error)
                 ));
                 continue;

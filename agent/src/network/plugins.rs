@@ -139,7 +139,7 @@ impl Plugins {
         self.config.networks.as_ref()?;
         Some(match self.network() {
             Ok((file, network)) => format!(
-                "pods are connected by the CNI network {} ({}), not by Pintle: NetworkPolicies and ways to other nodes are its plugins' business",
+                "pods are connected by the CNI network {} ({}); its plugins are responsible for NetworkPolicy and routes between nodes",
                 network.name,
                 file.display()
             ),

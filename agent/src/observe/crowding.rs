@@ -68,14 +68,14 @@ fn describe(name: &str) -> String {
     if name == map::OPEN {
         // Its size is no setting.
         return format!(
-            "the BPF map {name} is nearly full: TCP connections through Services that find no room in it do not end \
-             when their endpoint is gone, but wait until TCP gives up; hint: move some of the clients to other nodes"
+            "the BPF map {name} is nearly full: TCP connections via Services that do not fit hang until \
+             the TCP timeout when their backend is lost; hint: move some clients to other nodes"
         );
     }
     format!(
-        "the BPF map {name} is nearly full of connections that go on: when there are more, those that are silent for \
-         longest are forgotten, and end; hint: give the maps more memory with `dataPathMemory`, which counts for this \
-         one after a reboot or `pintle down`"
+        "the BPF map {name} is nearly full of live connections: once it is full, the least recently used \
+         are evicted and break; hint: raise `dataPathMemory`, which takes effect for this \
+         map after a reboot or `pintle down`"
     )
 }
 
