@@ -1,4 +1,4 @@
-//! `cargo xtask bench store`: Pintle's store and Debian's etcd under the same load, over the same
+//! `cargo xtask bench store`: Pintle's store and etcd 3.5 under the same load, over the same
 //! API, on the same disk, in turns.
 //!
 //! Both serve plain HTTP on loopback and sync every write. Pintle runs whole (`pintle up`), so its
@@ -20,8 +20,8 @@ use serde_json::Value;
 
 use super::memory::{cpu_ticks, rss_mib};
 use super::{Figure, report};
-use crate::command::{output, run};
-use crate::setup;
+use crate::command::output;
+use crate::{peers, setup};
 use server::Server;
 
 /// Rounds; a figure is the median of them.
@@ -177,11 +177,7 @@ fn number(value: &Value, name: &str) -> f64 {
 
 /// Builds the load generator.
 pub(crate) fn build_load(workspace: &Path) -> Result<PathBuf> {
-    run(Command::new("cargo")
-        .args(["build", "--release", "--package", "pintle-proto"])
-        .args(["--example", "store-load"])
-        .current_dir(workspace))?;
-    Ok(crate::target_dir(workspace).join("release/examples/store-load"))
+    crate::build::example(workspace, "pintle-proto", "store-load")
 }
 
 /// Measures everything and reports.
@@ -193,7 +189,8 @@ pub(crate) fn run_store(
     part: Part,
 ) -> Result<()> {
     setup::run_setup(workspace)?;
-    let etcd = setup::etcd(workspace)?;
+    let etcd = peers::etcd(workspace)?;
+    let version = peers::etcd_version(&etcd)?;
     let load = Load {
         program: load,
         space: None,
@@ -209,6 +206,7 @@ pub(crate) fn run_store(
     if part != Part::One {
         three::measure_three(pintle, &etcd, &load, dir.path(), &mut figures)?;
     }
+    println!("\npeer: etcd {version}");
     report(workspace, "store", &figures)
 }
 

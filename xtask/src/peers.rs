@@ -1,0 +1,38 @@
+//! The programs that benchmarks compare Pintle with, unpacked under `target/tools`. The PATH is
+//! not searched, so that a result does not depend on what the machine has installed.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::command::output;
+use crate::{setup, target_dir};
+
+/// The Debian suite that ships etcd 3.5. Its binary also runs on Debian 12.
+const ETCD_SUITE: &str = "trixie";
+
+/// The path of etcd 3.5, which is downloaded on first use.
+pub(crate) fn etcd(workspace: &Path) -> Result<PathBuf> {
+    let target = target_dir(workspace);
+    let dir = target.join(format!("tools/etcd-server-{ETCD_SUITE}"));
+    let etcd = dir.join("usr/bin/etcd");
+    // Also replaces the truncated binary of an interrupted run.
+    if etcd_version(&etcd).is_err() {
+        println!("setup: unpacking etcd from Debian {ETCD_SUITE}");
+        let options = setup::suite(workspace, ETCD_SUITE)?;
+        // Downloads are cached by package name, and the tests use Debian 12's etcd-server.
+        let debs = target.join("debs").join(ETCD_SUITE);
+        setup::unpack(&setup::download_by(&options, &debs, "etcd-server")?, &dir)?;
+    }
+    Ok(etcd)
+}
+
+/// The version that an etcd binary reports, such as `3.5.16`.
+pub(crate) fn etcd_version(etcd: &Path) -> Result<String> {
+    let text = output(Command::new(etcd).arg("--version"))?;
+    text.lines()
+        .find_map(|line| line.strip_prefix("etcd Version: "))
+        .map(str::to_owned)
+        .with_context(|| format!("failed to find etcd's version in {text:?}"))
+}
