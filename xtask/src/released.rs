@@ -1,0 +1,101 @@
+//! The binary of the previous release, from which `tests/cluster/upgrade.rs` upgrades.
+//!
+//! It is built once from the repository's history and cached in `target/released/COMMIT`. The
+//! build uses this workspace's dev profile, Cargo configuration and build directory, so the
+//! dependencies that both versions share are not compiled again.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::command::{quiet, run};
+use crate::{build_ebpf, target_dir};
+
+const COMMIT: &str = "560a92d554288a568970924d7cee2994741fa558";
+const VERSION: &str = "0.1.0";
+
+/// The path of the released binary, which is built on first use.
+pub(crate) fn binary(workspace: &Path) -> Result<PathBuf> {
+    let shared = std::path::absolute(target_dir(workspace))?;
+    let target = shared.join("released").join(COMMIT);
+    let binary = target.join("pintle");
+    if binary.exists() {
+        return Ok(binary);
+    }
+    // In a shared build directory, only the version tells the two workspaces' crates apart.
+    ensure!(
+        VERSION != env!("CARGO_PKG_VERSION"),
+        "invalid workspace version: expected a later one than the released {VERSION}"
+    );
+    println!("released: building Pintle {VERSION} from commit {COMMIT:.7}");
+    // Not under target/, where Cargo would take the old BPF crate for a part of this workspace.
+    let sources = tempfile::tempdir()?;
+    extract(workspace, sources.path())?;
+    let manifest = sources.path().join("Cargo.toml");
+    let current = fs::read_to_string(workspace.join("Cargo.toml"))?;
+    let released = fs::read_to_string(&manifest)?;
+    fs::write(&manifest, replace_profiles(&released, &current))?;
+
+    // The release's build script embeds the object from this path.
+    let object = build_ebpf::compile(workspace, sources.path(), "pintle-bpf")?;
+    fs::create_dir_all(target.join("bpf"))?;
+    fs::write(target.join("bpf/pintle.bpf.o"), object)?;
+
+    run(Command::new("cargo")
+        .args(["build", "--locked", "--bin", "pintle", "--manifest-path"])
+        .arg(manifest)
+        // Cargo reads .cargo/config.toml from here. The release's own would rebuild jemalloc.
+        .current_dir(workspace)
+        .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_BUILD_BUILD_DIR", &shared)
+        .env("CARGO_INCREMENTAL", "0")
+        .env_remove("RUSTC_WORKSPACE_WRAPPER"))?;
+    fs::rename(target.join("debug/pintle"), &binary)
+        .with_context(|| format!("failed to create {}", binary.display()))?;
+    Ok(binary)
+}
+
+/// Writes the release's source tree into `dir`.
+fn extract(workspace: &Path, dir: &Path) -> Result<()> {
+    let archive = dir.join("sources.tar");
+    let mut git = Command::new("git");
+    git.args(["archive", COMMIT, "--output"]).arg(&archive);
+    quiet(git.current_dir(workspace)).context(
+        "failed to read the released commit; hint: a shallow clone needs `git fetch --unshallow`",
+    )?;
+    tar::Archive::new(fs::File::open(archive)?)
+        .unpack(dir)
+        .context("failed to unpack the released sources")
+}
+
+/// The manifest `released` with the `[profile.*]` tables of `current` in place of its own.
+fn replace_profiles(released: &str, current: &str) -> String {
+    let tables = |manifest: &str, profiles: bool| -> String {
+        let mut in_profile = false;
+        let lines = manifest.split_inclusive('\n').filter(|line| {
+            if line.starts_with('[') {
+                in_profile = line.starts_with("[profile.");
+            }
+            in_profile == profiles
+        });
+        lines.collect()
+    };
+    tables(released, false) + &tables(current, true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::replace_profiles;
+
+    #[test]
+    fn only_the_profiles_are_replaced() {
+        let released = "[workspace]\n[profile.dev]\ndebug = 1\n[[bin]]\nname = 'old'\n";
+        let current = "[profile.dev]\ndebug = 0\n[[bin]]\nname = 'new'\n[profile.dev.package]\n";
+        assert_eq!(
+            replace_profiles(released, current),
+            "[workspace]\n[[bin]]\nname = 'old'\n[profile.dev]\ndebug = 0\n[profile.dev.package]\n"
+        );
+    }
+}
