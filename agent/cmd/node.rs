@@ -259,6 +259,7 @@ pub(crate) fn offline_agent_config(
         node_labels: settings.node_labels.clone(),
         max_pods: settings.max_pods,
         pod_pids_limit: settings.pod_pids_limit,
+        allowed_sysctls: settings.allowed_sysctls.clone(),
         eviction_hard: settings.eviction_hard,
     }
 }

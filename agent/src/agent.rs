@@ -335,6 +335,7 @@ impl Agent {
             seccomp_dir: inner.config.agent_dir().join("seccomp"),
             cluster_domain: inner.config.cluster_domain.clone(),
             pod_pids_limit: inner.config.pod_pids_limit,
+            allowed_sysctls: inner.config.allowed_sysctls.clone(),
         }
     }
 

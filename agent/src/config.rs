@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+pub use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 use serde::{Deserialize, Serialize};
 
 use crate::dns::KeeperConfig;
@@ -72,6 +73,8 @@ pub struct AgentConfig {
     pub max_pods: u32,
     /// Processes a pod may have at most (`pids.max` of its cgroup); `None`: no limit.
     pub pod_pids_limit: Option<u64>,
+    /// Sysctls that pods may set.
+    pub allowed_sysctls: SysctlAllowlist,
     /// What the machine must have left for new pods to come here.
     pub eviction_hard: Thresholds,
     /// CNI plugins that connect pods, in place of Pintle's own network.

@@ -147,7 +147,9 @@ fn make_namespaces(spec: &SandboxSpec) -> Result<(), StartError> {
         }
     }
     for (name, value) in &spec.sysctls {
-        let path = Path::new("/proc/sys").join(name.replace('.', "/"));
+        // A slash in a dotted name stands for a literal dot, as in sysctl.d(5).
+        let mut path = Path::new("/proc/sys").to_owned();
+        path.extend(name.split('.').map(|part| part.replace('/', ".")));
         fs::write(&path, value).map_err(step(&format!("set sysctl {name}")))?;
     }
     Ok(())

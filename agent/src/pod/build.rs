@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
     Capabilities, Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
 };
 use oci_spec::image::ImageConfiguration;
+use pintle_kube_types::sysctl::normalize;
 use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
     default_masked_paths, default_readonly_paths,
@@ -93,7 +94,7 @@ pub fn sandbox(
             .and_then(|security| security.sysctls.as_ref())
             .into_iter()
             .flatten()
-            .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
+            .map(|sysctl| (normalize(&sysctl.name), sysctl.value.clone()))
             .collect(),
         cgroup: CgroupSpec {
             qos: resources::qos(pod),

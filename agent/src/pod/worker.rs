@@ -35,6 +35,7 @@ use super::machine::{Action, Event, Machine, ProbeKind, Teardown, Termination};
 use super::record::{self, Record, RecordError};
 use super::seams::{Images, Networks, Sandboxes};
 use crate::clock::Clock;
+use crate::config::SysctlAllowlist;
 use crate::describe;
 use crate::node::NodeAddress;
 use crate::runtime::Exit;
@@ -79,6 +80,8 @@ pub struct Rooms {
     pub cluster_domain: String,
     /// Processes a pod may have at most.
     pub pod_pids_limit: Option<u64>,
+    /// Sysctls that pods may set.
+    pub allowed_sysctls: SysctlAllowlist,
 }
 
 /// What pods can ask about the node.

@@ -35,6 +35,7 @@ pub mod quantity;
 pub mod schema;
 pub mod selector;
 pub mod status;
+pub mod sysctl;
 pub mod time;
 pub mod validation;
 

@@ -10,6 +10,7 @@ mod node;
 mod pod;
 mod policy;
 mod service;
+mod sysctl;
 mod workload;
 
 use serde::Serialize;
@@ -115,6 +116,7 @@ pub fn validate_update(gvk: &GroupVersionKind, new: &Object, old: &Object) -> Er
     let mut errors = ErrorList::new();
     meta::validate_metadata_update(new, old, &mut errors);
     ask(gvk, new, &Question::Update(old), &mut errors);
+    sysctl::ratchet(&mut errors, || validate_create(gvk, old));
     errors
 }
 

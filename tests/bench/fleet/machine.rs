@@ -118,6 +118,7 @@ impl Machine {
             seccomp_dir: dir.join("seccomp"),
             cluster_domain: membership.cluster_domain,
             pod_pids_limit: None,
+            allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),
         };
         let heartbeat = Heartbeat::new(
             HeartbeatConfig {

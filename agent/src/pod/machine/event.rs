@@ -36,6 +36,13 @@ pub enum Event {
         /// Why.
         message: String,
     },
+    /// The node refuses to create a sandbox for this pod, which fails for good.
+    Rejected {
+        /// Reason of the pod's status and of the Event.
+        reason: &'static str,
+        /// The rule that the pod breaks.
+        message: String,
+    },
     /// The sandbox died unasked, with everything in it.
     SandboxGone,
     /// The pod has its addresses.

@@ -22,6 +22,7 @@ impl Machine {
             Event::Tick => {}
             Event::SandboxStarted { shim_pid } => self.sandbox_started(shim_pid),
             Event::SandboxFailed { message } => self.sandbox_failed(now, &message, out),
+            Event::Rejected { reason, message } => self.reject(now, reason, &message, out),
             Event::SandboxGone => self.sandbox_gone(now, out),
             Event::NetworkReady { ips } => self.network_ready(ips),
             Event::NetworkFailed { message } => self.network_failed(now, &message, out),
@@ -112,6 +113,12 @@ impl Machine {
             reason: Some(reason),
             message: Some(message),
         });
+    }
+
+    fn reject(&mut self, now: Timestamp, reason: &'static str, why: &str, out: &mut Vec<Action>) {
+        self.facts.sandbox.step = Step::Absent;
+        self.announce(out, None, true, reason, why.to_owned());
+        self.evict(now, reason.to_owned(), format!("Pod was rejected: {why}"));
     }
 
     fn retry(&mut self, now: Timestamp) {

@@ -406,6 +406,15 @@ fn signal_number(name: &str) -> Option<i32> {
 }
 
 async fn start_sandbox(rooms: &Rooms, pod: &Pod, replace: bool) -> Event {
+    // Sysctls are written only when a sandbox is created, so an adopted pod keeps running.
+    if let Some(spec) = &pod.spec
+        && let Err(forbidden) = rooms.allowed_sysctls.admit(spec)
+    {
+        return Event::Rejected {
+            reason: "SysctlForbidden",
+            message: forbidden.to_string(),
+        };
+    }
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     if replace && let Err(error) = rooms.sandboxes.remove_sandbox(uid).await {
         return Event::SandboxFailed {

@@ -282,6 +282,7 @@ impl Bench {
             seccomp_dir: directory.path().join("seccomp"),
             cluster_domain: "cluster.local".into(),
             pod_pids_limit: None,
+            allowed_sysctls: crate::config::SysctlAllowlist::default(),
         });
         let publisher = status.run(Arc::new(fake), shutdown.clone());
         let mut tasks = JoinSet::new();
@@ -427,4 +428,46 @@ async fn an_agent_that_stops_leaves_the_pod_and_the_next_adopts_it() {
         after.iter().filter(|call| *call == "run sandbox").count(),
         1
     );
+}
+
+fn with_unsafe_sysctl(pod: &Pod) -> Arc<Pod> {
+    let mut pod = pod.clone();
+    let context = json!({"sysctls": [{"name": "net.core.somaxconn", "value": "77"}]});
+    pod.spec.as_mut().unwrap().security_context = serde_json::from_value(context).unwrap();
+    Arc::new(pod)
+}
+
+fn has_failed(status: &PodStatus) -> bool {
+    status.phase.as_deref() == Some("Failed")
+}
+
+#[tokio::test]
+async fn a_forbidden_sysctl_fails_the_pod_without_a_sandbox() {
+    let bench = Bench::new();
+    let _worker = bench.start(&with_unsafe_sysctl(&pod("u3")), &bench.shutdown);
+    let status = bench.status(has_failed).await;
+    assert_eq!(status.reason.unwrap(), "SysctlForbidden");
+    assert_eq!(
+        status.message.unwrap(),
+        r#"Pod was rejected: forbidden sysctl: "net.core.somaxconn" not allowlisted"#
+    );
+    assert!(!bench.world.calls().contains(&"run sandbox".to_owned()));
+}
+
+#[tokio::test]
+async fn a_running_pod_with_a_forbidden_sysctl_is_adopted_until_its_sandbox_dies() {
+    let bench = Bench::new();
+    let (first, pod) = (CancellationToken::new(), pod("u4"));
+    let (_inbox, mut task) = bench.start(&pod, &first);
+    bench.status(is_ready).await;
+    first.cancel();
+    task.join_next().await.unwrap().unwrap();
+    bench.rooms.status.forget("u4");
+    bench.world.statuses.lock().clear();
+
+    let (inbox, _task) = bench.start(&with_unsafe_sysctl(&pod), &bench.shutdown);
+    assert_eq!(bench.status(is_ready).await.reason, None);
+    inbox.send(Message::SandboxGone).unwrap();
+    let status = bench.status(has_failed).await;
+    assert_eq!(status.reason.unwrap(), "SysctlForbidden");
 }

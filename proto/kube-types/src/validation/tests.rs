@@ -564,3 +564,27 @@ fn network_policies() {
     assert_eq!(update("10.0.0.1/8"), Vec::<String>::new(), "as it was");
     assert_eq!(update("10.0.0.2/8").len(), 1);
 }
+
+#[test]
+fn sysctls_of_host_namespaces_are_refused_unless_already_stored() {
+    for (host, name) in [
+        ("hostNetwork", "net/ipv4/tcp_rmem"),
+        ("hostIPC", "kernel.sem"),
+    ] {
+        let context = json!({"sysctls": [{"name": name, "value": "1"}]});
+        let patch = json!({"spec": {host: true, "securityContext": context}});
+        assert_eq!(
+            pod_with(&patch),
+            [format!(
+                "spec.securityContext.sysctls[0].name: Invalid value: {name:?}: may not be specified when '{host}' is true"
+            )]
+        );
+        let template = json!({"spec": {"template": patch}});
+        for (gvk, valid, patch) in [(POD, pod(), patch), (DEPLOYMENT, deployment(), template)] {
+            let stored = merged(&valid, &patch);
+            assert!(!validate_update(&gvk, &stored, &valid).is_empty());
+            let labelled = merged(&stored, &json!({"metadata": {"labels": {"a": "b"}}}));
+            assert_eq!(texts(&validate_update(&gvk, &labelled, &stored)), [""; 0]);
+        }
+    }
+}

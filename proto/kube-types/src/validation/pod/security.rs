@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Container, PodSpec, SeccompProfile, SecurityContext};
 
 use crate::field::{ErrorList, FieldError, Path};
-use crate::validation::{one_of, one_of_or_none};
+use crate::validation::{one_of, one_of_or_none, sysctl};
 
 const ID_RANGE: &str = "must be between 0 and 2147483647, inclusive";
 
@@ -38,25 +38,8 @@ pub(super) fn pod(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
             errors,
         );
     }
-    for (i, sysctl) in context.sysctls.iter().flatten().enumerate() {
-        let path = path.child("sysctls").index(i).child("name");
-        if sysctl.name.is_empty() {
-            errors.push(FieldError::required(&path, ""));
-        } else if !is_sysctl(&sysctl.name) {
-            errors.push(FieldError::invalid(
-                &path,
-                &sysctl.name,
-                "must have at most 253 characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$",
-            ));
-        } else if context
-            .sysctls
-            .iter()
-            .flatten()
-            .take(i)
-            .any(|s| s.name == sysctl.name)
-        {
-            errors.push(FieldError::duplicate(&path, &sysctl.name));
-        }
+    if let Some(sysctls) = &context.sysctls {
+        sysctl::validate(spec, sysctls, &path.child("sysctls"), errors);
     }
     one_of_or_none(
         errors,
@@ -73,21 +56,6 @@ pub(super) fn pod(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
     if let Some(profile) = &context.seccomp_profile {
         seccomp(profile, &path.child("seccompProfile"), errors);
     }
-}
-
-fn is_sysctl(name: &str) -> bool {
-    name.len() <= 253
-        && name.split(['.', '/']).all(|part| {
-            let edge = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-            match (part.bytes().next(), part.bytes().last()) {
-                (Some(first), Some(last)) => {
-                    edge(first)
-                        && edge(last)
-                        && part.bytes().all(|b| edge(b) || matches!(b, b'-' | b'_'))
-                }
-                _ => false,
-            }
-        })
 }
 
 fn seccomp(profile: &SeccompProfile, path: &Path, errors: &mut ErrorList) {
