@@ -15,8 +15,6 @@ pub mod logs;
 pub mod outcome;
 pub mod port_forward;
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::{Channel, OpenStream, StreamData, StreamFrame, stream_frame::Frame};
@@ -39,8 +37,6 @@ use outcome::Outcome;
 const FRAMES: usize = 16;
 /// Bytes of a page of metrics in one frame.
 const CHUNK: usize = 64 << 10;
-/// How long the last frames may take to the server.
-const LAST_FRAMES: Duration = Duration::from_secs(10);
 
 /// The room.
 #[derive(Clone, Debug)]
@@ -162,10 +158,8 @@ impl Streams {
         }
         drop(sender);
         // Dropping the call while frames are on their way would reset it, and they with it.
-        let drained = async { while let Ok(Some(_)) = incoming.message().await {} };
-        if tokio::time::timeout(LAST_FRAMES, drained).await.is_err() {
-            tracing::debug!("the control plane did not end the stream");
-        }
+        // A slow client may take any time; HTTP/2 keepalive detects a lost server.
+        while let Ok(Some(_)) = incoming.message().await {}
     }
 
     async fn target(

@@ -34,6 +34,7 @@ mod routed;
 mod servers;
 mod service_kinds;
 mod services;
+mod slow_streams;
 mod snapshot;
 mod streams;
 mod survival;

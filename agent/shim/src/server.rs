@@ -4,6 +4,7 @@
 //! changes processes, log files and `state.json`. The agent reacts to replies
 //! and events. One thread; nothing here blocks on a container.
 
+mod attached;
 mod calls;
 mod container;
 mod reap;
@@ -178,7 +179,7 @@ impl Server {
                 Token::Setup(pid) => self.advance_setup(pid),
                 Token::Output(id, source) => {
                     if let Some(container) = self.containers.get_mut(&id) {
-                        container.read_output(source);
+                        container.advance_output(source);
                     }
                 }
             }
@@ -214,8 +215,8 @@ impl Server {
             );
         }
         for (id, container) in &self.containers {
-            for (source, fd) in container.output_fds() {
-                watch(Token::Output(id.clone(), source), fd, PollFlags::IN);
+            for (source, fd, flags) in container.output_fds() {
+                watch(Token::Output(id.clone(), source), fd, flags);
             }
         }
         let timeout = self

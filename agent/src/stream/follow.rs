@@ -13,8 +13,8 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::logs::Printer;
-use super::{Hangup, Sender};
+use super::Sender;
+use super::logs::{CHUNK, PARTS, Printer, part};
 use crate::pod::worker::PodTable;
 
 /// Follows one log.
@@ -61,7 +61,7 @@ impl Follow {
         mut reader: Option<BufReader<File>>,
         printer: &mut Printer,
         sender: &Sender,
-    ) -> Result<(), Hangup> {
+    ) -> io::Result<()> {
         let mut changes = self.table.watch();
         let mut partial = Vec::new();
         loop {
@@ -70,24 +70,23 @@ impl Follow {
             let running = self.is_running();
             let mut out = Vec::new();
             let more = self.read(&mut reader, &mut partial, printer, &mut out);
-            if !out.is_empty() {
-                sender.data(Channel::Stdout, out).await?;
+            let behind = out.len() >= CHUNK;
+            if !out.is_empty() && sender.data(Channel::Stdout, out).await.is_err() {
+                return Ok(());
             }
-            match more {
-                Ok(true) => {}
-                Ok(false) => return Ok(()),
-                Err(error) => {
-                    tracing::debug!(%error, log = %self.log.display(), "following ends");
-                    return Ok(());
-                }
+            if !more? {
+                return Ok(());
+            }
+            if behind {
+                continue;
             }
             if !running {
                 return Ok(());
             }
             tokio::select! {
-                () = sender.hung_up() => return Err(Hangup),
+                () = sender.hung_up() => return Ok(()),
                 changed = changes.changed() => if changed.is_err() { return Ok(()) },
-                read = self.drain() => if read.is_err() { return Ok(()) },
+                read = self.drain() => read?,
             }
         }
     }
@@ -102,7 +101,7 @@ impl Follow {
         })
     }
 
-    /// Reads to the end, over a rotation if there was one; false when the limit is reached.
+    /// Reads one chunk or to the end, across rotations; false when the limit is reached.
     fn read(
         &self,
         reader: &mut Option<BufReader<File>>,
@@ -134,11 +133,37 @@ impl Follow {
                 if !fits {
                     return Ok(false);
                 }
+                if out.len() >= CHUNK {
+                    return Ok(true);
+                }
             }
             if !rotated {
                 return Ok(true);
             }
-            *reader = None;
+            match self.successor(open.get_ref())? {
+                Some(next) => *reader = Some(BufReader::new(next)),
+                None => return Ok(true),
+            }
+        }
+    }
+
+    /// The file written after `open`, which may be several rotations old. `None` during a
+    /// rotation, whose next step raises an inotify event.
+    fn successor(&self, open: &File) -> io::Result<Option<File>> {
+        let inode = open.metadata()?.ino();
+        let is_at = |number| {
+            part(&self.log, number)
+                .metadata()
+                .is_ok_and(|it| it.ino() == inode)
+        };
+        let number = (1..=PARTS)
+            .find(|number| is_at(*number))
+            .ok_or_else(|| io::Error::other("it was rotated away before the client read it"))?;
+        match File::open(part(&self.log, number - 1)) {
+            // Rotation renames the oldest file first: if `open` has not moved, neither has this.
+            Ok(next) => Ok(is_at(number).then_some(next)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
@@ -165,5 +190,57 @@ impl Follow {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pintle_proto::node::stream_frame::Frame;
+
+    use super::*;
+    use crate::stream::logs::Selection;
+
+    const LINES: usize = 20_000;
+
+    /// Follows a finished log from three rotations behind.
+    async fn catch_up(oldest_is_deleted: bool) -> (io::Result<()>, Vec<u8>) {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("0.log");
+        for number in 0..=3 {
+            let entry = format!("2026-01-01T00:00:00Z stdout F {number}\n");
+            std::fs::write(part(&log, number), entry.repeat(LINES)).unwrap();
+        }
+        let reader = BufReader::new(File::open(part(&log, 3)).unwrap());
+        if oldest_is_deleted {
+            std::fs::remove_file(part(&log, 3)).unwrap();
+        }
+        let follow = Follow::new(&log, PodTable::default(), "uid", "app", 0).unwrap();
+        let (sender, mut frames) = Sender::channel();
+        let mut printer = Printer::new(Selection::default());
+        let send = async move { follow.run(Some(reader), &mut printer, &sender).await };
+        let receive = async {
+            let mut all = Vec::new();
+            while let Some(Frame::Data(data)) = frames.recv().await.and_then(|it| it.frame) {
+                assert!(data.data.len() <= CHUNK);
+                all.extend(data.data);
+            }
+            all
+        };
+        tokio::join!(send, receive)
+    }
+
+    #[tokio::test]
+    async fn a_slow_follower_gets_every_rotated_file_in_bounded_frames() {
+        let (result, received) = catch_up(false).await;
+        result.unwrap();
+        let expected = ["3\n", "2\n", "1\n", "0\n"].map(|line| line.repeat(LINES));
+        assert_eq!(received, expected.concat().as_bytes());
+    }
+
+    #[tokio::test]
+    async fn a_gap_in_the_log_is_an_error() {
+        let (result, received) = catch_up(true).await;
+        assert!(result.unwrap_err().to_string().contains("rotated away"));
+        assert_eq!(received, "3\n".repeat(LINES).as_bytes());
     }
 }

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use pintle_proto::node::{Channel, LogsTarget};
 
+use super::Sender;
 use super::follow::Follow;
 use super::outcome::Outcome;
-use super::{Hangup, Sender};
 use crate::clock::Clock;
 use crate::pod::worker::{ContainerEntry, PodEntry, PodTable};
 
 /// Rotated parts that there may be.
-const PARTS: u32 = 16;
+pub(super) const PARTS: u32 = 16;
 /// Bytes gathered before they are sent.
-const CHUNK: usize = 16 * 1024;
+pub(super) const CHUNK: usize = 16 * 1024;
 
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,14 +150,19 @@ impl Printer {
     }
 }
 
+/// The file that has been rotated `number` times; 0 is the one being written.
+pub(super) fn part(log: &Path, number: u32) -> PathBuf {
+    let mut name = log.as_os_str().to_owned();
+    if number > 0 {
+        name.push(format!(".{number}"));
+    }
+    PathBuf::from(name)
+}
+
 /// A log's files, the oldest first; the last one is being written.
 pub fn parts(log: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = (1..=PARTS)
-        .map(|number| {
-            let mut name = log.as_os_str().to_owned();
-            name.push(format!(".{number}"));
-            PathBuf::from(name)
-        })
+        .map(|number| part(log, number))
         .take_while(|path| path.exists())
         .collect();
     files.reverse();
@@ -297,9 +302,9 @@ pub async fn serve(
     let limit_reached = printer.left == Some(0);
     if let Some(follow) = follow
         && !limit_reached
-        && let Err(Hangup) = follow.run(reader, &mut printer, sender).await
+        && let Err(error) = follow.run(reader, &mut printer, sender).await
     {
-        tracing::trace!("the reader has gone");
+        return Outcome::Internal(format!("failed to follow the log: {error}"));
     }
     Outcome::Success
 }

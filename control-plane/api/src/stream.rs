@@ -83,6 +83,11 @@ fn node_of(pod: &Object) -> Option<&str> {
     pod.str_at(&["spec", "nodeName"]).filter(|n| !n.is_empty())
 }
 
+/// The failure of a stream that ended before the agent's final status.
+fn truncated() -> Status {
+    Status::internal_error("the node's stream ended without a result")
+}
+
 /// The failure an agent reports, or `None` for success.
 fn failure_of(status: &[u8]) -> Option<Status> {
     let status: serde_json::Value = serde_json::from_slice(status).ok()?;

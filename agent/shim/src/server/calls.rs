@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use rustix::fs::{Mode, OFlags};
-use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{Signal, pidfd_send_signal};
 
+use super::attached::Attached;
 use super::container::{Container, Output, nonblocking, pipes};
 use super::{Caller, Server, Setup, SetupKind};
 use crate::channel;
@@ -21,9 +21,6 @@ use crate::protocol::{CallError, ContainerState, Exit, FdRole};
 use crate::rootfs;
 use crate::spec::{ContainerSpec, ExecSpec};
 use crate::sys;
-
-/// Room for a slow attached reader.
-const ATTACH_PIPE_BYTES: usize = 1024 * 1024;
 
 fn refused(step: &str) -> impl FnOnce(io::Error) -> CallError {
     move |error| CallError::Setup {
@@ -256,12 +253,8 @@ impl Server {
             .iter_mut()
             .filter(|output| output.fd.is_some())
         {
-            let (read, write) =
-                pipe_with(PipeFlags::CLOEXEC).map_err(from_errno("attach output"))?;
-            // A smaller pipe will do where the limit is lower.
-            let _limited = fcntl_setpipe_size(&write, ATTACH_PIPE_BYTES);
-            nonblocking(&write).map_err(refused("attach output"))?;
-            output.attached.push(write);
+            let (attached, read) = Attached::new().map_err(refused("attach output"))?;
+            output.attached.push(attached);
             let role = match output.source {
                 Source::Stdout => FdRole::Stdout,
                 Source::Stderr => FdRole::Stderr,

@@ -6,10 +6,12 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rustix::event::PollFlags;
 use rustix::fs::{Mode, OFlags};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Signal, pidfd_send_signal};
 
+use super::attached::Attached;
 use super::{Caller, complain};
 use crate::child::Stdio;
 use crate::log::{Lines, Log, Source};
@@ -39,7 +41,7 @@ pub(super) struct Output {
     /// None at its end.
     pub(super) fd: Option<OwnedFd>,
     pub(super) lines: Lines,
-    pub(super) attached: Vec<OwnedFd>,
+    pub(super) attached: Vec<Attached>,
 }
 
 /// A stop in progress.
@@ -61,14 +63,28 @@ impl Output {
 }
 
 impl Container {
-    pub(super) fn output_fds(&self) -> impl Iterator<Item = (Source, BorrowedFd<'_>)> {
-        self.outputs
-            .iter()
-            .filter_map(|out| Some((out.source, out.fd.as_ref()?.as_fd())))
+    /// What each stream waits for: a client that is behind, or else more output.
+    pub(super) fn output_fds(&self) -> impl Iterator<Item = (Source, BorrowedFd<'_>, PollFlags)> {
+        self.outputs.iter().filter_map(|out| {
+            Some(match out.blocked() {
+                Some(pipe) => (out.source, pipe, PollFlags::OUT),
+                None => (out.source, out.fd.as_ref()?.as_fd(), PollFlags::IN),
+            })
+        })
+    }
+
+    /// Handles the readiness of a descriptor from [`Self::output_fds`].
+    pub(super) fn advance_output(&mut self, source: Source) {
+        let output = self.outputs.iter_mut().find(|out| out.source == source);
+        if let Some(output) = output.filter(|out| out.blocked().is_some()) {
+            output.attached.retain_mut(|client| client.send(&[]));
+        } else {
+            self.read_output(source);
+        }
     }
 
     /// Moves one read's worth of output to the log and to who is attached.
-    pub(super) fn read_output(&mut self, source: Source) -> bool {
+    fn read_output(&mut self, source: Source) -> bool {
         let Some(output) = self.outputs.iter_mut().find(|out| out.source == source) else {
             return false;
         };
@@ -86,14 +102,7 @@ impl Container {
                 if let Err(error) = output.lines.push(bytes, &mut self.log) {
                     complain(&format!("log of {}: {error}", self.state.id));
                 }
-                // Attached readers must not stall the container: what does not
-                // fit their pipe (1 MiB) is lost to them.
-                output
-                    .attached
-                    .retain(|pipe| match rustix::io::write(pipe, bytes) {
-                        Ok(_) | Err(rustix::io::Errno::AGAIN) => true,
-                        Err(_) => false,
-                    });
+                output.attached.retain_mut(|client| client.send(bytes));
                 true
             }
         }
@@ -188,9 +197,17 @@ impl Container {
 }
 
 impl Output {
+    fn blocked(&self) -> Option<BorrowedFd<'_>> {
+        self.attached.iter().find_map(Attached::blocked)
+    }
+
     fn close(&mut self, log: &mut Log) {
         self.fd = None;
-        self.attached = Vec::new();
+        for client in self.attached.drain(..) {
+            if let Err(error) = client.finish() {
+                complain(&format!("failed to flush attached output: {error}"));
+            }
+        }
         if let Err(error) = self.lines.finish(log) {
             complain(&format!("log: {error}"));
         }

@@ -4,11 +4,11 @@
 //! Changes no state; [`super::spdy`] speaks on it.
 
 use std::io;
+use std::time::Duration;
 
 use axum::body::Bytes;
 use futures_util::{Sink, SinkExt as _, Stream, StreamExt as _};
-use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Error, Message};
@@ -17,15 +17,36 @@ use tokio_util::io::ReaderStream;
 
 /// Bytes read at once.
 const CHUNK: usize = 32 * 1024;
+/// How long a client may take to read the end of a stream: the kubelet's default
+/// `streamingConnectionIdleTimeout`.
+const LINGER_TIMEOUT: Duration = Duration::from_hours(4);
+
+/// An upgraded connection.
+pub(super) trait Connection: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
+
+/// Half-closes the connection and discards input until the client closes its side.
+///
+/// A closed socket answers any input, such as a ping, with a reset, which destroys the output
+/// that the client has not read yet (RFC 9112, section 9.6).
+pub(super) async fn linger(mut connection: impl Connection) {
+    let closed = async {
+        connection.shutdown().await?;
+        tokio::io::copy(&mut connection, &mut tokio::io::sink()).await
+    };
+    let result = tokio::time::timeout(LINGER_TIMEOUT, closed).await;
+    tracing::trace!(?result, "upgraded connection closed");
+}
 
 /// The connection itself.
 pub(super) fn direct(
-    upgraded: Upgraded,
+    connection: impl Connection,
 ) -> (
     impl Stream<Item = io::Result<Bytes>>,
     impl Sink<Bytes, Error = io::Error>,
 ) {
-    let (reader, writer) = tokio::io::split(TokioIo::new(upgraded));
+    let (reader, writer) = tokio::io::split(connection);
     (
         ReaderStream::with_capacity(reader, CHUNK),
         FramedWrite::new(writer, BytesCodec::new()),
@@ -34,12 +55,12 @@ pub(super) fn direct(
 
 /// The payload of the connection's WebSocket messages.
 pub(super) async fn in_websocket(
-    upgraded: Upgraded,
+    connection: impl Connection,
 ) -> (
     impl Stream<Item = io::Result<Bytes>>,
     impl Sink<Bytes, Error = Error>,
 ) {
-    let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
+    let socket = WebSocketStream::from_raw_socket(connection, Role::Server, None).await;
     let (sink, source) = socket.split();
     let source = source.filter_map(|message| async move {
         match message {

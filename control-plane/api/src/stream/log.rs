@@ -11,10 +11,9 @@ use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::stream_frame::Frame;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 
-use super::{NodeProxy, NodeStream, failure_of, node_of, options};
+use super::{NodeProxy, NodeStream, failure_of, node_of, options, truncated};
 
 /// A refusal by the agent that comes this soon becomes the response's status; after it, the
 /// response has begun.
@@ -43,7 +42,7 @@ pub(super) async fn serve(
         },
         Some(Frame::Data(data)) => Ok(text(Body::from_stream(bytes(Some(data.data), stream)))),
         Some(_) => Ok(text(Body::from_stream(bytes(None, stream)))),
-        None => Ok(text(Body::empty())),
+        None => Err(truncated()),
     }
 }
 
@@ -60,14 +59,14 @@ fn bytes(
     first: Option<Bytes>,
     stream: NodeStream,
 ) -> impl Stream<Item = Result<Bytes, Status>> + Send {
-    // Held so that the agent does not take the call as ended by us.
-    let frames_out = stream.frames_out;
-    let rest = ReceiverStream::new(stream.frames_in).filter_map(move |frame| {
-        let _open = &frames_out;
-        match frame.frame {
-            Some(Frame::Data(data)) => Some(Ok(data.data)),
-            Some(Frame::Status(status)) => failure_of(&status).map(Err),
-            _ => None,
+    // An error aborts the response, so the client cannot mistake part of a log for all of it.
+    let rest = futures_util::stream::try_unfold(stream, |mut stream| async move {
+        loop {
+            match stream.frames_in.recv().await.ok_or_else(truncated)?.frame {
+                Some(Frame::Data(data)) => return Ok(Some((data.data, stream))),
+                Some(Frame::Status(status)) => return failure_of(&status).map_or(Ok(None), Err),
+                _ => {}
+            }
         }
     });
     tokio_stream::iter(first.map(Ok)).chain(rest)
@@ -113,7 +112,7 @@ mod tests {
         let pod = Object::from_value(pod).unwrap();
         let response = serve(&Node(frames), &pod, "container=a").await?;
         let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
-        Ok(String::from_utf8(body.unwrap().to_vec()).unwrap())
+        Ok(String::from_utf8(body.map_err(Status::internal_error)?.to_vec()).unwrap())
     }
 
     fn running() -> serde_json::Value {
@@ -129,7 +128,14 @@ mod tests {
         let success = Frame::Status(Bytes::from_static(br#"{"status":"Success"}"#));
         let frames = vec![data("one\n"), data("two\n"), success];
         assert_eq!(log_of(running(), frames).await.unwrap(), "one\ntwo\n");
-        assert_eq!(log_of(running(), vec![]).await.unwrap(), "");
+    }
+
+    #[tokio::test]
+    async fn a_log_without_a_final_status_is_an_error() {
+        for frames in [vec![], vec![data("one\n")]] {
+            let status = log_of(running(), frames).await.unwrap_err();
+            assert!(status.message.contains("ended without a result"));
+        }
     }
 
     #[tokio::test]

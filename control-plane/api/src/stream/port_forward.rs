@@ -11,7 +11,7 @@ use ::http::{Request, Response};
 use axum::body::{Body, Bytes};
 use hyper::rt::Executor as _;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
 use pintle_proto::node::open_stream::Target;
@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use super::spdy::{self, SpdyStream};
 use super::upgrade::{self, Transport};
-use super::{NodeProxy, NodeStream, channels, failure_of, node_of};
+use super::{NodeProxy, NodeStream, channels, failure_of, node_of, truncated};
 
 const OVER_WEBSOCKET: [&str; 1] = ["SPDY/3.1+portforward.k8s.io"];
 const OVER_SPDY: [&str; 1] = ["portforward.k8s.io"];
@@ -71,11 +71,11 @@ async fn run(upgrade: OnUpgrade, transport: Transport, forwarder: Forwarder) {
     let pairs = forwarder.pair(streams);
     match transport {
         Transport::Spdy => {
-            let (source, sink) = channels::direct(upgraded);
+            let (source, sink) = channels::direct(TokioIo::new(upgraded));
             tokio::join!(spdy::serve(source, sink, accepted), pairs);
         }
         Transport::WebSocket => {
-            let (source, sink) = channels::in_websocket(upgraded).await;
+            let (source, sink) = channels::in_websocket(TokioIo::new(upgraded)).await;
             tokio::join!(spdy::serve(source, sink, accepted), pairs);
         }
     }
@@ -116,7 +116,8 @@ impl Forwarder {
         let port: u16 = data.header("port").parse().unwrap_or_default();
         let failure = match self.open(port).await {
             Ok(stream) => carry(data, stream).await,
-            Err(status) => Some(status),
+            // The client reads the error stream only after the data stream has ended.
+            Err(status) => data.outgoing.finish().await.ok().map(|()| status),
         };
         let told = match failure {
             Some(status) => {
@@ -177,7 +178,7 @@ async fn carry(data: SpdyStream, node: NodeStream) -> Option<Status> {
         std::future::pending::<()>().await;
     };
     let from_pod = async {
-        let (mut failure, mut finished) = (None, false);
+        let (mut failure, mut finished) = (Some(truncated()), false);
         while let Some(frame) = frames_in.recv().await {
             let passed_on = match frame.frame {
                 Some(Frame::Data(data)) => outgoing.send(data.data).await,

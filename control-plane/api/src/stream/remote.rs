@@ -13,7 +13,7 @@ use axum::body::{Body, Bytes};
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt as _, StreamExt as _};
 use hyper::rt::Executor as _;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
@@ -22,14 +22,16 @@ use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::{Channel, StreamData, StreamFrame, TerminalSize};
 use serde::Deserialize;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
+use super::channels::{self, Connection};
 use super::spdy::{self, SpdyStream};
 use super::upgrade::{self, Transport};
-use super::{NodeProxy, NodeStream, channels, node_of};
+use super::{NodeProxy, NodeStream, node_of, truncated};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -46,8 +48,13 @@ const OVER_SPDY: [&str; 1] = ["v4.channel.k8s.io"];
 const CLIENT_STARTS: Duration = Duration::from_millis(10);
 /// A SPDY client has this long to open its streams.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
-
-type Socket = WebSocketStream<TokioIo<Upgraded>>;
+/// kubectl gives up after a minute without a pong, but its pings queue behind stdin and the pongs
+/// behind output. Unsolicited pongs (RFC 6455, section 5.5.3) keep a slow transfer alive: one per
+/// [`PONG_BYTES`] of output, and one per interval.
+const PONG_INTERVAL: Duration = Duration::from_secs(20);
+const PONG_BYTES: usize = 64 << 10;
+/// How long a process may take to read the stdin that was in flight when its client closed.
+const STDIN_DRAIN_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The streams a request asked for.
 #[derive(Debug, Clone, Copy)]
@@ -120,36 +127,69 @@ async fn run(upgrade: OnUpgrade, transport: Transport, stream: NodeStream, wante
     let Some(upgraded) = upgrade::upgraded(upgrade).await else {
         return;
     };
+    let connection = TokioIo::new(upgraded);
     match transport {
-        Transport::WebSocket => over_websocket(upgraded, stream, wanted).await,
-        Transport::Spdy => over_spdy(upgraded, stream, wanted).await,
+        Transport::WebSocket => over_websocket(connection, stream, wanted).await,
+        Transport::Spdy => over_spdy(connection, stream, wanted).await,
     }
 }
 
-async fn over_websocket(upgraded: Upgraded, stream: NodeStream, wanted: Wanted) {
-    let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
+async fn over_websocket(mut connection: impl Connection, mut stream: NodeStream, wanted: Wanted) {
+    let socket = WebSocketStream::from_raw_socket(&mut connection, Role::Server, None).await;
     let (sink, source) = socket.split();
     let output = async {
         tokio::time::sleep(CLIENT_STARTS).await;
-        to_client(sink, stream.frames_in, wanted.first_output()).await;
+        to_client(sink, &mut stream.frames_in, wanted.first_output()).await;
     };
     // The node's side decides when it is over; a client that leaves ends both.
-    tokio::select! {
-        () = output => {}
-        () = to_node(source, stream.frames_out) => {}
+    let closed_by_client = tokio::select! {
+        () = output => false,
+        closed = to_node(source, &stream.frames_out) => closed,
+    };
+    let node = async move {
+        if closed_by_client && wanted.stdin && !wanted.tty {
+            drain_stdin(stream).await;
+        }
+    };
+    tokio::join!(node, channels::linger(connection));
+}
+
+/// Keeps the node's stream open until the process has read its stdin and exited. A v4 client can
+/// end stdin only by closing the WebSocket.
+async fn drain_stdin(mut stream: NodeStream) {
+    let close = forward(&stream.frames_out, Frame::Close(Channel::Stdin.into()));
+    let exit = async { while stream.frames_in.recv().await.is_some() {} };
+    let drained = futures_util::future::join(close, exit);
+    if tokio::time::timeout(STDIN_DRAIN_TIMEOUT, drained)
+        .await
+        .is_err()
+    {
+        tracing::debug!("the process outlived its client");
     }
 }
 
 async fn to_client(
-    mut sink: SplitSink<Socket, Message>,
-    mut frames: mpsc::Receiver<StreamFrame>,
+    mut sink: SplitSink<WebSocketStream<impl Connection>, Message>,
+    frames: &mut mpsc::Receiver<StreamFrame>,
     first_output: u8,
 ) {
     if sink.send(message(first_output, &[])).await.is_err() {
         return;
     }
     let mut finished = false;
-    while let Some(frame) = frames.recv().await {
+    let (mut pong_at, mut since_pong) = (Instant::now() + PONG_INTERVAL, 0);
+    loop {
+        if since_pong >= PONG_BYTES || pong_at <= Instant::now() {
+            if sink.send(Message::Pong(Bytes::new())).await.is_err() {
+                return;
+            }
+            (pong_at, since_pong) = (Instant::now() + PONG_INTERVAL, 0);
+        }
+        let frame = match tokio::time::timeout_at(pong_at, frames.recv()).await {
+            Ok(Some(frame)) => frame,
+            Ok(None) => break,
+            Err(_elapsed) => continue,
+        };
         let message = match frame.frame {
             Some(Frame::Data(data)) if data.channel() == Channel::Stderr => {
                 message(STDERR, &data.data)
@@ -161,6 +201,7 @@ async fn to_client(
             }
             _ => continue,
         };
+        since_pong += message.len();
         if sink.send(message).await.is_err() {
             return;
         }
@@ -183,31 +224,34 @@ async fn to_client(
 
 /// The Status for a stream whose agent was lost.
 fn no_result() -> Bytes {
-    let status = Status::internal_error("the node's stream ended without a result");
-    Bytes::from(serde_json::to_vec(&status).unwrap_or_default())
+    Bytes::from(serde_json::to_vec(&truncated()).unwrap_or_default())
 }
 
-async fn to_node(mut source: SplitStream<Socket>, frames: mpsc::Sender<StreamFrame>) {
+/// Forwards the client's messages; true if it ended with a close frame.
+async fn to_node(
+    mut source: SplitStream<WebSocketStream<impl Connection>>,
+    frames: &mpsc::Sender<StreamFrame>,
+) -> bool {
     while let Some(Ok(message)) = source.next().await {
         let bytes = match message {
             Message::Binary(bytes) => bytes,
             Message::Text(text) => Bytes::from(text),
-            Message::Close(_) => return,
+            Message::Close(_) => return true,
             Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
         };
         let Some(frame) = frame(&bytes) else {
             continue;
         };
-        send_or_wait(&frames, frame).await;
+        forward(frames, frame).await;
     }
+    false
 }
 
-/// Sends a frame to the node. When the node's side is done, its last words are still on their
-/// way to the client: wait to be cancelled.
-async fn send_or_wait(frames: &mpsc::Sender<StreamFrame>, frame: Frame) {
+/// Sends a frame to the node, or discards it if the process has exited.
+async fn forward(frames: &mpsc::Sender<StreamFrame>, frame: Frame) {
     let frame = StreamFrame { frame: Some(frame) };
     if frames.send(frame).await.is_err() {
-        std::future::pending::<()>().await;
+        tracing::trace!("input after the end of the node's stream");
     }
 }
 
@@ -253,8 +297,13 @@ fn frame(message: &Bytes) -> Option<Frame> {
     }
 }
 
-async fn over_spdy(upgraded: Upgraded, stream: NodeStream, wanted: Wanted) {
-    let (source, sink) = channels::direct(upgraded);
+async fn over_spdy(mut connection: impl Connection, stream: NodeStream, wanted: Wanted) {
+    spdy_session(&mut connection, stream, wanted).await;
+    channels::linger(connection).await;
+}
+
+async fn spdy_session(connection: impl Connection, stream: NodeStream, wanted: Wanted) {
+    let (source, sink) = channels::direct(connection);
     let (accepted, streams) = mpsc::channel(8);
     let session = async {
         let opened = tokio::time::timeout(STREAMS_TIMEOUT, Opened::collect(streams, wanted));
@@ -325,9 +374,9 @@ impl Opened {
         let input = async {
             if let Some(stream) = &mut in_ {
                 while let Some(bytes) = stream.incoming.recv().await {
-                    send_or_wait(&frames_out, stdin(bytes)).await;
+                    forward(&frames_out, stdin(bytes)).await;
                 }
-                send_or_wait(&frames_out, Frame::Close(Channel::Stdin.into())).await;
+                forward(&frames_out, Frame::Close(Channel::Stdin.into())).await;
             }
             std::future::pending::<()>().await;
         };
@@ -335,7 +384,7 @@ impl Opened {
             if let Some(stream) = &mut sizes {
                 while let Some(bytes) = stream.incoming.recv().await {
                     if let Some(frame) = resize(&bytes) {
-                        send_or_wait(&frames_out, frame).await;
+                        forward(&frames_out, frame).await;
                     }
                 }
             }
@@ -362,6 +411,11 @@ async fn output(
     stderr: Option<&SpdyStream>,
     mut frames: mpsc::Receiver<StreamFrame>,
 ) {
+    // client-go takes an empty error stream for success, even when the connection broke. Leading
+    // whitespace leaves the final Status valid JSON and makes a missing one a decoding error.
+    if error.outgoing.send(Bytes::from_static(b" ")).await.is_err() {
+        return;
+    }
     let mut result = None;
     while let Some(frame) = frames.recv().await {
         let (stream, bytes) = match frame.frame {
@@ -390,6 +444,9 @@ async fn output(
         tracing::trace!("the client left before the result");
     }
 }
+
+#[cfg(test)]
+mod drain_tests;
 
 #[cfg(test)]
 mod tests {

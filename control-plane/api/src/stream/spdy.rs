@@ -5,7 +5,7 @@
 //! streams it hands out. There is no flow control in Kubernetes' clients: a reader that is slow
 //! holds up its connection, never memory.
 
-mod frame;
+pub(super) mod frame;
 
 use std::collections::HashMap;
 use std::io;

@@ -16,11 +16,11 @@ const MAX_HEADERS: usize = 64 * 1024;
 const FIN: u8 = 0x01;
 
 /// Names and values of a header block, lowercase names.
-pub(super) type Headers = Vec<(String, String)>;
+pub(crate) type Headers = Vec<(String, String)>;
 
 /// A frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Frame {
+pub(crate) enum Frame {
     /// Opens a stream.
     SynStream {
         id: u32,
@@ -43,7 +43,7 @@ pub(super) enum Frame {
 
 /// The peer does not speak SPDY/3.1.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub(super) enum FrameError {
+pub(crate) enum FrameError {
     /// Another version.
     #[error("SPDY version {0} is not 3")]
     Version(u16),
@@ -104,13 +104,13 @@ fn length(length: usize) -> u32 {
 }
 
 /// Splits received bytes into frames.
-pub(super) struct Decoder {
+pub(crate) struct Decoder {
     buffer: BytesMut,
     inflate: Decompress,
 }
 
 impl Decoder {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             buffer: BytesMut::new(),
             inflate: Decompress::new(true),
@@ -118,12 +118,12 @@ impl Decoder {
     }
 
     /// Adds received bytes.
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
     /// The next whole frame, or `None` until more bytes come.
-    pub(super) fn next(&mut self) -> Result<Option<Frame>, FrameError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         let Some(&head) = self.buffer.first_chunk::<8>() else {
             return Ok(None);
         };
@@ -252,12 +252,12 @@ fn parse_headers(mut block: &[u8]) -> Option<Headers> {
 }
 
 /// Turns frames into bytes.
-pub(super) struct Encoder {
+pub(crate) struct Encoder {
     deflate: Compress,
 }
 
 impl Encoder {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut deflate = Compress::new(Compression::fast(), true);
         if let Err(error) = deflate.set_dictionary(&dictionary()) {
             // Only a stream already in use refuses a dictionary.
@@ -267,7 +267,7 @@ impl Encoder {
     }
 
     /// The bytes of a frame.
-    pub(super) fn encode(&mut self, frame: &Frame) -> Bytes {
+    pub(crate) fn encode(&mut self, frame: &Frame) -> Bytes {
         match frame {
             Frame::SynStream { id, fin, headers } => {
                 let mut payload = id.to_be_bytes().to_vec();

@@ -1,0 +1,76 @@
+//! The pipe that carries a container's output to one attached client.
+//!
+//! Output that does not fit is kept, and the shim stops reading that stream until it is written:
+//! a slow client slows the container down and loses nothing. The shim itself never blocks.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use rustix::io::Errno;
+use rustix::pipe::{PipeFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with};
+
+use super::container::nonblocking;
+
+/// The write end of the pipe, and the output that waits for it.
+pub(super) struct Attached {
+    pipe: OwnedFd,
+    backlog: Vec<u8>,
+}
+
+impl Attached {
+    /// Creates the pipe; the descriptor is its read end.
+    pub(super) fn new() -> io::Result<(Self, OwnedFd)> {
+        let (read, pipe) = pipe_with(PipeFlags::CLOEXEC)?;
+        nonblocking(&pipe)?;
+        let backlog = Vec::new();
+        Ok((Self { pipe, backlog }, read))
+    }
+
+    /// The pipe, while it is too full for the backlog.
+    pub(super) fn blocked(&self) -> Option<BorrowedFd<'_>> {
+        (!self.backlog.is_empty()).then(|| self.pipe.as_fd())
+    }
+
+    /// Appends to the backlog and writes as much as fits; false once the client has detached.
+    pub(super) fn send(&mut self, bytes: &[u8]) -> bool {
+        self.backlog.extend_from_slice(bytes);
+        match rustix::io::write(&self.pipe, &self.backlog) {
+            Ok(written) => {
+                self.backlog.drain(..written);
+                true
+            }
+            Err(error) => matches!(error, Errno::AGAIN | Errno::INTR),
+        }
+    }
+
+    /// Grows the pipe to hold the backlog, which the client can then read after the shim is gone.
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        if !self.backlog.is_empty() {
+            let capacity = fcntl_getpipe_size(&self.pipe)? + self.backlog.len();
+            fcntl_setpipe_size(&self.pipe, capacity)?;
+            self.send(&[]);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use super::*;
+
+    #[test]
+    fn the_backlog_can_be_read_after_the_container_has_exited() {
+        let (mut attached, read) = Attached::new().unwrap();
+        let output: Vec<u8> = (0..251).cycle().take(300_000).collect();
+        assert!(output.chunks(5000).all(|chunk| attached.send(chunk)));
+        assert!(attached.blocked().is_some());
+        attached.finish().unwrap();
+        let mut received = Vec::new();
+        std::fs::File::from(read)
+            .read_to_end(&mut received)
+            .unwrap();
+        assert_eq!(received, output);
+    }
+}
