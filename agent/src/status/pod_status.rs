@@ -77,6 +77,11 @@ pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> Po
         status.resize.clone_from(&known.resize);
     }
     status.conditions = Some(conditions(machine, &status, phase, now));
+    // The kubelet reports no containers for a pod that it rejects, so kubectl shows the reason.
+    if facts.never_ran() && status.reason.as_deref() == Some("SysctlForbidden") {
+        status.init_container_statuses = None;
+        status.container_statuses = None;
+    }
     status
 }
 

@@ -451,6 +451,7 @@ async fn a_forbidden_sysctl_fails_the_pod_without_a_sandbox() {
         status.message.unwrap(),
         r#"Pod was rejected: forbidden sysctl: "net.core.somaxconn" not allowlisted"#
     );
+    assert_eq!(status.container_statuses, None);
     assert!(!bench.world.calls().contains(&"run sandbox".to_owned()));
 }
 
