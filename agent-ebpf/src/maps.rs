@@ -556,7 +556,7 @@ pub(crate) fn has_port(ports: u32, protocol: u16, port: u16) -> bool {
         protocol,
         port,
     };
-    PORTS.get(&Key::new(PortKey::PREFIX + 16, port)).is_some()
+    PORTS.get(Key::new(PortKey::PREFIX + 16, port)).is_some()
 }
 
 /// What was decided of a flow. It may be written to: should the element be reused meanwhile, the

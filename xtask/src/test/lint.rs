@@ -51,6 +51,8 @@ pub(super) fn clippy_bpf(workspace: &Path) -> Result<()> {
     run(Command::new("cargo")
         .args(["clippy", "--locked", "--quiet", "--", "--deny", "warnings"])
         .env("CARGO_TARGET_DIR", target_dir(workspace).join("bpf-clippy"))
+        // The programs use unstable features.
+        .env("RUSTC_BOOTSTRAP", "1")
         .current_dir(workspace.join("agent-ebpf")))
 }
 
