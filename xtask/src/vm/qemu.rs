@@ -20,7 +20,8 @@ pub(super) fn machine(workspace: &Path, kernel: &Path, parameters: &str) -> Resu
     let mut qemu = program(workspace)?;
     qemu.args(["-accel", "tcg,thread=multi", "-m", "3072", "-smp", "2"])
         // QEMU before 8.0 gets the flags wrong after `cmpxchg16b`, which crashes Linux 6.12.
-        .args(["-cpu", "max,-cx16"])
+        // Five-level paging and `rep movsb`, which ERMS advertises, are slow to emulate.
+        .args(["-cpu", "max,-cx16,-la57,-erms"])
         .args(["-nographic", "-no-reboot", "-nic", "none", "-kernel"])
         .arg(kernel)
         .arg("-append")

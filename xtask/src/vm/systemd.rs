@@ -22,7 +22,7 @@ const PACKAGES: &str = "busybox,ca-certificates,dbus,iproute2,kmod,systemd-sysv,
 /// Debian's cloud kernel has NVMe and ext4 built in, so it needs no initramfs.
 const KERNEL_PARAMETERS: &str = "root=/dev/nvme0n1 rootwait rw systemd.show_status=false \
     systemd.mask=serial-getty@ttyS0.service systemd.mask=getty.target systemd.mask=timers.target \
-    systemd.wants=vm-test.service";
+    systemd.wants=vm-test.service mitigations=off";
 
 /// Packages `pintle`, boots the VM and fails unless every check of the guest passed.
 pub(crate) fn run_systemd(workspace: &Path, pintle: &Path) -> Result<()> {
