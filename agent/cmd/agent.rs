@@ -83,6 +83,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
         run_dir.undo();
         return Err(error.into());
     }
+    pintle_agent::formats::check(&agent_dir, &settings.run_dir)?;
     settings.save()?;
     let agent = Agent::build(config).await?;
     node::serve(settings, None, agent, started_at, ready).await

@@ -72,6 +72,8 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
         return Err(error.into());
     }
     node::directory("data-dir", &settings.data_dir)?;
+    // Before the store or the settings of a newer release are written to.
+    pintle_agent::formats::check(&settings.data_dir.join("agent"), &settings.run_dir)?;
 
     let control_plane = ControlPlane::build(control_plane_config(&settings)).await?;
     settings.save()?;

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cgroup::{CgroupError, CgroupTree};
 use crate::clock::Clock;
 use crate::config::AgentConfig;
+use crate::formats::{self, FormatError};
 use crate::image::{ImageConfig, ImageError, ImageStore, Mirror};
 use crate::network::{CidrError, NetworkError};
 use crate::node::{
@@ -57,6 +58,9 @@ pub enum AgentError {
         /// What the kernel said.
         source: std::io::Error,
     },
+    /// The state on this node is in an unsupported format.
+    #[error(transparent)]
+    Format(#[from] FormatError),
     /// The cgroup tree cannot be made.
     #[error("cannot prepare cgroups")]
     Cgroup(#[from] CgroupError),
@@ -149,6 +153,7 @@ fn create_directory(path: PathBuf) -> Result<(), AgentError> {
 impl Agent {
     /// Prepares every room; touches no pod.
     pub async fn build(config: AgentConfig) -> Result<Self, AgentError> {
+        formats::check(&config.agent_dir(), &config.run_dir)?;
         for path in [
             config.agent_dir(),
             config.pods_dir(),
@@ -157,6 +162,7 @@ impl Agent {
         ] {
             create_directory(path)?;
         }
+        formats::record(&config.agent_dir())?;
         let clock = Clock::system();
         let cgroups = CgroupTree::build(&cgroup_root(&config))?;
         let runtime = Runtime::build(runtime_config(&config, cgroups))?;
@@ -524,8 +530,8 @@ impl Agent {
             component: "node".to_owned(),
             name: "address".to_owned(),
             health: CheckHealth::Degraded.into(),
-            detail: format!("{own} lies in the cluster's range {range}"),
-            hint: "pods or Services may have the same addresses; give the machine one outside of the cluster's ranges"
+            detail: format!("{own} is inside the cluster CIDR {range}"),
+            hint: "the address may conflict with a pod or Service; move the node outside the pod and Service CIDRs"
                 .to_owned(),
         })
     }

@@ -27,6 +27,8 @@ pub mod cni;
 pub mod config;
 pub mod describe;
 pub mod dns;
+mod durable;
+pub mod formats;
 pub mod image;
 pub mod network;
 pub mod node;

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::spec::{ContainerSpec, ExecSpec};
 
+/// Format version of a sandbox's files and of its shim's messages. A shim keeps its version for
+/// the life of its pod, across upgrades of the agent.
+pub const FORMAT: u64 = 1;
 /// Longest frame either side accepts (environments can carry whole ConfigMaps).
 pub const MAX_FRAME: usize = 16 * 1024 * 1024;
 /// Socket in the sandbox's directory.
@@ -23,10 +26,18 @@ pub const STATE_FILE: &str = "state.json";
 /// What the agent leaves for the shim in [`SANDBOX_FILE`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
+    /// The [`FORMAT`] of the binary that started the shim.
+    #[serde(default = "unmarked_format")]
+    pub format: u64,
     /// The sandbox as asked for.
     pub spec: crate::spec::SandboxSpec,
     /// Absolute path of the pod's cgroup.
     pub cgroup: std::path::PathBuf,
+}
+
+/// Pintle 0.1.0 wrote no version.
+fn unmarked_format() -> u64 {
+    1
 }
 
 /// A request with the id its reply will carry.

@@ -14,7 +14,7 @@ use crate::config::AgentConfig;
 use crate::describe;
 use crate::runtime::{ContainerStatus, Runtime, SandboxState};
 use crate::volume::mounted;
-use crate::{dns, network, service};
+use crate::{dns, formats, network, service};
 
 /// SIGTERM.
 const TERM: i32 = 15;
@@ -42,6 +42,7 @@ impl Agent {
 /// What [`Agent::teardown`] does, when no agent runs: finds by its marks whatever an instance
 /// left on the host and removes it.
 pub async fn cleanup_host(config: &AgentConfig, progress: Progress<'_>) -> Result<(), AgentError> {
+    formats::check(&config.agent_dir(), &config.run_dir)?;
     let cgroups = CgroupTree::build(&cgroup_root(config))?;
     let runtime = Runtime::build(runtime_config(config, cgroups))?;
     runtime.adopt().await?;

@@ -275,6 +275,16 @@ mod tests {
     }
 
     #[test]
+    fn version_1_leases_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Ipam::open(dir.path(), cidr("10.244.0.0/24")).unwrap();
+        std::fs::write(dir.path().join("last-lease"), b"10.244.0.7\n").unwrap();
+        assert_eq!(open().lease("new").unwrap(), Ipv4Addr::new(10, 244, 0, 8));
+        std::fs::write(dir.path().join("leases/old"), b"10.244.0.2\n").unwrap();
+        assert_eq!(open().get("old"), Some(Ipv4Addr::new(10, 244, 0, 2)));
+    }
+
+    #[test]
     fn the_same_pod_keeps_its_address_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let mut ipam = Ipam::open(dir.path(), cidr("10.244.0.0/24")).unwrap();

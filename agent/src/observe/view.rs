@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::maps::{LiveMaps, MapsError};
 use super::names::{Names, PortOwner, protocol_name};
 use super::rules::{Rule, RuleSets};
+use crate::formats::{self, FormatError};
 use crate::network::{Direction, Explainer, isolating};
 use crate::session::ClusterState;
 use crate::session::checkpoint::{self, CheckpointError};
@@ -32,6 +33,9 @@ pub enum ViewError {
     /// The node's copy of the cluster cannot be read.
     #[error(transparent)]
     Names(#[from] CheckpointError),
+    /// The state on this node is in an unsupported format.
+    #[error(transparent)]
+    Format(#[from] FormatError),
 }
 
 /// See the module's description.
@@ -129,6 +133,7 @@ impl View {
     /// `agent_dir`.
     pub fn open(bpffs_dir: &Path, agent_dir: &Path) -> Result<Self, ViewError> {
         let maps = LiveMaps::open(bpffs_dir)?;
+        formats::check_data(agent_dir)?;
         let state = checkpoint::read(&agent_dir.join(checkpoint::FILE))?;
         Ok(Self::new(maps, state))
     }

@@ -181,6 +181,7 @@ pub(super) fn write_orders(
     }
     let file = dir.join(SANDBOX_FILE);
     let orders = SandboxFile {
+        format: pintle_shim::protocol::FORMAT,
         spec: spec.clone(),
         cgroup: cgroup.to_owned(),
     };

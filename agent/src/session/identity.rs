@@ -5,9 +5,7 @@
 //! that no crash leaves a key with another key's certificate. While a machine joins it holds the
 //! key alone. Reacts next: the [`channel`](super::channel), which authenticates with them.
 
-use std::fs::File;
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -300,25 +298,10 @@ fn remove(path: PathBuf) -> Result<(), IdentityError> {
 
 /// Replaces a file as a whole, durably; readable by its owner only.
 pub(super) fn write(path: &Path, content: &[u8]) -> Result<(), IdentityError> {
-    let failed = |source| IdentityError::Write {
+    crate::durable::replace(path, content).map_err(|source| IdentityError::Write {
         path: path.to_path_buf(),
         source,
-    };
-    let temporary = path.with_extension("new");
-    let mut file = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)
-        .map_err(failed)?;
-    file.write_all(content).map_err(failed)?;
-    file.sync_all().map_err(failed)?;
-    std::fs::rename(&temporary, path).map_err(failed)?;
-    let directory = path.parent().unwrap_or_else(|| Path::new("/"));
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(failed)
+    })
 }
 
 #[cfg(test)]
