@@ -1,7 +1,7 @@
 //! Clusters of several machines: network namespaces on one link, real `pintle` processes in
 //! them, the real kubectl, as root.
 //!
-//! They run one after another (see `harness::node`) and clean up, so a second run sees the same
+//! Each runs in its own process (see `harness::node`) and cleans up, so a second run sees the same
 //! machine.
 
 #![allow(
@@ -39,6 +39,7 @@ mod snapshot;
 mod streams;
 mod survival;
 mod traffic;
+mod upgrade;
 mod virtual_machine;
 
 /// What the stories share.

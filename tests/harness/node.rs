@@ -2,8 +2,8 @@
 //! of its own, so that nothing of the machine's is touched and several can follow each other.
 //!
 //! The calling thread itself moves into the namespace and the whole test process into the
-//! cgroup: what it starts and the sockets it opens are then "on the node". Tests of one binary
-//! must therefore run one after another (`--test-threads=1`, which `cargo xtask test` gives).
+//! cgroup: what it starts and the sockets it opens are then "on the node". Each test therefore
+//! needs a process of its own, as nextest gives it (or `cargo test -- --test-threads=1`).
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -137,8 +137,13 @@ impl Node {
     /// Puts another file in the place of the node's program, as an upgrade does; what runs goes on
     /// with the one that it has.
     pub fn install(&mut self) {
+        self.install_from(&pintle_binary());
+    }
+
+    /// Like [`Node::install`], with a binary other than the one under test.
+    pub fn install_from(&mut self, binary: &Path) {
         let (new, path) = (self.path("pintle.new"), self.path("pintle"));
-        fs::copy(pintle_binary(), &new).expect("copied");
+        fs::copy(binary, &new).expect("copied");
         fs::rename(new, &path).expect("installed");
         self.binary = path;
     }
@@ -691,7 +696,7 @@ pub fn walk(root: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The binary under test: the release one when `cargo xtask test` names it, else Cargo's.
+/// The binary under test: the release one when `cargo xtask test --full` names it, else Cargo's.
 pub fn pintle_binary() -> PathBuf {
     std::env::var_os("PINTLE_BIN").map_or_else(
         || PathBuf::from(env!("CARGO_BIN_EXE_pintle")),

@@ -1,0 +1,297 @@
+//! Upgrades from the previous release, whose binary `PINTLE_RELEASED_BIN` names
+//! (`cargo xtask released` builds it and prints the path).
+//!
+//! To extend the tests, add objects to `tests/manifests/upgrade.yaml`: [`Inventory`] finds and
+//! compares them. Checks that hold at every stage go in [`Cluster::assert_undisturbed`], and those
+//! that change the cluster in [`Cluster::assert_manageable`].
+
+mod inventory;
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use nix::sys::signal::Signal;
+
+use crate::harness::node::{Lan, Node, run, text};
+use crate::joining::{page, says};
+use crate::network_policy::apply;
+use crate::node_failure::join;
+use crate::servers::{prepare, refused};
+use crate::traffic::{Place, Traffic, in_vain, pages};
+use inventory::Inventory;
+
+const MANIFESTS: [&str; 2] = [
+    include_str!("../manifests/web.yaml"),
+    include_str!("../manifests/upgrade.yaml"),
+];
+const VOLUMES_POD: &str = include_str!("../manifests/upgrade-volumes.yaml");
+const NODES: [&str; 2] = ["server1", "node2"];
+/// A copy of the kubeconfig as the release wrote it.
+const OLD_KUBECONFIG: &str = "kubeconfig.released";
+
+/// A server and an agent. The test's thread stays in the server's network namespace.
+struct Cluster {
+    agent: Node,
+    server: Node,
+    lan: Lan,
+}
+
+fn released_binary() -> PathBuf {
+    let path = std::env::var_os("PINTLE_RELEASED_BIN");
+    path.expect("PINTLE_RELEASED_BIN, from `cargo xtask released`")
+        .into()
+}
+
+impl Cluster {
+    /// Starts both nodes with the released binary and waits until the workloads run.
+    fn released() -> Option<Self> {
+        let lan = Lan::new()?;
+        let mut server = prepare(&lan, 1, "")?;
+        server.install_from(&released_binary());
+        server.up();
+        server.import_images();
+        fs::copy(server.path("kubeconfig"), server.path(OLD_KUBECONFIG)).unwrap();
+        let mut agent = Node::prepare_on(&lan, NODES[1], 2, "")?;
+        agent.install_from(&released_binary());
+        let agent = join(&server, agent);
+        server.enter();
+        let cluster = Self { agent, server, lan };
+        cluster.wait_for_upgraded([false, false]);
+        cluster.apply_manifests();
+        cluster.wait_for_workloads();
+        cluster.assert_pods_work();
+        Some(cluster)
+    }
+
+    fn apply_manifests(&self) {
+        for manifest in MANIFESTS {
+            apply(&self.server, manifest);
+        }
+        for node in NODES {
+            apply(&self.server, &VOLUMES_POD.replace("NODE", node));
+        }
+    }
+
+    fn wait_for_workloads(&self) {
+        let server = &self.server;
+        for deployment in server.kubectl("get deployments -o name").lines() {
+            server.kubectl(&format!("rollout status {deployment} --timeout=60s"));
+        }
+        server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+        let address = server.field("service/web-api", "{.spec.clusterIP}");
+        server.wait("the Service responds", |_| page(&address, 80).is_ok());
+    }
+
+    /// Waits until exactly these nodes report the version under test, and both have a session.
+    fn wait_for_upgraded(&self, upgraded: [bool; 2]) {
+        for (node, upgraded) in NODES.into_iter().zip(upgraded) {
+            self.server.wait("the node reports its version", |server| {
+                let path = "{.status.nodeInfo.kubeletVersion}";
+                let version = server.field(&format!("node/{node}"), path);
+                let metrics = format!("get --raw /api/v1/nodes/{node}/proxy/metrics");
+                version.contains(concat!("pintle", env!("CARGO_PKG_VERSION"))) == upgraded
+                    && server.try_kubectl(&metrics).status.success()
+            });
+        }
+    }
+
+    /// Starts the server. kubectl keeps the credentials that the release issued.
+    fn start_server(&mut self) {
+        let server = &mut self.server;
+        server.up();
+        fs::copy(server.path(OLD_KUBECONFIG), server.path("kubeconfig")).unwrap();
+    }
+
+    fn start_agent(&mut self) {
+        self.agent.start_command(self.agent.agent_command(&[]));
+    }
+
+    /// Continuous requests to the ClusterIP and the NodePorts, and to a pod that a policy isolates.
+    fn start_traffic(&self, external: &Place) -> Traffic {
+        let server = &self.server;
+        let at = |address: &str, port| SocketAddr::new(address.parse().unwrap(), port);
+        let service = at(&server.field("service/web-api", "{.spec.clusterIP}"), 80);
+        let isolated = server.field("pods -l app=zero", "{.items[0].status.podIP}");
+        let mut traffic = Traffic::default();
+        traffic.add("host", &Place::here(), pages, service);
+        for (node, address) in [(server, "198.18.0.1"), (&self.agent, "198.18.0.2")] {
+            let name = format!("pod/volumes-{}", node.name());
+            let pod = Place::of_pod(node, &server.field(&name, "{.metadata.uid}"));
+            traffic.add(&name, &pod, pages, service);
+            traffic.add(&name, &pod, in_vain, at(&isolated, 80));
+            traffic.add("external client", external, pages, at(address, 30_080));
+        }
+        traffic.goes_on();
+        traffic
+    }
+
+    /// Runs a shell script in the pod with volumes on `node`.
+    fn exec(&self, node: &str, script: &str) -> String {
+        let line = format!("exec volumes-{node} -c main -- sh -ec");
+        run(self.server.kubectl_command(&line).arg(script))
+    }
+
+    /// Logs, exec, volumes and cluster DNS work on both nodes.
+    fn assert_pods_work(&self) {
+        for node in NODES {
+            let logs = self.server.kubectl(&format!("logs volumes-{node} -c main"));
+            assert_eq!(logs, "started\n");
+            let script = "for volume in disk memory config secret downward; do \
+                echo $(cat /$volume/value); done; cat /sub-path; wget -qO /dev/null http://web-api";
+            assert_eq!(
+                self.exec(node, script),
+                "on-disk\nin-memory\nfrom-config-map\nfrom-secret\ndefault\nfrom-config-map"
+            );
+        }
+    }
+
+    /// Nothing was lost, restarted or rolled out, even after the workloads are written again.
+    fn assert_undisturbed(&self, before: &Inventory) {
+        let server = &self.server;
+        // First, because applying the manifests would repair a damaged object.
+        before.assert_preserved(server, &self.agent);
+        self.apply_manifests();
+        // Once it has observed a new generation, the controller has compared the templates.
+        for deployment in server.kubectl("get deployments -o name").lines() {
+            for limit in [9, 10] {
+                let patch = format!(r#"{{"spec":{{"revisionHistoryLimit":{limit}}}}}"#);
+                server.kubectl(&format!("patch {deployment} -p {patch}"));
+            }
+        }
+        self.wait_for_workloads();
+        self.assert_pods_work();
+        before.assert_preserved(server, &self.agent);
+    }
+
+    /// The release's pods can be updated, restarted, joined by new ones and deleted.
+    fn assert_manageable(mut self) {
+        let server = &self.server;
+        server.kubectl(r#"patch configmap settings -p {"data":{"value":"updated"}}"#);
+        server.kubectl("scale deployment web-api --replicas=5");
+        self.wait_for_workloads();
+        let mut addresses = server.fields("pods", "{.items[*].status.podIP}");
+        addresses.sort();
+        assert!(addresses.is_sorted_by(|a, b| a < b), "{addresses:?}");
+
+        for node in [server, &self.agent] {
+            let pod = format!("pod/volumes-{}", node.name());
+            server.wait("the volume is updated", |_| {
+                self.exec(node.name(), "cat /config/value") == "updated"
+            });
+            // The old shim has to create a container. The exec may be killed with the old one.
+            server.try_kubectl(&format!("exec {pod} -c main -- kill 1"));
+            server.wait("the container restarts", |server| {
+                let path = "{.status.containerStatuses[0]['restartCount','ready']}";
+                server.field(&pod, path) == "1 true"
+            });
+            assert_eq!(self.exec(node.name(), "cat /disk/value"), "on-disk\n");
+
+            let uid = server.field(&pod, "{.metadata.uid}");
+            let dirs = ["run/pods", "data/agent/pods", "data/agent/ipam/leases"];
+            let state = dirs.map(|dir| node.path(dir).join(&uid));
+            assert!(state.iter().all(|path| path.exists()), "{state:?}");
+            server.kubectl(&format!("delete {pod} --timeout=60s"));
+            server.wait("the pod's shim and state are gone", |_| {
+                let runs = node.processes().iter().any(|line| line.contains(&uid));
+                !runs && !state.iter().any(|path| path.exists())
+            });
+        }
+        for node in [&mut self.agent, &mut self.server] {
+            node.enter();
+            let down = node.down();
+            assert!(down.status.success(), "{}", text(&down.stderr));
+            assert_eq!(node.traces(), [""; 0]);
+        }
+    }
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn pods_and_objects_survive_an_upgrade() {
+    let Some(mut cluster) = Cluster::released() else {
+        return;
+    };
+    let _client = Node::prepare_on(&cluster.lan, "client", 9, "").unwrap();
+    let external = Place::here();
+    cluster.server.enter();
+    let mut traffic = cluster.start_traffic(&external);
+    let before = Inventory::take(&cluster.server, &cluster.agent);
+
+    cluster.server.install();
+    cluster.server.signal(Signal::SIGTERM);
+    cluster.start_server();
+    cluster.wait_for_upgraded([true, false]);
+    traffic.goes_on();
+    cluster.assert_undisturbed(&before);
+
+    cluster.agent.install();
+    cluster.agent.signal(Signal::SIGTERM);
+    cluster.start_agent();
+    cluster.wait_for_upgraded([true, true]);
+    traffic.goes_on();
+    cluster.assert_undisturbed(&before);
+
+    let (flows, connections) = traffic.end();
+    println!("{flows} flows made {connections} connection attempts, all with the expected result");
+    cluster.assert_manageable();
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_snapshot_of_the_release_restores() {
+    let Some(mut cluster) = Cluster::released() else {
+        return;
+    };
+    let before = Inventory::take(&cluster.server, &cluster.agent);
+    let server = &mut cluster.server;
+    let file = server.path("snapshot");
+    run(server.pintle(&["snapshot", "save"]).arg(&file));
+    server.kubectl("create configmap too-late");
+    server.signal(Signal::SIGKILL);
+    fs::remove_dir_all(server.path("data/control-plane")).unwrap();
+
+    server.install();
+    run(server.pintle(&["snapshot", "restore"]).arg(&file));
+    cluster.start_server();
+    cluster.wait_for_upgraded([true, false]);
+    says(
+        &cluster.server.kubectl_fails("get configmap too-late"),
+        "NotFound",
+    );
+    cluster.assert_undisturbed(&before);
+    cluster.assert_manageable();
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn newer_formats_are_refused_and_an_agent_can_roll_back() {
+    let Some(mut cluster) = Cluster::released() else {
+        return;
+    };
+    let before = Inventory::take(&cluster.server, &cluster.agent);
+    let uid = cluster.server.field("pod/volumes-node2", "{.metadata.uid}");
+    cluster.agent.install();
+    cluster.agent.signal(Signal::SIGKILL);
+    cluster.start_agent();
+    cluster.agent.signal(Signal::SIGTERM);
+
+    let agent = &cluster.agent;
+    let formats = agent.path("data/agent/formats.json");
+    let sandbox = agent.path(&format!("run/pods/{uid}/sandbox.json"));
+    for (file, newer) in [(formats, r#"{"ipam":99}"#), (sandbox, r#"{"format":99}"#)] {
+        let original = fs::read(&file).unwrap();
+        fs::write(&file, newer).unwrap();
+        let (down, reset) = (agent.pintle(&["down"]), agent.pintle(&["reset", "--yes"]));
+        for command in [down, reset, agent.agent_command(&[])] {
+            says(&refused(command), "format version 99");
+        }
+        assert_eq!(fs::read_to_string(&file).unwrap(), newer);
+        fs::write(&file, original).unwrap();
+    }
+
+    cluster.agent.install_from(&released_binary());
+    cluster.start_agent();
+    cluster.wait_for_upgraded([false, false]);
+    cluster.assert_undisturbed(&before);
+}

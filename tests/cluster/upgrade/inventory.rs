@@ -1,0 +1,115 @@
+//! What an upgrade must preserve: API objects, the pods' identities and their processes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use crate::harness::node::{Node, walk};
+
+/// The state of a cluster at one moment.
+pub(super) struct Inventory {
+    /// The resources that the server's discovery listed.
+    resources: Vec<String>,
+    /// By `resource/namespace/name`.
+    objects: BTreeMap<String, Value>,
+    /// The PIDs of shims and containers, by cgroup.
+    processes: BTreeMap<PathBuf, BTreeSet<String>>,
+}
+
+impl Inventory {
+    /// Fails unless the cluster has an object of every resource that it serves.
+    pub(super) fn take(server: &Node, agent: &Node) -> Self {
+        let resources = server.kubectl("api-resources --verbs=list -o name");
+        let resources: Vec<_> = resources.lines().map(str::to_owned).collect();
+        Self {
+            objects: objects(server, &resources),
+            processes: processes([server, agent]),
+            resources,
+        }
+    }
+
+    /// A new version may add objects and fields, but no pod or ReplicaSet.
+    pub(super) fn assert_preserved(&self, server: &Node, agent: &Node) {
+        let now = objects(server, &self.resources);
+        for (key, before) in &self.objects {
+            let after = now.get(key).unwrap_or_else(|| panic!("{key} is gone"));
+            assert_contains(key, before, after);
+        }
+        for (key, object) in &now {
+            if object["kind"] == "Pod" || object["kind"] == "ReplicaSet" {
+                assert!(self.objects.contains_key(key), "{key} is new");
+            }
+        }
+        assert_eq!(processes([server, agent]), self.processes);
+    }
+}
+
+fn objects(server: &Node, resources: &[String]) -> BTreeMap<String, Value> {
+    let mut objects = BTreeMap::new();
+    for resource in resources {
+        let list = server.kubectl(&format!("get {resource} -A -o json"));
+        let list: Value = serde_json::from_str(&list).unwrap();
+        let items = list["items"].as_array().unwrap();
+        assert!(!items.is_empty(), "the cluster has no {resource}");
+        for item in items {
+            let field = |name: &str| item["metadata"][name].as_str().unwrap_or_default();
+            let key = format!("{resource}/{}/{}", field("namespace"), field("name"));
+            objects.insert(key, stable_fields(item.clone()));
+        }
+    }
+    objects
+}
+
+/// An object without the fields that change in a healthy cluster.
+fn stable_fields(mut object: Value) -> Value {
+    if object["kind"] == "Event" || object["metadata"]["namespace"] == "kube-node-lease" {
+        return json!({"uid": object["metadata"]["uid"]});
+    }
+    for field in ["resourceVersion", "generation", "managedFields"] {
+        object["metadata"][field].take();
+    }
+    // A pod's status has its addresses, container IDs, restart counts and readiness transitions.
+    if object["kind"] != "Pod" {
+        object["status"].take();
+    }
+    object
+}
+
+/// Every value of `before` is in `after`. A zero value may be omitted, as Kubernetes omits it.
+fn assert_contains(path: &str, before: &Value, after: &Value) {
+    match (before, after) {
+        (Value::Object(fields), _) => {
+            for (name, value) in fields {
+                assert_contains(&format!("{path}.{name}"), value, &after[name]);
+            }
+        }
+        (Value::Array(before), Value::Array(after)) if before.len() == after.len() => {
+            for (index, (before, after)) in before.iter().zip(after).enumerate() {
+                assert_contains(&format!("{path}[{index}]"), before, after);
+            }
+        }
+        (_, Value::Null) if [json!(false), json!(0), json!(""), json!([])].contains(before) => {}
+        _ => assert_eq!(before, after, "{path} changed"),
+    }
+}
+
+fn processes(nodes: [&Node; 2]) -> BTreeMap<PathBuf, BTreeSet<String>> {
+    let mut found = BTreeMap::new();
+    for node in nodes {
+        let cgroups = walk(node.cgroup());
+        let shims = cgroups.iter().filter(|cgroup| cgroup.ends_with("shim"));
+        let of_pods: Vec<_> = shims
+            .flat_map(|shim| walk(shim.parent().unwrap()))
+            .collect();
+        assert!(!of_pods.is_empty(), "{} runs no pod", node.name());
+        for cgroup in of_pods {
+            let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+            if !pids.is_empty() {
+                found.insert(cgroup, pids.lines().map(str::to_owned).collect());
+            }
+        }
+    }
+    found
+}
