@@ -18,8 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use pintle_api::client::{Client, InformerEvent, InformerEvents, Kind, object_key};
 use pintle_api::server::ApiServer;
+use pintle_client::{Client, InformerEvent, InformerEvents, Kind, object_key};
 use pintle_datastore::{Datastore, Watcher};
 use pintle_kube_types::Status;
 use pintle_store::{
@@ -440,7 +440,8 @@ fn address(key: &[u8]) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
-    use pintle_api::client::{DeleteParams, Fence, Patch};
+    use pintle_api::storage::fence::Fence;
+    use pintle_client::{DeleteParams, Patch};
     use pintle_kube_types::balancing::USUAL_FORWARDING;
     use serde_json::json;
 

@@ -4,20 +4,22 @@
 //! panic of its own, or when what it accepted does not hold together. The targets are in `fuzz/`;
 //! the unit test below calls the same functions with the corpus kept there. The store has its own.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
-use pintle_kube_types::gvk::GroupVersionKind;
+use pintle_api::registry::Resource;
+use pintle_api::registry::strategy::Change;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::patch::apply::{self, Write};
 use pintle_kube_types::patch::{json as json_patch, merge, strategic};
 use pintle_kube_types::quantity::Quantity;
 use pintle_kube_types::selector::{FieldSelector, LabelSelector};
-use pintle_kube_types::{defaults, json, schema, validation};
+use pintle_kube_types::{json, schema};
 
 pub use crate::etcd::fuzzing::etcd;
 pub use crate::session::fuzzing::nodes;
 
-static KINDS: LazyLock<Vec<GroupVersionKind>> = LazyLock::new(schema::known_kinds);
+static KINDS: LazyLock<Vec<Arc<Resource>>> =
+    LazyLock::new(|| pintle_api::kinds::registry().resources().cloned().collect());
 
 /// Bodies and queries of the Kubernetes API: objects of any kind, patches of them, selectors. The
 /// first byte picks a kind; a zero byte ends the object and begins a patch.
@@ -30,42 +32,39 @@ pub fn kubernetes(input: &[u8]) {
         drop(FieldSelector::parse(text));
         Quantity::parse(text).ok();
     }
-    let gvk = &KINDS[usize::from(*kind) % KINDS.len()];
+    let resource = &KINDS[usize::from(*kind) % KINDS.len()];
     let mut parts = body.splitn(2, |byte| *byte == 0);
     let Some(Ok((mut value, _))) = parts.next().map(json::parse) else {
         return;
     };
-    if let Some(schema) = schema::schema_for(gvk) {
-        drop(schema::check(&schema, &value));
-        schema::normalise(&schema, &mut value);
-        schema::prune(&schema, &mut value);
-    }
+    let schema = resource.schema.get();
+    drop(schema::check(schema, &value));
+    schema::normalise(schema, &mut value);
+    schema::prune(schema, &mut value);
     let Some(mut object) = Object::from_value(value) else {
         return;
     };
-    object.set_gvk(gvk);
-    defaults::apply_defaults(gvk, &mut object);
-    drop(validation::validate_create(gvk, &object));
+    object.set_gvk(&resource.gvk());
+    resource.apply_defaults(&mut object);
+    drop(resource.validate(&object, Change::Create));
     if let Some(patch) = parts.next() {
-        patched(gvk, &object, patch);
+        patched(resource, &object, patch);
     }
 }
 
-fn patched(gvk: &GroupVersionKind, object: &Object, patch: &[u8]) {
-    let Some(schema) = schema::schema_for(gvk) else {
-        return;
-    };
+fn patched(resource: &Resource, object: &Object, patch: &[u8]) {
+    let schema = resource.schema.get();
     let value = object.to_value();
     drop(json_patch::apply_json_patch(&value, patch));
     let Ok((patch, _)) = json::parse(patch) else {
         return;
     };
     drop(merge::merge_patch(&value, &patch));
-    if let Ok(new) = strategic::strategic_merge(&value, &patch, &schema)
+    if let Ok(new) = strategic::strategic_merge(&value, &patch, schema)
         && let Some(new) = Object::from_value(new)
     {
-        drop(validation::validate_update(gvk, &new, object));
-        drop(validation::validate_status_update(gvk, &new, object));
+        drop(resource.validate(&new, Change::Update(object)));
+        drop(resource.validate(&new, Change::Status(object)));
     }
     if let Some(config) = Object::from_value(patch) {
         let write = Write {
@@ -74,8 +73,8 @@ fn patched(gvk: &GroupVersionKind, object: &Object, patch: &[u8]) {
             subresource: "",
             time: "2026-01-01T00:00:00Z",
         };
-        drop(apply::apply(Some(object), &config, &schema, &write, true));
-        drop(apply::apply(None, &config, &schema, &write, false));
+        drop(apply::apply(Some(object), &config, schema, &write, true));
+        drop(apply::apply(None, &config, schema, &write, false));
     }
 }
 

@@ -21,7 +21,7 @@ use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, RequestAuthenticator, TokenIssuer, TokenSpec,
     VerifyToken,
 };
-use pintle_api::client::{Client, Informer};
+use pintle_client::{Client, Informer};
 use pintle_kube_types::status::{Reason, Status};
 use serde_json::Value;
 

@@ -194,7 +194,7 @@ fn unavailable(status: pintle_kube_types::status::Status) -> Status {
 mod tests {
     use k8s_openapi::api::core::v1::Node;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-    use pintle_api::client::DeleteParams;
+    use pintle_client::DeleteParams;
     use rcgen::{CertificateParams, KeyPair};
     use rustls_pki_types::CertificateDer;
     use rustls_pki_types::pem::PemObject as _;

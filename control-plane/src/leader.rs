@@ -11,7 +11,8 @@
 use std::future::Future;
 use std::time::Duration;
 
-use pintle_api::client::{Client, Fence};
+use pintle_api::storage::fence::Fence;
+use pintle_client::Client;
 use pintle_datastore::Datastore;
 use pintle_store::StoreError;
 use tokio::sync::watch;

@@ -28,7 +28,7 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::jiff::Timestamp;
-use pintle_api::client::Client;
+use pintle_client::Client;
 use pintle_kube_types::status::Status;
 use pintle_store::Store;
 
@@ -445,7 +445,7 @@ fn optional<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
 mod tests {
     use super::*;
     use crate::testing::TestApi;
-    use pintle_api::client::DeleteParams;
+    use pintle_client::DeleteParams;
 
     fn node(name: &str) -> Node {
         Node {

@@ -12,9 +12,9 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use pintle_api::auth::UserInfo;
-use pintle_api::client::Client;
 use pintle_api::clock::SystemClock;
 use pintle_api::server::{ApiConfig, ApiError, ApiServer, VersionInfo};
+use pintle_client::Client;
 use pintle_controllers::ControllersConfig;
 use pintle_datastore::Datastore;
 use pintle_proto::MAX_MESSAGE_BYTES;

@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use pintle_api::auth::UserInfo;
-use pintle_api::client::{Client, EventRecorder};
+use pintle_client::{Client, EventRecorder};
 use pintle_proto::node::node_session_server::NodeSession;
 use pintle_proto::node::server_message::Message as ToAgent;
 use pintle_proto::node::{

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use pintle_api::auth::UserInfo;
-use pintle_api::client::Client;
 use pintle_api::clock::SystemClock;
 use pintle_api::server::{ApiConfig, ApiServer, DefaultTolerations};
+use pintle_client::Client;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_store::{Store, StoreConfig};
 

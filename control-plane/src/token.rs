@@ -27,7 +27,7 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use parking_lot::Mutex;
-use pintle_api::client::{Client, DeleteParams, ListParams};
+use pintle_client::{Client, DeleteParams, ListParams};
 use pintle_kube_types::status::Status;
 use pintle_proto::token::{ID_LENGTH, JoinToken, SECRET_LENGTH, split_credential};
 use rand::Rng as _;

@@ -343,7 +343,7 @@ async fn a_node_hears_of_the_others() {
     assert_eq!(told["spec"]["podCIDR"], "127.78.5.128/25");
     assert_eq!(told["status"]["addresses"][0]["address"], "192.0.2.7");
     admin
-        .delete::<Node>(None, "node-b", &pintle_api::client::DeleteParams::default())
+        .delete::<Node>(None, "node-b", &pintle_client::DeleteParams::default())
         .await
         .unwrap();
     assert!(session.change(Resource::PeerNode, "node-b").await.is_none());
@@ -380,7 +380,7 @@ async fn a_node_hears_of_pods_and_namespaces_while_there_are_policies() {
         json!([{"ip": "127.78.1.2"}])
     );
 
-    let none = pintle_api::client::DeleteParams::default();
+    let none = pintle_client::DeleteParams::default();
     admin
         .delete::<NetworkPolicy>(Some("default"), "deny", &none)
         .await
@@ -595,11 +595,7 @@ async fn the_session_of_a_replaced_machine_ends() {
     // The machine that takes the name has its session with another server, or none yet.
     let admin = control_plane.client(UserInfo::apiserver());
     admin
-        .delete::<Node>(
-            None,
-            "machine",
-            &pintle_api::client::DeleteParams::default(),
-        )
+        .delete::<Node>(None, "machine", &pintle_client::DeleteParams::default())
         .await
         .unwrap();
     join_with(control_plane, "machine", token.credential()).await;

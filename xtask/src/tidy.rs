@@ -16,24 +16,36 @@ use cargo_metadata::MetadataCommand;
 const ARROWS: &[(&str, &[&str])] = &[
     ("pintle-ebpf-abi", &[]),
     ("pintle-proto", &[]),
+    ("pintle-kube-codec", &[]),
     ("pintle-kube-types", &[]),
+    ("pintle-client", &["pintle-kube-codec", "pintle-kube-types"]),
     ("pintle-shim", &[]),
     ("pintle-store", &["pintle-proto", "pintle-kube-types"]),
     ("pintle-datastore", &["pintle-store", "pintle-proto"]),
     (
         "pintle-api",
         &[
+            "pintle-client",
+            "pintle-kube-codec",
             "pintle-datastore",
             "pintle-store",
             "pintle-proto",
             "pintle-kube-types",
         ],
     ),
-    ("pintle-controllers", &["pintle-api", "pintle-kube-types"]),
-    ("pintle-scheduler", &["pintle-api", "pintle-kube-types"]),
+    (
+        "pintle-controllers",
+        &["pintle-client", "pintle-kube-codec", "pintle-kube-types"],
+    ),
+    (
+        "pintle-scheduler",
+        &["pintle-client", "pintle-kube-codec", "pintle-kube-types"],
+    ),
     (
         "pintle-control-plane",
         &[
+            "pintle-client",
+            "pintle-kube-codec",
             "pintle-store",
             "pintle-datastore",
             "pintle-api",
@@ -46,6 +58,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-agent",
         &[
+            "pintle-kube-codec",
             "pintle-proto",
             "pintle-kube-types",
             "pintle-ebpf-abi",

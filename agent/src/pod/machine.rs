@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Probe};
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_codec::Codec;
 use sha2::{Digest, Sha256};
 
 pub use event::{Action, Announcement, Event, ImageFailure, ProbeKind, StartFailure, Termination};
@@ -180,7 +181,7 @@ impl Machine {
         }
         for ephemeral in spec.ephemeral_containers.iter().flatten() {
             // An EphemeralContainer has the fields of a Container, and one more.
-            match serde_json::to_value(ephemeral).and_then(serde_json::from_value) {
+            match ephemeral.to_json().and_then(|json| Codec::from_json(&json)) {
                 Ok(container) => {
                     roles.push(Role::Ephemeral);
                     self.specs.push(container);

@@ -10,8 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use pintle_kube_codec::Codec;
 
 use super::machine::Facts;
 
@@ -128,7 +127,17 @@ pub fn remove(directory: &Path) -> Result<(), RecordError> {
     }
 }
 
-fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
+impl Codec for Facts {
+    fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+
+    fn to_json(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+}
+
+fn load<T: Codec>(path: &Path) -> Option<T> {
     let content = match std::fs::read(path) {
         Ok(content) => content,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
@@ -137,7 +146,7 @@ fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
             return None;
         }
     };
-    match serde_json::from_slice(&content) {
+    match T::from_json(&content) {
         Ok(value) => Some(value),
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "malformed record");
@@ -146,8 +155,8 @@ fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     }
 }
 
-fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), RecordError> {
-    let content = serde_json::to_vec(value).map_err(|source| RecordError::Encode {
+fn write<T: Codec>(path: &Path, value: &T) -> Result<(), RecordError> {
+    let content = value.to_json().map_err(|source| RecordError::Encode {
         path: path.to_path_buf(),
         source,
     })?;

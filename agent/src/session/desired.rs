@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
+use pintle_kube_codec::Codec;
 use pintle_proto::node::{Change, Delta, Resource};
-use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 
 use super::{ClusterChange, PodChange, PolicyChange};
@@ -307,13 +307,13 @@ fn deliver<T>(to: &mpsc::UnboundedSender<T>, change: T) {
     }
 }
 
-fn encode<T: serde::Serialize>(
+fn encode<T: Codec>(
     changes: &mut Vec<Change>,
     resource: Resource,
     objects: &BTreeMap<String, Arc<T>>,
 ) {
     for (key, object) in objects {
-        match serde_json::to_vec(object.as_ref()) {
+        match object.to_json() {
             Ok(object) => changes.push(Change {
                 resource: resource.into(),
                 key: key.clone(),
@@ -324,8 +324,8 @@ fn encode<T: serde::Serialize>(
     }
 }
 
-fn decode<T: DeserializeOwned>(change: &Change) -> Option<Arc<T>> {
-    match serde_json::from_slice(&change.object) {
+fn decode<T: Codec>(change: &Change) -> Option<Arc<T>> {
+    match T::from_json(&change.object) {
         Ok(object) => Some(Arc::new(object)),
         Err(error) => {
             tracing::warn!(key = change.key, %error, "object from the control plane cannot be decoded; the former one stays");
@@ -339,7 +339,7 @@ fn decode<T: DeserializeOwned>(change: &Change) -> Option<Arc<T>> {
     clippy::option_option,
     reason = "the outer says whether, the inner what"
 )]
-fn put<T: DeserializeOwned + PartialEq>(
+fn put<T: Codec + PartialEq>(
     objects: &mut BTreeMap<String, Arc<T>>,
     change: &Change,
 ) -> Option<Option<Arc<T>>> {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
+use pintle_kube_codec::Codec;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::{
     CreateToken, FinalizePod, OpenStream, RecordEvent, RegisterNode, RenewLease, UpdateNodeStatus,
@@ -147,8 +148,9 @@ impl SessionHandle {
 /// The streams (logs, exec, attach, port-forward) that the control plane asks for.
 pub type StreamRequests = mpsc::UnboundedReceiver<OpenStream>;
 
-fn encode<T: serde::Serialize>(object: &T) -> Result<Bytes, RequestError> {
-    serde_json::to_vec(object)
+fn encode<T: Codec>(object: &T) -> Result<Bytes, RequestError> {
+    object
+        .to_json()
         .map(Bytes::from)
         .map_err(RequestError::codec)
 }
@@ -221,7 +223,7 @@ impl ControlPlane for SessionHandle {
 
     async fn create_token(&self, request: CreateToken) -> Result<TokenRequest, RequestError> {
         let answer = self.call(request::Request::CreateToken(request)).await?;
-        serde_json::from_slice(&answer).map_err(RequestError::codec)
+        TokenRequest::from_json(&answer).map_err(RequestError::codec)
     }
 
     async fn connected(&self) {

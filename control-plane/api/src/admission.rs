@@ -1,50 +1,122 @@
-//! Admission: the third module of the pipeline. It may change an object before validation, or
-//! refuse it for reasons that lie outside it.
+//! Admission: a chain of plugins that may change an object or refuse a request.
 //!
-//! Watches nothing; reads the namespace, the service account and nothing else. The plugins
-//! run in Kubernetes' order.
+//! The mutating phase runs after defaults and before prepare; the validating phase runs after validation.
+//! Both run again when a write is retried after a conflict.
 
-use pintle_kube_types::Object;
-use pintle_kube_types::status::Status;
-use pintle_store::Compare;
+use async_trait::async_trait;
+use pintle_kube_types::{Object, Status};
 
-use crate::pipeline::{Attributes, Core};
-use crate::registry::strategy::Strategy;
+use crate::registry::Attributes;
+use crate::storage::persist::Effects;
 
-mod namespace;
-mod node;
-mod pod;
-mod service_account;
+pub(crate) mod namespace;
+pub(crate) mod node;
+pub(crate) mod pod;
+pub(crate) mod service_account;
 
-pub(crate) use namespace::may_delete;
-pub(crate) use node::restrict_token;
-
-/// Admits a new object; answers the condition under which it may be written.
-pub(crate) fn admit_create(
-    core: &Core,
-    attributes: &Attributes,
-    object: &mut Object,
-) -> Result<Option<Compare>, Status> {
-    let condition = namespace::exists(core, attributes, object)?;
-    node::restrict_create(attributes, object)?;
-    if attributes.resource.strategy == Strategy::Node {
-        node::taint_new(object);
-    }
-    if attributes.resource.strategy == Strategy::Pod {
-        service_account::inject(core, attributes, object)?;
-        pod::tolerate_lost_nodes(core.config().default_tolerations, object);
-        pod::prioritise(attributes, object)?;
-    }
-    Ok(condition)
+/// The operation being admitted. A patch is an update, or a create if it creates the object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    /// A new object, or the body of a create on a subresource or a virtual kind.
+    Create,
+    /// A change of an object.
+    Update,
+    /// A deletion; it has only the validating phase.
+    Delete,
+    /// A stream or proxy; it has only the validating phase.
+    Connect,
 }
 
-/// Admits a changed object.
-pub(crate) fn admit_update(
-    attributes: &Attributes,
-    object: &Object,
-    old: &Object,
-) -> Result<(), Status> {
-    node::restrict_update(attributes, object, old)
+/// A request under admission, and what the plugins add to it.
+#[derive(Debug)]
+pub struct Review<'a> {
+    /// The user and the target.
+    pub attributes: &'a Attributes,
+    /// The operation.
+    pub operation: Operation,
+    /// The stored object, for an update or delete.
+    pub old: Option<&'a Object>,
+    /// Whether nothing will be written.
+    pub dry_run: bool,
+    /// Warnings for the client.
+    pub warnings: Vec<String>,
+    /// Joins the transaction of a stored object; a failed condition repeats admission.
+    pub effects: Effects,
+}
+
+impl<'a> Review<'a> {
+    pub(crate) fn new(
+        attributes: &'a Attributes,
+        operation: Operation,
+        old: Option<&'a Object>,
+        dry_run: bool,
+    ) -> Self {
+        Self {
+            attributes,
+            operation,
+            old,
+            dry_run,
+            warnings: Vec::new(),
+            effects: Effects::default(),
+        }
+    }
+
+    /// Whether the request creates an object of this resource.
+    pub fn creates(&self, group: &str, plural: &str) -> bool {
+        self.operation == Operation::Create && self.attributes.target() == (group, plural, None)
+    }
+}
+
+/// One admission plugin.
+#[async_trait]
+pub trait Plugin: Send + Sync {
+    /// Whether the plugin is called for this request.
+    fn handles(&self, review: &Review<'_>) -> bool;
+
+    /// The mutating phase.
+    async fn mutate(&self, _review: &mut Review<'_>, _object: &mut Object) -> Result<(), Status> {
+        Ok(())
+    }
+
+    /// The validating phase; a delete or connect has no object.
+    async fn validate(
+        &self,
+        _review: &mut Review<'_>,
+        _object: Option<&Object>,
+    ) -> Result<(), Status> {
+        Ok(())
+    }
+}
+
+/// The plugins, in order.
+pub(crate) struct Admission(pub(crate) Vec<Box<dyn Plugin>>);
+
+impl Admission {
+    pub(crate) async fn mutate(
+        &self,
+        review: &mut Review<'_>,
+        object: &mut Object,
+    ) -> Result<(), Status> {
+        for plugin in &self.0 {
+            if plugin.handles(review) {
+                plugin.mutate(review, object).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn validate(
+        &self,
+        review: &mut Review<'_>,
+        object: Option<&Object>,
+    ) -> Result<(), Status> {
+        for plugin in &self.0 {
+            if plugin.handles(review) {
+                plugin.validate(review, object).await?;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The name an object will be refused under: its own, or what it will be generated from.

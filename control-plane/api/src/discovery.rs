@@ -186,7 +186,7 @@ mod tests {
             request = request.header(IF_NONE_MATCH, etag);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
-        serve(&Registry::builtin(), &parts)
+        serve(&crate::kinds::registry(), &parts)
     }
 
     async fn body(response: Response<Body>) -> Value {
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(policies["metadata"]["name"], "policy.networking.k8s.io");
         assert_eq!(policies["versions"][0]["version"], "v1alpha2");
         assert!(
-            !Registry::builtin()
+            !crate::kinds::registry()
                 .group_versions()
                 .iter()
                 .any(|(group, _)| {

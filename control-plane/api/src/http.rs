@@ -14,12 +14,12 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use futures_util::FutureExt;
+use metrics::Labels;
 use pintle_kube_types::status::Status;
 
-use crate::auth::UserInfo;
 use crate::auth::authenticate::PeerCertificate;
-use crate::auth::authorize::authorize_path;
-use crate::auth::impersonate;
+use crate::auth::authorize::Access;
+use crate::auth::{UserInfo, impersonate};
 use crate::pipeline::Core;
 use crate::request::path::ResourcePath;
 use crate::{discovery, openapi};
@@ -32,18 +32,33 @@ mod resource;
 mod respond;
 mod watch;
 
-use metrics::Labels;
-
-/// The API as an axum router.
-pub(crate) fn router(core: Arc<Core>) -> Router {
-    Router::new().fallback(handle).with_state(core)
+/// The pipeline with the state that only HTTP requests have.
+pub(crate) struct Frontend {
+    core: Arc<Core>,
+    metrics: metrics::Metrics,
+    limits: limits::Limits,
 }
 
-async fn handle(State(core): State<Arc<Core>>, request: Request<Body>) -> Response<Body> {
+impl Frontend {
+    pub(crate) fn new(core: Arc<Core>) -> Self {
+        Self {
+            core,
+            metrics: metrics::Metrics::default(),
+            limits: limits::Limits::default(),
+        }
+    }
+}
+
+/// The API as an axum router.
+pub(crate) fn router(frontend: Arc<Frontend>) -> Router {
+    Router::new().fallback(handle).with_state(frontend)
+}
+
+async fn handle(State(frontend): State<Arc<Frontend>>, request: Request<Body>) -> Response<Body> {
     let started = Instant::now();
     let path = ResourcePath::parse(request.uri().path());
     let labels = Labels::of(request.method(), path.as_ref());
-    let answered = AssertUnwindSafe(dispatch(core.clone(), path, request))
+    let answered = AssertUnwindSafe(dispatch(&frontend, path, request))
         .catch_unwind()
         .await;
     let response = match answered {
@@ -56,55 +71,57 @@ async fn handle(State(core): State<Arc<Core>>, request: Request<Body>) -> Respon
             ))
         }
     };
-    core.metrics()
+    frontend
+        .metrics
         .observe(labels, response.status().as_u16(), started.elapsed());
     response
 }
 
 async fn dispatch(
-    core: Arc<Core>,
+    frontend: &Frontend,
     path: Option<ResourcePath>,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
+    let core = &frontend.core;
     let (parts, body) = request.into_parts();
     // Impersonation is checked even on the paths that need no credentials.
     let impersonated = if impersonate::is_requested(&parts.headers) {
-        let requester = authenticate(&core, &parts)?;
-        Some(impersonate::effective_user(requester, &parts.headers)?)
+        let requester = authenticate(core, &parts)?;
+        Some(impersonate::effective_user(&core.authorizers, requester, &parts.headers).await?)
     } else {
         None
     };
-    if let Some(response) = health::serve(&core, &parts) {
+    if let Some(response) = health::serve(core, &parts) {
         return Ok(response);
     }
     if parts.uri.path() == "/version" || parts.uri.path() == "/version/" {
         return Ok(respond::json_value(
             StatusCode::OK,
-            &serde_json::to_value(&core.config().version).unwrap_or_default(),
+            &serde_json::to_value(&core.config.version).unwrap_or_default(),
         ));
     }
-    let user = impersonated.map_or_else(|| authenticate(&core, &parts), Ok)?;
+    let user = impersonated.map_or_else(|| authenticate(core, &parts), Ok)?;
     if let Some(path) = path {
-        return resource::serve(core, user, path, Request::from_parts(parts, body)).await;
+        return resource::serve(frontend, user, path, Request::from_parts(parts, body)).await;
     }
-    authorize_path(
-        &user,
-        &parts.method.as_str().to_ascii_lowercase(),
-        parts.uri.path(),
-    )?;
-    if let Some(response) = discovery::serve(core.registry(), &parts)
-        .or_else(|| openapi::serve(core.registry(), &parts))
+    let verb = parts.method.as_str().to_ascii_lowercase();
+    core.authorizers
+        .check(&Access::path(&user, &verb, parts.uri.path()))
+        .await?;
+    let registry = core.registry.snapshot();
+    if let Some(response) =
+        discovery::serve(&registry, &parts).or_else(|| openapi::serve(&registry, &parts))
     {
         return Ok(response);
     }
     match parts.uri.path() {
-        "/metrics" if parts.method == Method::GET => Ok(core.metrics().render(&core)),
+        "/metrics" if parts.method == Method::GET => Ok(frontend.metrics.render(core)),
         _ => Ok(respond::page_not_found()),
     }
 }
 
 fn authenticate(core: &Core, parts: &Parts) -> Result<UserInfo, Status> {
-    core.config()
+    core.config
         .authenticator
         .authenticate(parts, parts.extensions.get::<PeerCertificate>())
 }

@@ -18,10 +18,12 @@
 
 pub mod admission;
 pub mod auth;
-pub mod client;
+
 pub mod clock;
+mod config;
 pub mod discovery;
 mod http;
+pub mod kinds;
 pub mod openapi;
 mod pipeline;
 pub mod registry;
@@ -32,3 +34,4 @@ pub mod stream;
 pub mod table;
 #[cfg(test)]
 mod tests;
+mod transport;

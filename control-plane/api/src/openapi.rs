@@ -95,8 +95,13 @@ fn source_hash(registry: &Registry, gv: &GroupVersion) -> String {
         .map(|resource| {
             let names: Vec<&str> = resource.subresources.iter().map(|s| s.name).collect();
             format!(
-                "{} {} {:?} {names:?}",
-                resource.plural, resource.kind, resource.verbs
+                "{} {} {} {} {:?} {names:?} {:?}",
+                resource.plural,
+                resource.kind,
+                resource.list_kind,
+                resource.namespaced,
+                resource.verbs,
+                resource.schema.document()
             )
         });
     let source: Vec<String> = std::iter::once(env!("CARGO_PKG_VERSION").to_owned())
@@ -273,7 +278,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
-        serve(&Registry::builtin(), &parts)
+        serve(&crate::kinds::registry(), &parts)
     }
 
     async fn bytes(response: Response<Body>) -> Bytes {

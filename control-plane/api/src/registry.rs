@@ -4,192 +4,75 @@
 //! [`strategy::Strategy`] for what Kubernetes does to that kind alone. Everything else about
 //! a request is the same for every kind.
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use pintle_kube_types::Object;
-use pintle_kube_types::gvk::{GroupKind, GroupResource, GroupVersionKind, GroupVersionResource};
+use parking_lot::RwLock;
+use pintle_kube_types::gvk::{GroupVersionKind, GroupVersionResource};
 use pintle_kube_types::status::Status;
-use serde_json::Value;
+use tokio::sync::watch;
 
-mod kinds;
+mod attributes;
 mod missing;
-pub(crate) mod strategy;
+mod resource;
+pub mod strategy;
+mod subresource;
 
-use strategy::Strategy;
+pub use attributes::Attributes;
+pub(crate) use attributes::Verb;
+pub use resource::Resource;
+pub use subresource::{
+    Action, Connect, Context, GET_PATCH_UPDATE, Handler, Part, ScalePaths, Subresource,
+};
 
-/// A subresource of a [`Resource`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Subresource {
-    /// The path segment: `status`, `scale`, `log`, …
-    pub name: &'static str,
-    /// Group of the kind it takes and gives.
-    pub group: &'static str,
-    /// Version of that kind.
-    pub version: &'static str,
-    /// That kind: `Pod`, `Scale`, `PodExecOptions`, …
-    pub kind: &'static str,
-    /// Verbs as discovery lists them.
-    pub verbs: &'static [&'static str],
-}
-
-/// A field that field selectors may name.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SelectableField {
-    /// Its name in selectors.
-    pub(crate) name: &'static str,
-    /// Where its value is.
-    pub(crate) path: &'static [&'static str],
-    /// Its value when there is none there.
-    pub(crate) missing: &'static str,
-}
-
-/// One served resource.
-#[derive(Debug)]
-pub struct Resource {
-    /// API group; empty for the core group.
-    pub group: Cow<'static, str>,
-    /// API version.
-    pub version: Cow<'static, str>,
-    /// Plural name, as in paths.
-    pub plural: Cow<'static, str>,
-    /// Singular name.
-    pub singular: Cow<'static, str>,
-    /// Kind of one object.
-    pub kind: Cow<'static, str>,
-    /// Kind of a list.
-    pub list_kind: Cow<'static, str>,
-    /// Whether objects live in a namespace.
-    pub namespaced: bool,
-    /// Short names for kubectl.
-    pub short_names: Vec<Cow<'static, str>>,
-    /// Categories: `all`.
-    pub categories: Vec<Cow<'static, str>>,
-    /// Verbs of the resource itself.
-    pub verbs: Vec<&'static str>,
-    /// Subresources.
-    pub subresources: Vec<Subresource>,
-    pub(crate) fields: &'static [SelectableField],
-    pub(crate) strategy: Strategy,
-    /// Prefix of the objects' keys in the store.
-    pub(crate) prefix: String,
-}
-
-impl Resource {
-    /// Group, version and plural name.
-    pub fn gvr(&self) -> GroupVersionResource {
-        GroupVersionResource::new(
-            self.group.clone(),
-            self.version.clone(),
-            self.plural.clone(),
-        )
-    }
-
-    /// Group, version and kind.
-    pub fn gvk(&self) -> GroupVersionKind {
-        GroupVersionKind::new(self.group.clone(), self.version.clone(), self.kind.clone())
-    }
-
-    /// Group and kind, as in the message of an invalid object.
-    pub fn group_kind(&self) -> GroupKind {
-        GroupKind::new(self.group.clone(), self.kind.clone())
-    }
-
-    /// Group and plural name, as in most messages.
-    pub fn group_resource(&self) -> GroupResource {
-        GroupResource::new(self.group.clone(), self.plural.clone())
-    }
-
-    /// `v1`, `apps/v1`.
-    pub fn api_version(&self) -> String {
-        if self.group.is_empty() {
-            self.version.clone().into_owned()
-        } else {
-            format!("{}/{}", self.group, self.version)
-        }
-    }
-
-    /// Whether the resource supports a verb.
-    pub fn supports(&self, verb: &str) -> bool {
-        self.verbs.contains(&verb)
-    }
-
-    /// A subresource by its path segment.
-    pub fn subresource(&self, name: &str) -> Option<&Subresource> {
-        self.subresources
-            .iter()
-            .find(|subresource| subresource.name == name)
-    }
-
-    /// Fields that field selectors may name.
-    pub fn selectable_fields(&self) -> Vec<&'static str> {
-        let mut names = vec!["metadata.name"];
-        if self.namespaced {
-            names.push("metadata.namespace");
-        }
-        names.extend(self.fields.iter().map(|field| field.name));
-        names
-    }
-
-    /// The values field selectors compare with.
-    pub(crate) fn field_values(&self, object: &Object) -> BTreeMap<String, String> {
-        let mut values = BTreeMap::new();
-        values.insert(
-            "metadata.name".to_owned(),
-            object.name().unwrap_or_default().to_owned(),
-        );
-        if self.namespaced {
-            values.insert(
-                "metadata.namespace".to_owned(),
-                object.namespace().unwrap_or_default().to_owned(),
-            );
-        }
-        for field in self.fields {
-            let value = match object.get_path(field.path) {
-                None | Some(Value::Null) => field.missing.to_owned(),
-                Some(Value::String(text)) => text.clone(),
-                Some(other) => other.to_string(),
-            };
-            values.insert(field.name.to_owned(), value);
-        }
-        values
-    }
-}
-
-/// Every served resource.
+/// A snapshot of the served resources.
 #[derive(Debug, Default)]
 pub struct Registry {
     ordered: Vec<Arc<Resource>>,
     by_name: HashMap<(String, String, String), Arc<Resource>>,
     /// Not served, but named by discovery.
-    missing: Vec<missing::Missing>,
+    missing: Arc<[missing::Missing]>,
 }
 
 impl Registry {
-    /// The built-in resources.
-    pub fn builtin() -> Self {
-        let mut registry = Self {
-            missing: missing::all(),
-            ..Self::default()
-        };
-        for resource in kinds::builtin() {
-            registry.add(resource);
-        }
-        registry
+    /// A registry of these resources, in the order that discovery lists them.
+    pub fn new(resources: Vec<Resource>) -> Self {
+        Self::indexed(
+            resources.into_iter().map(Arc::new).collect(),
+            missing::all(),
+        )
     }
 
-    fn add(&mut self, resource: Resource) {
-        let resource = Arc::new(resource);
-        self.by_name.insert(
-            (
-                resource.group.to_string(),
-                resource.version.to_string(),
-                resource.plural.to_string(),
-            ),
-            resource.clone(),
-        );
-        self.ordered.push(resource);
+    fn indexed(ordered: Vec<Arc<Resource>>, missing: Arc<[missing::Missing]>) -> Self {
+        let by_name = ordered
+            .iter()
+            .map(|resource| {
+                let name = (
+                    resource.group.to_string(),
+                    resource.version.to_string(),
+                    resource.plural.to_string(),
+                );
+                (name, resource.clone())
+            })
+            .collect();
+        Self {
+            ordered,
+            by_name,
+            missing,
+        }
+    }
+
+    /// The schema of a kind that a resource or subresource takes as a body.
+    pub fn schema(&self, gvk: &GroupVersionKind) -> Option<Arc<pintle_kube_types::schema::Schema>> {
+        let own = self.ordered.iter().map(|resource| &resource.schema);
+        let others = self
+            .ordered
+            .iter()
+            .flat_map(|resource| &resource.subresources)
+            .filter_map(|subresource| subresource.schema.as_ref());
+        own.chain(others)
+            .find(|schema| schema.gvk == *gvk)
+            .map(|schema| schema.get().clone())
     }
 
     /// Every resource, in the order discovery lists them.
@@ -260,4 +143,55 @@ pub(crate) fn group_versions<'a>(
         }
     }
     found
+}
+
+/// The current [`Registry`]. A request keeps the descriptor it started with.
+#[derive(Debug)]
+pub struct SharedRegistry {
+    current: RwLock<Arc<Registry>>,
+    changed: watch::Sender<()>,
+}
+
+impl SharedRegistry {
+    pub(crate) fn new(registry: Registry) -> Self {
+        Self {
+            current: RwLock::new(Arc::new(registry)),
+            changed: watch::Sender::new(()),
+        }
+    }
+
+    /// The resources that are served now.
+    pub fn snapshot(&self) -> Arc<Registry> {
+        self.current.read().clone()
+    }
+
+    /// Notifies of every later change.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Serves a resource. A descriptor with the same group, version and plural is replaced, which ends its watches.
+    pub fn register(&self, resource: Resource) {
+        self.swap(&resource.gvr(), Some(Arc::new(resource)));
+    }
+
+    /// Stops serving a resource and ends its watches. Its objects stay in the store.
+    pub fn unregister(&self, gvr: &GroupVersionResource) {
+        self.swap(gvr, None);
+    }
+
+    fn swap(&self, gvr: &GroupVersionResource, new: Option<Arc<Resource>>) {
+        let mut current = self.current.write();
+        let mut ordered = current.ordered.clone();
+        match ordered.iter().position(|known| known.gvr() == *gvr) {
+            Some(index) => {
+                for old in ordered.splice(index..=index, new) {
+                    old.retired.cancel();
+                }
+            }
+            None => ordered.extend(new),
+        }
+        *current = Arc::new(Registry::indexed(ordered, current.missing.clone()));
+        self.changed.send_replace(());
+    }
 }

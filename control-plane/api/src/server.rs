@@ -6,96 +6,26 @@
 
 use std::sync::Arc;
 
-use pintle_datastore::Datastore;
+use pintle_client::{Client, Informers};
 use pintle_kube_types::Status;
-use pintle_kube_types::balancing::Forwarding;
 use pintle_store::StoreError;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::auth::UserInfo;
-use crate::auth::authenticate::{Authenticate, TokenIssuer};
-use crate::client::Client;
-use crate::clock::SharedClock;
 use crate::http;
+use crate::http::Frontend;
+use crate::kinds::core::service::allocation::Pools;
 use crate::pipeline::Core;
-use crate::registry::strategy::service::Pools;
+use crate::registry::SharedRegistry;
 use crate::storage::hub::Hub;
-use crate::stream::NodeProxy;
+use crate::storage::lister::{HubSource, Lister};
+use crate::storage::persist::Storage;
 
 mod bootstrap;
+mod chains;
 
-/// What `/version` answers.
-#[derive(Debug, Clone, serde::Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct VersionInfo {
-    /// `1`.
-    pub major: String,
-    /// `36`.
-    pub minor: String,
-    /// `v1.36.0`, with `+pintle` and the like after it.
-    pub git_version: String,
-    /// Commit.
-    pub git_commit: String,
-    /// `clean` or `dirty`.
-    pub git_tree_state: String,
-    /// RFC 3339.
-    pub build_date: String,
-    /// Kept for clients that print it.
-    pub go_version: String,
-    /// Kept for clients that print it.
-    pub compiler: String,
-    /// `linux/amd64`.
-    pub platform: String,
-}
-
-/// Configuration of the API server.
-#[derive(Clone)]
-pub struct ApiConfig {
-    /// Where objects are kept.
-    pub store: Datastore,
-    /// Range of cluster IPs, as `ADDRESS/PREFIX`.
-    pub service_cidr: String,
-    /// First and last node port.
-    pub node_ports: (u16, u16),
-    /// DNS domain of the cluster.
-    pub cluster_domain: String,
-    /// Port the `kubernetes` Service leads to; see [`ApiServer::advertise`].
-    pub port: u16,
-    /// Turns certificates and tokens into users.
-    pub authenticator: Arc<dyn Authenticate>,
-    /// Mints service-account tokens.
-    pub token_issuer: Arc<dyn TokenIssuer>,
-    /// Leads to the nodes' agents.
-    pub node_proxy: Arc<dyn NodeProxy>,
-    /// How long pods stay on a lost node that do not say it.
-    pub default_tolerations: DefaultTolerations,
-    /// How clients outside reach endpoints on other nodes, where a Service does not say it.
-    pub usual_forwarding: Forwarding,
-    /// What `/version` answers.
-    pub version: VersionInfo,
-    /// The time.
-    pub clock: SharedClock,
-}
-
-/// How long pods stay on a lost node that do not say it themselves (the API server's
-/// `--default-not-ready-toleration-seconds` and its sibling).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DefaultTolerations {
-    /// On a node that is not ready.
-    pub not_ready_seconds: i64,
-    /// On a node that cannot be reached.
-    pub unreachable_seconds: i64,
-}
-
-impl Default for DefaultTolerations {
-    /// Five minutes, as in Kubernetes.
-    fn default() -> Self {
-        Self {
-            not_ready_seconds: 300,
-            unreachable_seconds: 300,
-        }
-    }
-}
+pub use crate::config::{ApiConfig, DefaultTolerations, VersionInfo};
 
 /// Why the API server cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -126,6 +56,10 @@ pub enum ApiError {
 #[derive(Clone)]
 pub struct ApiServer {
     core: Arc<Core>,
+    frontend: Arc<Frontend>,
+    informers: Informers,
+    pools: Pools,
+    tasks: TaskTracker,
 }
 
 impl std::fmt::Debug for ApiServer {
@@ -147,11 +81,34 @@ impl ApiServer {
         }
         let hub = Arc::new(Hub::load(&config.store).await?);
         let store = config.store.clone();
-        let core = Arc::new(Core::new(config, hub.clone(), pools));
-        let shutdown = core.shutdown().clone();
-        core.tasks()
-            .spawn(async move { hub.run(store, shutdown).await });
-        let server = Self { core };
+        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let storage = Arc::new(Storage::new(
+            store.clone(),
+            hub.clone(),
+            config.clock.clone(),
+        ));
+        let informers = Informers::new(Arc::new(HubSource {
+            hub: hub.clone(),
+            tasks: tasks.clone(),
+            shutdown: shutdown.clone(),
+        }));
+        let lister = Lister::new(storage.clone(), informers.clone());
+        let core = Arc::new(Core {
+            registry: SharedRegistry::new(crate::kinds::builtin(pools)),
+            authorizers: chains::authorizers(&lister),
+            admission: chains::admission(&config, &lister),
+            config,
+            storage,
+            shutdown: shutdown.clone(),
+        });
+        tasks.spawn(async move { hub.run(store, shutdown).await });
+        let server = Self {
+            frontend: Arc::new(Frontend::new(core.clone())),
+            core,
+            informers,
+            pools,
+            tasks,
+        };
         server
             .create_own_objects()
             .await
@@ -162,19 +119,28 @@ impl ApiServer {
     /// Serves everything but gRPC. Requests carry the TLS peer's certificate as an extension of
     /// type [`crate::auth::authenticate::PeerCertificate`].
     pub fn router(&self) -> axum::Router {
-        http::router(self.core.clone())
+        http::router(self.frontend.clone())
     }
 
     /// An in-process client that acts as `user`.
     pub fn client(&self, user: UserInfo) -> Client {
-        Client::new(self.core.clone(), user)
+        Client::new(
+            Arc::new(crate::transport::InProcess(self.core.clone())),
+            self.informers.clone(),
+            user,
+        )
+    }
+
+    /// The served resources, which may be changed at run time.
+    pub fn registry(&self) -> &SharedRegistry {
+        &self.core.registry
     }
 
     /// Runs until `shutdown`, then ends watches and background tasks.
     pub async fn run(&self, shutdown: CancellationToken) {
         shutdown.cancelled().await;
         self.core.shutdown().cancel();
-        self.core.tasks().close();
-        self.core.tasks().wait().await;
+        self.tasks.close();
+        self.tasks.wait().await;
     }
 }

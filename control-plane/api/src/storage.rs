@@ -2,10 +2,17 @@
 //!
 //! - [`key`]: the layout of keys.
 //! - [`value`]: an object's encoding, into which the resourceVersion is spliced when read.
+//! - [`persist`]: reads and conditional writes; [`fence`] ties them to leadership.
+//! - [`lister`]: read-only access for authorizers and admission plugins.
 //! - [`hub`]: one watch of the whole store, fanned out to caches per resource.
 //! - [`watch`]: what one client sees of it, through its namespace and selectors.
 
+pub mod fence;
+pub mod fields;
 pub mod hub;
 pub mod key;
+pub mod lister;
+pub mod persist;
+pub mod stored;
 pub mod value;
 pub mod watch;

@@ -5,21 +5,13 @@
 //! priority above 0 are shown by `-o wide` only. A kind without a printer shows name and age of
 //! creation.
 
-mod cluster;
-mod format;
-mod network_policy;
-mod node;
-mod pod;
-mod service;
-mod workload;
+pub mod format;
 
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use pintle_kube_types::object::Object;
 use serde_json::{Value, json};
-
-use crate::registry::Resource;
 
 /// What each row carries besides its cells (`includeObject`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -34,15 +26,26 @@ pub enum IncludeObject {
 }
 
 /// One column.
-struct Column {
-    name: &'static str,
-    type_: &'static str,
-    format: &'static str,
-    description: &'static str,
-    priority: i32,
+#[derive(Debug, Clone, Copy)]
+pub struct Column<'a> {
+    /// The heading.
+    pub name: &'a str,
+    /// The OpenAPI type of its cells.
+    pub type_: &'a str,
+    /// Their OpenAPI format, or `name`.
+    pub format: &'a str,
+    /// What it shows.
+    pub description: &'a str,
+    /// Above 0, only `-o wide` shows it.
+    pub priority: i32,
 }
 
-const fn column(name: &'static str, type_: &'static str, description: &'static str) -> Column {
+/// A column that is always shown.
+pub const fn column(
+    name: &'static str,
+    type_: &'static str,
+    description: &'static str,
+) -> Column<'static> {
     Column {
         name,
         type_,
@@ -53,14 +56,19 @@ const fn column(name: &'static str, type_: &'static str, description: &'static s
 }
 
 /// A column that only `-o wide` shows.
-const fn wide(name: &'static str, type_: &'static str, description: &'static str) -> Column {
+pub const fn wide(
+    name: &'static str,
+    type_: &'static str,
+    description: &'static str,
+) -> Column<'static> {
     Column {
         priority: 1,
         ..column(name, type_, description)
     }
 }
 
-const NAME: Column = Column {
+/// The object's name.
+pub const NAME: Column = Column {
     format: "name",
     ..column(
         "Name",
@@ -68,21 +76,50 @@ const NAME: Column = Column {
         "Name of the object, unique within its namespace.",
     )
 };
-const AGE: Column = column("Age", "string", "Time since the object was created.");
+/// The object's age.
+pub const AGE: Column = column("Age", "string", "Time since the object was created.");
 
 /// How one kind is shown.
-struct Printer {
-    columns: &'static [Column],
-    cells: fn(&Object, Timestamp) -> Vec<Value>,
+pub struct Printer {
+    /// The columns.
+    pub columns: &'static [Column<'static>],
+    /// One cell per column.
+    pub cells: fn(&Object, Timestamp) -> Vec<Value>,
     /// `conditions` of the row.
-    conditions: fn(&Object) -> Option<Value>,
+    pub conditions: fn(&Object) -> Option<Value>,
 }
 
-fn no_conditions(_: &Object) -> Option<Value> {
+/// The table of a kind. Built-in kinds use a [`Printer`].
+pub trait Table: Send + Sync {
+    /// The columns.
+    fn columns(&self) -> Vec<Column<'_>>;
+    /// One cell per column.
+    fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value>;
+    /// The `conditions` of the object's row.
+    fn conditions(&self, object: &Object) -> Option<Value>;
+}
+
+impl Table for &Printer {
+    fn columns(&self) -> Vec<Column<'_>> {
+        self.columns.to_vec()
+    }
+
+    fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value> {
+        (self.cells)(object, now)
+    }
+
+    fn conditions(&self, object: &Object) -> Option<Value> {
+        (self.conditions)(object)
+    }
+}
+
+/// For rows without conditions.
+pub fn no_conditions(_: &Object) -> Option<Value> {
     None
 }
 
-static DEFAULT: Printer = Printer {
+/// Name and creation time, for kinds without columns of their own.
+pub static DEFAULT: Printer = Printer {
     columns: &[
         NAME,
         column("Created At", "date", "Time the object was created."),
@@ -96,42 +133,19 @@ static DEFAULT: Printer = Printer {
     conditions: no_conditions,
 };
 
-fn printer(group: &str, kind: &str) -> &'static Printer {
-    match (group, kind) {
-        ("", "Pod") => &pod::POD,
-        ("", "Service") => &service::SERVICE,
-        ("", "Endpoints") => &service::ENDPOINTS,
-        ("discovery.k8s.io", "EndpointSlice") => &service::ENDPOINT_SLICE,
-        ("apps", "Deployment") => &workload::DEPLOYMENT,
-        ("apps", "ReplicaSet") => &workload::REPLICA_SET,
-        ("apps", "ControllerRevision") => &workload::CONTROLLER_REVISION,
-        ("policy", "PodDisruptionBudget") => &workload::DISRUPTION_BUDGET,
-        ("networking.k8s.io", "NetworkPolicy") => &network_policy::NETWORK_POLICY,
-        ("", "Node") => &node::NODE,
-        ("coordination.k8s.io", "Lease") => &node::LEASE,
-        ("", "Namespace") => &cluster::NAMESPACE,
-        ("", "ConfigMap") => &cluster::CONFIG_MAP,
-        ("", "Secret") => &cluster::SECRET,
-        ("", "ServiceAccount") => &cluster::SERVICE_ACCOUNT,
-        ("" | "events.k8s.io", "Event") => &cluster::EVENT,
-        _ => &DEFAULT,
-    }
-}
-
 /// Renders objects of one resource as a Table.
 ///
 /// `list_metadata` is the `metadata` of the list (`resourceVersion`, `continue`,
 /// `remainingItemCount`), or of the table of a single object or watch event.
 pub fn render(
-    resource: &Resource,
+    printer: &dyn Table,
     objects: &[Arc<Object>],
     include: IncludeObject,
     list_metadata: Value,
     now: Timestamp,
 ) -> Value {
-    let printer = printer(&resource.group, &resource.kind);
     let columns: Vec<Value> = printer
-        .columns
+        .columns()
         .iter()
         .map(|column| {
             json!({
@@ -157,9 +171,9 @@ pub fn render(
     table
 }
 
-fn row(printer: &Printer, object: &Object, include: IncludeObject, now: Timestamp) -> Value {
-    let mut row = json!({ "cells": (printer.cells)(object, now) });
-    if let Some(conditions) = (printer.conditions)(object) {
+fn row(printer: &dyn Table, object: &Object, include: IncludeObject, now: Timestamp) -> Value {
+    let mut row = json!({ "cells": printer.cells(object, now) });
+    if let Some(conditions) = printer.conditions(object) {
         row["conditions"] = conditions;
     }
     match include {
@@ -179,11 +193,10 @@ fn row(printer: &Printer, object: &Object, include: IncludeObject, now: Timestam
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::Registry;
 
     #[test]
     fn every_row_has_a_cell_for_every_column() {
-        let registry = Registry::builtin();
+        let registry = crate::kinds::registry();
         for resource in registry.resources() {
             let object = Object::from_value(json!({
                 "apiVersion": resource.api_version(),
@@ -192,7 +205,7 @@ mod tests {
             }))
             .unwrap();
             let table = render(
-                resource,
+                &*resource.table,
                 &[Arc::new(object)],
                 IncludeObject::default(),
                 json!({"resourceVersion": "1"}),
@@ -213,13 +226,13 @@ mod tests {
 
     #[test]
     fn include_object_none_leaves_it_out() {
-        let registry = Registry::builtin();
+        let registry = crate::kinds::registry();
         let resource = registry.lookup("", "v1", "configmaps").unwrap();
         let object = json!({"metadata": {"name": "x"}, "data": {"a": "1"}});
         let objects = [Arc::new(Object::from_value(object).unwrap())];
         let shown = |include| {
             render(
-                &resource,
+                &*resource.table,
                 &objects,
                 include,
                 json!({}),

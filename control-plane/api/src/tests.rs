@@ -33,6 +33,7 @@ mod impersonation;
 mod informers;
 mod lists;
 mod nodes;
+mod registry;
 mod services;
 mod subresources;
 mod watches;

@@ -20,7 +20,7 @@
 
 use std::time::Duration;
 
-use pintle_api::client::Client;
+use pintle_client::Client;
 use tokio_util::sync::CancellationToken;
 
 mod meta;

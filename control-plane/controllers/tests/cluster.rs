@@ -21,12 +21,12 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
 };
-use pintle_api::client::{
-    Client, DeleteParams, InformerEvent, Kind, ListParams, Patch, PropagationPolicy, UserInfo,
-};
 use pintle_api::clock::SystemClock;
 use pintle_api::server::{ApiConfig, ApiServer, DefaultTolerations, VersionInfo};
 use pintle_api::stream::{NodeProxy, NodeStream};
+use pintle_client::{
+    Client, DeleteParams, InformerEvent, Kind, ListParams, Patch, PropagationPolicy, UserInfo,
+};
 use pintle_controllers::{ControllersConfig, NodeLife};
 use pintle_kube_types::Status;
 use pintle_kube_types::balancing::Forwarding;
@@ -40,6 +40,8 @@ use tokio_util::sync::CancellationToken;
 
 #[path = "cluster/node_life.rs"]
 mod node_life;
+#[path = "cluster/registry.rs"]
+mod registry;
 
 struct Nobody;
 
@@ -66,6 +68,7 @@ impl NodeProxy for Nobody {
 
 /// A cluster of one node, to begin with.
 struct Cluster {
+    server: ApiServer,
     client: Client,
     node_life: NodeLife,
     /// The nodes whose agents renew their Leases; an empty set on which nobody acts until a Lease
@@ -129,7 +132,7 @@ impl Cluster {
             tasks.spawn(async move { pintle_scheduler::run(config, stop).await.unwrap() });
         }
         {
-            let stop = stop.clone();
+            let (server, stop) = (server.clone(), stop.clone());
             tasks.spawn(async move { server.run(stop).await });
         }
         let alive = Alive::default();
@@ -149,6 +152,7 @@ impl Cluster {
         follow::<Event>(&client, &sender, &stop, &mut tasks);
         follow::<PodDisruptionBudget>(&client, &sender, &stop, &mut tasks);
         let cluster = Self {
+            server,
             client,
             node_life,
             alive,
@@ -237,7 +241,7 @@ impl Cluster {
     }
 
     async fn create<K: Kind>(&self, object: Value) -> K {
-        let object: K = serde_json::from_value(object).unwrap();
+        let object: K = pintle_kube_codec::Codec::from_json_value(&object).unwrap();
         self.client.create(&object).await.unwrap()
     }
 

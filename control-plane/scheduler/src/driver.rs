@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pintle_api::client::{Client, EventRecorder, InformerEvent, InformerEvents, Patch, UserInfo};
+use pintle_client::{Client, EventRecorder, InformerEvent, InformerEvents, Patch, UserInfo};
 use pintle_kube_types::Status;
 use serde_json::json;
 use tokio::task::JoinSet;

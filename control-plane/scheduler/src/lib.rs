@@ -9,7 +9,7 @@
 //!      └─▶ queue (active, backoff, waiting) ─ pod ┘          └─ no node: explanation, back to the queue
 //! ```
 
-use pintle_api::client::Client;
+use pintle_client::Client;
 use tokio_util::sync::CancellationToken;
 
 mod cluster;

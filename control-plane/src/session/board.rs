@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret, Servic
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
-use pintle_api::client::{Client, Informer, InformerEvent, Kind, object_key};
+use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -509,7 +509,7 @@ fn node_of(pod: &Pod) -> Option<&str> {
 
 /// An object as it is sent.
 pub(super) fn json<K: Kind>(object: &K) -> Option<Bytes> {
-    match serde_json::to_vec(object) {
+    match object.to_json() {
         Ok(json) => Some(Bytes::from(json)),
         Err(error) => {
             tracing::error!(%error, kind = K::KIND, key = object_key(object.metadata()), "encode object");

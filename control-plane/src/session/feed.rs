@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use pintle_api::client::Kind;
+use pintle_client::Kind;
 use pintle_proto::node::Delta;
 
 use super::board::{Board, Informers, Reader, json};

@@ -7,13 +7,13 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 
 use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, Pod, PodStatus};
+use pintle_kube_codec::Codec;
 use pintle_proto::node::agent_message::Message;
 use pintle_proto::node::request::Request as Body;
 use pintle_proto::node::{AgentMessage, JoinRequest, JoinServerRequest, RenewRequest, Request};
 use pintle_proto::token::split_credential;
 use prost::Message as _;
 use rcgen::CertificateSigningRequestParams;
-use serde::de::DeserializeOwned;
 
 use super::requests::{Requests, decode, merge_node_status, merge_pod_status};
 use crate::config::{ClusterCidr, is_dns_subdomain};
@@ -82,7 +82,7 @@ fn look_at(request: &Request) {
 /// A status that is reported again changes nothing.
 fn merged_once<T>(status: &[u8], merge: fn(T, T) -> T)
 where
-    T: Clone + Debug + Default + DeserializeOwned + PartialEq,
+    T: Clone + Debug + Default + Codec + PartialEq,
 {
     if let Ok(reported) = decode::<T>(status) {
         let stored = merge(T::default(), reported.clone());

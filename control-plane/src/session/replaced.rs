@@ -6,7 +6,7 @@
 //! back, and is refused with a sentence.
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use pintle_api::client::{Client, InformerEvent};
+use pintle_client::{Client, InformerEvent};
 use tokio_util::sync::CancellationToken;
 
 use super::table::Sessions;

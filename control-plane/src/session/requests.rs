@@ -17,14 +17,13 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, Pod, PodStatus, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
-use pintle_api::client::{Client, DeleteParams, EventRecorder, Patch};
+use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
+use pintle_kube_codec::Codec;
 use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::status::Status;
 use pintle_proto::node::request::Request as Body;
 use pintle_proto::node::response::Result as Answer;
 use pintle_proto::node::{CreateToken, FinalizePod, Request, Response, UpdatePodStatus};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::clock;
@@ -375,13 +374,14 @@ fn timestamp() -> Timestamp {
     Timestamp::try_from(clock::now()).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-pub(super) fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T, Status> {
-    serde_json::from_slice(json)
+pub(super) fn decode<T: Codec>(json: &[u8]) -> Result<T, Status> {
+    T::from_json(json)
         .map_err(|error| Status::bad_request(format!("the object cannot be decoded: {error}")))
 }
 
-fn encode<T: Serialize>(object: &T) -> Result<Bytes, Status> {
-    serde_json::to_vec(object)
+fn encode<T: Codec>(object: &T) -> Result<Bytes, Status> {
+    object
+        .to_json()
         .map(Bytes::from)
         .map_err(|error| Status::internal_error(format!("the object cannot be encoded: {error}")))
 }

@@ -1,8 +1,8 @@
 //! Kubernetes object model without I/O.
 //!
 //! This crate owns what a Kubernetes object *is*: the dynamic [`Object`] every API request carries,
-//! names, selectors and quantities, the four patch types, the schemas of the built-in kinds, their
-//! defaults and their validation, and the errors ([`Status`]) a client sees. It knows no socket, no
+//! names, selectors and quantities, the four patch types, schemas, the defaults and
+//! validation rules that kinds share, and the errors ([`Status`]) a client sees. It knows no socket, no
 //! clock and no randomness of its own: times and random bytes are handed in, so that every function
 //! gives the same answer for the same arguments.
 //!

@@ -405,10 +405,7 @@ impl Object {
 }
 
 /// The object under `name`, made where there is none.
-pub(crate) fn object_entry<'a>(
-    map: &'a mut Map<String, Value>,
-    name: &str,
-) -> &'a mut Map<String, Value> {
+pub fn object_entry<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String, Value> {
     let slot = map.entry(name.to_owned()).or_insert(Value::Null);
     if !slot.is_object() {
         *slot = Value::Object(Map::new());

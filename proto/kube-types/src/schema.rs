@@ -14,9 +14,12 @@ use crate::gvk::{GroupVersion, GroupVersionKind};
 mod build;
 mod check;
 mod keys;
-mod kinds;
+mod kind;
 mod normal;
 mod openapi;
+
+pub use kind::KindSchema;
+pub use schemars::JsonSchema;
 
 /// The type of a value.
 #[derive(Clone, Debug, PartialEq)]
@@ -165,27 +168,14 @@ impl SchemaReport {
     }
 }
 
-/// Whether a kind is built in.
-pub fn is_known(gvk: &GroupVersionKind) -> bool {
-    kinds::find(&gvk.group, &gvk.version, &gvk.kind).is_some()
-}
-
-/// The schema of a built-in kind, built on first use.
-pub fn schema_for(gvk: &GroupVersionKind) -> Option<Arc<Schema>> {
-    build::schema_for(gvk)
+/// The schema of a `k8s-openapi` type, built on first use.
+pub fn of<T: JsonSchema>() -> Arc<Schema> {
+    build::from_type(&T::schema_name(), kind::generate::<T>)
 }
 
 /// A schema from the OpenAPI v3 schema of a custom resource, with its `x-kubernetes-*` extensions.
 pub fn from_openapi(source: &Value) -> Arc<Schema> {
     build::from_openapi(source)
-}
-
-/// The built-in kinds there are schemas for.
-pub fn known_kinds() -> Vec<GroupVersionKind> {
-    kinds::KINDS
-        .iter()
-        .map(|k| GroupVersionKind::of(k.group, k.version, k.name))
-        .collect()
 }
 
 /// Compares a value with its schema.
@@ -205,9 +195,12 @@ pub fn normalise(schema: &Schema, value: &mut Value) {
 }
 
 /// `components.schemas` of one group and version for `/openapi/v3`, with descriptions and
-/// `x-kubernetes-*` extensions; `None` where nothing is known of it.
-pub fn openapi_definitions(gv: &GroupVersion) -> Option<Value> {
-    openapi::definitions(gv)
+/// `x-kubernetes-*` extensions. Each kind comes with the kind of its list, if it has one.
+pub fn openapi_definitions(
+    gv: &GroupVersion,
+    kinds: &[(&KindSchema, Option<&str>)],
+) -> serde_json::Map<String, Value> {
+    openapi::definitions(gv, kinds)
 }
 
 /// The value an element of a keyed list counts as having where it lacks a key field.
@@ -252,12 +245,13 @@ impl Schema {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api;
     use serde_json::json;
 
     use super::*;
 
     fn deployment() -> Arc<Schema> {
-        schema_for(&GroupVersionKind::of("apps", "v1", "Deployment")).expect("built in")
+        of::<api::apps::v1::Deployment>()
     }
 
     fn type_error(value: &Value) -> String {
@@ -266,13 +260,8 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_builds_and_is_cached() {
-        for gvk in known_kinds() {
-            let schema = schema_for(&gvk).expect("built in");
-            assert!(schema.fields().is_some(), "{gvk}");
-            assert!(Arc::ptr_eq(&schema, &schema_for(&gvk).expect("built in")));
-        }
-        assert!(schema_for(&GroupVersionKind::of("apps", "v1", "Nothing")).is_none());
+    fn schemas_are_cached() {
+        assert!(Arc::ptr_eq(&deployment(), &deployment()));
     }
 
     fn collect(schema: &Arc<Schema>, names: &mut BTreeMap<String, Arc<Schema>>) {
@@ -296,8 +285,26 @@ mod tests {
     #[test]
     fn every_row_of_the_table_names_a_field() {
         let mut names: BTreeMap<String, Arc<Schema>> = BTreeMap::new();
-        for gvk in known_kinds() {
-            collect(&schema_for(&gvk).expect("built in"), &mut names);
+        for schema in [
+            of::<api::apps::v1::DaemonSet>(),
+            of::<api::apps::v1::Deployment>(),
+            of::<api::apps::v1::ReplicaSet>(),
+            of::<api::apps::v1::StatefulSet>(),
+            of::<api::batch::v1::Job>(),
+            of::<api::certificates::v1::CertificateSigningRequest>(),
+            of::<api::core::v1::ComponentStatus>(),
+            of::<api::core::v1::Namespace>(),
+            of::<api::core::v1::Node>(),
+            of::<api::core::v1::Pod>(),
+            of::<api::core::v1::ReplicationController>(),
+            of::<api::core::v1::Service>(),
+            of::<api::core::v1::ServiceAccount>(),
+            of::<api::discovery::v1::EndpointSlice>(),
+            of::<api::networking::v1::ServiceCIDR>(),
+            of::<api::node::v1::RuntimeClass>(),
+            of::<api::policy::v1::PodDisruptionBudget>(),
+        ] {
+            collect(&schema, &mut names);
         }
         for (definition, field, _, _) in keys::MERGE {
             // Types of kinds that are not served are allowed in the table.
@@ -425,7 +432,7 @@ mod tests {
 
     #[test]
     fn bytes_are_base64() {
-        let secret = schema_for(&GroupVersionKind::of("", "v1", "Secret")).expect("built in");
+        let secret = of::<api::core::v1::Secret>();
         assert!(
             check(&secret, &json!({"data": {"a": "aGk="}}))
                 .type_errors
@@ -439,7 +446,7 @@ mod tests {
 
     #[test]
     fn normalises_as_a_round_trip_through_go() {
-        let pod = schema_for(&GroupVersionKind::of("", "v1", "Pod")).expect("built in");
+        let pod = of::<api::core::v1::Pod>();
         let mut value = json!({
             "x": 1,
             "metadata": {"creationTimestamp": null, "labels": {}, "deletionTimestamp": "2024-05-06T09:08:09+02:00"},
@@ -463,8 +470,11 @@ mod tests {
 
     #[test]
     fn openapi_has_what_kubectl_reads() {
-        let definitions =
-            openapi_definitions(&GroupVersion::of("apps", "v1")).expect("a known group");
+        let kind = KindSchema::of::<api::apps::v1::Deployment>();
+        let definitions = Value::Object(openapi_definitions(
+            &GroupVersion::of("apps", "v1"),
+            &[(&kind, Some("DeploymentList"))],
+        ));
         let deployment = &definitions["io.k8s.api.apps.v1.Deployment"];
         assert_eq!(
             deployment["x-kubernetes-group-version-kind"],
@@ -489,6 +499,5 @@ mod tests {
             let name = part.split('"').next().unwrap_or("");
             assert!(definitions.get(name).is_some(), "{name}");
         }
-        assert!(openapi_definitions(&GroupVersion::of("none", "v1")).is_none());
     }
 }

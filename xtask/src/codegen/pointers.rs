@@ -26,6 +26,78 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
         "apps.v1.RollingUpdateDeployment",
         &["maxUnavailable", "maxSurge"],
     ),
+    ("apps.v1.DaemonSetSpec", &["revisionHistoryLimit"]),
+    ("apps.v1.DaemonSetStatus", &["collisionCount"]),
+    (
+        "apps.v1.RollingUpdateDaemonSet",
+        &["maxUnavailable", "maxSurge"],
+    ),
+    (
+        "apps.v1.RollingUpdateStatefulSetStrategy",
+        &["partition", "maxUnavailable"],
+    ),
+    (
+        "apps.v1.StatefulSetSpec",
+        &["replicas", "revisionHistoryLimit"],
+    ),
+    ("apps.v1.StatefulSetStatus", &["collisionCount"]),
+    (
+        "batch.v1.CronJobSpec",
+        &[
+            "timeZone",
+            "startingDeadlineSeconds",
+            "suspend",
+            "successfulJobsHistoryLimit",
+            "failedJobsHistoryLimit",
+        ],
+    ),
+    (
+        "batch.v1.JobSpec",
+        &[
+            "parallelism",
+            "completions",
+            "activeDeadlineSeconds",
+            "backoffLimit",
+            "backoffLimitPerIndex",
+            "maxFailedIndexes",
+            "manualSelector",
+            "ttlSecondsAfterFinished",
+            "completionMode",
+            "suspend",
+            "podReplacementPolicy",
+            "managedBy",
+        ],
+    ),
+    (
+        "batch.v1.JobStatus",
+        &["terminating", "failedIndexes", "ready"],
+    ),
+    (
+        "batch.v1.PodFailurePolicyOnExitCodesRequirement",
+        &["containerName"],
+    ),
+    (
+        "batch.v1.SuccessPolicyRule",
+        &["succeededIndexes", "succeededCount"],
+    ),
+    ("core.v1.ReplicationControllerSpec", &["replicas"]),
+    // --- cluster configuration
+    (
+        "certificates.v1.CertificateSigningRequestSpec",
+        &["expirationSeconds"],
+    ),
+    (
+        "core.v1.PersistentVolumeClaimStatus",
+        &["currentVolumeAttributesClassName"],
+    ),
+    ("networking.v1.HTTPIngressPath", &["pathType"]),
+    (
+        "networking.v1.IngressClassParametersReference",
+        &["apiGroup", "scope", "namespace"],
+    ),
+    ("networking.v1.IngressPortStatus", &["error"]),
+    ("networking.v1.IngressSpec", &["ingressClassName"]),
+    ("scheduling.v1.PriorityClass", &["preemptionPolicy"]),
     // --- pods
     (
         "core.v1.PodSpec",
@@ -102,6 +174,78 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
     ("core.v1.SecretEnvSource", &["optional"]),
     ("core.v1.SecretKeySelector", &["optional"]),
     ("core.v1.FileKeySelector", &["optional"]),
+    ("apps.v1.DaemonSetSpec", &["revisionHistoryLimit"]),
+    ("apps.v1.DaemonSetStatus", &["collisionCount"]),
+    (
+        "apps.v1.RollingUpdateDaemonSet",
+        &["maxUnavailable", "maxSurge"],
+    ),
+    (
+        "apps.v1.RollingUpdateStatefulSetStrategy",
+        &["partition", "maxUnavailable"],
+    ),
+    (
+        "apps.v1.StatefulSetSpec",
+        &["replicas", "revisionHistoryLimit"],
+    ),
+    ("apps.v1.StatefulSetStatus", &["collisionCount"]),
+    (
+        "batch.v1.CronJobSpec",
+        &[
+            "timeZone",
+            "startingDeadlineSeconds",
+            "suspend",
+            "successfulJobsHistoryLimit",
+            "failedJobsHistoryLimit",
+        ],
+    ),
+    (
+        "batch.v1.JobSpec",
+        &[
+            "parallelism",
+            "completions",
+            "activeDeadlineSeconds",
+            "backoffLimit",
+            "backoffLimitPerIndex",
+            "maxFailedIndexes",
+            "manualSelector",
+            "ttlSecondsAfterFinished",
+            "completionMode",
+            "suspend",
+            "podReplacementPolicy",
+            "managedBy",
+        ],
+    ),
+    (
+        "batch.v1.JobStatus",
+        &["terminating", "failedIndexes", "ready"],
+    ),
+    (
+        "batch.v1.PodFailurePolicyOnExitCodesRequirement",
+        &["containerName"],
+    ),
+    (
+        "batch.v1.SuccessPolicyRule",
+        &["succeededIndexes", "succeededCount"],
+    ),
+    ("core.v1.ReplicationControllerSpec", &["replicas"]),
+    // --- cluster configuration
+    (
+        "certificates.v1.CertificateSigningRequestSpec",
+        &["expirationSeconds"],
+    ),
+    (
+        "core.v1.PersistentVolumeClaimStatus",
+        &["currentVolumeAttributesClassName"],
+    ),
+    ("networking.v1.HTTPIngressPath", &["pathType"]),
+    (
+        "networking.v1.IngressClassParametersReference",
+        &["apiGroup", "scope", "namespace"],
+    ),
+    ("networking.v1.IngressPortStatus", &["error"]),
+    ("networking.v1.IngressSpec", &["ingressClassName"]),
+    ("scheduling.v1.PriorityClass", &["preemptionPolicy"]),
     // --- pods: what nodes report
     ("core.v1.ContainerStatus", &["started", "stopSignal"]),
     ("core.v1.VolumeMountStatus", &["recursiveReadOnly"]),

@@ -1,24 +1,51 @@
 //! `NamespaceLifecycle`: objects go only into namespaces that exist and are not ending, and
 //! the namespaces every cluster has stay.
 
+use async_trait::async_trait;
 use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::status::{Cause, Status};
 use pintle_store::{Compare, CompareOp, CompareTarget};
 
 use super::display_name;
-use crate::pipeline::persist::store_failed;
-use crate::pipeline::{Attributes, Core};
+use crate::admission::{Operation, Plugin, Review};
+use crate::registry::Attributes;
 use crate::storage::key;
+use crate::storage::lister::Lister;
 use crate::storage::value::Encoded;
 
 /// Namespaces that may not be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
+pub(crate) struct NamespaceLifecycle(pub(crate) Lister);
+
+#[async_trait]
+impl Plugin for NamespaceLifecycle {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        matches!(review.operation, Operation::Create | Operation::Delete)
+            && matches!(review.attributes.action(), Ok(None))
+    }
+
+    async fn mutate(&self, review: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
+        review
+            .effects
+            .compares
+            .extend(exists(&self.0, review.attributes, object)?);
+        Ok(())
+    }
+
+    async fn validate(&self, review: &mut Review<'_>, _: Option<&Object>) -> Result<(), Status> {
+        match review.old {
+            Some(deleted) => may_delete(review.attributes, display_name(deleted)),
+            None => Ok(()),
+        }
+    }
+}
+
 /// Checks the namespace of a new object; the condition is that it is still the same one when
 /// the object is written, so that nothing slips into a namespace after its last object went.
-pub(super) fn exists(
-    core: &Core,
+fn exists(
+    lister: &Lister,
     attributes: &Attributes,
     object: &Object,
 ) -> Result<Option<Compare>, Status> {
@@ -26,7 +53,7 @@ pub(super) fn exists(
         return Ok(None);
     };
     let key = key::object(&key::resource("", "namespaces"), None, namespace);
-    let Some(kv) = core.store().get(&key).map_err(store_failed)? else {
+    let Some(kv) = lister.record(&key)? else {
         return Err(Status::not_found(
             &GroupResource::new("", "namespaces"),
             namespace,
@@ -63,8 +90,8 @@ pub(super) fn exists(
 }
 
 /// Refuses to delete a namespace every cluster has.
-pub(crate) fn may_delete(attributes: &Attributes, name: &str) -> Result<(), Status> {
-    if attributes.resource.kind == "Namespace" && IMMORTAL.contains(&name) {
+fn may_delete(attributes: &Attributes, name: &str) -> Result<(), Status> {
+    if attributes.target() == ("", "namespaces", None) && IMMORTAL.contains(&name) {
         return Err(Status::forbidden(
             &attributes.resource.group_resource(),
             name,

@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use pintle_kube_types::Object;
+use async_trait::async_trait;
 use pintle_kube_types::status::Status;
+use pintle_kube_types::{GroupResource, Object};
 use serde_json::{Value, json};
 
 use super::display_name;
-use crate::pipeline::Attributes;
-use crate::registry::strategy::Strategy;
+use crate::admission::{Operation, Plugin, Review};
+use crate::registry::Attributes;
+use crate::storage::lister::Lister;
 
 /// Annotation of a pod that mirrors a static one.
 const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -17,9 +19,54 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 /// Taint of a node that is not ready; the node life cycle takes it away.
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
+pub(crate) struct TaintNodesByCondition;
+
+#[async_trait]
+impl Plugin for TaintNodesByCondition {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.creates("", "nodes")
+    }
+
+    async fn mutate(&self, _: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
+        taint_new(object);
+        Ok(())
+    }
+}
+
+pub(crate) struct NodeRestriction(pub(crate) Lister);
+
+#[async_trait]
+impl Plugin for NodeRestriction {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.attributes.user.node_name().is_some()
+    }
+
+    async fn mutate(&self, review: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
+        // New objects are checked as the node sent them, before other plugins add to them.
+        match (review.operation, review.attributes.target()) {
+            (Operation::Create, ("", "serviceaccounts", Some("token"))) => {
+                restrict_token(&self.0, review.attributes, object)
+            }
+            (Operation::Create, (_, _, None)) => restrict_create(review.attributes, object),
+            _ => Ok(()),
+        }
+    }
+
+    async fn validate(
+        &self,
+        review: &mut Review<'_>,
+        object: Option<&Object>,
+    ) -> Result<(), Status> {
+        match object.zip(review.old) {
+            Some((new, old)) => restrict_update(review.attributes, new, old),
+            None => Ok(()),
+        }
+    }
+}
+
 /// A new node waits for its first report: without the taint it could get pods before anybody has
 /// looked at it.
-pub(super) fn taint_new(node: &mut Object) {
+fn taint_new(node: &mut Object) {
     let mut taints = match node.get_path(&["spec", "taints"]) {
         Some(Value::Array(list)) => list.clone(),
         _ => Vec::new(),
@@ -33,7 +80,7 @@ pub(super) fn taint_new(node: &mut Object) {
     }
 }
 
-pub(super) fn restrict_create(attributes: &Attributes, object: &Object) -> Result<(), Status> {
+fn restrict_create(attributes: &Attributes, object: &Object) -> Result<(), Status> {
     let Some(node) = attributes.user.node_name() else {
         return Ok(());
     };
@@ -44,16 +91,16 @@ pub(super) fn restrict_create(attributes: &Attributes, object: &Object) -> Resul
             why,
         ))
     };
-    match attributes.resource.strategy {
-        Strategy::Node if object.name() != Some(node) => refuse(format!(
+    match attributes.target() {
+        ("", "nodes", _) if object.name() != Some(node) => refuse(format!(
             "node {node:?} is not allowed to modify node {:?}",
             object.name().unwrap_or_default()
         )),
         // The garbage collector would take the node away, and with it the taints of administrators.
-        Strategy::Node if owners(object).is_some() => refuse(format!(
+        ("", "nodes", _) if owners(object).is_some() => refuse(format!(
             "node {node:?} is not allowed to set ownerReferences"
         )),
-        Strategy::Node => {
+        ("", "nodes", _) => {
             let labels = forbidden_labels(object, None);
             if labels.is_empty() {
                 return Ok(());
@@ -63,33 +110,29 @@ pub(super) fn restrict_create(attributes: &Attributes, object: &Object) -> Resul
                 labels.join(", ")
             ))
         }
-        Strategy::Pod if object.annotation(MIRROR).is_none() => refuse(format!(
+        ("", "pods", _) if object.annotation(MIRROR).is_none() => refuse(format!(
             "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
         )),
-        Strategy::Pod if object.str_at(&["spec", "nodeName"]) != Some(node) => refuse(format!(
+        ("", "pods", _) if object.str_at(&["spec", "nodeName"]) != Some(node) => refuse(format!(
             "node {node:?} can only create pods with spec.nodeName set to itself"
         )),
-        Strategy::Pod if object.str_at(&["spec", "serviceAccountName"]).is_some() => refuse(
+        ("", "pods", _) if object.str_at(&["spec", "serviceAccountName"]).is_some() => refuse(
             format!("node {node:?} can not create pods that reference a service account"),
         ),
-        Strategy::Pod => match object.get_path(&["spec"]).and_then(referred) {
+        ("", "pods", _) => match object.get_path(&["spec"]).and_then(referred) {
             Some(what) => refuse(format!(
                 "node {node:?} can not create pods that reference {what}"
             )),
             None => Ok(()),
         },
-        Strategy::Lease if object.name() != Some(node) => refuse(format!(
+        ("coordination.k8s.io", "leases", _) if object.name() != Some(node) => refuse(format!(
             "node {node:?} can only access leases in the \"kube-node-lease\" namespace with the same name as the node"
         )),
         _ => Ok(()),
     }
 }
 
-pub(super) fn restrict_update(
-    attributes: &Attributes,
-    object: &Object,
-    old: &Object,
-) -> Result<(), Status> {
+fn restrict_update(attributes: &Attributes, object: &Object, old: &Object) -> Result<(), Status> {
     let Some(node) = attributes.user.node_name() else {
         return Ok(());
     };
@@ -101,12 +144,12 @@ pub(super) fn restrict_update(
         ))
     };
     // Its pods would be part of other Services.
-    if attributes.resource.strategy == Strategy::Pod && object.labels() != old.labels() {
+    if matches!(attributes.target(), ("", "pods", _)) && object.labels() != old.labels() {
         return refuse(format!(
             "node {node:?} cannot update labels through pod status"
         ));
     }
-    if attributes.resource.strategy != Strategy::Node {
+    if !matches!(attributes.target(), ("", "nodes", _)) {
         return Ok(());
     }
     // As in Kubernetes since CVE-2025-5187.
@@ -162,26 +205,42 @@ fn referred(value: &Value) -> Option<&'static str> {
 }
 
 /// A token that a node asks for must be bound to a pod on it.
-pub(crate) fn restrict_token(
+fn restrict_token(
+    lister: &Lister,
     attributes: &Attributes,
-    bound: Option<&(String, String, String)>,
-    reference_uid: &str,
-    pod_node: Option<&str>,
+    request: &Object,
 ) -> Result<(), Status> {
     let Some(node) = attributes.user.node_name() else {
         return Ok(());
     };
-    let why = match bound {
-        Some((kind, _, _)) if kind == "Pod" => {
-            if reference_uid.is_empty() {
-                "node requested token with a pod binding without a uid"
-            } else if pod_node == Some(node) {
-                return Ok(());
-            } else {
-                "node requested token bound to a pod scheduled on a different node"
-            }
+    let bound = |field| {
+        request
+            .str_at(&["spec", "boundObjectRef", field])
+            .unwrap_or_default()
+    };
+    let why = if bound("kind") != "Pod" {
+        "node requested token not bound to a pod"
+    } else if bound("uid").is_empty() {
+        "node requested token with a pod binding without a uid"
+    } else {
+        let pod = lister
+            .get("", "pods", attributes.namespace.as_deref(), bound("name"))?
+            .ok_or_else(|| Status::not_found(&GroupResource::new("", "pods"), bound("name")))?;
+        // Otherwise the token could be bound to a pod that replaces this one before it is issued.
+        if pod.uid() != Some(bound("uid")) {
+            return Err(Status::conflict(
+                &GroupResource::new("", "pods"),
+                bound("name"),
+                format!(
+                    "the UID in the bound object reference ({}) does not match the UID in record. The object might have been deleted and then recreated",
+                    bound("uid")
+                ),
+            ));
         }
-        _ => "node requested token not bound to a pod",
+        if pod.str_at(&["spec", "nodeName"]) == Some(node) {
+            return Ok(());
+        }
+        "node requested token bound to a pod scheduled on a different node"
     };
     Err(Status::forbidden(
         &attributes.resource.group_resource(),

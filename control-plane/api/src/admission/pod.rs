@@ -1,12 +1,14 @@
 //! `DefaultTolerationSeconds` and `Priority` for new pods.
 
+use async_trait::async_trait;
 use pintle_kube_types::Object;
 use pintle_kube_types::status::Status;
 use serde_json::{Value, json};
 
 use super::display_name;
-use crate::pipeline::Attributes;
-use crate::server::DefaultTolerations;
+use crate::admission::{Plugin, Review};
+use crate::config::DefaultTolerations;
+use crate::registry::Attributes;
 
 /// The priority classes that exist without anybody making them.
 const SYSTEM_CLASSES: [(&str, i64); 2] = [
@@ -14,8 +16,35 @@ const SYSTEM_CLASSES: [(&str, i64); 2] = [
     ("system-node-critical", 2_000_001_000),
 ];
 
+pub(crate) struct DefaultTolerationSeconds(pub(crate) DefaultTolerations);
+
+#[async_trait]
+impl Plugin for DefaultTolerationSeconds {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.creates("", "pods")
+    }
+
+    async fn mutate(&self, _: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
+        tolerate_lost_nodes(self.0, object);
+        Ok(())
+    }
+}
+
+pub(crate) struct Priority;
+
+#[async_trait]
+impl Plugin for Priority {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.creates("", "pods")
+    }
+
+    async fn mutate(&self, review: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
+        prioritise(review.attributes, object)
+    }
+}
+
 /// Pods are evicted from a lost node only after a while (five minutes), unless they say otherwise.
-pub(super) fn tolerate_lost_nodes(defaults: DefaultTolerations, pod: &mut Object) {
+fn tolerate_lost_nodes(defaults: DefaultTolerations, pod: &mut Object) {
     let mut tolerations = match pod.get_path(&["spec", "tolerations"]) {
         Some(Value::Array(list)) => list.clone(),
         _ => Vec::new(),
@@ -48,7 +77,7 @@ pub(super) fn tolerate_lost_nodes(defaults: DefaultTolerations, pod: &mut Object
 }
 
 /// Resolves the priority class of a pod.
-pub(super) fn prioritise(attributes: &Attributes, pod: &mut Object) -> Result<(), Status> {
+fn prioritise(attributes: &Attributes, pod: &mut Object) -> Result<(), Status> {
     let refuse = |pod: &Object, why: String| {
         Err(Status::forbidden(
             &attributes.resource.group_resource(),

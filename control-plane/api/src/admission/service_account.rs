@@ -1,21 +1,36 @@
 //! `ServiceAccount`: a new pod acts as a service account of its namespace, and finds that
 //! account's token, the cluster's CA and its namespace in a projected volume.
 
+use async_trait::async_trait;
 use pintle_kube_types::Object;
 use pintle_kube_types::status::Status;
 use serde_json::{Value, json};
 
 use super::display_name;
-use crate::pipeline::{Attributes, Core};
+use crate::admission::{Plugin, Review};
+use crate::registry::Attributes;
 use crate::registry::strategy::random_suffix;
-use crate::storage::key;
+use crate::storage::lister::Lister;
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const MIRROR: &str = "kubernetes.io/config.mirror";
 /// As Kubernetes: an hour, and seven seconds by which the kubelet's own requests are told apart.
 const TOKEN_SECONDS: i64 = 3607;
 
-pub(super) fn inject(core: &Core, attributes: &Attributes, pod: &mut Object) -> Result<(), Status> {
+pub(crate) struct ServiceAccount(pub(crate) Lister);
+
+#[async_trait]
+impl Plugin for ServiceAccount {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.creates("", "pods")
+    }
+
+    async fn mutate(&self, review: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
+        inject(&self.0, review.attributes, object)
+    }
+}
+
+fn inject(lister: &Lister, attributes: &Attributes, pod: &mut Object) -> Result<(), Status> {
     // A mirror pod runs already, without an account.
     if pod.annotation(MIRROR).is_some() {
         return Ok(());
@@ -27,19 +42,15 @@ pub(super) fn inject(core: &Core, attributes: &Attributes, pod: &mut Object) -> 
     pod.set_path(&["spec", "serviceAccountName"], json!(name));
     pod.set_path(&["spec", "serviceAccount"], json!(name));
     let namespace = attributes.namespace.as_deref();
-    let key = key::object(&key::resource("", "serviceaccounts"), namespace, &name);
-    let account = match core.read(&key)? {
-        Some(account) => account.object()?,
-        None => {
-            return Err(Status::forbidden(
-                &attributes.resource.group_resource(),
-                display_name(pod),
-                format!(
-                    "error looking up service account {}/{name}: serviceaccount {name:?} not found",
-                    namespace.unwrap_or_default()
-                ),
-            ));
-        }
+    let Some(account) = lister.get("", "serviceaccounts", namespace, &name)? else {
+        return Err(Status::forbidden(
+            &attributes.resource.group_resource(),
+            display_name(pod),
+            format!(
+                "error looking up service account {}/{name}: serviceaccount {name:?} not found",
+                namespace.unwrap_or_default()
+            ),
+        ));
     };
     if pod.get_path(&["spec", "imagePullSecrets"]).is_none()
         && let Some(secrets) = account.get_path(&["imagePullSecrets"])

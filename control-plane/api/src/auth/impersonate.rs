@@ -5,13 +5,13 @@
 //! <https://kubernetes.io/docs/reference/access-authn-authz/authentication/#user-impersonation>.
 
 use ::http::{HeaderMap, HeaderValue};
-use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::names;
 use pintle_kube_types::status::Status;
 
 use super::authenticate::{GROUP_UNAUTHENTICATED, USER_ANONYMOUS};
-use super::authorize::may_impersonate;
-use super::{GROUP_AUTHENTICATED, GROUP_SERVICE_ACCOUNTS, SERVICE_ACCOUNT_PREFIX, UserInfo};
+use super::{GROUP_AUTHENTICATED, GROUP_SERVICE_ACCOUNTS, SERVICE_ACCOUNT_PREFIX};
+use crate::auth::UserInfo;
+use crate::auth::authorize::{Access, Authorizers};
 use crate::request::path::percent_decode;
 
 const USER: &str = "impersonate-user";
@@ -19,16 +19,6 @@ const GROUP: &str = "impersonate-group";
 const UID: &str = "impersonate-uid";
 const EXTRA_PREFIX: &str = "impersonate-extra-";
 const AUTHENTICATION: &str = "authentication.k8s.io";
-
-/// One part of an identity, as the resource on which `impersonate` is authorized.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Subject<'a> {
-    pub(crate) group: &'static str,
-    pub(crate) resource: &'static str,
-    pub(crate) subresource: Option<&'a str>,
-    pub(crate) namespace: Option<&'a str>,
-    pub(crate) name: &'a str,
-}
 
 /// Whether a request has any impersonation header.
 pub fn is_requested(headers: &HeaderMap) -> bool {
@@ -38,7 +28,11 @@ pub fn is_requested(headers: &HeaderMap) -> bool {
 }
 
 /// The user that a request runs as: the impersonated one, or else the requester.
-pub(crate) fn effective_user(requester: UserInfo, headers: &HeaderMap) -> Result<UserInfo, Status> {
+pub(crate) async fn effective_user(
+    authorizers: &Authorizers,
+    requester: UserInfo,
+    headers: &HeaderMap,
+) -> Result<UserInfo, Status> {
     let mut user = parse(headers)?;
     if user == UserInfo::default() {
         return Ok(requester);
@@ -48,10 +42,8 @@ pub(crate) fn effective_user(requester: UserInfo, headers: &HeaderMap) -> Result
             "requested groups, a UID or extra fields without impersonating a user",
         ));
     }
-    for subject in subjects(&user) {
-        if !may_impersonate(&requester, &subject) {
-            return Err(forbidden(&requester, &subject));
-        }
+    for access in subjects(&requester, &user) {
+        authorizers.check(&access).await?;
     }
     add_implied_groups(&mut user);
     Ok(user)
@@ -86,15 +78,14 @@ fn service_account(user: &str) -> Option<(&str, &str)> {
         .then_some((namespace, name))
 }
 
-fn subjects<'a>(user: &'a UserInfo) -> Vec<Subject<'a>> {
-    let subject = |group, resource, name: &'a str| Subject {
-        group,
-        resource,
-        name,
-        ..Subject::default()
+/// Each part of an identity, as the resource on which `impersonate` is authorized.
+fn subjects<'a>(requester: &'a UserInfo, user: &'a UserInfo) -> Vec<Access<'a>> {
+    let subject = |group, resource, name: &'a str| Access {
+        name: Some(name),
+        ..Access::resource(requester, "impersonate", group, resource)
     };
     let mut all = vec![match service_account(&user.name) {
-        Some((namespace, name)) => Subject {
+        Some((namespace, name)) => Access {
             namespace: Some(namespace),
             ..subject("", "serviceaccounts", name)
         },
@@ -102,7 +93,7 @@ fn subjects<'a>(user: &'a UserInfo) -> Vec<Subject<'a>> {
     }];
     all.extend(user.groups.iter().map(|name| subject("", "groups", name)));
     for (key, values) in &user.extra {
-        all.extend(values.iter().map(|value| Subject {
+        all.extend(values.iter().map(|value| Access {
             subresource: Some(key),
             ..subject(AUTHENTICATION, "userextras", value)
         }));
@@ -132,35 +123,20 @@ fn add_implied_groups(user: &mut UserInfo) {
     }
 }
 
-fn forbidden(requester: &UserInfo, subject: &Subject<'_>) -> Status {
-    let resource = subject.subresource.map_or_else(
-        || subject.resource.to_owned(),
-        |key| format!("{}/{key}", subject.resource),
-    );
-    let scope = subject.namespace.map_or_else(
-        || "at the cluster scope".to_owned(),
-        |namespace| format!("in the namespace {namespace:?}"),
-    );
-    Status::forbidden(
-        &GroupResource::new(subject.group, subject.resource),
-        subject.name,
-        format!(
-            "User {:?} cannot impersonate resource {resource:?} in API group {:?} {scope}",
-            requester.name, subject.group
-        ),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Arc;
+
+    use crate::auth::components::{Components, Masters};
 
     fn resolve(requester: UserInfo, pairs: &[(&'static str, &str)]) -> Result<UserInfo, Status> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(*name, value.parse().unwrap());
         }
-        effective_user(requester, &headers)
+        let chain = Authorizers::new(vec![Arc::new(Masters), Arc::new(Components)]);
+        futures_util::FutureExt::now_or_never(effective_user(&chain, requester, &headers)).unwrap()
     }
 
     #[test]
@@ -175,9 +151,9 @@ mod tests {
         ];
         let user = resolve(UserInfo::apiserver(), &headers).unwrap();
         assert_eq!(user.extra["acme.com/team"], ["x", "y"]);
-        let asked: Vec<_> = subjects(&user)
+        let asked: Vec<_> = subjects(&user, &user)
             .iter()
-            .map(|s| (s.resource, s.name))
+            .map(|s| (s.resource, s.name.unwrap()))
             .collect();
         assert_eq!(
             asked,

@@ -146,12 +146,12 @@ fn legacy_subresource(resource: &Resource, subresource: &Subresource) -> Value {
         "name": format!("{}/{}", resource.plural, subresource.name),
         "singularName": "",
         "namespaced": resource.namespaced,
-        "kind": subresource.kind,
+        "kind": subresource.gvk.kind,
         "verbs": subresource.verbs,
     });
-    if subresource.group != resource.group || subresource.version != resource.version {
-        entry["group"] = subresource.group.into();
-        entry["version"] = subresource.version.into();
+    if subresource.gvk.group != resource.group || subresource.gvk.version != resource.version {
+        entry["group"] = json!(subresource.gvk.group);
+        entry["version"] = json!(subresource.gvk.version);
     }
     entry
 }
@@ -197,7 +197,7 @@ fn aggregated_resource(resource: &Resource) -> Value {
             .map(|s| {
                 json!({
                     "subresource": s.name,
-                    "responseKind": {"group": s.group, "version": s.version, "kind": s.kind},
+                    "responseKind": {"group": s.gvk.group, "version": s.gvk.version, "kind": s.gvk.kind},
                     "verbs": s.verbs,
                 })
             })

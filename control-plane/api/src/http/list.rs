@@ -16,10 +16,11 @@ use pintle_kube_types::status::Status;
 use serde_json::{Map, Value, json};
 
 use super::respond::{self, Wanted};
-use crate::pipeline::{Core, Page, Stored};
+use crate::pipeline::{Core, Page};
 use crate::registry::Resource;
 use crate::request::negotiate::Form;
 use crate::storage::hub::Entry;
+use crate::storage::stored::Stored;
 use crate::table;
 
 /// Bytes sent at a time.
@@ -68,7 +69,7 @@ pub(super) fn respond(
     match wanted.form {
         Form::Table => {
             let table = table::render(
-                resource,
+                &*resource.table,
                 &objects()?,
                 wanted.include,
                 metadata,

@@ -10,32 +10,30 @@ use pintle_kube_types::Object;
 use pintle_kube_types::status::Status;
 use serde_json::{Value, json};
 
-use super::respond::{self, Wanted};
-use super::{list, watch};
+use super::respond::Wanted;
+use super::{list, respond, watch};
 use crate::auth::UserInfo;
-use crate::auth::authorize::authorize;
-use crate::pipeline::conform::{conform, json_type};
-use crate::pipeline::{Attributes, Core, Deletion, Stored, Verb};
+use crate::http::Frontend;
+use crate::pipeline::Deletion;
+use crate::pipeline::conform::conform;
+use crate::registry::{Action, Attributes, Registry, Verb};
 use crate::request::body;
 use crate::request::options::{
-    DeleteOptions, ListOptions, WatchOptions, WriteOptions, check_force,
+    DeleteOptions, ListOptions, WatchOptions, WriteOptions, check_force, json_type,
 };
 use crate::request::path::{Query, ResourcePath};
-use crate::stream;
-
-/// Subresources of pods that are streams to the node's agent.
-const STREAMS: [&str; 4] = ["log", "exec", "attach", "portforward"];
+use crate::storage::stored::Stored;
 
 /// Serves a request for a resource.
 pub(super) async fn serve(
-    core: Arc<Core>,
+    frontend: &Frontend,
     user: UserInfo,
     path: ResourcePath,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
-    let resource = core
-        .registry()
-        .find(&path.group, &path.version, &path.resource)?;
+    let core = &*frontend.core;
+    let registry = core.registry.snapshot();
+    let resource = registry.find(&path.group, &path.version, &path.resource)?;
     let query = Query::parse(request.uri().query().unwrap_or_default());
     if path.namespace.is_some() != resource.namespaced
         && (path.namespace.is_some() || path.name.is_some())
@@ -60,19 +58,16 @@ pub(super) async fn serve(
         namespace: path.namespace,
         name: path.name,
     };
-    if attributes.resource.plural == "pods"
-        && let Some(subresource) = attributes.subresource.as_deref()
-        && STREAMS.contains(&subresource)
-    {
-        return open_stream(&core, &attributes, subresource, request).await;
-    }
-    if attributes.subresource.as_deref() == Some("proxy") {
-        return ask_node(&core, &attributes, path.proxied.as_deref()).await;
+    if let Ok(Some(Action::Connect(target))) = attributes.action() {
+        core.admit_connect(&attributes).await?;
+        return target
+            .connect(core, &attributes, path.proxied.as_deref(), request)
+            .await;
     }
     let _permit = match verb {
         Verb::Watch => None,
-        Verb::Get | Verb::List => Some(core.limits().read()?),
-        _ => Some(core.limits().write()?),
+        Verb::Get | Verb::List => Some(frontend.limits.read()?),
+        _ => Some(frontend.limits.write()?),
     };
     let (parts, request_body) = request.into_parts();
     let wanted = Wanted::of(&parts, &query)?;
@@ -81,20 +76,20 @@ pub(super) async fn serve(
         .get(CONTENT_TYPE)
         .and_then(|value| value.to_str().ok());
     let one = |code: StatusCode, stored: &Stored| {
-        respond::object(&core, &attributes.resource, wanted, code, stored)
+        respond::object(core, &attributes.resource, wanted, code, stored)
     };
     match verb {
         Verb::Get => one(StatusCode::OK, &core.get(&attributes).await?),
         Verb::List => {
             let options = ListOptions::from_query(&query)?;
             let page = core.list(&attributes, &options).await?;
-            list::respond(&core, &attributes.resource, wanted, page)
+            list::respond(core, &attributes.resource, wanted, page)
         }
         Verb::Watch => {
             let options = WatchOptions::from_query(&query)?;
             let events = core.watch(&attributes, &options).await?;
             Ok(watch::respond(
-                core.clone(),
+                frontend,
                 attributes.resource.clone(),
                 wanted,
                 &options,
@@ -103,28 +98,28 @@ pub(super) async fn serve(
         }
         Verb::Create => {
             // Refused before the body is read, so that nobody sends one in vain.
-            authorize(&core, &attributes)?;
+            core.authorize(&attributes).await?;
             if attributes.resource.namespaced && attributes.namespace.is_none() {
                 return Err(Status::method_not_allowed());
             }
             let options = write_options(&parts, &query, "CreateOptions")?;
             let encoding = body::encoding(content_type)?;
             let bytes = body::read(request_body).await?;
-            let (object, warnings) = decode(&attributes, &options, &bytes, encoding)?;
+            let (object, warnings) = decode(&registry, &attributes, &options, &bytes, encoding)?;
             let stored = core.create(&attributes, &options, object).await?;
             one(StatusCode::CREATED, &stored.with_warnings(warnings))
         }
         Verb::Update => {
-            authorize(&core, &attributes)?;
+            core.authorize(&attributes).await?;
             let options = write_options(&parts, &query, "UpdateOptions")?;
             let encoding = body::encoding(content_type)?;
             let bytes = body::read(request_body).await?;
-            let (object, warnings) = decode(&attributes, &options, &bytes, encoding)?;
+            let (object, warnings) = decode(&registry, &attributes, &options, &bytes, encoding)?;
             let stored = core.update(&attributes, &options, object).await?;
             one(written(&stored), &stored.with_warnings(warnings))
         }
         Verb::Patch => {
-            authorize(&core, &attributes)?;
+            core.authorize(&attributes).await?;
             let options = write_options(&parts, &query, "PatchOptions")?;
             let kind = body::patch_kind(content_type)?;
             check_force(&query, kind)?;
@@ -133,11 +128,11 @@ pub(super) async fn serve(
             one(written(&stored), &stored)
         }
         Verb::Delete => {
-            authorize(&core, &attributes)?;
-            let options = delete_options(&query, content_type, request_body).await?;
+            core.authorize(&attributes).await?;
+            let options = delete_options(&registry, &query, content_type, request_body).await?;
             let deletion = core.delete(&attributes, &options).await?;
             match deletion {
-                Deletion::Removed(stored) if !attributes.resource.strategy.returns_deleted() => {
+                Deletion::Removed(stored) if !attributes.resource.returns_deleted => {
                     Ok(deleted(&attributes, &stored.object()?))
                 }
                 Deletion::Pending(stored) if options.cascades() => {
@@ -149,9 +144,9 @@ pub(super) async fn serve(
             }
         }
         Verb::DeleteCollection => {
-            authorize(&core, &attributes)?;
+            core.authorize(&attributes).await?;
             let list = ListOptions::from_query(&query)?;
-            let options = delete_options(&query, content_type, request_body).await?;
+            let options = delete_options(&registry, &query, content_type, request_body).await?;
             let stored = core.delete_collection(&attributes, &list, &options).await?;
             list::respond_deleted(&attributes.resource, &stored)
         }
@@ -185,6 +180,7 @@ fn verb(method: &Method, path: &ResourcePath, watching: bool) -> Result<Verb, St
 
 /// Decodes the body of a create or update.
 fn decode(
+    registry: &Registry,
     attributes: &Attributes,
     options: &WriteOptions,
     bytes: &[u8],
@@ -197,23 +193,23 @@ fn decode(
             body::summary(bytes),
         ))
     };
-    let (value, duplicates) =
-        body::decode(bytes, encoding).map_err(|status| unrecognised(&status.message))?;
+    let (value, duplicates) = body::decode(bytes, encoding, &|gvk| registry.schema(gvk))
+        .map_err(|status| unrecognised(&status.message))?;
     if !value.is_object() {
         return Err(unrecognised(&format!(
             "couldn't get version/kind; json parse error: json: cannot unmarshal {} into Go value of type struct",
             json_type(&value),
         )));
     }
-    match attributes.subresource.as_deref() {
+    match (&attributes.subresource, attributes.action()?) {
         // The body is the resource's own kind.
-        None | Some("status" | "finalize") => conform(
+        (None, _) | (_, Some(Action::Status | Action::Part(_))) => conform(
             &attributes.resource,
             value,
             duplicates,
             options.field_validation,
         ),
-        Some(_) => Object::from_value(value)
+        _ => Object::from_value(value)
             .map(|object| (object, Vec::new()))
             .ok_or_else(|| Status::bad_request("the request body is no object")),
     }
@@ -237,6 +233,7 @@ fn write_options(parts: &Parts, query: &Query, kind: &str) -> Result<WriteOption
 
 /// The options of a delete: the body's when there is one, else the query's.
 async fn delete_options(
+    registry: &Registry,
     query: &Query,
     content_type: Option<&str>,
     request_body: Body,
@@ -246,7 +243,9 @@ async fn delete_options(
     if bytes.is_empty() {
         return Ok(options);
     }
-    let (value, _) = body::decode(&bytes, body::encoding(content_type)?)?;
+    let (value, _) = body::decode(&bytes, body::encoding(content_type)?, &|gvk| {
+        registry.schema(gvk)
+    })?;
     let dry_run = options.dry_run;
     options = DeleteOptions::from_body(&value)?;
     options.dry_run |= dry_run;
@@ -273,41 +272,4 @@ fn deleted(attributes: &Attributes, object: &Object) -> Response<Body> {
             "details": details,
         }),
     )
-}
-
-/// What a kubelet serves at its own port, by way of the node's session.
-async fn ask_node(
-    core: &Core,
-    attributes: &Attributes,
-    path: Option<&str>,
-) -> Result<Response<Body>, Status> {
-    if attributes.verb != Verb::Get {
-        return Err(Status::method_not_allowed());
-    }
-    authorize(core, attributes)?;
-    let node = attributes.name()?;
-    core.read_named(attributes)?;
-    match path {
-        Some("metrics") => stream::metrics(core.config().node_proxy.as_ref(), node).await,
-        _ => Err(Status::no_such_resource()),
-    }
-}
-
-async fn open_stream(
-    core: &Core,
-    attributes: &Attributes,
-    subresource: &str,
-    request: Request<Body>,
-) -> Result<Response<Body>, Status> {
-    let allowed = match attributes.verb {
-        Verb::Get => true,
-        Verb::Create => subresource != "log",
-        _ => false,
-    };
-    if !allowed {
-        return Err(Status::method_not_allowed());
-    }
-    authorize(core, attributes)?;
-    let pod = core.read_named(attributes)?.object()?;
-    stream::serve(&core.config().node_proxy, subresource, &pod, request).await
 }

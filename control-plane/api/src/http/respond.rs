@@ -10,11 +10,13 @@ use pintle_kube_types::Object;
 use pintle_kube_types::status::{Reason, Status};
 use serde_json::{Value, json};
 
-use crate::pipeline::{Core, Stored};
+use crate::pipeline::Core;
 use crate::registry::Resource;
 use crate::request::negotiate::Form;
 use crate::request::path::Query;
-use crate::table::{self, IncludeObject};
+use crate::storage::stored::Stored;
+use crate::table;
+use crate::table::IncludeObject;
 
 pub(super) const JSON: &str = "application/json";
 
@@ -132,7 +134,7 @@ pub(super) fn object(
         Form::Table => {
             let metadata = json!({"resourceVersion": stored.revision().to_string()});
             let table = table::render(
-                resource,
+                &*resource.table,
                 &[Arc::new(stored.object()?)],
                 wanted.include,
                 metadata,

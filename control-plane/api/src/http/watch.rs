@@ -10,6 +10,7 @@ use ::http::{Response, StatusCode};
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
+use pintle_client::ObjectEventKind;
 use pintle_kube_types::status::Status;
 use rand::Rng;
 use serde_json::{Value, json};
@@ -17,11 +18,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::respond::{self, Wanted};
+use crate::http::Frontend;
 use crate::pipeline::Core;
 use crate::registry::Resource;
 use crate::request::negotiate::Form;
 use crate::request::options::WatchOptions;
-use crate::storage::watch::{ObjectEvent, ObjectEventKind, ObjectWatch};
+use crate::storage::watch::{ObjectEvent, ObjectWatch};
 use crate::table;
 
 /// Time between bookmarks.
@@ -48,7 +50,7 @@ struct Frames {
 
 /// Answers with a stream of events.
 pub(super) fn respond(
-    core: Arc<Core>,
+    frontend: &Frontend,
     resource: Arc<Resource>,
     wanted: Wanted,
     options: &WatchOptions,
@@ -61,9 +63,9 @@ pub(super) fn respond(
     let now = Instant::now();
     let end = now + timeout;
     let mut frames = Frames {
-        shutdown: core.shutdown().clone(),
-        _open: core.metrics().open_watch(),
-        core,
+        shutdown: frontend.core.shutdown().clone(),
+        _open: frontend.metrics.open_watch(),
+        core: frontend.core.clone(),
         resource,
         wanted,
         events,
@@ -172,7 +174,7 @@ impl Frames {
 
     fn table(&self, objects: &[Arc<pintle_kube_types::Object>], metadata: Value) -> Bytes {
         table::render(
-            &self.resource,
+            &*self.resource.table,
             objects,
             self.wanted.include,
             metadata,

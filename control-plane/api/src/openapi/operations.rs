@@ -450,14 +450,12 @@ impl Context<'_> {
 
     fn on_subresource(&self, subresource: &Subresource) -> Vec<Operation> {
         let suffix = capitalised(subresource.name);
-        let connects = matches!(
-            subresource.name,
-            "exec" | "attach" | "portforward" | "proxy"
-        );
+        let connects = matches!(subresource.action, crate::registry::Action::Connect(_))
+            && subresource.gvk.kind != self.resource.kind;
         let shape = Shape::Kind {
-            group: subresource.group.to_owned(),
-            version: subresource.version.to_owned(),
-            kind: subresource.kind.to_owned(),
+            group: subresource.gvk.group.to_string(),
+            version: subresource.gvk.version.to_string(),
+            kind: subresource.gvk.kind.to_string(),
         };
         let mut operations: Vec<Operation> = Vec::new();
         for verb in subresource.verbs {
@@ -502,9 +500,9 @@ impl Context<'_> {
                 operation.returns = Shape::Text;
             }
             operation.gvk = (
-                subresource.group.to_owned(),
-                subresource.version.to_owned(),
-                subresource.kind.to_owned(),
+                subresource.gvk.group.to_string(),
+                subresource.gvk.version.to_string(),
+                subresource.gvk.kind.to_string(),
             );
             operations.push(operation);
         }

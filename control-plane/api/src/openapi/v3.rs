@@ -46,22 +46,22 @@ pub(super) fn document(registry: &Registry, gv: &GroupVersion) -> Value {
 
 /// The schemas of a group and version, with those of other groups that its subresources use.
 pub(super) fn definitions(registry: &Registry, gv: &GroupVersion) -> Map<String, Value> {
-    let mut all = raw_definitions(gv);
+    let mut kinds = Vec::new();
     for resource in registry.resources() {
-        if resource.group != gv.group || resource.version != gv.version {
-            continue;
-        }
-        for subresource in &resource.subresources {
-            let foreign = GroupVersion::new(subresource.group, subresource.version);
-            if foreign == *gv || find(&all, &foreign, subresource.kind).is_some() {
-                continue;
-            }
-            let theirs = raw_definitions(&foreign);
-            if let Some(name) = find(&theirs, &foreign, subresource.kind) {
-                take_with_references(&theirs, &name, &mut all);
-            }
+        if resource.group == gv.group && resource.version == gv.version {
+            kinds.push((
+                &resource.schema,
+                resource.supports("list").then_some(&*resource.list_kind),
+            ));
+            kinds.extend(
+                resource
+                    .subresources
+                    .iter()
+                    .filter_map(|subresource| Some((subresource.schema.as_ref()?, None))),
+            );
         }
     }
+    let mut all = schema::openapi_definitions(gv, &kinds);
     all.entry(format!("{META}.Patch")).or_insert_with(|| {
         json!({
             "description": "Patch is provided to give a concrete name and type to the \
@@ -70,13 +70,6 @@ pub(super) fn definitions(registry: &Registry, gv: &GroupVersion) -> Map<String,
         })
     });
     all
-}
-
-fn raw_definitions(gv: &GroupVersion) -> Map<String, Value> {
-    match schema::openapi_definitions(gv) {
-        Some(Value::Object(definitions)) => definitions,
-        _ => Map::new(),
-    }
 }
 
 /// The name of the definition of a kind.
@@ -100,40 +93,6 @@ pub(super) fn find(
                 })
         })
         .map(|(name, _)| name.clone())
-}
-
-fn take_with_references(from: &Map<String, Value>, name: &str, into: &mut Map<String, Value>) {
-    if into.contains_key(name) {
-        return;
-    }
-    let Some(definition) = from.get(name) else {
-        return;
-    };
-    into.insert(name.to_owned(), definition.clone());
-    let mut references = Vec::new();
-    collect_references(definition, &mut references);
-    for reference in references {
-        take_with_references(from, &reference, into);
-    }
-}
-
-fn collect_references(value: &Value, found: &mut Vec<String>) {
-    match value {
-        Value::Object(map) => {
-            if let Some(Value::String(reference)) = map.get("$ref") {
-                found.extend(reference.strip_prefix(REFERENCE).map(str::to_owned));
-            }
-            for value in map.values() {
-                collect_references(value, found);
-            }
-        }
-        Value::Array(values) => {
-            for value in values {
-                collect_references(value, found);
-            }
-        }
-        _ => {}
-    }
 }
 
 fn path_item(endpoint: &Endpoint, gv: &GroupVersion, schemas: &Map<String, Value>) -> Value {

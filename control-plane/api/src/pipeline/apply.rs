@@ -1,15 +1,19 @@
 //! Server-side apply: the client says which fields it wants, and owns them.
 
-use pintle_kube_types::patch::apply::{self, Write};
+use pintle_kube_types::patch::apply;
+use pintle_kube_types::patch::apply::Write;
 use pintle_kube_types::status::Status;
-use pintle_kube_types::{ErrorList, FieldError, GroupKind, Path, defaults, schema};
+use pintle_kube_types::{ErrorList, FieldError, GroupKind, Path};
 
 use super::conform::{check_name, conform};
 use super::write::Missing;
-use super::{Attributes, Core, Stored};
 use crate::clock::rfc3339;
-use crate::request::body::{self, Encoding};
+use crate::pipeline::Core;
+use crate::registry::Attributes;
+use crate::request::body;
+use crate::request::body::Encoding;
 use crate::request::options::WriteOptions;
+use crate::storage::stored::Stored;
 
 impl Core {
     /// Applies a configuration: merges it into the object, or creates the object.
@@ -30,20 +34,14 @@ impl Core {
                 )]),
             ));
         }
-        let gvk = resource.gvk();
-        let Some(schema) = schema::schema_for(&gvk) else {
-            return Err(Status::unsupported_media_type(&[
-                "application/json-patch+json",
-                "application/merge-patch+json",
-            ]));
-        };
+        let schema = resource.schema.get();
         // JSON is YAML, but errors in it read better from its own parser.
         let encoding = if configuration.trim_ascii_start().starts_with(b"{") {
             Encoding::Json
         } else {
             Encoding::Yaml
         };
-        let (value, duplicates) = body::decode(configuration, encoding)?;
+        let (value, duplicates) = body::decode(configuration, encoding, &|_| None)?;
         let (mut configuration, warnings) =
             conform(resource, value, duplicates, options.field_validation)?;
         // Only what is created has to say its name.
@@ -68,8 +66,8 @@ impl Core {
             if unnamed && live.is_none() {
                 return Err(Status::bad_request("name must be provided"));
             }
-            let mut new = apply::apply(live, &configuration, &schema, &write, options.force)?;
-            defaults::apply_defaults(&gvk, &mut new);
+            let mut new = apply::apply(live, &configuration, schema, &write, options.force)?;
+            resource.apply_defaults(&mut new);
             Ok((new, warnings.clone()))
         })
         .await

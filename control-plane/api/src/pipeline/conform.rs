@@ -5,9 +5,8 @@ use pintle_kube_types::status::Status;
 use pintle_kube_types::{Object, patch, schema};
 use serde_json::Value;
 
-use super::{Attributes, unserved};
-use crate::registry::Resource;
-use crate::request::options::FieldValidation;
+use crate::registry::{Attributes, Resource};
+use crate::request::options::{FieldValidation, json_type};
 
 /// Makes a body an object of the kind a resource takes; answers it with the warnings.
 pub(crate) fn conform(
@@ -30,19 +29,17 @@ pub(crate) fn conform(
     };
     let mut object = Object(map);
     check_kind(resource, &mut object)?;
-    let mut warnings = Vec::new();
-    if let Some(schema) = schema::schema_for(&gvk) {
-        let value = object.into_value();
-        let mut report = schema::check(&schema, &value);
-        report.duplicate.extend(duplicates);
-        if validation == FieldValidation::Ignore {
-            report.unknown.clear();
-            report.duplicate.clear();
-        }
-        warnings = report.into_result(&gvk, validation == FieldValidation::Strict)?;
-        object = Object::from_value(value).unwrap_or_default();
+
+    let value = object.into_value();
+    let mut report = schema::check(resource.schema.get(), &value);
+    report.duplicate.extend(duplicates);
+    if validation == FieldValidation::Ignore {
+        report.unknown.clear();
+        report.duplicate.clear();
     }
-    warnings.extend(unserved::warnings(&object));
+    let mut warnings = report.into_result(&gvk, validation == FieldValidation::Strict)?;
+    let object = Object::from_value(value).unwrap_or_default();
+    warnings.extend(resource.strategy.warnings(&object));
     Ok((normalise(resource, object), warnings))
 }
 
@@ -55,10 +52,10 @@ pub(crate) fn conform_patched(
     strategic: Option<&Value>,
     validation: FieldValidation,
 ) -> Result<(Object, Vec<String>), Status> {
-    let Some(schema) = schema::schema_for(&resource.gvk()).filter(|_| patched.is_object()) else {
+    if !patched.is_object() {
         return conform(resource, patched, Vec::new(), validation);
-    };
-    let mut report = schema::check(&schema, &patched);
+    }
+    let mut report = schema::check(resource.schema.get(), &patched);
     if validation == FieldValidation::Ignore {
         report.unknown.clear();
     }
@@ -72,31 +69,16 @@ pub(crate) fn conform_patched(
     }
     let mut object = Object::from_value(patched).unwrap_or_default();
     check_kind(resource, &mut object)?;
-    warnings.extend(unserved::warnings(&object));
+    warnings.extend(resource.strategy.warnings(&object));
     Ok((normalise(resource, object), warnings))
 }
 
 /// What decoding into Go's types and encoding again does to an object: unknown fields and
 /// nulls go, quantities become canonical.
 pub(crate) fn normalise(resource: &Resource, object: Object) -> Object {
-    let Some(schema) = schema::schema_for(&resource.gvk()) else {
-        return object;
-    };
     let mut value = object.into_value();
-    schema::normalise(&schema, &mut value);
+    schema::normalise(resource.schema.get(), &mut value);
     Object::from_value(value).unwrap_or_default()
-}
-
-/// How Go's decoder names the type of a JSON value.
-pub(crate) fn json_type(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "bool",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(_) => "array",
-        Value::Object(_) => "object",
-    }
 }
 
 /// Fills in kind and version, or refuses others than the resource's.

@@ -1,20 +1,19 @@
 //! Delete: at once, or in steps that others take (a grace period, finalizers).
 
 use jiff::{SignedDuration, Timestamp};
+use pintle_client::PropagationPolicy;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path, time};
-use serde_json::json;
 
-use super::persist::{Current, Effects};
-use super::read::no_subresource;
-use super::write::ATTEMPTS;
-use super::{Attributes, Core, Stored};
-use crate::admission;
-use crate::auth::authorize::authorize;
-use crate::client::PropagationPolicy;
+use crate::admission::{Operation, Review};
 use crate::clock::rfc3339;
-use crate::registry::strategy::{Strategy, namespace_finalized, pod, service};
+use crate::pipeline::Core;
+use crate::pipeline::write::ATTEMPTS;
+use crate::registry::Attributes;
+use crate::registry::strategy::{Strategy, Termination};
 use crate::request::options::{DeleteOptions, ListOptions};
+use crate::storage::persist::Current;
+use crate::storage::stored::Stored;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -30,7 +29,7 @@ pub(crate) enum Deletion {
 
 /// What a delete does to an object.
 #[derive(Debug, PartialEq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     /// Nothing: it is being deleted already.
     Wait,
     /// Writes it with a deletion time.
@@ -46,10 +45,10 @@ impl Core {
         attributes: &Attributes,
         options: &DeleteOptions,
     ) -> Result<Deletion, Status> {
-        authorize(self, attributes)?;
-        if let Some(subresource) = attributes.subresource.as_deref() {
-            return Err(no_subresource(attributes, subresource));
+        if self.authorize(attributes).await?.is_some() {
+            return Err(Status::method_not_allowed());
         }
+
         self.delete_named(attributes, options).await
     }
 
@@ -60,14 +59,11 @@ impl Core {
         list: &ListOptions,
         options: &DeleteOptions,
     ) -> Result<Vec<Stored>, Status> {
-        authorize(self, attributes)?;
+        if self.authorize(attributes).await?.is_some() {
+            return Err(Status::method_not_allowed());
+        }
         let filter = super::read::filter(attributes, list)?;
-        let revision = self
-            .store()
-            .linearizable()
-            .await
-            .map_err(super::persist::store_failed)?;
-        self.wait_for(revision).await?;
+        self.storage.catch_up().await?;
         let entries = self
             .hub()
             .resource(&attributes.resource.prefix)
@@ -101,28 +97,36 @@ impl Core {
         let resource = &attributes.resource;
         let name = attributes.name()?;
         check_options(options)?;
-        admission::may_delete(attributes, name)?;
+
         for _ in 0..ATTEMPTS {
-            let current = self.read_named(attributes)?;
+            let current = attributes.read(&self.storage)?;
             let object = current.object()?;
             check_preconditions(attributes, name, options, &object, &current)?;
-            let done = match decide(resource.strategy, &object, options, self.clock().now()) {
+            let mut review = Review::new(
+                attributes,
+                Operation::Delete,
+                Some(&object),
+                options.dry_run,
+            );
+            self.admission.validate(&mut review, None).await?;
+            let Review {
+                mut effects,
+                warnings,
+                ..
+            } = review;
+            let done = match decide(&*resource.strategy, &object, options, self.clock().now()) {
                 Step::Wait => return Ok(Deletion::Pending(current.stored())),
                 Step::Mark(marked) => self
-                    .replace(
-                        resource,
-                        &current,
-                        &marked,
-                        Effects::default(),
-                        options.dry_run,
-                    )
+                    .storage
+                    .replace(resource.ttl, &current, &marked, effects, options.dry_run)
                     .await?
-                    .map(Deletion::Pending),
+                    .map(|stored| Deletion::Pending(stored.with_warnings(warnings))),
                 Step::Remove => {
-                    let effects = attributes.release(&object);
-                    self.remove(&current, effects, options.dry_run)
+                    effects.extend(resource.strategy.release(&object));
+                    self.storage
+                        .remove(&current, effects, options.dry_run)
                         .await?
-                        .map(Deletion::Removed)
+                        .map(|stored| Deletion::Removed(stored.with_warnings(warnings)))
                 }
             };
             if let Some(done) = done {
@@ -137,18 +141,7 @@ impl Core {
     }
 }
 
-impl Attributes {
-    /// What a removed object gives back.
-    pub(super) fn release(&self, object: &Object) -> Effects {
-        if self.resource.strategy == Strategy::Service {
-            service::release(object)
-        } else {
-            Effects::default()
-        }
-    }
-}
-
-pub(super) fn check_options(options: &DeleteOptions) -> Result<(), Status> {
+pub(crate) fn check_options(options: &DeleteOptions) -> Result<(), Status> {
     if options.propagation_policy.is_some() && options.orphan_dependents.is_some() {
         let policy = match options.propagation_policy {
             Some(PropagationPolicy::Orphan) => "Orphan",
@@ -168,7 +161,7 @@ pub(super) fn check_options(options: &DeleteOptions) -> Result<(), Status> {
     Ok(())
 }
 
-pub(super) fn check_preconditions(
+pub(crate) fn check_preconditions(
     attributes: &Attributes,
     name: &str,
     options: &DeleteOptions,
@@ -199,8 +192,8 @@ pub(super) fn check_preconditions(
 }
 
 /// Kubernetes' generic registry (`Store.Delete` and `BeforeDelete`), as a decision.
-pub(super) fn decide(
-    strategy: Strategy,
+pub(crate) fn decide(
+    strategy: &dyn Strategy,
     object: &Object,
     options: &DeleteOptions,
     now: Timestamp,
@@ -208,18 +201,19 @@ pub(super) fn decide(
     let requested = options
         .grace_period_seconds
         .map(|period| if period < 0 { 1 } else { period });
-    let finalizers = finalizers(object, options);
+    let finalizers = finalizers(strategy, object, options);
     let mut marked = object.clone();
     marked.set_finalizers(&finalizers);
     let finalizers_changed = finalizers != object.finalizers();
 
-    if strategy == Strategy::Namespace {
-        if namespace_finalized(object) && finalizers.is_empty() {
+    let termination = strategy.termination(object, requested);
+    if let Termination::Finalizing { done } = termination {
+        if done && finalizers.is_empty() {
             return Step::Remove;
         }
         if object.deletion_timestamp().is_none() {
             marked.set_deletion_timestamp(Some(&rfc3339(now)));
-            marked.set_path(&["status", "phase"], json!("Terminating"));
+            strategy.prepare_finalizing(&mut marked);
             return Step::Mark(Box::new(marked));
         }
         return if finalizers_changed {
@@ -229,7 +223,7 @@ pub(super) fn decide(
         };
     }
 
-    if strategy == Strategy::Pod {
+    if let Termination::Graceful(period) = termination {
         let pending = object
             .deletion_timestamp()
             .zip(object.deletion_grace_period_seconds());
@@ -245,7 +239,6 @@ pub(super) fn decide(
             marked.set_deletion_timestamp(Some(&rfc3339(shortened)));
             period
         } else {
-            let period = pod::grace_period(object, requested);
             let ends = now
                 .checked_add(SignedDuration::from_secs(period))
                 .unwrap_or(now);
@@ -279,7 +272,7 @@ pub(super) fn decide(
 }
 
 /// The finalizers of an object once the garbage collector's are as the request wants them.
-fn finalizers(object: &Object, options: &DeleteOptions) -> Vec<String> {
+fn finalizers(strategy: &dyn Strategy, object: &Object, options: &DeleteOptions) -> Vec<String> {
     let present = object.finalizers();
     let (orphan, foreground) = match (options.orphan_dependents, options.propagation_policy) {
         (Some(orphan), _) => (orphan, false),
@@ -287,6 +280,9 @@ fn finalizers(object: &Object, options: &DeleteOptions) -> Vec<String> {
             policy == PropagationPolicy::Orphan,
             policy == PropagationPolicy::Foreground,
         ),
+        (None, None) if strategy.orphans_by_default() && !present.contains(&FOREGROUND) => {
+            (true, false)
+        }
         (None, None) => (present.contains(&ORPHAN), present.contains(&FOREGROUND)),
     };
     let mut wanted: Vec<String> = present
@@ -307,9 +303,17 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use std::sync::Arc;
+
+    use crate::registry::Resource;
+    use crate::registry::strategy::Plain;
 
     fn object(value: Value) -> Object {
         Object::from_value(value).expect("an object")
+    }
+
+    fn core(plural: &str) -> Arc<Resource> {
+        crate::kinds::registry().lookup("", "v1", plural).unwrap()
     }
 
     fn now() -> Timestamp {
@@ -330,16 +334,19 @@ mod tests {
             "spec": {"nodeName": "n1", "terminationGracePeriodSeconds": 30},
         }));
         let options = DeleteOptions::default();
-        let ending = marked(decide(Strategy::Pod, &pod, &options, now()));
+        let ending = marked(decide(&*core("pods").strategy, &pod, &options, now()));
         assert_eq!(ending.deletion_timestamp(), Some("2030-01-01T00:00:30Z"));
         assert_eq!(ending.deletion_grace_period_seconds(), Some(30));
-        assert_eq!(decide(Strategy::Pod, &ending, &options, now()), Step::Wait);
+        assert_eq!(
+            decide(&*core("pods").strategy, &ending, &options, now()),
+            Step::Wait
+        );
 
         let sooner = DeleteOptions {
             grace_period_seconds: Some(10),
             ..DeleteOptions::default()
         };
-        let ending = marked(decide(Strategy::Pod, &ending, &sooner, now()));
+        let ending = marked(decide(&*core("pods").strategy, &ending, &sooner, now()));
         assert_eq!(ending.deletion_timestamp(), Some("2030-01-01T00:00:10Z"));
 
         let at_once = DeleteOptions {
@@ -347,7 +354,7 @@ mod tests {
             ..DeleteOptions::default()
         };
         assert_eq!(
-            decide(Strategy::Pod, &ending, &at_once, now()),
+            decide(&*core("pods").strategy, &ending, &at_once, now()),
             Step::Remove
         );
     }
@@ -355,7 +362,12 @@ mod tests {
     #[test]
     fn an_unscheduled_pod_goes_at_once() {
         let pod = object(json!({"metadata": {"name": "web"}, "spec": {}}));
-        let step = decide(Strategy::Pod, &pod, &DeleteOptions::default(), now());
+        let step = decide(
+            &*core("pods").strategy,
+            &pod,
+            &DeleteOptions::default(),
+            now(),
+        );
         assert_eq!(step, Step::Remove);
     }
 
@@ -370,20 +382,14 @@ mod tests {
                 propagation_policy: Some(policy),
                 ..DeleteOptions::default()
             };
-            let ending = marked(decide(Strategy::ReplicaSet, &set, &options, now()));
+            let ending = marked(decide(&Plain, &set, &options, now()));
             assert_eq!(ending.finalizers(), [finalizer]);
             assert_eq!(ending.deletion_grace_period_seconds(), Some(0));
             assert_eq!(ending.generation(), 2);
-            assert_eq!(
-                decide(Strategy::ReplicaSet, &ending, &options, now()),
-                Step::Wait
-            );
+            assert_eq!(decide(&Plain, &ending, &options, now()), Step::Wait);
         }
         let background = DeleteOptions::default();
-        assert_eq!(
-            decide(Strategy::ReplicaSet, &set, &background, now()),
-            Step::Remove
-        );
+        assert_eq!(decide(&Plain, &set, &background, now()), Step::Remove);
     }
 
     #[test]
@@ -393,15 +399,20 @@ mod tests {
             "status": {"phase": "Active"},
         }));
         let options = DeleteOptions::default();
-        let mut ending = marked(decide(Strategy::Namespace, &namespace, &options, now()));
+        let mut ending = marked(decide(
+            &*core("namespaces").strategy,
+            &namespace,
+            &options,
+            now(),
+        ));
         assert_eq!(ending.str_at(&["status", "phase"]), Some("Terminating"));
         assert_eq!(
-            decide(Strategy::Namespace, &ending, &options, now()),
+            decide(&*core("namespaces").strategy, &ending, &options, now()),
             Step::Wait
         );
         ending.set_path(&["spec", "finalizers"], json!([]));
         assert_eq!(
-            decide(Strategy::Namespace, &ending, &options, now()),
+            decide(&*core("namespaces").strategy, &ending, &options, now()),
             Step::Remove
         );
     }

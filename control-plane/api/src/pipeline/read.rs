@@ -5,7 +5,6 @@
 //! store's history.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,17 +13,17 @@ use pintle_kube_types::{FieldError, FieldSelector, GroupKind, LabelSelector, Pat
 use pintle_store::{RangeRequest, StoreError, WatchRequest};
 use serde::{Deserialize, Serialize};
 
-use super::persist::store_failed;
-use super::{Attributes, Core, Page, Stored, scale};
-use crate::auth::authorize::{authorize, authorize_selection};
-use crate::registry::Resource;
+use super::{Page, scale};
+use crate::pipeline::Core;
+use crate::registry::{Action, Attributes, Resource};
 use crate::request::options::{ListOptions, VersionMatch, WatchOptions};
 use crate::storage::hub::{Entry, decode_entry};
 use crate::storage::key;
+use crate::storage::persist::store_failed;
+use crate::storage::stored::Stored;
+use crate::storage::value::Encoded;
 use crate::storage::watch::{Filter, ObjectWatch};
 
-/// Longest wait for the caches, or for a revision that is still to come.
-const FRESH: Duration = Duration::from_secs(3);
 /// Keys read from the store at a time while filtering.
 const CHUNK: usize = 500;
 
@@ -44,16 +43,19 @@ const CONTINUE_FORMAT: &str = "meta.k8s.io/v1";
 impl Core {
     /// Reads one object, or its `scale`.
     pub(crate) async fn get(&self, attributes: &Attributes) -> Result<Stored, Status> {
-        authorize(self, attributes)?;
+        let action = self.authorize(attributes).await?;
+        if let Some(Action::Handler(handler)) = action {
+            return Ok(Stored::of(&handler.get(self, attributes).await?, 0));
+        }
         self.store().linearizable().await.map_err(store_failed)?;
-        let current = self.read_named(attributes)?;
-        match attributes.subresource.as_deref() {
-            None | Some("status") => Ok(current.stored()),
-            Some("scale") => {
-                let object = current.object()?;
-                Ok(Stored::of(&scale::view(&object), current.revision))
-            }
-            Some(other) => Err(no_subresource(attributes, other)),
+        let current = attributes.read(&self.storage)?;
+        match action {
+            None | Some(Action::Status | Action::Part(_)) => Ok(current.stored()),
+            Some(Action::Scale(paths)) => Ok(Stored::of(
+                &scale::view(paths, &current.object()?),
+                current.revision,
+            )),
+            Some(_) => Err(Status::method_not_allowed()),
         }
     }
 
@@ -63,9 +65,34 @@ impl Core {
         attributes: &Attributes,
         options: &ListOptions,
     ) -> Result<Page, Status> {
-        authorize_selection(self, attributes, &options.field_selector)?;
+        let action = self
+            .authorize_selection(attributes, &options.field_selector)
+            .await?;
         check_version_match(options, false)?;
         let filter = filter(attributes, options)?;
+        if let Some(Action::Handler(handler)) = action {
+            let (prefix, revision) = (&attributes.resource.prefix, self.hub().revision());
+            let objects = handler.list(self, attributes).await?;
+            let entries = objects.iter().map(|object| {
+                let key = key::object(
+                    prefix,
+                    object.namespace(),
+                    object.name().unwrap_or_default(),
+                );
+                Arc::new(Entry::new(
+                    key,
+                    prefix.len(),
+                    Encoded::encode(object),
+                    revision,
+                ))
+            });
+            return Ok(Page {
+                items: entries.filter(|entry| filter.matches(entry)).collect(),
+                revision,
+                continue_token: None,
+                remaining: None,
+            });
+        }
         if !options.continue_token.is_empty() {
             let token = decode_continue(&options.continue_token)?;
             return self
@@ -79,10 +106,10 @@ impl Core {
                     .list_store(&filter, revision, "", options.limit, false)
                     .await;
             }
-            Some(revision) => self.wait_for(revision).await?,
+            Some(revision) => self.storage.wait_for(revision).await?,
             None => {
                 let revision = self.store().linearizable().await.map_err(store_failed)?;
-                self.wait_for(revision).await?;
+                self.storage.wait_for(revision).await?;
             }
         }
         let snapshot = self
@@ -193,7 +220,8 @@ impl Core {
         attributes: &Attributes,
         options: &WatchOptions,
     ) -> Result<ObjectWatch, Status> {
-        authorize_selection(self, attributes, &options.list.field_selector)?;
+        self.authorize_selection(attributes, &options.list.field_selector)
+            .await?;
         if options.send_initial_events.is_some() {
             check_initial_events(options)?;
         } else {
@@ -211,7 +239,7 @@ impl Core {
                 Some(revision) => revision,
                 None => self.store().linearizable().await.map_err(store_failed)?,
             };
-            self.wait_for(revision).await?;
+            self.storage.wait_for(revision).await?;
             let mark_end = options.send_initial_events == Some(true);
             return Ok(ObjectWatch::with_initial(filter, cache.cursor(), mark_end));
         }
@@ -237,26 +265,6 @@ impl Core {
             )),
             Err(error) => Err(store_failed(error)),
         }
-    }
-
-    /// Waits until the caches hold `revision`.
-    pub(super) async fn wait_for(&self, revision: u64) -> Result<(), Status> {
-        if self.hub().reached(revision, FRESH).await {
-            return Ok(());
-        }
-        Err(store_failed(StoreError::FutureRevision {
-            requested: revision,
-            current: self.hub().revision(),
-        }))
-    }
-}
-
-/// The answer to a verb on a subresource that does not take it.
-pub(super) fn no_subresource(attributes: &Attributes, subresource: &str) -> Status {
-    if attributes.resource.subresource(subresource).is_some() {
-        Status::method_not_allowed()
-    } else {
-        Status::no_such_resource()
     }
 }
 
@@ -286,7 +294,9 @@ pub(super) fn filter(attributes: &Attributes, options: &ListOptions) -> Result<F
         scope.push_str(name);
     }
     Ok(Filter {
-        resource: resource.clone(),
+        prefix: resource.prefix.len(),
+        selectable: resource.fields.clone(),
+        retired: resource.retired.clone(),
         scope,
         exact: exact.is_some(),
         labels: (!labels.is_everything()).then_some(labels),
@@ -295,7 +305,9 @@ pub(super) fn filter(attributes: &Attributes, options: &ListOptions) -> Result<F
 }
 
 fn check_field(resource: &Resource, field: &str) -> Result<(), Status> {
-    if resource.selectable_fields().contains(&field) || field == "metadata.namespace" {
+    if matches!(field, "metadata.name" | "metadata.namespace")
+        || resource.fields.iter().any(|known| known.name == field)
+    {
         return Ok(());
     }
     // Kinds with selectable fields of their own convert them with this message, others with

@@ -1,21 +1,23 @@
 //! The `scale` subresource: the replicas of a workload as `autoscaling/v1` Scale.
 
+use pintle_kube_codec::Codec;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{
-    ErrorList, FieldError, GroupKind, GroupVersionKind, LabelSelector, Object, Path,
+    ErrorList, FieldError, GroupKind, GroupVersionKind, LabelSelector, Object, Path, schema,
 };
 use serde_json::{Value, json};
 
-use super::conform::{check_name, json_type};
-use super::read::no_subresource;
+use super::conform::check_name;
 use super::write::{Missing, ParsedPatch};
-use super::{Attributes, Core, Stored};
-use crate::request::options::{PatchKind, WriteOptions};
+use crate::pipeline::Core;
+use crate::registry::{Attributes, ScalePaths};
+use crate::request::options::{PatchKind, WriteOptions, json_type};
+use crate::storage::stored::Stored;
 
 const SCALE: GroupVersionKind = GroupVersionKind::of("autoscaling", "v1", "Scale");
 
 /// A workload's scale; the resourceVersion is the workload's.
-pub(super) fn view(workload: &Object) -> Object {
+pub(super) fn view(paths: &ScalePaths, workload: &Object) -> Object {
     let metadata: serde_json::Map<String, Value> = workload
         .metadata()
         .into_iter()
@@ -28,43 +30,66 @@ pub(super) fn view(workload: &Object) -> Object {
         })
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
-    let selector = workload
-        .get_path(&["spec", "selector"])
-        .and_then(|selector| serde_json::from_value(selector.clone()).ok())
-        .and_then(|selector| LabelSelector::from_typed(Some(&selector)).ok())
-        .map(|selector| selector.to_string())
+    let at = |path: &str| workload.get_path(&segments(path));
+    let selector = at(&paths.selector)
+        .and_then(selector_text)
         .unwrap_or_default();
-    let count = |path: &[&str]| workload.get_path(path).cloned().unwrap_or(json!(0));
+    let count = |path: &str| at(path).cloned().unwrap_or(json!(0));
     let mut scale = Object::of_kind(&SCALE);
     scale
         .0
         .insert("metadata".to_owned(), Value::Object(metadata));
-    scale.set_path(&["spec", "replicas"], count(&["spec", "replicas"]));
-    scale.set_path(&["status", "replicas"], count(&["status", "replicas"]));
+    scale.set_path(&["spec", "replicas"], count(&paths.spec_replicas));
+    scale.set_path(&["status", "replicas"], count(&paths.status_replicas));
     scale.set_path(&["status", "selector"], json!(selector));
     scale
+}
+
+fn segments(path: &str) -> Vec<&str> {
+    path.split('.').collect()
+}
+
+fn selector_text(selector: &Value) -> Option<String> {
+    let typed = match selector {
+        Value::String(text) => return Some(text.clone()),
+        Value::Object(labels) if labels.values().all(Value::is_string) => {
+            Codec::from_json_value(&json!({"matchLabels": labels}))
+        }
+        _ => Codec::from_json_value(selector),
+    };
+    Some(
+        LabelSelector::from_typed(Some(&typed.ok()?))
+            .ok()?
+            .to_string(),
+    )
 }
 
 impl Core {
     pub(super) async fn update_scale(
         &self,
+        paths: &ScalePaths,
         attributes: &Attributes,
         options: &WriteOptions,
         scale: &Object,
     ) -> Result<Stored, Status> {
-        self.scale(attributes, options, |_| Ok(scale.clone())).await
+        self.scale(paths, attributes, options, |_| Ok(scale.clone()))
+            .await
     }
 
     pub(super) async fn patch_scale(
         &self,
+        paths: &ScalePaths,
         attributes: &Attributes,
         options: &WriteOptions,
         kind: PatchKind,
         body: &[u8],
     ) -> Result<Stored, Status> {
         let patch = ParsedPatch::parse(kind, body)?;
-        self.scale(attributes, options, |scale| {
-            let value = patch.apply(&SCALE, &scale.to_value())?;
+        self.scale(paths, attributes, options, |scale| {
+            let value = patch.apply(
+                &schema::of::<k8s_openapi::api::autoscaling::v1::Scale>(),
+                &scale.to_value(),
+            )?;
             Object::from_value(value)
                 .ok_or_else(|| Status::bad_request("the patched Scale is no object"))
         })
@@ -73,13 +98,11 @@ impl Core {
 
     async fn scale(
         &self,
+        paths: &ScalePaths,
         attributes: &Attributes,
         options: &WriteOptions,
         make: impl Fn(&Object) -> Result<Object, Status> + Send + Sync,
     ) -> Result<Stored, Status> {
-        if attributes.resource.subresource("scale").is_none() {
-            return Err(no_subresource(attributes, "scale"));
-        }
         let name = attributes.name()?;
         let workload = Attributes {
             subresource: None,
@@ -88,16 +111,19 @@ impl Core {
         let stored = self
             .mutate(&workload, options, Missing::NotFound, |old| {
                 let old = old.cloned().unwrap_or_default();
-                let mut scale = make(&view(&old))?;
+                let mut scale = make(&view(paths, &old))?;
                 check_name(attributes, &mut scale)?;
                 let replicas = replicas(name, &scale)?;
                 let mut new = old;
-                new.set_path(&["spec", "replicas"], json!(replicas));
+                new.set_path(&segments(&paths.spec_replicas), json!(replicas));
                 new.set_resource_version(scale.resource_version());
                 Ok((new, Vec::new()))
             })
             .await?;
-        Ok(Stored::of(&view(&stored.object()?), stored.revision()))
+        Ok(
+            Stored::of(&view(paths, &stored.object()?), stored.revision())
+                .with_warnings(stored.warnings().to_vec()),
+        )
     }
 }
 
@@ -133,6 +159,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn selectors_may_be_label_maps_or_text() {
+        for selector in [json!({"app": "web"}), json!("app=web")] {
+            assert_eq!(selector_text(&selector).as_deref(), Some("app=web"));
+        }
+    }
+
+    #[test]
     fn the_scale_of_a_workload() {
         let workload = Object::from_value(json!({
             "metadata": {"name": "web", "namespace": "x", "uid": "u", "labels": {"a": "b"}},
@@ -140,7 +173,7 @@ mod tests {
             "status": {"replicas": 2},
         }))
         .expect("an object");
-        let scale = view(&workload).to_value();
+        let scale = view(&ScalePaths::default(), &workload).to_value();
         assert_eq!(
             scale,
             json!({

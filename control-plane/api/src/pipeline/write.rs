@@ -1,48 +1,84 @@
 //! Create, update and patch.
 
-use pintle_kube_types::patch::apply::{self, Write};
-use pintle_kube_types::patch::{self, PatchError};
+use pintle_kube_types::patch::apply::Write;
+use pintle_kube_types::patch::{PatchError, apply};
 use pintle_kube_types::status::{Reason, Status};
-use pintle_kube_types::{
-    ErrorList, FieldError, GroupVersionKind, Object, Path, defaults, names, schema, validation,
-};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, patch, schema};
 use serde_json::{Value, json};
 
 use super::conform::{check_kind, check_name, check_namespace, conform_patched, normalise};
-use super::persist::{Current, Effects, plain_failure};
-use super::read::no_subresource;
-use super::{Attributes, Core, Stored};
-use crate::admission;
-use crate::auth::authorize::authorize;
+use crate::admission::{Operation, Review};
+use crate::auth::authorize::Access;
 use crate::clock::rfc3339;
-use crate::registry::strategy::{self, Strategy, random_suffix, service};
+use crate::pipeline::{Core, prepare};
+use crate::registry::strategy::{Change, random_suffix};
+use crate::registry::{Action, Attributes, Handler};
 use crate::request::options::{PatchKind, WriteOptions};
+use crate::storage::persist::{Current, plain_failure};
+use crate::storage::stored::Stored;
 
 /// Names tried for `generateName`.
 const GENERATED_NAMES: usize = 8;
 /// Decisions taken anew because somebody else wrote in between.
-pub(super) const ATTEMPTS: usize = 64;
+pub(crate) const ATTEMPTS: usize = 64;
 
 impl Core {
-    /// Creates an object, or what a subresource creates (a binding, an eviction, a token).
+    /// Creates an object, or passes it to the handler of a subresource or virtual kind.
     pub(crate) async fn create(
         &self,
         attributes: &Attributes,
         options: &WriteOptions,
         mut object: Object,
     ) -> Result<Stored, Status> {
-        authorize(self, attributes)?;
-        match attributes.subresource.as_deref() {
+        match self.authorize(attributes).await? {
             None => {}
-            Some("binding") => return self.bind(attributes, options, &object).await,
-            Some("eviction") => return self.evict(attributes, options, &object).await,
-            Some("token") => return self.request_token(attributes, object),
-            Some(other) => return Err(no_subresource(attributes, other)),
+            Some(Action::Handler(handler)) => {
+                return self
+                    .create_virtual(&**handler, attributes, options, object)
+                    .await;
+            }
+            Some(_) => return Err(Status::method_not_allowed()),
         }
         check_kind(&attributes.resource, &mut object)?;
         let mut object = normalise(&attributes.resource, object);
         object.metadata_mut().remove("managedFields");
         self.create_object(attributes, options, object).await
+    }
+
+    async fn create_virtual(
+        &self,
+        handler: &dyn Handler,
+        attributes: &Attributes,
+        options: &WriteOptions,
+        mut object: Object,
+    ) -> Result<Stored, Status> {
+        let resource = &attributes.resource;
+        // The body of a subresource is of another kind, which its handler checks.
+        let is_own_kind = attributes.subresource.is_none();
+        if is_own_kind {
+            check_kind(resource, &mut object)?;
+            object = normalise(resource, object);
+            check_namespace(attributes, &mut object)?;
+            resource.apply_defaults(&mut object);
+        }
+        let mut review = Review::new(attributes, Operation::Create, None, options.dry_run);
+        self.admission.mutate(&mut review, &mut object).await?;
+        if is_own_kind {
+            let mut errors = ErrorList::new();
+            resource
+                .strategy
+                .validate(&object, Change::Create, &mut errors);
+            if !errors.is_empty() {
+                return Err(Status::invalid(
+                    &resource.group_kind(),
+                    object.name().unwrap_or_default(),
+                    &errors,
+                ));
+            }
+        }
+        self.admission.validate(&mut review, Some(&object)).await?;
+        let response = handler.create(self, attributes, options, object).await?;
+        Ok(Stored::of(&response, 0).with_warnings(review.warnings))
     }
 
     async fn create_object(
@@ -69,21 +105,23 @@ impl Core {
         if let Some(prefix) = &prefix {
             object.set_name(&names::generate_name(prefix, &random_suffix()));
         }
-        let gvk = resource.gvk();
-        defaults::apply_defaults(&gvk, &mut object);
+
+        resource.apply_defaults(&mut object);
         let mut names_left = GENERATED_NAMES;
         for _ in 0..ATTEMPTS {
             let mut new = object.clone();
-            let condition = admission::admit_create(self, attributes, &mut new)?;
-            strategy::prepare_create(resource, &mut new);
+            let mut review = Review::new(attributes, Operation::Create, None, options.dry_run);
+            self.admission.mutate(&mut review, &mut new).await?;
             self.stamp(&mut new);
+            prepare::create(resource, &mut new, self.caller(attributes));
             let name = new.name().unwrap_or_default().to_owned();
-            let errors = validation::validate_create(&gvk, &new);
+            let errors = resource.validate(&new, Change::Create);
             if !errors.is_empty() {
                 return Err(Status::invalid(&resource.group_kind(), &name, &errors));
             }
+            self.admission.validate(&mut review, Some(&new)).await?;
             let key = attributes.key(&name);
-            if self.read(&key)?.is_some() {
+            if self.storage.read(&key)?.is_some() {
                 let Some(prefix) = &prefix else {
                     return Err(Status::already_exists(&resource.group_resource(), &name));
                 };
@@ -98,13 +136,14 @@ impl Core {
                 object.set_name(&names::generate_name(prefix, &random_suffix()));
                 continue;
             }
-            let mut effects = self.allocate(attributes, &mut new, None)?;
-            effects.compares.extend(condition);
+            let mut effects = resource.strategy.allocate(&self.storage, &mut new, None)?;
+            effects.extend(review.effects);
             if let Some(stored) = self
-                .insert(resource, &key, &new, effects, options.dry_run)
+                .storage
+                .insert(resource.ttl, &key, &new, effects, options.dry_run)
                 .await?
             {
-                return Ok(stored.mark_created());
+                return Ok(stored.mark_created().with_warnings(review.warnings));
             }
         }
         Err(Status::server_timeout(
@@ -124,41 +163,27 @@ impl Core {
         object.metadata_mut().remove("selfLink");
     }
 
-    pub(super) fn allocate(
-        &self,
-        attributes: &Attributes,
-        new: &mut Object,
-        old: Option<&Object>,
-    ) -> Result<Effects, Status> {
-        if attributes.resource.strategy != Strategy::Service || attributes.subresource.is_some() {
-            return Ok(Effects::default());
-        }
-        service::allocate(self.store(), self.pools(), &attributes.resource, new, old)
-    }
-
-    /// Replaces an object, its status, its scale or a namespace's finalizers.
+    /// Replaces an object, or the part of it that a subresource names.
     pub(crate) async fn update(
         &self,
         attributes: &Attributes,
         options: &WriteOptions,
         mut object: Object,
     ) -> Result<Stored, Status> {
-        authorize(self, attributes)?;
         let resource = &attributes.resource;
-        match attributes.subresource.as_deref() {
-            None => {}
-            Some("scale") => return self.update_scale(attributes, options, &object).await,
-            Some(name @ ("status" | "finalize")) if resource.subresource(name).is_some() => {}
-            Some(other) => return Err(no_subresource(attributes, other)),
+        match self.authorize(attributes).await? {
+            None | Some(Action::Status | Action::Part(_)) => {}
+            Some(Action::Scale(paths)) => {
+                return self.update_scale(paths, attributes, options, &object).await;
+            }
+
+            Some(_) => return Err(Status::method_not_allowed()),
         }
         check_kind(resource, &mut object)?;
         let mut object = normalise(resource, object);
         check_name(attributes, &mut object)?;
-        defaults::apply_defaults(&resource.gvk(), &mut object);
-        let missing = match (
-            resource.strategy.create_on_update(),
-            &attributes.subresource,
-        ) {
+        resource.apply_defaults(&mut object);
+        let missing = match (resource.create_on_update, &attributes.subresource) {
             (true, None) => Missing::Create,
             _ => Missing::NotFound,
         };
@@ -176,26 +201,29 @@ impl Core {
         kind: PatchKind,
         body: &[u8],
     ) -> Result<Stored, Status> {
-        authorize(self, attributes)?;
         let resource = &attributes.resource;
-        match attributes.subresource.as_deref() {
-            None => {}
-            Some("scale") => return self.patch_scale(attributes, options, kind, body).await,
-            Some("status") if resource.subresource("status").is_some() => {}
-            Some(other) => return Err(no_subresource(attributes, other)),
+        match self.authorize(attributes).await? {
+            None | Some(Action::Status | Action::Part(_)) => {}
+            Some(Action::Scale(paths)) => {
+                return self
+                    .patch_scale(paths, attributes, options, kind, body)
+                    .await;
+            }
+
+            Some(_) => return Err(Status::method_not_allowed()),
         }
         if kind == PatchKind::Apply {
             return self.apply(attributes, options, body).await;
         }
         let patch = ParsedPatch::parse(kind, body)?;
-        let gvk = resource.gvk();
+
         self.mutate(attributes, options, Missing::NotFound, |old| {
             let old = old.map(Object::to_value).unwrap_or_default();
-            let value = patch.apply(&gvk, &old)?;
+            let value = patch.apply(resource.schema.get(), &old)?;
             let (mut new, warnings) =
                 conform_patched(resource, value, patch.strategic(), options.field_validation)?;
             check_name(attributes, &mut new)?;
-            defaults::apply_defaults(&gvk, &mut new);
+            resource.apply_defaults(&mut new);
             Ok((new, warnings))
         })
         .await
@@ -218,14 +246,21 @@ impl Core {
         let subresource = attributes.subresource.as_deref();
         let name = attributes.name()?;
         let key = attributes.key(name);
-        let gvk = resource.gvk();
-        let schema = schema::schema_for(&gvk);
+
+        let schema = resource.schema.get();
+        let action = attributes.action()?;
         for _ in 0..ATTEMPTS {
-            let Some(current) = self.read(&key)? else {
+            let Some(current) = self.storage.read(&key)? else {
                 if missing != Missing::NotFound {
                     let (mut object, warnings) = make(None)?;
                     if object.resource_version().is_none_or(str::is_empty) {
                         object.metadata_mut().remove("resourceVersion");
+                        self.authorizers
+                            .check(&Access {
+                                verb: "create",
+                                ..attributes.access()
+                            })
+                            .await?;
                         let created =
                             Box::pin(self.create_object(attributes, options, object)).await?;
                         return Ok(created.with_warnings(warnings));
@@ -234,13 +269,14 @@ impl Core {
                 return Err(Status::not_found(&resource.group_resource(), name));
             };
             let old = current.object()?;
-            let (mut new, warnings) = make(Some(&old))?;
+            let (mut new, mut warnings) = make(Some(&old))?;
             check_version(attributes, name, &new, &current)?;
+            let mut review =
+                Review::new(attributes, Operation::Update, Some(&old), options.dry_run);
+            self.admission.mutate(&mut review, &mut new).await?;
             carry_metadata(attributes, name, &mut new, &old)?;
-            strategy::prepare_update(resource, subresource, &mut new, &old);
-            if missing != Missing::Apply
-                && let Some(schema) = &schema
-            {
+            prepare::update(resource, action, &mut new, &old, self.caller(attributes));
+            if missing != Missing::Apply {
                 let write = Write {
                     manager: options.manager(),
                     api_version: &resource.api_version(),
@@ -249,28 +285,37 @@ impl Core {
                 };
                 apply::track_update(Some(&old), &mut new, schema, &write);
             }
-            admission::admit_update(attributes, &new, &old)?;
-            let errors = match subresource {
-                Some("status") => validation::validate_status_update(&gvk, &new, &old),
-                Some("finalize") => ErrorList::new(),
-                _ => validation::validate_update(&gvk, &new, &old),
-            };
+            let errors = prepare::validate_update(resource, action, &new, &old);
             if !errors.is_empty() {
                 return Err(Status::invalid(&resource.group_kind(), name, &errors));
             }
-            if strategy::ends(resource, &new, &old) {
-                let effects = attributes.release(&old);
-                if let Some(stored) = self.remove(&current, effects, options.dry_run).await? {
+            self.admission.validate(&mut review, Some(&new)).await?;
+            warnings.extend(review.warnings);
+            let mut effects = review.effects;
+            if prepare::ends(resource, &new, &old) {
+                effects.extend(resource.strategy.release(&old));
+                if let Some(stored) = self
+                    .storage
+                    .remove(&current, effects, options.dry_run)
+                    .await?
+                {
                     return Ok(stored.with_warnings(warnings));
                 }
                 continue;
             }
-            let effects = self.allocate(attributes, &mut new, Some(&old))?;
+            if subresource.is_none() {
+                effects.extend(
+                    resource
+                        .strategy
+                        .allocate(&self.storage, &mut new, Some(&old))?,
+                );
+            }
             if new == old {
                 return Ok(current.stored().with_warnings(warnings));
             }
             if let Some(stored) = self
-                .replace(resource, &current, &new, effects, options.dry_run)
+                .storage
+                .replace(resource.ttl, &current, &new, effects, options.dry_run)
                 .await?
             {
                 return Ok(stored.with_warnings(warnings));
@@ -300,7 +345,7 @@ fn check_version(
 ) -> Result<(), Status> {
     let resource = &attributes.resource;
     match new.resource_version() {
-        None | Some("" | "0") if resource.strategy.unconditional_update() => Ok(()),
+        None | Some("" | "0") if resource.unconditional_update => Ok(()),
         None | Some("" | "0") => Err(Status::invalid(
             &resource.group_kind(),
             name,
@@ -404,19 +449,11 @@ impl ParsedPatch {
         }
     }
 
-    pub(super) fn apply(&self, gvk: &GroupVersionKind, current: &Value) -> Result<Value, Status> {
+    pub(super) fn apply(&self, schema: &schema::Schema, current: &Value) -> Result<Value, Status> {
         let patched = match self {
             Self::Json(patch) => patch::json::apply_json_patch(current, patch),
             Self::Merge(patch) => patch::merge::merge_patch(current, patch),
-            Self::Strategic(patch) => match schema::schema_for(gvk) {
-                Some(schema) => patch::strategic::strategic_merge(current, patch, &schema),
-                None => {
-                    return Err(Status::unsupported_media_type(&[
-                        "application/json-patch+json",
-                        "application/merge-patch+json",
-                    ]));
-                }
-            },
+            Self::Strategic(patch) => patch::strategic::strategic_merge(current, patch, schema),
         };
         patched.map_err(|error| patch_failed(&error))
     }

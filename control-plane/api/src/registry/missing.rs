@@ -6,8 +6,14 @@
 //! of namespaces and OpenAPI go by the served resources. Who asks only whether a group is there hears yes, such as
 //! a Helm chart by `.Capabilities.APIVersions`: it fails for the reason given here, rather than leave a policy out.
 
-use super::Resource;
-use super::kinds::{self, EMPTY, Row};
+use std::sync::Arc;
+
+use pintle_kube_types::GroupVersionKind;
+use pintle_kube_types::schema::KindSchema;
+use serde_json::json;
+
+use crate::registry::Resource;
+use crate::registry::strategy::Plain;
 
 /// A resource that is not served, and why.
 #[derive(Debug)]
@@ -21,60 +27,53 @@ const DEFINITIONS: &str = "CustomResourceDefinitions are not supported yet: ther
 const CLUSTER_POLICIES: &str = "network policies for the whole cluster are not supported yet, and would protect \
     nothing: use a NetworkPolicy (networking.k8s.io/v1) in each namespace";
 
-const CLUSTER_POLICY: Row = Row {
-    group: "policy.networking.k8s.io",
-    version: "v1alpha1",
-    namespaced: false,
-    ..EMPTY
-};
-
-const ROWS: [(Row, &str); 4] = [
-    (
-        Row {
-            group: "apiextensions.k8s.io",
-            plural: "customresourcedefinitions",
-            kind: "CustomResourceDefinition",
-            namespaced: false,
-            short: &["crd", "crds"],
-            ..EMPTY
-        },
-        DEFINITIONS,
-    ),
-    (
-        Row {
-            version: "v1alpha2",
-            plural: "clusternetworkpolicies",
-            kind: "ClusterNetworkPolicy",
-            short: &["cnp"],
-            ..CLUSTER_POLICY
-        },
-        CLUSTER_POLICIES,
-    ),
-    (
-        Row {
-            plural: "adminnetworkpolicies",
-            kind: "AdminNetworkPolicy",
-            short: &["anp"],
-            ..CLUSTER_POLICY
-        },
-        CLUSTER_POLICIES,
-    ),
-    (
-        Row {
-            plural: "baselineadminnetworkpolicies",
-            kind: "BaselineAdminNetworkPolicy",
-            short: &["banp"],
-            ..CLUSTER_POLICY
-        },
-        CLUSTER_POLICIES,
-    ),
-];
-
 /// All of them.
-pub(super) fn all() -> Vec<Missing> {
-    let missing = |(row, why): &(Row, &'static str)| Missing {
-        resource: kinds::resource(row, Vec::new()),
-        why,
+pub(super) fn all() -> Arc<[Missing]> {
+    let resource = |group, version, kind, plural: &str| {
+        let schema = KindSchema::custom(GroupVersionKind::of(group, version, kind), json!({}));
+        let mut resource = Resource::new(
+            schema,
+            plural,
+            false,
+            Box::new(Plain),
+            Box::new(&crate::table::DEFAULT),
+        );
+        resource.verbs.clear();
+        resource
     };
-    ROWS.iter().map(missing).collect()
+    let policy = |version, kind, plural, short| Missing {
+        resource: resource("policy.networking.k8s.io", version, kind, plural).short_name(short),
+        why: CLUSTER_POLICIES,
+    };
+    Arc::new([
+        Missing {
+            resource: resource(
+                "apiextensions.k8s.io",
+                "v1",
+                "CustomResourceDefinition",
+                "customresourcedefinitions",
+            )
+            .short_name("crd")
+            .short_name("crds"),
+            why: DEFINITIONS,
+        },
+        policy(
+            "v1alpha2",
+            "ClusterNetworkPolicy",
+            "clusternetworkpolicies",
+            "cnp",
+        ),
+        policy(
+            "v1alpha1",
+            "AdminNetworkPolicy",
+            "adminnetworkpolicies",
+            "anp",
+        ),
+        policy(
+            "v1alpha1",
+            "BaselineAdminNetworkPolicy",
+            "baselineadminnetworkpolicies",
+            "banp",
+        ),
+    ])
 }

@@ -116,14 +116,18 @@ pub fn summary(bytes: &[u8]) -> String {
 }
 
 /// Decodes a body; the second answer names fields given twice.
-pub fn decode(bytes: &[u8], encoding: Encoding) -> Result<(Value, Vec<String>), Status> {
+pub fn decode(
+    bytes: &[u8],
+    encoding: Encoding,
+    schemas: protobuf::Schemas<'_>,
+) -> Result<(Value, Vec<String>), Status> {
     match encoding {
         Encoding::Json => json::parse(bytes).map_err(|error| {
             Status::bad_request(format!(
                 "couldn't get version/kind; json parse error: {error}"
             ))
         }),
-        Encoding::Protobuf => protobuf::decode(bytes)
+        Encoding::Protobuf => protobuf::decode(bytes, schemas)
             .map(|value| (value, Vec::new()))
             .map_err(|error| Status::bad_request(error.to_string())),
         Encoding::Yaml => {
@@ -163,16 +167,16 @@ mod tests {
     #[test]
     fn malformed_bodies_are_bad_requests() {
         for (bytes, encoding) in [(&b"{"[..], Encoding::Json), (b"a: [", Encoding::Yaml)] {
-            let refused = decode(bytes, encoding).expect_err("400");
+            let refused = decode(bytes, encoding, &|_| None).expect_err("400");
             assert_eq!(refused.code, 400);
         }
-        let (value, _) = decode(b"a: 1\n", Encoding::Yaml).expect("yaml");
+        let (value, _) = decode(b"a: 1\n", Encoding::Yaml, &|_| None).expect("yaml");
         assert_eq!(value, serde_json::json!({"a": 1}));
     }
     #[test]
     fn yaml_tells_of_fields_given_twice() {
         let yaml = b"metadata: {name: a}\ndata: {a: b, a: c, n: ~, i: 1, t: 'y', m: [{x: 1}]}\n";
-        let (value, duplicates) = decode(yaml, Encoding::Yaml).expect("decodes");
+        let (value, duplicates) = decode(yaml, Encoding::Yaml, &|_| None).expect("decodes");
         assert_eq!(
             value,
             serde_json::json!({
@@ -181,7 +185,7 @@ mod tests {
             })
         );
         assert_eq!(duplicates, [r#"duplicate field "data.a""#]);
-        let refused = decode(b"kind: [a\n b", Encoding::Yaml).expect_err("400");
+        let refused = decode(b"kind: [a\n b", Encoding::Yaml, &|_| None).expect_err("400");
         assert!(!refused.message.contains('\n'), "{}", refused.message);
     }
 }

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use pintle_client::PropagationPolicy;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Path};
 use serde_json::Value;
 
 use super::path::Query;
-use crate::client::PropagationPolicy;
-use crate::pipeline::conform::json_type;
 
 /// Longest name of a field manager.
 const FIELD_MANAGER_BYTES: usize = 128;
@@ -361,6 +360,18 @@ fn invalid(kind: &str, error: FieldError) -> Status {
         "",
         &ErrorList(vec![error]),
     )
+}
+
+/// How Go's decoder names the type of a JSON value.
+pub(crate) fn json_type(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "bool",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(_) => "array",
+        Value::Object(_) => "object",
+    }
 }
 
 #[cfg(test)]

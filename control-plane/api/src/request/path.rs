@@ -26,7 +26,7 @@ pub struct ResourcePath {
     pub name: Option<String>,
     /// Subresource.
     pub subresource: Option<String>,
-    /// What is asked of a node behind `nodes/NAME/proxy/`.
+    /// What is asked behind a `proxy` subresource.
     pub proxied: Option<String>,
 }
 
@@ -69,8 +69,7 @@ impl ResourcePath {
         found.subresource = rest.next();
         let more: Vec<String> = rest.collect();
         if !more.is_empty() {
-            let is_proxy =
-                found.resource == "nodes" && found.subresource.as_deref() == Some("proxy");
+            let is_proxy = found.subresource.as_deref() == Some("proxy");
             // Nothing else takes more.
             found.proxied = is_proxy.then(|| more.join("/"));
             found.proxied.as_ref()?;
@@ -214,7 +213,7 @@ mod tests {
             ("/apis/apps", "-"),
             ("/healthz", "-"),
             ("/api/v1//pods", "-"),
-            ("/api/v1/namespaces/x/services/s/proxy/a", "-"),
+            ("/api/v1/namespaces/x/services/s/status/a", "-"),
         ] {
             assert_eq!(parsed(path), expected, "{path}");
         }

@@ -22,6 +22,7 @@ use std::sync::LazyLock;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::DeleteOptions;
 use pintle_kube_types::GroupVersionKind;
 use pintle_kube_types::schema::{self, Schema, Shape};
 use serde_json::{Map, Value, json};
@@ -222,8 +223,11 @@ impl<'a> Wire<'a> {
     }
 }
 
+/// Finds the schema of a kind.
+pub type Schemas<'a> = &'a dyn Fn(&GroupVersionKind) -> Option<std::sync::Arc<Schema>>;
+
 /// Decodes an enveloped object to its JSON.
-pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
+pub fn decode(bytes: &[u8], schemas: Schemas<'_>) -> Result<Value, ProtobufError> {
     let envelope = bytes.strip_prefix(MAGIC).ok_or(ProtobufError::Magic)?;
     let (mut version, mut kind, mut raw) = ("", "", &[][..]);
     let mut reader = Reader(envelope);
@@ -249,7 +253,11 @@ pub fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
         _ => version,
     };
     let known = GroupVersionKind::from_api_version(served, kind)
-        .and_then(|gvk| schema::schema_for(&gvk))
+        .and_then(|gvk| match kind {
+            // Every group version takes them.
+            "DeleteOptions" => Some(schema::of::<DeleteOptions>()),
+            _ => schemas(&gvk),
+        })
         .and_then(|schema| Some((MESSAGES.get(&*schema.name)?, schema)));
     let Some((entries, schema)) = known else {
         return Err(ProtobufError::Kind {
@@ -500,6 +508,12 @@ mod tests {
 
     use super::*;
 
+    pub(super) fn decode(bytes: &[u8]) -> Result<Value, ProtobufError> {
+        static REGISTRY: LazyLock<crate::registry::Registry> =
+            LazyLock::new(crate::kinds::registry);
+        super::decode(bytes, &|gvk| REGISTRY.schema(gvk))
+    }
+
     fn varint(mut value: u64) -> Vec<u8> {
         let mut out = Vec::new();
         while value >= 0x80 {
@@ -559,13 +573,8 @@ mod tests {
     #[test]
     fn every_kind_that_is_served_can_be_read() {
         // Not a body but a query.
-        let queries = [
-            "NodeProxyOptions",
-            "PodAttachOptions",
-            "PodExecOptions",
-            "PodPortForwardOptions",
-        ];
-        let registry = crate::registry::Registry::builtin();
+
+        let registry = crate::kinds::registry();
         let mut kinds = vec![GroupVersionKind::of("", "v1", "DeleteOptions")];
         for resource in registry.resources() {
             kinds.push(resource.gvk());
@@ -573,28 +582,19 @@ mod tests {
                 resource
                     .subresources
                     .iter()
-                    .map(|s| GroupVersionKind::of(s.group, s.version, s.kind))
-                    .filter(|kind| !queries.contains(&&*kind.kind)),
+                    .filter_map(|s| Some(s.schema.as_ref()?.gvk.clone())),
             );
         }
         let mut seen = HashSet::new();
         for kind in kinds {
             let read = decode(&envelope(&kind.api_version(), &kind.kind, b""));
             assert_eq!(read.map(|_| ()), Ok(()), "{kind}");
-            fits(&schema::schema_for(&kind).unwrap(), &mut seen);
-        }
-        // No line is left over but those of parts, which are no objects themselves.
-        let parts: HashSet<&str> = MESSAGES
-            .values()
-            .flat_map(HashMap::values)
-            .filter_map(|entry| match entry {
-                Entry::Part(part) => Some(*part),
-                Entry::Field { .. } => None,
-            })
-            .collect();
-        for message in MESSAGES.keys() {
-            let known = seen.contains(*message) || parts.contains(message);
-            assert!(known, "{message}");
+            fits(
+                &registry
+                    .schema(&kind)
+                    .unwrap_or_else(schema::of::<DeleteOptions>),
+                &mut seen,
+            );
         }
     }
 

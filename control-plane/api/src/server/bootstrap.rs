@@ -20,7 +20,7 @@ use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
 
 use super::ApiServer;
 use crate::auth::UserInfo;
-use crate::client::{Client, Kind};
+use pintle_client::{Client, Kind};
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const NAME: &str = "kubernetes";
@@ -44,8 +44,8 @@ impl ApiServer {
     }
 
     fn own_service(&self) -> Service {
-        let target = i32::from(self.core.config().port);
-        let usual = self.core.config().usual_forwarding;
+        let target = i32::from(self.core.config.port);
+        let usual = self.core.config.usual_forwarding;
         let usual = (usual != Forwarding::default()).then(|| usual.name().to_owned());
         let labels = [("component", "apiserver"), ("provider", "kubernetes")];
         Service {
@@ -55,7 +55,7 @@ impl ApiServer {
             },
             spec: Some(ServiceSpec {
                 type_: Some("ClusterIP".to_owned()),
-                cluster_ip: Some(self.core.pools().ips.api_address().to_string()),
+                cluster_ip: Some(self.pools.ips.api_address().to_string()),
                 ports: Some(vec![ServicePort {
                     name: Some(PORT_NAME.to_owned()),
                     port: PORT,

@@ -5,6 +5,7 @@
 //! one costs no memory: when the history has moved past its position it is told so and must
 //! list again. Informers, HTTP watches and node sessions react next.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,9 +23,9 @@ use pintle_store::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::key;
-use super::value::Encoded;
-use crate::registry::Resource;
+use crate::storage::fields::SelectableField;
+use crate::storage::key;
+use crate::storage::value::Encoded;
 
 /// Most events kept per resource.
 const HISTORY_EVENTS: usize = 4096;
@@ -36,7 +37,7 @@ const BATCH: usize = 512;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// What selectors look at, taken from an object once per revision.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Selectable {
     /// `metadata.labels`.
     pub labels: BTreeMap<String, String>,
@@ -52,7 +53,7 @@ pub struct Entry {
     prefix: usize,
     value: Encoded,
     revision: u64,
-    selectable: OnceLock<Selectable>,
+    selectable: OnceLock<(Arc<[SelectableField]>, Selectable)>,
 }
 
 impl Entry {
@@ -107,21 +108,33 @@ impl Entry {
     }
 
     /// Labels and selectable fields, decoded at first use.
-    pub fn selectable(&self, resource: &Resource) -> &Selectable {
-        self.selectable.get_or_init(|| match self.value.object() {
+    pub fn selectable(&self, fields: &Arc<[SelectableField]>) -> Cow<'_, Selectable> {
+        let (cached_for, cached) = self
+            .selectable
+            .get_or_init(|| (fields.clone(), self.select(fields)));
+        // They differ after the resource's descriptor was replaced.
+        if Arc::ptr_eq(cached_for, fields) || cached_for == fields {
+            Cow::Borrowed(cached)
+        } else {
+            Cow::Owned(self.select(fields))
+        }
+    }
+
+    fn select(&self, fields: &[SelectableField]) -> Selectable {
+        match self.value.object() {
             Ok(object) => Selectable {
                 labels: object
                     .labels()
                     .into_iter()
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect(),
-                fields: resource.field_values(&object),
+                fields: super::fields::values(fields, &object),
             },
             Err(error) => {
                 tracing::error!(key = %self.object_key(), %error, "stored object does not decode");
                 Selectable::default()
             }
-        })
+        }
     }
 }
 

@@ -5,28 +5,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pintle_client::ObjectEventKind;
 use pintle_datastore::Watcher;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{FieldSelector, LabelSelector};
 use pintle_store::{EventKind, WatchError};
+use tokio_util::sync::CancellationToken;
 
 use super::hub::{Change, Cursor, Entry, Event, decode_entry};
-use crate::registry::Resource;
-
-/// What happened to an object, as one watcher sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ObjectEventKind {
-    /// The object is new, or began to match the selectors.
-    Added,
-    /// The object changed.
-    Modified,
-    /// The object is gone, or no longer matches the selectors.
-    Deleted,
-    /// Nothing happened up to this revision; no object.
-    Bookmark,
-    /// Every object that existed when the watch began was sent; no object.
-    InitialEventsEnd,
-}
+use crate::storage::fields::SelectableField;
 
 /// One event of a watch.
 #[derive(Debug, Clone)]
@@ -58,7 +45,11 @@ impl ObjectEvent {
 /// Which objects of a resource a list or watch selects.
 #[derive(Debug, Clone)]
 pub struct Filter {
-    pub(crate) resource: Arc<Resource>,
+    /// Length of the resource's key prefix.
+    pub(crate) prefix: usize,
+    pub(crate) selectable: Arc<[SelectableField]>,
+    /// Ends watches when the resource's descriptor is replaced or removed.
+    pub(crate) retired: CancellationToken,
     /// Prefix of the keys: the resource's, or that of one of its namespaces.
     pub(crate) scope: String,
     /// Whether `scope` is the key of the one object that is selected.
@@ -78,7 +69,7 @@ impl Filter {
         if self.labels.is_none() && self.fields.is_none() {
             return true;
         }
-        let selectable = entry.selectable(&self.resource);
+        let selectable = entry.selectable(&self.selectable);
         self.labels
             .as_ref()
             .is_none_or(|labels| labels.matches_labels(Some(&selectable.labels)))
@@ -221,29 +212,36 @@ impl ObjectWatch {
             if self.ended {
                 return None;
             }
+            let retired = &self.filter.retired;
             match &mut self.source {
                 Source::Hub(cursor) => {
-                    let change = cursor.next_batch().await;
+                    // Changes from before the retirement are still delivered.
+                    let change = match cursor.take() {
+                        Some(change) => change,
+                        None => retired.run_until_cancelled(cursor.next_batch()).await?,
+                    };
                     self.accept(change);
                 }
-                Source::Store { watcher, reached } => match watcher.next().await {
-                    Some(Ok(batch)) => {
-                        *reached = batch.revision;
-                        let prefix = self.filter.resource.prefix.len();
-                        for event in batch.events {
-                            if let Some(event) = stored_event(event, prefix)
-                                && let Some(event) = self.filter.event(&event)
-                            {
-                                self.ready.push_back(event);
+                Source::Store { watcher, reached } => {
+                    match retired.run_until_cancelled(watcher.next()).await? {
+                        Some(Ok(batch)) => {
+                            *reached = batch.revision;
+                            let prefix = self.filter.prefix;
+                            for event in batch.events {
+                                if let Some(event) = stored_event(event, prefix)
+                                    && let Some(event) = self.filter.event(&event)
+                                {
+                                    self.ready.push_back(event);
+                                }
                             }
                         }
+                        Some(Err(WatchError::Closed)) | None => self.ended = true,
+                        Some(Err(WatchError::Compacted { compacted })) => {
+                            self.failure = Some(too_old(*reached, compacted));
+                        }
+                        Some(Err(WatchError::SlowConsumer)) => self.failure = Some(too_slow()),
                     }
-                    Some(Err(WatchError::Closed)) | None => self.ended = true,
-                    Some(Err(WatchError::Compacted { compacted })) => {
-                        self.failure = Some(too_old(*reached, compacted));
-                    }
-                    Some(Err(WatchError::SlowConsumer)) => self.failure = Some(too_slow()),
-                },
+                }
             }
         }
     }

@@ -7,7 +7,8 @@ use serde_json::json;
 
 use super::Api;
 use crate::auth::UserInfo;
-use crate::client::{Client, DeleteParams, Fence, Patch};
+use crate::storage::fence::Fence;
+use pintle_client::{Client, DeleteParams, Patch};
 
 fn config_map(name: &str) -> ConfigMap {
     serde_json::from_value(json!({"metadata": {"name": name, "namespace": "default"}})).unwrap()

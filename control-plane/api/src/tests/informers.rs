@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{Api, CONFIG_MAPS, config_map};
 use crate::auth::UserInfo;
-use crate::client::{
+use pintle_client::{
     Client, DeleteParams, EventRecorder, InformerEvent, InformerEvents, ListParams,
     ObjectEventKind, Patch,
 };
@@ -151,7 +151,7 @@ async fn raw_watches_resume() {
         .unwrap();
     let first = watch.next().await.unwrap().unwrap();
     assert_eq!(
-        (first.kind, first.key()),
+        (first.kind, first.key.as_str()),
         (ObjectEventKind::Added, "default/a")
     );
     let end = watch.next().await.unwrap().unwrap();
@@ -164,7 +164,7 @@ async fn raw_watches_resume() {
     let mut resumed = client.watch_raw(&gvr, None, &params).await.unwrap();
     for watch in [&mut watch, &mut resumed] {
         let event = watch.next().await.unwrap().unwrap();
-        assert_eq!(event.key(), "default/b");
+        assert_eq!(event.key.as_str(), "default/b");
     }
 }
 

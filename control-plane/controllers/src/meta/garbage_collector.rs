@@ -9,9 +9,10 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use parking_lot::Mutex;
-use pintle_api::client::{
+use pintle_client::{
     Client, DeleteParams, ListParams, ObjectEventKind, Patch, PropagationPolicy, ResourceInfo,
 };
 use pintle_kube_types::{GroupVersion, Object, Status};
@@ -36,7 +37,7 @@ pub(crate) struct GarbageCollector {
     client: Client,
     graph: Mutex<Graph>,
     /// Resource by (group, kind).
-    resources: HashMap<(String, String), ResourceInfo>,
+    resources: Mutex<HashMap<(String, String), Arc<ResourceInfo>>>,
     queue: WorkQueue,
 }
 
@@ -62,50 +63,58 @@ impl GarbageCollector {
     pub(crate) fn start(host: &mut Host) {
         let client = host.client(NAME);
         let queue = WorkQueue::new();
-        let watched: Vec<ResourceInfo> = client
-            .resources()
-            .into_iter()
-            .filter(|resource| {
-                ["list", "watch", "delete"]
-                    .iter()
-                    .all(|verb| resource.verbs.contains(verb))
-                    && resource.gvr.resource != "events"
-            })
-            .collect();
-        let resources = client
-            .resources()
-            .into_iter()
-            .map(|resource| {
-                let key = (resource.gvr.group.to_string(), resource.kind.clone());
-                (key, resource)
-            })
-            .collect();
         let this = Arc::new(Self {
             client,
             graph: Mutex::default(),
-            resources,
+            resources: Mutex::default(),
             queue: queue.clone(),
         });
-        let count = watched.len();
-        let (synced, mut ready) = mpsc::channel(count.max(1));
-        for resource in watched {
-            let controller = Arc::clone(&this);
-            let synced = synced.clone();
-            host.spawn(async move { controller.follow(resource, synced).await });
-        }
+        let (syncing, mut synced) = mpsc::channel(1);
+        let controller = Arc::clone(&this);
+        host.spawn(async move { controller.follow_all(Some(syncing)).await });
+        // The channel closes when every initial watch has dropped its sender.
         host.work(&this, &queue, WORKERS, async move {
-            for _ in 0..count {
-                if ready.recv().await.is_none() {
-                    break;
-                }
-            }
+            synced.recv().await;
         });
     }
 
-    /// Carries one resource's changes into the graph, for ever.
-    async fn follow(&self, resource: ResourceInfo, synced: mpsc::Sender<()>) {
+    /// Keeps one watch per collectable resource as resources are registered and removed.
+    async fn follow_all(&self, mut syncing: Option<mpsc::Sender<()>>) {
+        let mut changes = self.client.resource_changes();
+        let mut followed = HashSet::new();
+        let mut watches = FuturesUnordered::new();
+        loop {
+            let mut served = HashMap::new();
+            for resource in self.client.resources() {
+                let collectable = ["list", "watch", "delete"]
+                    .iter()
+                    .all(|verb| resource.verbs.contains(verb))
+                    && resource.gvr.resource != "events";
+                if collectable && followed.insert(resource.gvr.clone()) {
+                    let (resource, syncing) = (resource.clone(), syncing.clone());
+                    watches.push(async move {
+                        self.follow(&resource, syncing).await;
+                        resource.gvr
+                    });
+                }
+                let key = (resource.gvr.group.to_string(), resource.kind.clone());
+                served.insert(key, Arc::new(resource));
+            }
+            *self.resources.lock() = served;
+            syncing = None;
+            // Owners of a kind that was not served can be looked up now.
+            self.add_all(self.graph.lock().unconfirmed());
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                Some(gvr) = watches.next() => drop(followed.remove(&gvr)),
+                else => return,
+            }
+        }
+    }
+
+    /// Carries one resource's changes into the graph for as long as it is served.
+    async fn follow(&self, resource: &ResourceInfo, mut syncing: Option<mpsc::Sender<()>>) {
         let mut known: HashMap<String, String> = HashMap::new();
-        let mut told = false;
         loop {
             let watch = self
                 .client
@@ -113,6 +122,12 @@ impl GarbageCollector {
                 .await;
             let mut watch = match watch {
                 Ok(watch) => watch,
+                Err(error) if error.is_not_found() => {
+                    for uid in known.values() {
+                        self.add_all(self.graph.lock().gone(uid));
+                    }
+                    return;
+                }
                 Err(error) => {
                     tracing::warn!(resource = %resource.gvr, %error, "cannot watch");
                     tokio::time::sleep(WATCH_RETRY).await;
@@ -127,7 +142,7 @@ impl GarbageCollector {
                         tracing::debug!(resource = %resource.gvr, %error, "watch ended");
                         break;
                     }
-                    None => return,
+                    None => break,
                 };
                 match event.kind {
                     ObjectEventKind::Bookmark => {}
@@ -142,30 +157,27 @@ impl GarbageCollector {
                                 self.add_all(self.graph.lock().gone(&uid));
                             }
                         }
-                        if !told {
-                            told = true;
-                            let _full_or_closed = synced.try_send(()).is_err();
-                        }
+                        drop(syncing.take());
                     }
                     ObjectEventKind::Deleted => {
-                        if let Some(uid) = known.remove(event.key()) {
+                        if let Some(uid) = known.remove(&event.key) {
                             self.add_all(self.graph.lock().gone(&uid));
                         }
                     }
                     ObjectEventKind::Added | ObjectEventKind::Modified => {
                         if let Some(present) = &mut present {
-                            present.insert(event.key().to_owned());
+                            present.insert(event.key.clone());
                         }
-                        let Ok(MetaOnly { metadata }) = serde_json::from_slice(&event.object())
+                        let Ok(MetaOnly { metadata }) = serde_json::from_slice(&event.object)
                         else {
                             continue;
                         };
                         let uid = metadata.uid.clone().unwrap_or_default();
-                        let former = known.insert(event.key().to_owned(), uid.clone());
+                        let former = known.insert(event.key.clone(), uid.clone());
                         if let Some(former) = former.filter(|former| *former != uid) {
                             self.add_all(self.graph.lock().gone(&former));
                         }
-                        let seen = observed(&resource, metadata);
+                        let seen = observed(resource, metadata);
                         let work = self.graph.lock().observe(seen);
                         self.add_all(work);
                     }
@@ -184,12 +196,15 @@ impl GarbageCollector {
         }
     }
 
-    fn resource(&self, api_version: &str, kind: &str) -> Option<&ResourceInfo> {
+    fn resource(&self, api_version: &str, kind: &str) -> Option<Arc<ResourceInfo>> {
         let group = GroupVersion::parse(api_version)?.group.into_owned();
-        self.resources.get(&(group, kind.to_owned()))
+        self.resources
+            .lock()
+            .get(&(group, kind.to_owned()))
+            .cloned()
     }
 
-    fn resource_of(&self, identity: &Identity) -> Option<&ResourceInfo> {
+    fn resource_of(&self, identity: &Identity) -> Option<Arc<ResourceInfo>> {
         self.resource(&identity.api_version, &identity.kind)
     }
 

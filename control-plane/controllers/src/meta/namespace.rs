@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pintle_api::client::{
+use pintle_client::{
     Client, DeleteParams, Informer, InformerEvent, ListParams, PropagationPolicy, ResourceInfo,
 };
 use pintle_kube_types::{GroupVersionResource, Object};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_api::client::{Client, Informer};
+use pintle_client::{Client, Informer};
 
 use super::namespace::is_active;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};

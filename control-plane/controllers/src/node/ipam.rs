@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
-use pintle_api::client::{Client, EventRecorder, Informer, InformerEvent, Patch};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
 use serde_json::json;
 
 use super::ranges::NodeRanges;

@@ -18,7 +18,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use pintle_api::client::{Client, EventRecorder, Informer, InformerEvent, Patch};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use pintle_api::client::{Client, DeleteParams, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{Client, DeleteParams, Informer, InformerEvent, Patch, object_key};
 use serde_json::json;
 
 use crate::NodeLife;

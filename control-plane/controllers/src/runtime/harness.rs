@@ -4,7 +4,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use pintle_api::client::{Client, EventRecorder, Informer, InformerEvent, Kind, UserInfo};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, UserInfo};
 use pintle_kube_types::Status;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

@@ -4,7 +4,7 @@
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_api::client::{InformerEvent, Kind};
+use pintle_client::{InformerEvent, Kind};
 
 /// The key of a name in the same namespace as `meta`.
 pub(crate) fn sibling(meta: &ObjectMeta, name: &str) -> String {

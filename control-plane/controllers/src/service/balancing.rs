@@ -4,7 +4,7 @@
 //! warns who writes it. Who reacts next: whoever reads `kubectl describe service`.
 
 use k8s_openapi::api::core::v1::Service;
-use pintle_api::client::{EventRecorder, InformerEvent};
+use pintle_client::{EventRecorder, InformerEvent};
 use pintle_kube_types::balancing::{Balancing, Meaningless};
 
 use crate::runtime::objects;

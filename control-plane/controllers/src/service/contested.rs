@@ -4,7 +4,7 @@
 //! a port. Who reacts next: whoever reads `kubectl describe service`. The nodes find the same by themselves.
 
 use k8s_openapi::api::core::v1::Service;
-use pintle_api::client::{EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{EventRecorder, Informer, InformerEvent, object_key};
 use pintle_kube_types::external::{Claim, Claims, ExternalPort};
 
 use crate::runtime::objects;

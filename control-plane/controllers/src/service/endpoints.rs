@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_api::client::{Client, DeleteParams, EventRecorder, Informer, object_key};
+use pintle_client::{Client, DeleteParams, EventRecorder, Informer, object_key};
 
 use super::membership;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};

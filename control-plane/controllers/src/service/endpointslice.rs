@@ -10,9 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use pintle_api::client::{
-    Client, DeleteParams, EventRecorder, Informer, InformerEvent, object_key,
-};
+use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent, object_key};
 use pintle_kube_types::Status;
 use tokio::sync::Notify;
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
-use pintle_api::client::{Client, EventRecorder, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, object_key};
 use pintle_kube_types::ANNOUNCED_BY;
 use pintle_kube_types::external::Claims;
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pintle_api::client::{Informer, object_key};
+use pintle_client::{Informer, object_key};
 
 use crate::runtime::{objects, pods, selector};
 

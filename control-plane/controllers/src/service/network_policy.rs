@@ -12,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use pintle_api::client::{EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{EventRecorder, Informer, InformerEvent, object_key};
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;

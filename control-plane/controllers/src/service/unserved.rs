@@ -4,7 +4,7 @@
 //! who writes it. Who reacts next: whoever reads `kubectl describe service`.
 
 use k8s_openapi::api::core::v1::{Service, ServicePort};
-use pintle_api::client::{EventRecorder, InformerEvent};
+use pintle_client::{EventRecorder, InformerEvent};
 
 use super::membership;
 use crate::runtime::objects;

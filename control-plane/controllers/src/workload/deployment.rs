@@ -10,7 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_api::client::{
+use pintle_client::{
     Client, DeleteParams, EventRecorder, Informer, InformerEvent, Patch, object_key,
 };
 use pintle_kube_types::{Status, hash};

@@ -16,7 +16,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
-use pintle_api::client::{Client, EventRecorder, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, object_key};
 use pintle_kube_types::Status;
 use serde_json::json;
 

@@ -12,7 +12,7 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use pintle_api::client::{
+use pintle_client::{
     Client, DeleteParams, EventRecorder, Informer, InformerEvent, Patch, object_key,
 };
 use pintle_kube_types::Status;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use pintle_api::client::{DeleteParams, Patch};
+use pintle_client::{DeleteParams, Patch};
 use pintle_controllers::NodeLife;
 use serde_json::json;
 

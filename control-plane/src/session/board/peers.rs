@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use pintle_api::client::InformerEvent;
+use pintle_client::InformerEvent;
 use serde_json::{Value, json};
 
 use super::super::view::Watched;
@@ -70,12 +70,12 @@ impl Board {
 /// Events that are still to come say the same again, which posts nothing.
 fn post_all(state: &mut State, informers: &Informers) {
     for object in informers.namespaces.list() {
-        let key = pintle_api::client::object_key(&object.metadata);
+        let key = pintle_client::object_key(&object.metadata);
         let object = Some(namespace(&object));
         state.posts.put(Watched::Namespace, &key, object);
     }
     for object in informers.pods.list() {
-        let key = pintle_api::client::object_key(&object.metadata);
+        let key = pintle_client::object_key(&object.metadata);
         state.posts.put(Watched::PeerPod, &key, pod(&object));
     }
 }

@@ -11,7 +11,7 @@ use crate::object::object_entry;
 const FILE_MODE: i64 = 0o644;
 
 /// Defaults of a pod template.
-pub(super) fn template(template: &mut Map<String, Value>) {
+pub fn template(template: &mut Map<String, Value>) {
     if template.get("spec").is_none_or(Value::is_null) {
         template.insert("spec".to_owned(), json!({"containers": []}));
     }
@@ -21,7 +21,7 @@ pub(super) fn template(template: &mut Map<String, Value>) {
 }
 
 /// Defaults of a pod spec; a pod itself (not a template) gets a few more.
-pub(super) fn spec(spec: &mut Map<String, Value>, is_pod: bool) {
+pub fn spec(spec: &mut Map<String, Value>, is_pod: bool) {
     default(spec, "restartPolicy", "Always");
     default(spec, "dnsPolicy", "ClusterFirst");
     default(spec, "terminationGracePeriodSeconds", 30);

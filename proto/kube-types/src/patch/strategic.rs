@@ -422,11 +422,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::gvk::GroupVersionKind;
-    use crate::schema::schema_for;
 
     fn pod_schema() -> Arc<Schema> {
-        schema_for(&GroupVersionKind::of("", "v1", "Pod")).expect("built in")
+        crate::schema::of::<k8s_openapi::api::core::v1::Pod>()
     }
 
     fn patched(current: &Value, patch: &Value) -> Value {

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::{Map, Value};
 
-use super::{Field, ListType, PatchStrategy, Schema, Shape, keys, kinds};
-use crate::gvk::GroupVersionKind;
+use super::{Field, ListType, PatchStrategy, Schema, Shape, keys};
 
 /// Where references to definitions point.
 pub(super) const REFERENCE: &str = "#/components/schemas/";
@@ -27,28 +27,27 @@ pub(super) fn generator() -> SchemaGenerator {
 }
 
 /// The schema of a built-in kind.
-pub(super) fn schema_for(gvk: &GroupVersionKind) -> Option<Arc<Schema>> {
-    let kind = kinds::find(&gvk.group, &gvk.version, &gvk.kind)?;
-    let name = (kind.definition)();
+pub(super) fn from_type(name: &str, generate: fn(&mut SchemaGenerator)) -> Arc<Schema> {
     let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(schema) = cache.definitions.get(name.as_ref()) {
-        return Some(Arc::clone(schema));
+    if let Some(schema) = cache.definitions.get(name) {
+        return Arc::clone(schema);
     }
     let mut generator = generator();
-    (kind.generate)(&mut generator);
+    generate(&mut generator);
     let definitions = generator.take_definitions(true);
     let mut builder = Builder {
         source: &definitions,
         built: &mut cache.definitions,
         open: Vec::new(),
     };
-    Some(builder.definition(name.as_ref()))
+    builder.definition(name)
 }
 
 /// Builds a schema from an OpenAPI v3 schema with the `x-kubernetes-*` extensions of CRDs.
 pub(super) fn from_openapi(source: &Value) -> Arc<Schema> {
     let empty = Map::new();
-    let mut built = HashMap::new();
+    let metadata = super::of::<ObjectMeta>();
+    let mut built = HashMap::from([(metadata.name.to_string(), metadata)]);
     Builder {
         source: &empty,
         built: &mut built,

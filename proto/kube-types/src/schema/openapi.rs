@@ -3,62 +3,30 @@
 //! Made on demand with all descriptions and kept by nobody here; the API's OpenAPI handler caches the
 //! bytes it serves.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, Status};
 use serde_json::{Map, Value, json};
 
 use super::build::{REFERENCE, generator, merge_row};
-use super::kinds::KINDS;
-use crate::gvk::{GroupVersion, GroupVersionKind};
+use super::kind::{KindSchema, Source, generate};
+use crate::gvk::GroupVersion;
 
-/// Which group versions have subresources of which other kinds.
-const GUESTS: &[(GroupVersion, GroupVersionKind)] = &[
-    (
-        GroupVersion::of("apps", "v1"),
-        GroupVersionKind::of("autoscaling", "v1", "Scale"),
-    ),
-    (
-        GroupVersion::of("", "v1"),
-        GroupVersionKind::of("autoscaling", "v1", "Scale"),
-    ),
-    (
-        GroupVersion::of("", "v1"),
-        GroupVersionKind::of("policy", "v1", "Eviction"),
-    ),
-    (
-        GroupVersion::of("", "v1"),
-        GroupVersionKind::of("authentication.k8s.io", "v1", "TokenRequest"),
-    ),
-];
-
-const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
+pub(super) const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
 /// `components.schemas` of one group and version.
-pub(super) fn definitions(gv: &GroupVersion) -> Option<Value> {
+pub(super) fn definitions(
+    gv: &GroupVersion,
+    kinds: &[(&KindSchema, Option<&str>)],
+) -> Map<String, Value> {
     let mut generator = generator();
-    let kinds: Vec<_> = KINDS
-        .iter()
-        .filter(|k| k.group == gv.group && k.version == gv.version)
-        .collect();
-    if kinds.is_empty() {
-        return None;
-    }
-    for kind in &kinds {
-        (kind.generate)(&mut generator);
-    }
-    // Every group version can be deleted from, listed and watched.
-    for kind in ["Status", "DeleteOptions"] {
-        if let Some(kind) = super::kinds::find("", "v1", kind) {
-            (kind.generate)(&mut generator);
+    for (kind, _) in kinds {
+        match kind.source {
+            Source::Type(generate) => generate(&mut generator),
+            Source::Document(_) => generate::<ObjectMeta>(&mut generator),
         }
     }
-    // Kinds of other groups that subresources here take.
-    let guests: Vec<_> = GUESTS
-        .iter()
-        .filter(|(host, _)| host == gv)
-        .filter_map(|(_, guest)| super::kinds::find(&guest.group, &guest.version, &guest.kind))
-        .collect();
-    for kind in &guests {
-        (kind.generate)(&mut generator);
-    }
+    // Every group version can be deleted from, listed and watched.
+    generate::<Status>(&mut generator);
+    generate::<DeleteOptions>(&mut generator);
     let _ = generator.subschema_for::<k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta>();
     let _ = generator
         .subschema_for::<k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList>();
@@ -68,26 +36,21 @@ pub(super) fn definitions(gv: &GroupVersion) -> Option<Value> {
     for (name, definition) in &mut definitions {
         tidy(name, definition);
     }
-    for kind in &kinds {
-        let name = (kind.definition)();
-        if kind.list {
-            let item_description = format!("List of {}.", kind.name);
-            let list_kind = format!("{}List", kind.name);
-            let list_name = format!("{name}List");
+    for (kind, list_kind) in kinds {
+        let KindSchema { name, gvk, .. } = kind;
+        if let Some(document) = kind.document() {
+            definitions.insert(name.to_string(), document.clone());
+        }
+        if let Some(list_kind) = list_kind {
+            let description = format!("List of {}.", gvk.kind);
             definitions.insert(
-                list_name,
-                list_definition(&name, &list_kind, &item_description, gv),
+                format!("{name}List"),
+                list_definition(name, list_kind, &description, gv),
             );
         }
         if let Some(definition) = definitions.get_mut(name.as_ref()) {
-            mark_kind(definition, gv, kind.name);
-        }
-    }
-    for guest in &guests {
-        let name = (guest.definition)();
-        if let Some(definition) = definitions.get_mut(name.as_ref()) {
-            let own = GroupVersion::of(guest.group, guest.version);
-            mark_kind(definition, &own, guest.name);
+            let own = GroupVersion::new(gvk.group.clone(), gvk.version.clone());
+            mark_kind(definition, &own, &gvk.kind);
         }
     }
     for (kind, name) in [
@@ -103,7 +66,7 @@ pub(super) fn definitions(gv: &GroupVersion) -> Option<Value> {
         }
     }
     definitions.insert(format!("{META}.WatchEvent"), watch_event(gv));
-    Some(Value::Object(definitions))
+    definitions
 }
 
 fn gvk(gv: &GroupVersion, kind: &str) -> Value {

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 use super::{IMMUTABLE, NOT_NEGATIVE, invalid_each};
 use crate::field::{ErrorList, FieldError, Path};
-use crate::gvk::GroupVersionKind;
 use crate::names;
 use crate::object::Object;
 
@@ -20,78 +19,37 @@ use crate::object::Object;
 const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
 const ANNOTATIONS_MAX: usize = 256 * 1024;
 
-/// How a kind's objects may be called.
-fn check_name(gvk: &GroupVersionKind, name: &str, prefix: bool) -> Vec<String> {
-    let masked = if prefix {
-        names::mask_trailing_dash(name)
-    } else {
-        name.to_owned()
-    };
-    match (gvk.group.as_ref(), gvk.kind.as_ref()) {
-        ("", "Namespace") => names::dns1123_label(&masked),
-        ("", "Service") => names::dns1035_label(&masked),
-        ("rbac.authorization.k8s.io", _) => names::path_segment(name),
-        _ => names::dns1123_subdomain(&masked),
-    }
-}
-
-/// Whether a kind lives outside of namespaces; `None` where this crate does not know the kind.
-fn is_cluster_wide(gvk: &GroupVersionKind) -> Option<bool> {
-    let cluster_wide = matches!(
-        (gvk.group.as_ref(), gvk.kind.as_ref()),
-        ("", "Namespace" | "Node" | "PersistentVolume")
-            | (
-                "rbac.authorization.k8s.io",
-                "ClusterRole" | "ClusterRoleBinding"
-            )
-            | ("scheduling.k8s.io", "PriorityClass")
-            | ("storage.k8s.io", "StorageClass")
-            | ("node.k8s.io", "RuntimeClass")
-            | ("networking.k8s.io", "IngressClass")
-            | ("admissionregistration.k8s.io", _)
-            | ("authentication.k8s.io", "TokenReview" | "SelfSubjectReview")
-            | (
-                "authorization.k8s.io",
-                "SelfSubjectAccessReview" | "SelfSubjectRulesReview" | "SubjectAccessReview"
-            )
-    );
-    if cluster_wide {
-        return Some(true);
-    }
-    crate::schema::is_known(gvk).then_some(false)
-}
-
-/// Rules of the metadata of a new object.
-pub fn validate_metadata(gvk: &GroupVersionKind, object: &Object, errors: &mut ErrorList) {
+/// Rules of the metadata of a new object. `check_name` also learns whether the name is a prefix.
+pub fn validate_metadata(
+    object: &Object,
+    namespaced: bool,
+    check_name: &dyn Fn(&str, bool) -> Vec<String>,
+    errors: &mut ErrorList,
+) {
     let path = Path::new("metadata");
     if let Some(prefix) = object.generate_name() {
         invalid_each(
             errors,
             &path.child("generateName"),
             prefix,
-            check_name(gvk, prefix, true),
+            check_name(prefix, true),
         );
     }
     match object.name() {
-        Some(name) => invalid_each(
-            errors,
-            &path.child("name"),
-            name,
-            check_name(gvk, name, false),
-        ),
+        Some(name) => invalid_each(errors, &path.child("name"), name, check_name(name, false)),
         None => errors.push(FieldError::required(
             &path.child("name"),
             "name or generateName is required",
         )),
     }
     let namespace_path = path.child("namespace");
-    match (is_cluster_wide(gvk), object.namespace()) {
-        (Some(true), Some(_)) => errors.push(FieldError::forbidden(
+    match (namespaced, object.namespace()) {
+        (false, Some(_)) => errors.push(FieldError::forbidden(
             &namespace_path,
             "not allowed on this type",
         )),
-        (Some(false), None) => errors.push(FieldError::required(&namespace_path, "")),
-        (Some(false) | None, Some(namespace)) => invalid_each(
+        (true, None) => errors.push(FieldError::required(&namespace_path, "")),
+        (true, Some(namespace)) => invalid_each(
             errors,
             &namespace_path,
             namespace,
@@ -161,11 +119,7 @@ fn common(object: &Object, path: &Path, errors: &mut ErrorList) {
 }
 
 /// Rules of a template's metadata: labels, annotations and finalizers only.
-pub(super) fn template_metadata(
-    metadata: Option<&ObjectMeta>,
-    path: &Path,
-    errors: &mut ErrorList,
-) {
+pub fn template_metadata(metadata: Option<&ObjectMeta>, path: &Path, errors: &mut ErrorList) {
     let Some(metadata) = metadata else { return };
     if let Some(labels) = &metadata.labels {
         validate_labels(labels, &path.child("labels"), errors);
@@ -187,7 +141,8 @@ pub fn validate_labels(labels: &BTreeMap<String, String>, path: &Path, errors: &
     }
 }
 
-fn annotations(map: &BTreeMap<String, String>, path: &Path, errors: &mut ErrorList) {
+/// Rules of annotations.
+pub fn annotations(map: &BTreeMap<String, String>, path: &Path, errors: &mut ErrorList) {
     for key in map.keys() {
         invalid_each(
             errors,
@@ -315,7 +270,7 @@ pub fn validate_metadata_update(new: &Object, old: &Object, errors: &mut ErrorLi
 }
 
 /// Rules of a label selector.
-pub(super) fn label_selector(selector: &LabelSelector, path: &Path, errors: &mut ErrorList) {
+pub fn label_selector(selector: &LabelSelector, path: &Path, errors: &mut ErrorList) {
     if let Some(labels) = &selector.match_labels {
         validate_labels(labels, &path.child("matchLabels"), errors);
     }
@@ -368,7 +323,7 @@ const CONDITION_REASON_BYTES: usize = 1024;
 const CONDITION_MESSAGE_BYTES: usize = 32 * 1024;
 
 /// The `metav1.Condition`s of a status.
-pub(super) fn conditions(conditions: &[Condition], path: &Path, errors: &mut ErrorList) {
+pub fn conditions(conditions: &[Condition], path: &Path, errors: &mut ErrorList) {
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
         if conditions[..index]
@@ -428,5 +383,14 @@ fn condition_reason(reason: &str, path: &Path, errors: &mut ErrorList) {
     }
     if reason.len() > CONDITION_REASON_BYTES {
         errors.push(FieldError::too_long(path, CONDITION_REASON_BYTES));
+    }
+}
+
+/// Applies a name rule to a name, or to a `generateName` prefix, which may end in a dash.
+pub fn name_or_prefix(rule: fn(&str) -> Vec<String>, name: &str, prefix: bool) -> Vec<String> {
+    if prefix {
+        rule(&names::mask_trailing_dash(name))
+    } else {
+        rule(name)
     }
 }

@@ -2,87 +2,23 @@
 //!
 //! The agent runs what passes here without asking again: names are unique, references lead somewhere.
 
-mod container;
-mod probe;
-mod scheduling;
-mod security;
-mod update;
-mod volume;
-
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Binding, Pod, PodSpec};
+use k8s_openapi::api::core::v1::PodSpec;
 
-use super::{Rules, invalid_each, ip_address, meta, not_negative, one_of};
+use super::{invalid_each, ip_address, meta, not_negative, one_of};
 use crate::field::{ErrorList, FieldError, Path};
 use crate::names;
 
-/// Pods.
-pub(super) const POD: Rules<Pod> = Rules {
-    create: |new, errors| {
-        let path = Path::new("spec");
-        match &new.spec {
-            Some(pod) => {
-                spec(pod, &path, false, errors);
-                if pod
-                    .ephemeral_containers
-                    .as_ref()
-                    .is_some_and(|c| !c.is_empty())
-                {
-                    errors.push(FieldError::forbidden(
-                        &path.child("ephemeralContainers"),
-                        "cannot be set on create",
-                    ));
-                }
-                if pod.node_name.as_ref().is_some_and(|n| !n.is_empty())
-                    && pod.scheduling_gates.as_ref().is_some_and(|g| !g.is_empty())
-                {
-                    errors.push(FieldError::forbidden(
-                        &path.child("nodeName"),
-                        "cannot be set until all schedulingGates have been cleared",
-                    ));
-                }
-            }
-            None => errors.push(FieldError::required(&path.child("containers"), "")),
-        }
-    },
-    update: |new, old, errors| {
-        if let (Some(new), Some(old)) = (&new.spec, &old.spec) {
-            update::pod_update(new, old, errors);
-        }
-    },
-    status: |new, old, errors| update::status_update(new, old, errors),
-};
+pub mod container;
+mod probe;
+pub mod scheduling;
+mod security;
 
-/// Bindings of pods to nodes.
-pub(super) const BINDING: Rules<Binding> = Rules {
-    create: |new, errors| binding(new, errors),
-    update: |new, _, errors| binding(new, errors),
-    status: |_, _, _| {},
-};
-
-fn binding(binding: &Binding, errors: &mut ErrorList) {
-    let path = Path::new("target");
-    let kind = binding.target.kind.as_deref().unwrap_or("");
-    if !kind.is_empty() && kind != "Node" {
-        errors.push(FieldError::not_supported(
-            &path.child("kind"),
-            kind,
-            &["Node", "<empty>"],
-        ));
-    }
-    if binding
-        .target
-        .name
-        .as_ref()
-        .is_none_or(std::string::String::is_empty)
-    {
-        errors.push(FieldError::required(&path.child("name"), ""));
-    }
-}
+mod volume;
 
 /// Rules of a pod spec, in a pod or in a template.
-pub(super) fn spec(spec: &PodSpec, path: &Path, template: bool, errors: &mut ErrorList) {
+pub fn spec(spec: &PodSpec, path: &Path, template: bool, errors: &mut ErrorList) {
     let volumes = volume::volumes(
         spec.volumes.as_deref().unwrap_or_default(),
         &path.child("volumes"),

@@ -33,7 +33,7 @@ pub(super) fn validate(pod: &PodSpec, sysctls: &[Sysctl], path: &Path, errors: &
 
 /// Drops the host namespace errors of an update if the stored object has one too, so that it can
 /// still be scaled, relabelled and finalized. The node rejects such pods regardless.
-pub(super) fn ratchet(errors: &mut ErrorList, stored_errors: impl FnOnce() -> ErrorList) {
+pub fn ratchet(errors: &mut ErrorList, stored_errors: impl FnOnce() -> ErrorList) {
     let is_host = |error: &FieldError| matches!(error.detail.as_str(), HOST_NETWORK | HOST_IPC);
     if errors.iter().any(is_host) && stored_errors().iter().any(is_host) {
         errors.0.retain(|error| !is_host(error));

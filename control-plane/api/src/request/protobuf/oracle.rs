@@ -18,7 +18,8 @@ use k8s_pb::apimachinery::pkg::util::intstr::IntOrString;
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::{MAGIC, decode};
+use super::MAGIC;
+use super::tests::decode;
 
 fn text(text: &str) -> Option<String> {
     Some(text.to_owned())

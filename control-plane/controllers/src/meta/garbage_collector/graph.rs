@@ -63,6 +63,15 @@ impl Graph {
         self.items.get(uid)
     }
 
+    /// A check of every owner that is referenced but was never observed.
+    pub(crate) fn unconfirmed(&self) -> Vec<Work> {
+        self.items
+            .iter()
+            .filter(|(_, item)| item.guessed)
+            .map(|(uid, _)| Work::Delete(uid.clone()))
+            .collect()
+    }
+
     /// The dependents of an object.
     pub(crate) fn dependents(&self, uid: &str) -> Vec<Item> {
         self.items

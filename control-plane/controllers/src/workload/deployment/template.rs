@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_kube_codec::Codec;
 use serde_json::Value;
 
 /// The label that tells the pods of one replica set of a deployment from those of another.
@@ -29,7 +30,7 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 }
 
 fn normal(template: &PodTemplateSpec) -> Option<Value> {
-    let mut value = serde_json::to_value(template).ok()?;
+    let mut value = template.to_json_value().ok()?;
     normalise(&mut value);
     Some(value)
 }

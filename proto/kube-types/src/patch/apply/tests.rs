@@ -11,11 +11,9 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::gvk::GroupVersionKind;
-use crate::schema::schema_for;
 
 fn schema() -> Arc<Schema> {
-    schema_for(&GroupVersionKind::of("apps", "v1", "Deployment")).expect("built in")
+    crate::schema::of::<k8s_openapi::api::apps::v1::Deployment>()
 }
 
 fn write<'a>(manager: &'a str, time: &'a str) -> Write<'a> {

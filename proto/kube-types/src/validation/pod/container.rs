@@ -553,7 +553,8 @@ fn overcommits(name: &str) -> bool {
     }
 }
 
-fn resource_name(name: &str, path: &Path, errors: &mut ErrorList) {
+/// Rules of the name of a container's resource.
+pub fn resource_name(name: &str, path: &Path, errors: &mut ErrorList) {
     invalid_each(errors, path, name, names::qualified_name(name));
     if !name.contains('/')
         && !matches!(name, "cpu" | "memory" | "ephemeral-storage")

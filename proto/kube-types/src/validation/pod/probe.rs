@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 
 use crate::field::{ErrorList, FieldError, Path};
 use crate::names;
-use crate::validation::service::port_number_or_name;
+use crate::validation::port_number_or_name;
 use crate::validation::{invalid_each, not_negative, one_of};
 
 /// The ways a probe or a hook can act.

@@ -210,7 +210,8 @@ fn pod_term(term: &PodAffinityTerm, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-fn toleration(toleration: &Toleration, path: &Path, errors: &mut ErrorList) {
+/// Rules of a toleration.
+pub fn toleration(toleration: &Toleration, path: &Path, errors: &mut ErrorList) {
     let key = toleration.key.as_deref().unwrap_or("");
     let operator = toleration.operator.as_deref().unwrap_or("");
     let effect = toleration.effect.as_deref().unwrap_or("");

@@ -1,0 +1,83 @@
+//! Configuration of the API server.
+
+use std::sync::Arc;
+
+use pintle_datastore::Datastore;
+use pintle_kube_types::balancing::Forwarding;
+
+use crate::auth::authenticate::{Authenticate, TokenIssuer};
+use crate::clock::SharedClock;
+use crate::stream::NodeProxy;
+
+/// What `/version` answers.
+#[derive(Debug, Clone, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VersionInfo {
+    /// `1`.
+    pub major: String,
+    /// `36`.
+    pub minor: String,
+    /// `v1.36.0`, with `+pintle` and the like after it.
+    pub git_version: String,
+    /// Commit.
+    pub git_commit: String,
+    /// `clean` or `dirty`.
+    pub git_tree_state: String,
+    /// RFC 3339.
+    pub build_date: String,
+    /// Kept for clients that print it.
+    pub go_version: String,
+    /// Kept for clients that print it.
+    pub compiler: String,
+    /// `linux/amd64`.
+    pub platform: String,
+}
+
+/// Configuration of the API server.
+#[derive(Clone)]
+pub struct ApiConfig {
+    /// Where objects are kept.
+    pub store: Datastore,
+    /// Range of cluster IPs, as `ADDRESS/PREFIX`.
+    pub service_cidr: String,
+    /// First and last node port.
+    pub node_ports: (u16, u16),
+    /// DNS domain of the cluster.
+    pub cluster_domain: String,
+    /// Port the `kubernetes` Service leads to; see `ApiServer::advertise`.
+    pub port: u16,
+    /// Turns certificates and tokens into users.
+    pub authenticator: Arc<dyn Authenticate>,
+    /// Mints service-account tokens.
+    pub token_issuer: Arc<dyn TokenIssuer>,
+    /// Leads to the nodes' agents.
+    pub node_proxy: Arc<dyn NodeProxy>,
+    /// How long pods stay on a lost node that do not say it.
+    pub default_tolerations: DefaultTolerations,
+    /// How clients outside reach endpoints on other nodes, where a Service does not say it.
+    pub usual_forwarding: Forwarding,
+    /// What `/version` answers.
+    pub version: VersionInfo,
+    /// The time.
+    pub clock: SharedClock,
+}
+
+/// How long pods stay on a lost node that do not say it themselves (the API server's
+/// `--default-not-ready-toleration-seconds` and its sibling).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DefaultTolerations {
+    /// On a node that is not ready.
+    pub not_ready_seconds: i64,
+    /// On a node that cannot be reached.
+    pub unreachable_seconds: i64,
+}
+
+impl Default for DefaultTolerations {
+    /// Five minutes, as in Kubernetes.
+    fn default() -> Self {
+        Self {
+            not_ready_seconds: 300,
+            unreachable_seconds: 300,
+        }
+    }
+}

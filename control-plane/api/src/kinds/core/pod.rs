@@ -1,0 +1,162 @@
+//! The Pod kind.
+
+use ::http::{Request, Response};
+use async_trait::async_trait;
+use axum::body::Body;
+use k8s_openapi::api::core::v1::{Binding, Pod};
+use k8s_openapi::api::policy::v1::Eviction;
+use pintle_kube_types::defaults::object_at;
+use pintle_kube_types::schema::KindSchema;
+use pintle_kube_types::validation::pod::spec;
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
+use serde_json::{Map, Value, json};
+
+use crate::kinds::warnings;
+use crate::registry::strategy::{Caller, Change, Rules, Strategy, Termination};
+use crate::registry::{Attributes, Connect, Context, Resource, Subresource};
+use crate::stream;
+
+pub(crate) mod binding;
+mod budget;
+mod eviction;
+pub(crate) mod status;
+mod table;
+mod update;
+
+pub(crate) fn resource() -> Resource {
+    Resource::of::<Pod>(PodStrategy, &table::TABLE)
+        .short_name("po")
+        .category("all")
+        .with_generation()
+        .returns_deleted()
+        .field("spec.nodeName")
+        .field("spec.restartPolicy")
+        .field("spec.schedulerName")
+        .field("spec.serviceAccountName")
+        .field("status.phase")
+        .field("status.podIP")
+        .field("status.nominatedNodeName")
+        .field_at("spec.hostNetwork", "spec.hostNetwork", "false")
+        .with_status()
+        .with(Subresource::create(
+            "binding",
+            KindSchema::of::<Binding>(),
+            binding::Bind,
+        ))
+        .with(Subresource::create(
+            "eviction",
+            KindSchema::of::<Eviction>(),
+            eviction::Evict,
+        ))
+        .with(Subresource::connect("log", "Pod", &["get"], Stream))
+        .with(Subresource::connect(
+            "attach",
+            "PodAttachOptions",
+            &["create", "get"],
+            Stream,
+        ))
+        .with(Subresource::connect(
+            "exec",
+            "PodExecOptions",
+            &["create", "get"],
+            Stream,
+        ))
+        .with(Subresource::connect(
+            "portforward",
+            "PodPortForwardOptions",
+            &["create", "get"],
+            Stream,
+        ))
+}
+
+struct PodStrategy;
+
+impl Strategy for PodStrategy {
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        if let Some(spec) = object_at(root, "spec") {
+            pintle_kube_types::defaults::pod::spec(spec, true);
+        }
+    }
+
+    fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        RULES.validate(new, change, errors);
+    }
+
+    fn warnings(&self, object: &Object) -> Vec<String> {
+        warnings::pod("spec", object.get_path(&["spec"]))
+    }
+
+    fn prepare_create(&self, object: &mut Object, _: Caller<'_>) {
+        status::prepare_create(object);
+    }
+
+    fn prepare_status(&self, new: &mut Object, old: &Object, _: Caller<'_>) {
+        status::prepare_status(new, old);
+    }
+
+    fn termination(&self, object: &Object, requested: Option<i64>) -> Termination {
+        Termination::Graceful(status::grace_period(object, requested))
+    }
+}
+
+/// A stream to the agent of the pod's node.
+struct Stream;
+
+#[async_trait]
+impl Connect for Stream {
+    async fn connect(
+        &self,
+        context: &dyn Context,
+        attributes: &Attributes,
+        _: Option<&str>,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let pod = attributes.read(context.storage())?.object()?;
+        let subresource = attributes.subresource.as_deref().unwrap_or_default();
+        stream::serve(&context.config().node_proxy, subresource, &pod, request).await
+    }
+}
+
+/// A `Status` that says "done".
+fn success(code: u16) -> Object {
+    let object = Object::from_value(json!({
+        "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": code,
+    }));
+    object.unwrap_or_default()
+}
+
+const RULES: Rules<Pod> = Rules {
+    create: |new, errors| {
+        let path = Path::new("spec");
+        match &new.spec {
+            Some(pod) => {
+                spec(pod, &path, false, errors);
+                if pod
+                    .ephemeral_containers
+                    .as_ref()
+                    .is_some_and(|c| !c.is_empty())
+                {
+                    errors.push(FieldError::forbidden(
+                        &path.child("ephemeralContainers"),
+                        "cannot be set on create",
+                    ));
+                }
+                if pod.node_name.as_ref().is_some_and(|n| !n.is_empty())
+                    && pod.scheduling_gates.as_ref().is_some_and(|g| !g.is_empty())
+                {
+                    errors.push(FieldError::forbidden(
+                        &path.child("nodeName"),
+                        "cannot be set until all schedulingGates have been cleared",
+                    ));
+                }
+            }
+            None => errors.push(FieldError::required(&path.child("containers"), "")),
+        }
+    },
+    update: |new, old, errors| {
+        if let (Some(new), Some(old)) = (&new.spec, &old.spec) {
+            update::pod_update(new, old, errors);
+        }
+    },
+    status: |new, old, errors| update::status_update(new, old, errors),
+};

@@ -1,0 +1,189 @@
+//! The EndpointSlice kind.
+
+use jiff::Timestamp;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pintle_kube_types::defaults::{default, each};
+use pintle_kube_types::validation::{immutable, invalid_each, one_of};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
+use serde_json::{Map, Value};
+
+use crate::kinds::core::service::validation::PROTOCOLS;
+use crate::registry::Resource;
+use crate::registry::strategy::{Change, Rules, Strategy};
+use crate::table::format::{age, first_three, name, object_list, object_text, or, text};
+use crate::table::{AGE, NAME, Printer, column, no_conditions};
+
+pub(crate) fn resource() -> Resource {
+    Resource::of::<EndpointSlice>(EndpointSliceStrategy, &TABLE).with_generation()
+}
+
+struct EndpointSliceStrategy;
+
+impl Strategy for EndpointSliceStrategy {
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        for port in each(root, "ports") {
+            if port.get("name").is_none_or(Value::is_null) {
+                port.insert("name".to_owned(), "".into());
+            }
+            default(port, "protocol", "TCP");
+        }
+    }
+
+    fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        RULES.validate(new, change, errors);
+    }
+
+    fn is_new_generation(&self, new: &Object, old: &Object) -> bool {
+        let differs = |field: &str| new.0.get(field) != old.0.get(field);
+        differs("endpoints") || differs("ports") || new.labels() != old.labels()
+    }
+}
+
+const RULES: Rules<EndpointSlice> = Rules {
+    create: |new, errors| endpoint_slice(new, errors),
+    update: |new, old, errors| {
+        endpoint_slice(new, errors);
+        immutable(
+            errors,
+            &Path::new("addressType"),
+            &new.address_type,
+            &old.address_type,
+        );
+    },
+    status: |_, _, _| {},
+};
+
+fn endpoint_slice(slice: &EndpointSlice, errors: &mut ErrorList) {
+    one_of(
+        errors,
+        &Path::new("addressType"),
+        Some(&slice.address_type),
+        &["FQDN", "IPv4", "IPv6"],
+    );
+    let list = slice.endpoints.as_deref().unwrap_or_default();
+    if list.len() > 1000 {
+        errors.push(FieldError::too_many(
+            &Path::new("endpoints"),
+            list.len(),
+            1000,
+        ));
+        return;
+    }
+    for (i, endpoint) in list.iter().enumerate() {
+        let path = Path::new("endpoints").index(i);
+        let addresses = path.child("addresses");
+        if endpoint.addresses.is_empty() {
+            errors.push(FieldError::required(
+                &addresses,
+                "must contain at least 1 address",
+            ));
+        } else if endpoint.addresses.len() > 100 {
+            errors.push(FieldError::too_many(
+                &addresses,
+                endpoint.addresses.len(),
+                100,
+            ));
+        }
+        for (j, address) in endpoint.addresses.iter().enumerate() {
+            let messages = slice_address(&slice.address_type, address);
+            invalid_each(errors, &addresses.index(j), address, messages);
+        }
+        if let Some(node) = &endpoint.node_name {
+            let messages = names::dns1123_subdomain(node);
+            invalid_each(errors, &path.child("nodeName"), node, messages);
+        }
+        if let Some(host) = &endpoint.hostname {
+            let messages = names::dns1123_label(host);
+            invalid_each(errors, &path.child("hostname"), host, messages);
+        }
+    }
+    let ports = slice.ports.as_deref().unwrap_or_default();
+    if ports.len() > 20_000 {
+        errors.push(FieldError::too_many(
+            &Path::new("ports"),
+            ports.len(),
+            20_000,
+        ));
+        return;
+    }
+    for (i, port) in ports.iter().enumerate() {
+        let path = Path::new("ports").index(i);
+        let name = port.name.as_deref().unwrap_or("");
+        if !name.is_empty() {
+            let messages = names::dns1123_label(name);
+            invalid_each(errors, &path.child("name"), name, messages);
+        }
+        if ports
+            .iter()
+            .take(i)
+            .any(|p| p.name.as_deref().unwrap_or("") == name)
+        {
+            errors.push(FieldError::duplicate(&path.child("name"), name));
+        }
+        one_of(
+            errors,
+            &path.child("protocol"),
+            port.protocol.as_deref(),
+            PROTOCOLS,
+        );
+        if let Some(number) = port.port {
+            invalid_each(
+                errors,
+                &path.child("port"),
+                number,
+                names::port_number(number.into()),
+            );
+        }
+    }
+}
+
+fn slice_address(family: &str, address: &str) -> Vec<String> {
+    match family {
+        "IPv4" if address.parse::<std::net::Ipv4Addr>().is_err() => {
+            vec!["must be a valid IPv4 address".to_owned()]
+        }
+        "IPv6" if address.parse::<std::net::Ipv6Addr>().is_err() => {
+            vec!["must be a valid IPv6 address".to_owned()]
+        }
+        "FQDN" => names::dns1123_subdomain(address),
+        _ => Vec::new(),
+    }
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        column("AddressType", "string", "Kind of its addresses."),
+        column("Ports", "string", "Ports of every endpoint."),
+        column("Endpoints", "string", "Addresses of its endpoints."),
+        AGE,
+    ],
+    cells,
+    conditions: no_conditions,
+};
+
+fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+    let ports: Vec<String> = object_list(object, "/ports")
+        .iter()
+        .map(|port| {
+            port.get("port").and_then(Value::as_i64).map_or_else(
+                || or(text(port, "/name"), "*").to_owned(),
+                |number| number.to_string(),
+            )
+        })
+        .collect();
+    let addresses: Vec<String> = object_list(object, "/endpoints")
+        .iter()
+        .filter_map(|endpoint| endpoint.get("addresses").and_then(Value::as_array))
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect();
+    vec![
+        name(object),
+        object_text(object, "/addressType").into(),
+        first_three(&ports, "<unset>").into(),
+        first_three(&addresses, "<unset>").into(),
+        age(object, now),
+    ]
+}

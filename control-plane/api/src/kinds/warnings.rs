@@ -1,0 +1,134 @@
+//! Warnings for fields that are stored but have no effect on a node yet, or are about to have none: kubectl
+//! prints them, so that nobody waits for what will not come.
+//!
+//! Watches and changes nothing. Remove an entry when its feature is served.
+
+use pintle_kube_types::Object;
+use pintle_kube_types::balancing::Balancing;
+use serde_json::Value;
+
+/// The annotation for a Service's topology mode had another name once.
+const OLD_TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-aware-hints";
+
+/// The warnings about the pod template at `spec.template`.
+pub(super) fn workload(object: &Object) -> Vec<String> {
+    pod(
+        "spec.template.spec",
+        object.get_path(&["spec", "template", "spec"]),
+    )
+}
+
+pub(super) fn service(object: &Object) -> Vec<String> {
+    let text = |field: &str| object.get_path(&["spec", field]).and_then(Value::as_str);
+    let mut found = Vec::new();
+    let annotation = |name: &str| {
+        let value = object.get_path(&["metadata", "annotations", name]);
+        value.and_then(Value::as_str)
+    };
+    if annotation(OLD_TOPOLOGY_MODE).is_some() {
+        found.push(format!(
+            "annotation {OLD_TOPOLOGY_MODE} is deprecated, please use service.kubernetes.io/topology-mode instead"
+        ));
+    }
+    let (_, meaningless) = Balancing::read(annotation);
+    for one in meaningless {
+        found.push(format!(
+            "metadata.annotations[{}]: {one}; it is ignored",
+            one.annotation
+        ));
+    }
+    let ports = object
+        .get_path(&["spec", "ports"])
+        .and_then(Value::as_array);
+    let is_headless = text("clusterIP") == Some("None");
+    for (number, port) in ports.into_iter().flatten().enumerate() {
+        if port["protocol"] == "SCTP" && !is_headless {
+            found.push(format!(
+                "spec.ports[{number}].protocol: SCTP is not served; a headless Service gives the \
+                 pods' addresses"
+            ));
+        }
+    }
+    found
+}
+
+/// The data path carries TCP and UDP.
+pub(super) fn pod(at: &str, spec: Option<&Value>) -> Vec<String> {
+    let Some(spec) = spec else { return Vec::new() };
+    if spec["hostNetwork"] == true {
+        // Such a pod's ports are the host's without any help.
+        return Vec::new();
+    }
+    let mut found = Vec::new();
+    for list in ["initContainers", "containers"] {
+        for (index, container) in spec[list].as_array().into_iter().flatten().enumerate() {
+            let ports = container["ports"].as_array().into_iter().flatten();
+            for (number, port) in ports.enumerate() {
+                let has_host_port = port["hostPort"].as_u64().is_some_and(|port| port != 0);
+                if has_host_port && port["protocol"] == "SCTP" {
+                    found.push(format!(
+                        "{at}.{list}[{index}].ports[{number}].hostPort: not served for SCTP"
+                    ));
+                }
+            }
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(value: Value) -> Vec<String> {
+        let object = Object::from_value(value).unwrap();
+        let registry = crate::kinds::registry();
+        let resource = registry
+            .resources()
+            .find(|resource| resource.kind == object.kind());
+        resource.unwrap().strategy.warnings(&object)
+    }
+
+    #[test]
+    fn a_host_port_without_a_data_path_is_named_wherever_it_stands() {
+        let spec = serde_json::json!({"containers": [
+            {"name": "a", "ports": [{"hostPort": 80}]},
+            {"ports": [{"hostPort": 80, "protocol": "SCTP"}]},
+        ]});
+        assert_eq!(
+            of(serde_json::json!({"kind": "Pod", "spec": spec})),
+            ["spec.containers[1].ports[0].hostPort: not served for SCTP"]
+        );
+        assert_eq!(
+            of(serde_json::json!({"kind": "Deployment", "spec": {"template": {"spec": spec}}})),
+            ["spec.template.spec.containers[1].ports[0].hostPort: not served for SCTP"]
+        );
+        assert!(of(serde_json::json!({"kind": "Pod", "spec": {"hostNetwork": true}})).is_empty());
+    }
+
+    #[test]
+    fn a_service_says_what_it_lacks_and_a_plain_one_nothing() {
+        let service = |spec| of(serde_json::json!({"kind": "Service", "spec": spec}));
+        assert!(
+            service(serde_json::json!({"type": "ClusterIP", "sessionAffinity": "None"})).is_empty()
+        );
+        assert!(service(serde_json::json!({"type": "NodePort"})).is_empty());
+        let sctp = serde_json::json!({"ports": [{"port": 9, "protocol": "SCTP"}]});
+        assert_eq!(service(sctp).len(), 1);
+        let annotated =
+            |all| of(serde_json::json!({"kind": "Service", "metadata": {"annotations": all}}));
+        let mode = serde_json::json!({"service.kubernetes.io/topology-mode": "Auto"});
+        assert!(annotated(mode).is_empty());
+        assert_eq!(
+            annotated(serde_json::json!({OLD_TOPOLOGY_MODE: "auto"})).len(),
+            1
+        );
+        assert_eq!(
+            annotated(serde_json::json!({"pintle.io/load-balancing": "best"})),
+            [
+                "metadata.annotations[pintle.io/load-balancing]: \"best\" is not one of random, \
+                 round-robin, least-connections, maglev; it is ignored"
+            ]
+        );
+    }
+}

@@ -1,0 +1,313 @@
+//! The descriptor of a resource: its names, schema, strategy, subresources and table.
+
+use std::any::TypeId;
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pintle_kube_types::schema::{JsonSchema, KindSchema};
+use pintle_kube_types::validation::{meta, sysctl};
+use pintle_kube_types::{
+    ErrorList, GroupKind, GroupResource, GroupVersionKind, GroupVersionResource, Object,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::registry::strategy::{Change, Strategy};
+use crate::registry::{Action, GET_PATCH_UPDATE, Handler, Subresource};
+use crate::storage::fields::SelectableField;
+use crate::storage::key;
+use crate::table::{Printer, Table};
+
+const STANDARD: &[&str] = &[
+    "create",
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "update",
+    "watch",
+];
+
+/// One served resource.
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent properties of a kind"
+)]
+pub struct Resource {
+    /// API group; empty for the core group.
+    pub group: Cow<'static, str>,
+    /// API version.
+    pub version: Cow<'static, str>,
+    /// Plural name, as in paths.
+    pub plural: Cow<'static, str>,
+    /// Singular name.
+    pub singular: Cow<'static, str>,
+    /// Kind of one object.
+    pub kind: Cow<'static, str>,
+    /// Kind of a list.
+    pub list_kind: Cow<'static, str>,
+    /// Whether objects live in a namespace.
+    pub namespaced: bool,
+    /// Short names for kubectl.
+    pub short_names: Vec<Cow<'static, str>>,
+    /// Categories: `all`.
+    pub categories: Vec<Cow<'static, str>>,
+    /// Verbs of the resource itself.
+    pub verbs: Vec<&'static str>,
+    /// Subresources.
+    pub subresources: Vec<Subresource>,
+    /// The kind's schema.
+    pub schema: KindSchema,
+    /// The kind's own rules.
+    pub strategy: Box<dyn Strategy>,
+    pub(crate) table: Box<dyn Table>,
+    pub(crate) fields: Arc<[SelectableField]>,
+    /// Serves a kind that is not stored.
+    pub(crate) action: Option<Action>,
+    pub(crate) generation: bool,
+    pub(crate) unconditional_update: bool,
+    pub(crate) create_on_update: bool,
+    pub(crate) returns_deleted: bool,
+    pub(crate) ttl: Option<Duration>,
+    /// Cancelled when the descriptor leaves the registry.
+    pub(crate) retired: CancellationToken,
+    /// Prefix of the objects' keys in the store.
+    pub(crate) prefix: String,
+}
+
+impl std::fmt::Debug for Resource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Resource({})", self.gvr())
+    }
+}
+
+impl Resource {
+    /// A stored resource with the standard verbs, named and scoped as its `k8s-openapi` type is.
+    pub fn of<K>(strategy: impl Strategy + 'static, table: &'static Printer) -> Self
+    where
+        K: k8s_openapi::Resource<Scope: 'static> + JsonSchema,
+    {
+        let namespaced =
+            TypeId::of::<K::Scope>() != TypeId::of::<k8s_openapi::ClusterResourceScope>();
+        Self::new(
+            KindSchema::of::<K>(),
+            K::URL_PATH_SEGMENT,
+            namespaced,
+            Box::new(strategy),
+            Box::new(table),
+        )
+    }
+
+    /// A stored resource of any kind, with the standard verbs.
+    pub fn new(
+        schema: KindSchema,
+        plural: &str,
+        namespaced: bool,
+        strategy: Box<dyn Strategy>,
+        table: Box<dyn Table>,
+    ) -> Self {
+        let GroupVersionKind {
+            group,
+            version,
+            kind,
+        } = schema.gvk.clone();
+        Self {
+            prefix: key::resource(&group, plural),
+            plural: plural.to_owned().into(),
+            singular: kind.to_lowercase().into(),
+            list_kind: format!("{kind}List").into(),
+            group,
+            version,
+            kind,
+            namespaced,
+            short_names: Vec::new(),
+            categories: Vec::new(),
+            verbs: STANDARD.to_vec(),
+            subresources: Vec::new(),
+            schema,
+            strategy,
+            table,
+            fields: Arc::default(),
+            action: None,
+            generation: false,
+            unconditional_update: true,
+            create_on_update: false,
+            returns_deleted: false,
+            ttl: None,
+            retired: CancellationToken::new(),
+        }
+    }
+
+    /// Adds a short name for kubectl.
+    #[must_use]
+    pub fn short_name(mut self, name: &str) -> Self {
+        self.short_names.push(name.to_owned().into());
+        self
+    }
+
+    /// Adds the resource to a category, such as `all`.
+    #[must_use]
+    pub fn category(mut self, name: &str) -> Self {
+        self.categories.push(name.to_owned().into());
+        self
+    }
+
+    /// Removes a standard verb.
+    #[must_use]
+    pub fn without_verb(mut self, verb: &str) -> Self {
+        self.verbs.retain(|known| *known != verb);
+        self
+    }
+
+    /// Makes the kind virtual: nothing is stored, and `handler` serves `verbs` (create, get or list).
+    #[must_use]
+    pub fn served_by(mut self, verbs: &[&'static str], handler: impl Handler + 'static) -> Self {
+        self.verbs = verbs.to_vec();
+        self.action = Some(Action::Handler(Box::new(handler)));
+        self
+    }
+
+    /// Lets field selectors name the text at a dotted path.
+    #[must_use]
+    pub fn field(self, path: &str) -> Self {
+        self.field_at(path, path, "")
+    }
+
+    /// Adds the `status` subresource; updates of the object itself then leave the status alone.
+    #[must_use]
+    pub fn with_status(self) -> Self {
+        let status = Subresource::new(
+            "status",
+            self.schema.clone(),
+            GET_PATCH_UPDATE,
+            Action::Status,
+        );
+        self.with(status)
+    }
+
+    /// Lets field selectors name the value at a dotted path as `name`; unset, it counts as `missing`.
+    #[must_use]
+    pub fn field_at(mut self, name: &str, path: &str, missing: &'static str) -> Self {
+        let field = SelectableField {
+            name: name.to_owned(),
+            pointer: format!("/{}", path.replace('.', "/")),
+            missing,
+        };
+        self.fields = self.fields.iter().cloned().chain([field]).collect();
+        self
+    }
+
+    /// Adds a subresource.
+    #[must_use]
+    pub fn with(mut self, subresource: Subresource) -> Self {
+        self.subresources.push(subresource);
+        self.subresources
+            .sort_by_key(|subresource| subresource.name);
+        self
+    }
+
+    /// Maintains `metadata.generation`; see [`Strategy::is_new_generation`].
+    #[must_use]
+    pub fn with_generation(mut self) -> Self {
+        self.generation = true;
+        self
+    }
+
+    /// Refuses updates without a resourceVersion.
+    #[must_use]
+    pub fn require_resource_version(mut self) -> Self {
+        self.unconditional_update = false;
+        self
+    }
+
+    /// Lets an update create a missing object.
+    #[must_use]
+    pub fn create_on_update(mut self) -> Self {
+        self.create_on_update = true;
+        self
+    }
+
+    /// Responds to a delete with the object instead of a Status.
+    #[must_use]
+    pub fn returns_deleted(mut self) -> Self {
+        self.returns_deleted = true;
+        self
+    }
+
+    /// Removes objects this long after their last write.
+    #[must_use]
+    pub fn expires_after(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Fills in the kind's defaults.
+    pub fn apply_defaults(&self, object: &mut Object) {
+        self.strategy.defaults(&mut object.0);
+    }
+
+    /// Validates the metadata and applies the kind's own rules.
+    pub fn validate(&self, new: &Object, change: Change<'_>) -> ErrorList {
+        let mut errors = ErrorList::new();
+        match change {
+            Change::Create => {
+                let check_name = |name: &str, prefix| self.strategy.validate_name(name, prefix);
+                meta::validate_metadata(new, self.namespaced, &check_name, &mut errors);
+            }
+            Change::Update(old) | Change::Status(old) => {
+                meta::validate_metadata_update(new, old, &mut errors);
+            }
+        }
+        self.strategy.validate(new, change, &mut errors);
+        if let Change::Update(old) = change {
+            sysctl::ratchet(&mut errors, || self.validate(old, Change::Create));
+        }
+        errors
+    }
+
+    /// Group, version and plural name.
+    pub fn gvr(&self) -> GroupVersionResource {
+        GroupVersionResource::new(
+            self.group.clone(),
+            self.version.clone(),
+            self.plural.clone(),
+        )
+    }
+
+    /// Group, version and kind.
+    pub fn gvk(&self) -> GroupVersionKind {
+        GroupVersionKind::new(self.group.clone(), self.version.clone(), self.kind.clone())
+    }
+
+    /// Group and kind, as in the message of an invalid object.
+    pub fn group_kind(&self) -> GroupKind {
+        GroupKind::new(self.group.clone(), self.kind.clone())
+    }
+
+    /// Group and plural name, as in most messages.
+    pub fn group_resource(&self) -> GroupResource {
+        GroupResource::new(self.group.clone(), self.plural.clone())
+    }
+
+    /// `v1`, `apps/v1`.
+    pub fn api_version(&self) -> String {
+        if self.group.is_empty() {
+            self.version.clone().into_owned()
+        } else {
+            format!("{}/{}", self.group, self.version)
+        }
+    }
+
+    /// Whether the resource supports a verb.
+    pub fn supports(&self, verb: &str) -> bool {
+        self.verbs.contains(&verb)
+    }
+
+    /// A subresource by its path segment.
+    pub fn subresource(&self, name: &str) -> Option<&Subresource> {
+        self.subresources
+            .iter()
+            .find(|subresource| subresource.name == name)
+    }
+}

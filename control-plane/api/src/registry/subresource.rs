@@ -1,0 +1,197 @@
+//! Subresources, and the handlers of requests that are not plain reads or writes of a stored object.
+
+use std::sync::Arc;
+
+use ::http::{Request, Response};
+use async_trait::async_trait;
+use axum::body::Body;
+use pintle_kube_types::schema::KindSchema;
+use pintle_kube_types::{ErrorList, GroupVersionKind, Object, Status};
+
+use crate::auth::authorize::Authorizers;
+use crate::config::ApiConfig;
+use crate::registry::strategy::Caller;
+use crate::registry::{Attributes, Registry};
+use crate::request::options::{DeleteOptions, WriteOptions};
+use crate::storage::persist::Storage;
+
+/// The verbs of `status` and of subresources like it.
+pub const GET_PATCH_UPDATE: &[&str] = &["get", "patch", "update"];
+
+/// A subresource.
+pub struct Subresource {
+    /// The path segment: `status`, `scale`, `log`, …
+    pub name: &'static str,
+    /// The kind that it takes and returns.
+    pub gvk: GroupVersionKind,
+    /// That kind's schema, unless it only describes a query string.
+    pub schema: Option<KindSchema>,
+    /// Its verbs.
+    pub verbs: &'static [&'static str],
+    /// How it is served.
+    pub action: Action,
+}
+
+impl Subresource {
+    /// A subresource whose body has this schema.
+    pub fn new(
+        name: &'static str,
+        schema: KindSchema,
+        verbs: &'static [&'static str],
+        action: Action,
+    ) -> Self {
+        Self {
+            name,
+            gvk: schema.gvk.clone(),
+            schema: Some(schema),
+            verbs,
+            action,
+        }
+    }
+
+    /// The `scale` subresource.
+    pub fn scale(paths: ScalePaths) -> Self {
+        Self::new(
+            "scale",
+            KindSchema::of::<k8s_openapi::api::autoscaling::v1::Scale>(),
+            GET_PATCH_UPDATE,
+            Action::Scale(paths),
+        )
+    }
+
+    /// A subresource that only takes a create, such as `binding`.
+    pub fn create(name: &'static str, schema: KindSchema, handler: impl Handler + 'static) -> Self {
+        Self::new(
+            name,
+            schema,
+            &["create"],
+            Action::Handler(Box::new(handler)),
+        )
+    }
+
+    /// A stream or proxy; `kind` is the core kind that discovery lists for it.
+    pub fn connect(
+        name: &'static str,
+        kind: &'static str,
+        verbs: &'static [&'static str],
+        connect: impl Connect + 'static,
+    ) -> Self {
+        Self {
+            name,
+            gvk: GroupVersionKind::of("", "v1", kind),
+            schema: None,
+            verbs,
+            action: Action::Connect(Box::new(connect)),
+        }
+    }
+}
+
+/// How a subresource or a virtual kind is served.
+pub enum Action {
+    /// Reads the object and updates its status.
+    Status,
+    /// Reads the object and updates another part of it.
+    Part(Part),
+    /// Reads and updates the replica count as a Scale.
+    Scale(ScalePaths),
+    /// Computes the response from objects.
+    Handler(Box<dyn Handler>),
+    /// Takes over the HTTP request.
+    Connect(Box<dyn Connect>),
+}
+
+/// A status-like subresource, such as `finalize`. Both functions take the new object, then the old one.
+pub struct Part {
+    /// Restores everything that this subresource may not change.
+    pub prepare: fn(&mut Object, &Object, Caller<'_>),
+    /// Validates everything but the metadata.
+    pub validate: fn(&Object, &Object, &mut ErrorList),
+}
+
+/// Dotted paths to the fields of a Scale in its parent. The default fits the `apps` group.
+#[derive(Debug, Clone)]
+pub struct ScalePaths {
+    /// The desired count.
+    pub spec_replicas: String,
+    /// The observed count.
+    pub status_replicas: String,
+    /// The selector: a LabelSelector, a map of labels or a string.
+    pub selector: String,
+}
+
+impl Default for ScalePaths {
+    fn default() -> Self {
+        Self {
+            spec_replicas: "spec.replicas".to_owned(),
+            status_replicas: "status.replicas".to_owned(),
+            selector: "spec.selector".to_owned(),
+        }
+    }
+}
+
+/// The server's facilities for handlers.
+#[async_trait]
+pub trait Context: Send + Sync {
+    /// The configuration, with the authenticator, token issuer, node proxy and clock.
+    fn config(&self) -> &ApiConfig;
+    /// Reads and writes stored objects.
+    fn storage(&self) -> &Storage;
+    /// The authorizer chain.
+    fn authorizers(&self) -> &Authorizers;
+    /// The served resources.
+    fn registry(&self) -> Arc<Registry>;
+    /// Deletes an object with admission but without authorization.
+    async fn delete_authorized(
+        &self,
+        attributes: &Attributes,
+        options: &DeleteOptions,
+    ) -> Result<(), Status>;
+}
+
+/// Serves a virtual kind or a subresource. Requests are authorized and admitted; the body of a virtual
+/// kind has also passed its strategy's defaults and validation.
+#[async_trait]
+pub trait Handler: Send + Sync {
+    /// The response to a create.
+    async fn create(
+        &self,
+        _context: &dyn Context,
+        _attributes: &Attributes,
+        _options: &WriteOptions,
+        _object: Object,
+    ) -> Result<Object, Status> {
+        Err(Status::method_not_allowed())
+    }
+
+    /// All objects in the request's scope; the pipeline applies selectors.
+    async fn list(
+        &self,
+        _context: &dyn Context,
+        _attributes: &Attributes,
+    ) -> Result<Vec<Object>, Status> {
+        Err(Status::method_not_allowed())
+    }
+
+    /// The named object.
+    async fn get(&self, context: &dyn Context, attributes: &Attributes) -> Result<Object, Status> {
+        let name = attributes.name()?;
+        let objects = self.list(context, attributes).await?;
+        objects
+            .into_iter()
+            .find(|object| object.name() == Some(name))
+            .ok_or_else(|| Status::not_found(&attributes.resource.group_resource(), name))
+    }
+}
+
+/// Serves a stream or a proxy. Requests are authorized and admitted, and exempt from the in-flight limits.
+#[async_trait]
+pub trait Connect: Send + Sync {
+    /// Responds to the request; `path` is what follows `proxy/`.
+    async fn connect(
+        &self,
+        context: &dyn Context,
+        attributes: &Attributes,
+        path: Option<&str>,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status>;
+}

@@ -1,0 +1,145 @@
+//! Read-only access to objects for authorizers and admission plugins, and the informers' feeds.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use pintle_client::transport::{Batch, Feed, Source};
+use pintle_client::{Informer, Informers, Kind};
+use pintle_kube_types::{GroupVersionResource, Object, Status};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::hub::{Change, Cursor};
+use crate::storage::hub::{Entry, Hub};
+use crate::storage::key;
+use crate::storage::persist::{Current, Storage, store_failed};
+
+/// Reads objects without authorization. Cheap to clone.
+#[derive(Clone)]
+pub struct Lister {
+    storage: Arc<Storage>,
+    informers: Informers,
+}
+
+impl Lister {
+    pub(crate) fn new(storage: Arc<Storage>, informers: Informers) -> Self {
+        Self { storage, informers }
+    }
+
+    /// An object, from this server's store.
+    pub fn get(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Result<Option<Object>, Status> {
+        let current = self.current(group, plural, namespace, name)?;
+        current.map(|current| current.object()).transpose()
+    }
+
+    /// As [`get`](Self::get), with the key and the revision that a conditional write needs.
+    pub fn current(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Result<Option<Current>, Status> {
+        self.storage
+            .read(&key::object(&key::resource(group, plural), namespace, name))
+    }
+
+    /// The store's record of a key.
+    pub fn record(&self, key: &[u8]) -> Result<Option<pintle_store::KeyValue>, Status> {
+        self.storage.store().get(key).map_err(store_failed)
+    }
+
+    /// The objects of one namespace or of all, from the watch cache.
+    pub fn list(&self, group: &str, plural: &str, namespace: Option<&str>) -> Vec<Arc<Entry>> {
+        let prefix = key::resource(group, plural);
+        self.storage
+            .hub()
+            .resource(&prefix)
+            .snapshot(&key::scope(&prefix, namespace))
+            .entries
+    }
+
+    /// Waits until [`list`](Self::list) reflects every write acknowledged before the call.
+    pub async fn catch_up(&self) -> Result<(), Status> {
+        self.storage.catch_up().await
+    }
+
+    /// The shared informer of a kind: decoded and indexed, but it may lag behind the watch cache.
+    pub fn informer<K: Kind>(&self) -> Informer<K> {
+        self.informers.typed()
+    }
+}
+
+/// Feeds informers from the watch cache.
+pub(crate) struct HubSource {
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) tasks: TaskTracker,
+    pub(crate) shutdown: CancellationToken,
+}
+
+impl Source for HubSource {
+    fn feed(&self, gvr: &GroupVersionResource) -> Box<dyn Feed> {
+        let cursor = self
+            .hub
+            .resource(&key::resource(&gvr.group, &gvr.resource))
+            .cursor();
+        Box::new(HubFeed {
+            cursor,
+            listed: false,
+        })
+    }
+
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        self.tasks
+            .spawn(self.shutdown.clone().run_until_cancelled_owned(task));
+    }
+}
+
+struct HubFeed {
+    cursor: Cursor,
+    listed: bool,
+}
+
+#[async_trait]
+impl Feed for HubFeed {
+    async fn next(&mut self) -> Option<Batch> {
+        if self.listed {
+            match self.cursor.next_batch().await {
+                Change::Closed => return None,
+                Change::Lost => {}
+                Change::Events { events, revision } => {
+                    let changes = events.into_iter().map(|event| {
+                        let entry = event.entry();
+                        (
+                            entry.object_key().into(),
+                            (!event.deleted).then(|| entry.json()),
+                        )
+                    });
+                    return Some(Batch {
+                        relist: false,
+                        changes: Box::new(changes),
+                        revision,
+                    });
+                }
+            }
+        }
+        self.listed = true;
+        let snapshot = self.cursor.snapshot();
+        let changes = snapshot
+            .entries
+            .into_iter()
+            .map(|entry| (entry.object_key().into(), Some(entry.json())));
+        Some(Batch {
+            relist: true,
+            changes: Box::new(changes),
+            revision: snapshot.revision,
+        })
+    }
+}

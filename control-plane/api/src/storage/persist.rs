@@ -1,0 +1,343 @@
+//! Persist: where a decision becomes a transaction.
+//!
+//! Every write compares the revision it was decided on, so two writers of one object cannot
+//! lose each other's change. What belongs to the object but lies under keys of its own
+//! (a cluster IP, a node port) is written or released in the same transaction.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use pintle_datastore::Datastore;
+use pintle_kube_types::depth::{MAX_DEPTH, TooDeep};
+use pintle_kube_types::status::{Reason, Status};
+use pintle_kube_types::{Object, depth};
+use pintle_store::{Compare, Op, Rejection, StoreError, Txn};
+
+use super::fence::deposed;
+use crate::clock::SharedClock;
+use crate::storage::fence::Fence;
+use crate::storage::hub::Hub;
+use crate::storage::stored::Stored;
+use crate::storage::value::Encoded;
+
+/// Objects with the same TTL written within this many seconds share a lease.
+const LEASE_SHARED_SECONDS: i64 = 60;
+
+/// An object read from the store, to decide on.
+#[derive(Debug, Clone)]
+pub struct Current {
+    pub(crate) key: Bytes,
+    pub(crate) value: Encoded,
+    pub(crate) revision: u64,
+}
+
+impl Current {
+    /// The object, with its resourceVersion.
+    pub fn object(&self) -> Result<Object, Status> {
+        self.stored().object()
+    }
+
+    pub(crate) fn stored(&self) -> Stored {
+        Stored::new(self.value.clone(), self.revision)
+    }
+}
+
+/// Further conditions and operations of an object's transaction.
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub(crate) compares: Vec<Compare>,
+    pub(crate) ops: Vec<Op>,
+}
+
+impl Effects {
+    /// Adds the conditions and operations of `other`.
+    pub fn extend(&mut self, other: Self) {
+        self.compares.extend(other.compares);
+        self.ops.extend(other.ops);
+    }
+}
+
+/// The store and its watch cache.
+pub struct Storage {
+    store: Datastore,
+    hub: Arc<Hub>,
+    clock: SharedClock,
+    /// The current lease of each TTL, and when it was granted.
+    leases: tokio::sync::Mutex<HashMap<Duration, (u64, Timestamp)>>,
+}
+
+/// Longest wait for the caches, or for a revision that is still to come.
+const FRESH: Duration = Duration::from_secs(3);
+
+impl Storage {
+    pub(crate) fn new(store: Datastore, hub: Arc<Hub>, clock: SharedClock) -> Self {
+        Self {
+            store,
+            hub,
+            clock,
+            leases: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// The store.
+    pub fn store(&self) -> &Datastore {
+        &self.store
+    }
+
+    /// The watch cache.
+    pub fn hub(&self) -> &Arc<Hub> {
+        &self.hub
+    }
+
+    /// Waits until the watch cache holds every write acknowledged before the call.
+    pub async fn catch_up(&self) -> Result<(), Status> {
+        let revision = self.store.linearizable().await.map_err(store_failed)?;
+        self.wait_for(revision).await
+    }
+
+    /// Waits until the caches hold `revision`.
+    pub async fn wait_for(&self, revision: u64) -> Result<(), Status> {
+        if self.hub().reached(revision, FRESH).await {
+            return Ok(());
+        }
+        Err(store_failed(StoreError::FutureRevision {
+            requested: revision,
+            current: self.hub().revision(),
+        }))
+    }
+
+    /// Reads an object's newest revision.
+    pub fn read(&self, key: &Bytes) -> Result<Option<Current>, Status> {
+        let Some(kv) = self.store().get(key).map_err(store_failed)? else {
+            return Ok(None);
+        };
+        let value = Encoded::from_stored(kv.value).map_err(Status::internal_error)?;
+        Ok(Some(Current {
+            key: kv.key,
+            value,
+            revision: kv.mod_revision,
+        }))
+    }
+
+    /// Writes a new object. `None` when a condition failed: the caller decides anew.
+    pub async fn insert(
+        &self,
+        ttl: Option<Duration>,
+        key: &Bytes,
+        object: &Object,
+        effects: Effects,
+        dry_run: bool,
+    ) -> Result<Option<Stored>, Status> {
+        check_depth(object, None)?;
+        self.put(ttl, key, object, 0, effects, dry_run).await
+    }
+
+    /// Writes an object's next revision. `None` when somebody else wrote in between.
+    pub async fn replace(
+        &self,
+        ttl: Option<Duration>,
+        current: &Current,
+        object: &Object,
+        effects: Effects,
+        dry_run: bool,
+    ) -> Result<Option<Stored>, Status> {
+        check_depth(object, Some(current))?;
+        self.put(
+            ttl,
+            &current.key,
+            object,
+            current.revision,
+            effects,
+            dry_run,
+        )
+        .await
+    }
+
+    async fn put(
+        &self,
+        ttl: Option<Duration>,
+        key: &Bytes,
+        object: &Object,
+        revision: u64,
+        effects: Effects,
+        dry_run: bool,
+    ) -> Result<Option<Stored>, Status> {
+        let value = Encoded::encode(object);
+        if dry_run {
+            return Ok(Some(Stored::new(value, revision)));
+        }
+        let lease = match ttl {
+            Some(ttl) => self.lease(ttl).await?,
+            None => 0,
+        };
+        let mut compares = effects.compares;
+        compares.push(Compare::mod_revision(key.clone(), revision));
+        let mut success = effects.ops;
+        success.push(Op::Put {
+            key: key.clone(),
+            value: value.stored(),
+            lease,
+        });
+        let response = self.commit(compares, success).await;
+        if lease != 0
+            && matches!(
+                &response,
+                Err(StoreError::Rejected(Rejection::LeaseNotFound { .. }))
+            )
+        {
+            // It ended while we held on to it: the caller decides anew, with a new one.
+            self.leases.lock().await.clear();
+            return Ok(None);
+        }
+        let written = response.map_err(store_failed)?.revision()?;
+        Ok(written.map(|revision| Stored::new(value, revision)))
+    }
+
+    /// Removes an object. `None` when somebody else wrote in between; otherwise the last state
+    /// at the revision of the deletion.
+    pub async fn remove(
+        &self,
+        current: &Current,
+        effects: Effects,
+        dry_run: bool,
+    ) -> Result<Option<Stored>, Status> {
+        if dry_run {
+            return Ok(Some(current.stored()));
+        }
+        let mut compares = effects.compares;
+        compares.push(Compare::mod_revision(current.key.clone(), current.revision));
+        let mut success = effects.ops;
+        success.push(Op::delete(current.key.clone()));
+        let committed = self.commit(compares, success).await;
+        let removed = committed.map_err(store_failed)?.revision()?;
+        Ok(removed.map(|revision| Stored::new(current.value.clone(), revision)))
+    }
+
+    async fn commit(
+        &self,
+        mut compares: Vec<Compare>,
+        success: Vec<Op>,
+    ) -> Result<Committed, StoreError> {
+        let fence = Fence::current();
+        compares.extend(fence.as_ref().map(Fence::compare));
+        let failure = fence.as_ref().map(Fence::read).into_iter().collect();
+        let response = self
+            .store()
+            .txn(Txn {
+                compares,
+                success,
+                failure,
+            })
+            .await?;
+        if response.succeeded {
+            return Ok(Committed::At(response.revision));
+        }
+        let is_deposed = fence
+            .zip(response.responses.first())
+            .is_some_and(|(fence, read)| !fence.still_stands(read));
+        Ok(if is_deposed {
+            Committed::Deposed
+        } else {
+            Committed::Outrun
+        })
+    }
+
+    async fn lease(&self, ttl: Duration) -> Result<u64, Status> {
+        let now = self.clock.now();
+        let mut shared = self.leases.lock().await;
+        if let Some((lease, granted)) = shared.get(&ttl).copied()
+            && now.as_second() - granted.as_second() < LEASE_SHARED_SECONDS
+        {
+            return Ok(lease);
+        }
+        let lifetime = ttl + Duration::from_secs(LEASE_SHARED_SECONDS.unsigned_abs());
+        let lease = self
+            .store()
+            .grant_lease(0, lifetime)
+            .await
+            .map_err(store_failed)?;
+        shared.insert(ttl, (lease, now));
+        Ok(lease)
+    }
+}
+
+/// Refuses an object that nests too deeply to be read again. One that was stored before the limit
+/// existed may keep its depth, so that it can still be updated and finalized.
+fn check_depth(object: &Object, current: Option<&Current>) -> Result<(), Status> {
+    let levels = depth::of_object(object);
+    match current {
+        _ if levels <= MAX_DEPTH => Ok(()),
+        Some(current) if levels <= depth::of_object(&current.object()?) => Ok(()),
+        _ => Err(Status::new(Reason::Invalid, TooDeep.to_string())),
+    }
+}
+
+/// What a transaction came to.
+enum Committed {
+    /// Written at this revision.
+    At(u64),
+    /// Somebody else wrote in between.
+    Outrun,
+    /// The writer leads no more.
+    Deposed,
+}
+
+impl Committed {
+    /// `None` when somebody else wrote in between.
+    fn revision(self) -> Result<Option<u64>, Status> {
+        match self {
+            Self::At(revision) => Ok(Some(revision)),
+            Self::Outrun => Ok(None),
+            Self::Deposed => Err(deposed()),
+        }
+    }
+}
+
+/// The Status of a failure of the store.
+pub fn store_failed(error: StoreError) -> Status {
+    match error {
+        StoreError::Rejected(Rejection::TooLarge { .. }) => {
+            Status::request_entity_too_large("the object is larger than the store takes")
+        }
+        // 504 without a hint to retry: a client that repeats a write by itself might do it twice.
+        StoreError::OutcomeUnknown { .. } => Status::timeout(error.to_string(), 0),
+        StoreError::NotLeader { .. } | StoreError::Refused { .. } | StoreError::Closed => {
+            Status::service_unavailable(format!("the store cannot be reached: {error}"))
+        }
+        StoreError::DiskFull { .. } | StoreError::Unavailable { .. } => {
+            Status::service_unavailable(error.to_string())
+        }
+        StoreError::Compacted {
+            requested,
+            compacted,
+        } => Status::expired(format!(
+            "too old resource version: {requested} ({compacted})"
+        )),
+        StoreError::FutureRevision { requested, current } => {
+            let mut status = Status::timeout(
+                format!("Too large resource version: {requested}, current: {current}"),
+                1,
+            );
+            if let Some(details) = &mut status.details {
+                details.causes.push(pintle_kube_types::status::Cause {
+                    reason: "ResourceVersionTooLarge".to_owned(),
+                    message: "Too large resource version".to_owned(),
+                    field: String::new(),
+                });
+            }
+            status
+        }
+        other => {
+            tracing::error!(error = %other, "the store failed");
+            Status::internal_error(other)
+        }
+    }
+}
+
+/// An error without a reason of its own: 500 with just its text, as Kubernetes answers those.
+pub fn plain_failure(message: &str) -> Status {
+    Status::new(Reason::Unknown, message)
+}

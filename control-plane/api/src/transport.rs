@@ -1,0 +1,220 @@
+//! The in-process transport: a client's requests enter the pipeline without HTTP or authentication.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use jiff::Timestamp;
+use pintle_client::transport::{Items, Request, Transport};
+use pintle_client::{DeleteParams, ListParams, ObjectEvent, ObjectWatch, Patch, ResourceInfo};
+use pintle_kube_types::{Object, Status};
+
+use crate::pipeline::Core;
+use crate::registry::{Attributes, Verb};
+use crate::request::options::{
+    DeleteOptions, ListOptions, PatchKind, VersionMatch, WatchOptions, WriteOptions,
+};
+use crate::storage::fence::Fence;
+
+pub(crate) struct InProcess(pub(crate) Arc<Core>);
+
+impl InProcess {
+    fn attributes(&self, request: &Request<'_>, verb: Verb) -> Result<Attributes, Status> {
+        let gvr = &request.gvr;
+        let resource = self
+            .0
+            .registry
+            .snapshot()
+            .find(&gvr.group, &gvr.version, &gvr.resource)?;
+        let namespace = request
+            .namespace
+            .filter(|namespace| resource.namespaced && !namespace.is_empty());
+        Ok(Attributes {
+            user: request.user.clone(),
+            verb,
+            resource,
+            namespace: namespace.map(str::to_owned),
+            subresource: request.subresource.map(str::to_owned),
+            name: request.name.map(str::to_owned),
+        })
+    }
+}
+
+#[async_trait]
+impl Transport for InProcess {
+    async fn get(&self, request: Request<'_>) -> Result<Bytes, Status> {
+        let attributes = self.attributes(&request, Verb::Get)?;
+        Ok(self.0.get(&attributes).await?.json())
+    }
+
+    async fn list(
+        &self,
+        request: Request<'_>,
+        params: &ListParams,
+    ) -> Result<(Items<Bytes>, u64), Status> {
+        let attributes = self.attributes(&request, Verb::List)?;
+        let page = self.0.list(&attributes, &list_options(params)).await?;
+        Ok((
+            Box::new(page.items.into_iter().map(|entry| entry.json())),
+            page.revision,
+        ))
+    }
+
+    async fn watch(
+        &self,
+        request: Request<'_>,
+        params: &ListParams,
+    ) -> Result<Box<dyn ObjectWatch>, Status> {
+        let attributes = self.attributes(&request, Verb::Watch)?;
+        let resumed = params.resource_version.is_some();
+        let mut list = list_options(params);
+        if !resumed {
+            list.version_match = VersionMatch::NotOlderThan;
+        }
+        let options = WatchOptions {
+            list,
+            allow_bookmarks: true,
+            send_initial_events: (!resumed).then_some(true),
+            ..WatchOptions::default()
+        };
+        Ok(Box::new(Watch(self.0.watch(&attributes, &options).await?)))
+    }
+
+    async fn create(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status> {
+        let attributes = self.attributes(&request, Verb::Create)?;
+        let options = options_of(&attributes);
+        Ok(
+            Fence::around(request.fence, self.0.create(&attributes, &options, object))
+                .await?
+                .json(),
+        )
+    }
+
+    async fn update(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status> {
+        let attributes = self.attributes(&request, Verb::Update)?;
+        let options = options_of(&attributes);
+        Ok(
+            Fence::around(request.fence, self.0.update(&attributes, &options, object))
+                .await?
+                .json(),
+        )
+    }
+
+    async fn patch(&self, request: Request<'_>, patch: &Patch) -> Result<Bytes, Status> {
+        let attributes = self.attributes(&request, Verb::Patch)?;
+        let (kind, body) = match patch {
+            Patch::Json(value) => (PatchKind::Json, value),
+            Patch::Merge(value) => (PatchKind::Merge, value),
+            Patch::Strategic(value) => (PatchKind::Strategic, value),
+        };
+        let body = body.to_string();
+        let options = options_of(&attributes);
+        Ok(Fence::around(
+            request.fence,
+            self.0.patch(&attributes, &options, kind, body.as_bytes()),
+        )
+        .await?
+        .json())
+    }
+
+    async fn delete(&self, request: Request<'_>, params: &DeleteParams) -> Result<(), Status> {
+        let attributes = self.attributes(&request, Verb::Delete)?;
+        Fence::around(
+            request.fence,
+            self.0.delete(&attributes, &delete_options(params)),
+        )
+        .await
+        .map(drop)
+    }
+
+    async fn delete_collection(
+        &self,
+        request: Request<'_>,
+        list: &ListParams,
+        params: &DeleteParams,
+    ) -> Result<(), Status> {
+        let attributes = self.attributes(&request, Verb::DeleteCollection)?;
+        let (list, options) = (list_options(list), delete_options(params));
+        Fence::around(
+            request.fence,
+            self.0.delete_collection(&attributes, &list, &options),
+        )
+        .await
+        .map(drop)
+    }
+
+    fn resources(&self) -> Vec<ResourceInfo> {
+        self.0
+            .registry
+            .snapshot()
+            .resources()
+            .map(|resource| ResourceInfo {
+                gvr: resource.gvr(),
+                kind: resource.kind.to_string(),
+                namespaced: resource.namespaced,
+                verbs: resource.verbs.clone(),
+            })
+            .collect()
+    }
+
+    fn resource_changes(&self) -> tokio::sync::watch::Receiver<()> {
+        self.0.registry.subscribe()
+    }
+
+    fn now(&self) -> Timestamp {
+        self.0.clock().now()
+    }
+}
+
+struct Watch(crate::storage::watch::ObjectWatch);
+
+#[async_trait]
+impl ObjectWatch for Watch {
+    async fn next(&mut self) -> Option<Result<ObjectEvent, Status>> {
+        Some(self.0.next().await?.map(|event| ObjectEvent {
+            kind: event.kind,
+            revision: event.revision,
+            key: event.key().to_owned(),
+            object: event.object(),
+        }))
+    }
+}
+
+fn list_options(params: &ListParams) -> ListOptions {
+    ListOptions {
+        label_selector: params.label_selector.clone().unwrap_or_default(),
+        field_selector: params.field_selector.clone().unwrap_or_default(),
+        limit: params.limit.unwrap_or(0),
+        continue_token: params.continue_token.clone().unwrap_or_default(),
+        resource_version: params
+            .resource_version
+            .map(|revision| revision.to_string())
+            .unwrap_or_default(),
+        ..ListOptions::default()
+    }
+}
+
+fn delete_options(params: &DeleteParams) -> DeleteOptions {
+    DeleteOptions {
+        grace_period_seconds: params.grace_period_seconds,
+        propagation_policy: params.propagation_policy,
+        orphan_dependents: None,
+        precondition_uid: params.precondition_uid.clone(),
+        precondition_resource_version: params.precondition_resource_version.clone(),
+        dry_run: false,
+    }
+}
+
+/// Fields are managed by who writes them: `system:node:a` is a `kubelet`, of another name the last
+/// part counts.
+fn options_of(attributes: &Attributes) -> WriteOptions {
+    let name = attributes.user.name.as_str();
+    let manager = match name.strip_prefix("system:node:") {
+        Some(_) => "kubelet",
+        None => name.rsplit(':').next().unwrap_or(name),
+    };
+    WriteOptions {
+        default_manager: manager.to_owned(),
+        ..WriteOptions::default()
+    }
+}

@@ -1,0 +1,456 @@
+//! Informers: the objects of a kind, decoded once per revision and shared.
+//!
+//! An informer follows the feed of its resource and keeps one `Arc` per object, an
+//! index by controlling owner, and a queue per subscriber. A queue holds at most one pending
+//! change per key, so a slow subscriber costs memory in proportion to the objects, never to
+//! the number of changes; it misses intermediate states but never a final one. Of an object that came and
+//! went meanwhile it hears both: who made that object has to learn that it is gone.
+
+use std::any::{Any, TypeId};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::ops::Bound;
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, RwLock};
+use pintle_kube_types::GroupVersionResource;
+use tokio::sync::{Notify, watch};
+
+use crate::kind::{Cacheable, DynamicObject, Kind};
+use crate::transport::{Batch, Source};
+
+/// What happened to an object, as one subscriber sees it.
+#[derive(Debug, Clone)]
+pub enum InformerEvent<K> {
+    /// The object is new to this subscriber.
+    Added(Arc<K>),
+    /// The object changed (perhaps several times) since this subscriber last heard of it.
+    Updated {
+        /// What this subscriber saw last.
+        old: Arc<K>,
+        /// What it is now.
+        new: Arc<K>,
+    },
+    /// The object is gone; this is its last known state.
+    Deleted(Arc<K>),
+    /// Every object that existed at subscription (or at the initial list) was delivered.
+    Synced,
+}
+
+/// The shared informer of a kind. Cheap to clone.
+pub struct Informer<K> {
+    inner: Arc<Inner<K>>,
+}
+
+impl<K> Clone for Informer<K> {
+    fn clone(&self) -> Self {
+        Self {
+            inner: self.inner.clone(),
+        }
+    }
+}
+
+impl<K> std::fmt::Debug for Informer<K> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Informer").finish_non_exhaustive()
+    }
+}
+
+struct Inner<K> {
+    state: RwLock<State<K>>,
+    synced: watch::Sender<bool>,
+}
+
+struct State<K> {
+    objects: BTreeMap<Arc<str>, Arc<K>>,
+    indexes: HashMap<&'static str, Index<K>>,
+    subscribers: Vec<Weak<Queue<K>>>,
+    revision: u64,
+    synced: bool,
+}
+
+impl<K: Cacheable> Informer<K> {
+    /// Waits until the initial list is in.
+    pub async fn synced(&self) {
+        let mut synced = self.inner.synced.subscribe();
+        // The sender lives in `inner`, which `self` keeps alive: this cannot fail.
+        let _closed = synced.wait_for(|synced| *synced).await.is_err();
+    }
+
+    /// Whether the initial list is in.
+    pub fn has_synced(&self) -> bool {
+        *self.inner.synced.borrow()
+    }
+
+    /// The object of a key (`"namespace/name"`, or `"name"`).
+    pub fn get(&self, key: &str) -> Option<Arc<K>> {
+        self.inner.state.read().objects.get(key).cloned()
+    }
+
+    /// Every object, in the order of keys.
+    pub fn list(&self) -> Vec<Arc<K>> {
+        self.inner.state.read().objects.values().cloned().collect()
+    }
+
+    /// Every object of a namespace, in the order of names.
+    pub fn list_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
+        let prefix = format!("{namespace}/");
+        self.inner
+            .state
+            .read()
+            .objects
+            .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded))
+            .take_while(|(key, _)| key.starts_with(&prefix))
+            .map(|(_, object)| object.clone())
+            .collect()
+    }
+
+    /// Every object whose controlling owner has this uid.
+    pub fn by_owner(&self, uid: &str) -> Vec<Arc<K>> {
+        self.by_index(OWNER_INDEX, uid)
+    }
+
+    /// Indexes objects by the values that `values` returns. Names are shared by all users of the informer:
+    /// adding an existing index does nothing.
+    pub fn add_index(&self, name: &'static str, values: fn(&K) -> Vec<String>) {
+        let state = &mut *self.inner.state.write();
+        state.indexes.entry(name).or_insert_with(|| {
+            let mut index = Index {
+                values,
+                keys: HashMap::new(),
+            };
+            for (key, object) in &state.objects {
+                index.update(key, None, Some(object));
+            }
+            index
+        });
+    }
+
+    /// Every object with `value` in an index, in the order of keys.
+    pub fn by_index(&self, name: &str, value: &str) -> Vec<Arc<K>> {
+        let state = self.inner.state.read();
+        debug_assert!(state.indexes.contains_key(name), "unknown index {name}");
+        let keys = state
+            .indexes
+            .get(name)
+            .and_then(|index| index.keys.get(value));
+        keys.into_iter()
+            .flatten()
+            .filter_map(|key| state.objects.get(key).cloned())
+            .collect()
+    }
+
+    /// A queue of changes, which begins with every present object as `Added`.
+    pub fn subscribe(&self) -> InformerEvents<K> {
+        let queue = Arc::new(Queue {
+            state: Mutex::new(QueueState {
+                order: VecDeque::new(),
+                pending: HashMap::new(),
+            }),
+            wake: Notify::new(),
+        });
+        let mut state = self.inner.state.write();
+        for (key, object) in &state.objects {
+            queue.push(key, None, Some(object));
+        }
+        if state.synced {
+            queue.push_synced();
+        }
+        state.subscribers.push(Arc::downgrade(&queue));
+        InformerEvents {
+            queue,
+            _informer: self.inner.clone(),
+        }
+    }
+
+    /// The revision up to which changes are in.
+    pub fn resource_version(&self) -> u64 {
+        self.inner.state.read().revision
+    }
+}
+
+/// One subscriber's queue.
+pub struct InformerEvents<K> {
+    queue: Arc<Queue<K>>,
+    _informer: Arc<Inner<K>>,
+}
+
+impl<K> std::fmt::Debug for InformerEvents<K> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InformerEvents").finish_non_exhaustive()
+    }
+}
+
+impl<K: Cacheable> InformerEvents<K> {
+    /// The next change; waits while there is none.
+    ///
+    /// The `Option` lets callers write `while let Some(event)`: the queue ends only with the
+    /// process. Cancelling the future loses nothing.
+    pub async fn next(&mut self) -> Option<InformerEvent<K>> {
+        loop {
+            let woken = self.queue.wake.notified();
+            if let Some(event) = self.queue.pop() {
+                return Some(event);
+            }
+            woken.await;
+        }
+    }
+
+    /// The next change when one is waiting.
+    pub fn try_next(&mut self) -> Option<InformerEvent<K>> {
+        self.queue.pop()
+    }
+}
+
+struct Queue<K> {
+    state: Mutex<QueueState<K>>,
+    wake: Notify,
+}
+
+struct QueueState<K> {
+    order: VecDeque<Item>,
+    pending: HashMap<Arc<str>, Pending<K>>,
+}
+
+enum Item {
+    Key(Arc<str>),
+    Synced,
+}
+
+struct Pending<K> {
+    /// What the subscriber saw last.
+    seen: Option<Arc<K>>,
+    now: Option<Arc<K>>,
+    /// What came and went since.
+    missed: Option<Arc<K>>,
+}
+
+impl<K: Cacheable> Queue<K> {
+    fn push(&self, key: &Arc<str>, old: Option<&Arc<K>>, new: Option<&Arc<K>>) {
+        let mut state = self.state.lock();
+        if let Some(pending) = state.pending.get_mut(key) {
+            let before = std::mem::replace(&mut pending.now, new.cloned());
+            pending.missed = before.filter(|_| pending.seen.is_none() && new.is_none());
+        } else {
+            state.pending.insert(
+                key.clone(),
+                Pending {
+                    seen: old.cloned(),
+                    now: new.cloned(),
+                    missed: None,
+                },
+            );
+            state.order.push_back(Item::Key(key.clone()));
+        }
+        drop(state);
+        self.wake.notify_one();
+    }
+
+    fn push_synced(&self) {
+        self.state.lock().order.push_back(Item::Synced);
+        self.wake.notify_one();
+    }
+
+    fn pop(&self) -> Option<InformerEvent<K>> {
+        let mut state = self.state.lock();
+        loop {
+            let key = match state.order.pop_front()? {
+                Item::Synced => return Some(InformerEvent::Synced),
+                Item::Key(key) => key,
+            };
+            let Some(pending) = state.pending.remove(&key) else {
+                continue;
+            };
+            match (pending.seen, pending.now) {
+                (None, None) => {
+                    let Some(missed) = pending.missed else {
+                        continue;
+                    };
+                    let gone = Pending {
+                        seen: Some(missed.clone()),
+                        now: None,
+                        missed: None,
+                    };
+                    state.pending.insert(key.clone(), gone);
+                    state.order.push_front(Item::Key(key));
+                    return Some(InformerEvent::Added(missed));
+                }
+                (None, Some(new)) => return Some(InformerEvent::Added(new)),
+                (Some(old), None) => return Some(InformerEvent::Deleted(old)),
+                (Some(old), Some(new)) if old.meta().uid == new.meta().uid => {
+                    return Some(InformerEvent::Updated { old, new });
+                }
+                // Deleted and made anew under the same name: two changes, in this order.
+                (Some(old), Some(new)) => {
+                    state.pending.insert(
+                        key.clone(),
+                        Pending {
+                            seen: None,
+                            now: Some(new),
+                            missed: None,
+                        },
+                    );
+                    state.order.push_front(Item::Key(key));
+                    return Some(InformerEvent::Deleted(old));
+                }
+            }
+        }
+    }
+}
+
+impl<K: Cacheable> State<K> {
+    fn set(&mut self, key: &Arc<str>, new: Option<&Arc<K>>) {
+        let old = match new {
+            Some(object) => self.objects.insert(key.clone(), object.clone()),
+            None => self.objects.remove(key),
+        };
+        for index in self.indexes.values_mut() {
+            index.update(key, old.as_deref(), new.map(AsRef::as_ref));
+        }
+        if old.is_none() && new.is_none() {
+            return;
+        }
+        self.subscribers.retain(|subscriber| {
+            let Some(queue) = subscriber.upgrade() else {
+                return false;
+            };
+            queue.push(key, old.as_ref(), new);
+            true
+        });
+    }
+}
+
+const OWNER_INDEX: &str = "controller-uid";
+
+struct Index<K> {
+    values: fn(&K) -> Vec<String>,
+    keys: HashMap<String, BTreeSet<Arc<str>>>,
+}
+
+impl<K> Index<K> {
+    fn update(&mut self, key: &Arc<str>, old: Option<&K>, new: Option<&K>) {
+        let [old, new] = [old, new].map(|object| object.map(self.values).unwrap_or_default());
+        if old == new {
+            return;
+        }
+        for value in old {
+            if let Some(keys) = self.keys.get_mut(&value) {
+                keys.remove(key);
+                if keys.is_empty() {
+                    self.keys.remove(&value);
+                }
+            }
+        }
+        for value in new {
+            self.keys.entry(value).or_default().insert(key.clone());
+        }
+    }
+}
+
+fn controller_uid<K: Cacheable>(object: &K) -> Vec<String> {
+    let owners = object.meta().owner_references.iter().flatten();
+    owners
+        .filter(|owner| owner.controller == Some(true))
+        .map(|owner| owner.uid.clone())
+        .collect()
+}
+
+type Running = HashMap<(TypeId, GroupVersionResource), Box<dyn Any + Send + Sync>>;
+
+/// The shared informers of a process; each starts at first use. Cheap to clone.
+#[derive(Clone)]
+pub struct Informers {
+    pub(crate) source: Arc<dyn Source>,
+    running: Arc<Mutex<Running>>,
+}
+
+impl Informers {
+    /// Informers that read from `source`.
+    pub fn new(source: Arc<dyn Source>) -> Self {
+        Self {
+            source,
+            running: Arc::default(),
+        }
+    }
+
+    /// The informer of a kind.
+    pub fn typed<K: Kind>(&self) -> Informer<K> {
+        self.get(&GroupVersionResource::of(K::GROUP, K::VERSION, K::PLURAL))
+    }
+
+    /// The informer of any resource.
+    pub fn dynamic(&self, gvr: &GroupVersionResource) -> Informer<DynamicObject> {
+        self.get(gvr)
+    }
+
+    fn get<K: Cacheable>(&self, gvr: &GroupVersionResource) -> Informer<K> {
+        let id = (TypeId::of::<K>(), gvr.clone());
+        let mut running = self.running.lock();
+        if let Some(informer) = running
+            .get(&id)
+            .and_then(|informer| informer.downcast_ref::<Informer<K>>())
+        {
+            return informer.clone();
+        }
+        let inner = Arc::new(Inner {
+            state: RwLock::new(State {
+                objects: BTreeMap::new(),
+                indexes: HashMap::new(),
+                subscribers: Vec::new(),
+                revision: 0,
+                synced: false,
+            }),
+            synced: watch::Sender::new(false),
+        });
+        let informer = Informer {
+            inner: inner.clone(),
+        };
+        informer.add_index(OWNER_INDEX, controller_uid::<K>);
+        running.insert(id, Box::new(informer.clone()));
+        let mut feed = self.source.feed(gvr);
+        self.source.spawn(Box::pin(async move {
+            while let Some(batch) = feed.next().await {
+                inner.apply(batch);
+            }
+        }));
+        informer
+    }
+}
+
+impl<K: Cacheable> Inner<K> {
+    fn apply(&self, batch: Batch) {
+        let mut state = self.state.write();
+        let mut gone = HashSet::new();
+        if batch.relist {
+            gone.extend(state.objects.keys().cloned());
+        }
+        for (key, json) in batch.changes {
+            match json.as_deref().map(K::decode) {
+                None => state.set(&key, None),
+                Some(Ok(object)) => {
+                    let unchanged = gone.remove(&key)
+                        && state.objects.get(&key).is_some_and(|known| {
+                            known.meta().resource_version == object.meta().resource_version
+                        });
+                    if !unchanged {
+                        state.set(&key, Some(&Arc::new(object)));
+                    }
+                }
+                Some(Err(error)) => {
+                    let kind = std::any::type_name::<K>();
+                    tracing::error!(%key, kind, %error, "stored object does not decode");
+                }
+            }
+        }
+        for key in gone {
+            state.set(&key, None);
+        }
+        state.revision = batch.revision;
+        if !state.synced {
+            state.synced = true;
+            for queue in state.subscribers.iter().filter_map(Weak::upgrade) {
+                queue.push_synced();
+            }
+            self.synced.send_replace(true);
+        }
+    }
+}

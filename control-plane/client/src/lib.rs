@@ -1,0 +1,24 @@
+//! The API client of controllers, the scheduler and node sessions.
+//!
+//! Owns the typed and dynamic [`Client`], shared [`Informer`]s and the [`EventRecorder`]. It must not know the
+//! API server or the store: the server implements the traits in [`transport`].
+//!
+//! ```text
+//!   Client ──▶ Transport ──▶ API server ──▶ Feed ──▶ Informer ──▶ subscribers
+//! ```
+
+mod client;
+mod informer;
+mod kind;
+mod params;
+mod recorder;
+pub mod transport;
+pub mod user;
+
+pub use client::Client;
+pub use informer::{Informer, InformerEvent, InformerEvents, Informers};
+pub use kind::{Cacheable, DynamicObject, Kind, from_object, object_key, to_object};
+pub use params::{DeleteParams, ListParams, Patch, PropagationPolicy, ResourceInfo};
+pub use recorder::EventRecorder;
+pub use transport::{ObjectEvent, ObjectEventKind, ObjectWatch};
+pub use user::UserInfo;

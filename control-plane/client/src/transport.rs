@@ -1,0 +1,141 @@
+//! The traits that connect clients and informers to an API server. Objects come back as JSON.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use jiff::Timestamp;
+use pintle_kube_types::{GroupVersionResource, Object, Status};
+
+use crate::params::{DeleteParams, ListParams, Patch, ResourceInfo};
+use crate::user::UserInfo;
+
+/// Makes writes conditional: they succeed only while `key` is at `revision`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FencingToken {
+    /// The leader's key in the store.
+    pub key: Bytes,
+    /// The revision at which the leader wrote it.
+    pub revision: u64,
+}
+
+/// The caller and the target of a request.
+#[derive(Debug)]
+pub struct Request<'a> {
+    /// The caller.
+    pub user: &'a Arc<UserInfo>,
+    /// The condition on its writes.
+    pub fence: Option<&'a FencingToken>,
+    /// The resource.
+    pub gvr: GroupVersionResource,
+    /// The namespace; ignored for cluster-scoped resources.
+    pub namespace: Option<&'a str>,
+    /// The object's name.
+    pub name: Option<&'a str>,
+    /// The subresource.
+    pub subresource: Option<&'a str>,
+}
+
+/// Items that are encoded one at a time, as they are consumed.
+pub type Items<T> = Box<dyn Iterator<Item = T> + Send>;
+
+/// Carries requests to an API server.
+#[async_trait]
+pub trait Transport: Send + Sync {
+    /// Reads an object.
+    async fn get(&self, request: Request<'_>) -> Result<Bytes, Status>;
+    /// Lists objects, with the list's resourceVersion.
+    async fn list(
+        &self,
+        request: Request<'_>,
+        params: &ListParams,
+    ) -> Result<(Items<Bytes>, u64), Status>;
+    /// Starts a watch.
+    async fn watch(
+        &self,
+        request: Request<'_>,
+        params: &ListParams,
+    ) -> Result<Box<dyn ObjectWatch>, Status>;
+    /// Creates an object.
+    async fn create(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status>;
+    /// Replaces an object.
+    async fn update(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status>;
+    /// Patches an object.
+    async fn patch(&self, request: Request<'_>, patch: &Patch) -> Result<Bytes, Status>;
+    /// Deletes an object.
+    async fn delete(&self, request: Request<'_>, params: &DeleteParams) -> Result<(), Status>;
+    /// Deletes the selected objects.
+    async fn delete_collection(
+        &self,
+        request: Request<'_>,
+        list: &ListParams,
+        params: &DeleteParams,
+    ) -> Result<(), Status>;
+    /// The served resources.
+    fn resources(&self) -> Vec<ResourceInfo>;
+    /// Notifies of changes to the served resources.
+    fn resource_changes(&self) -> tokio::sync::watch::Receiver<()>;
+    /// The server's clock.
+    fn now(&self) -> Timestamp;
+}
+
+/// What happened to an object, as one watcher sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ObjectEventKind {
+    /// The object is new, or began to match the selectors.
+    Added,
+    /// The object changed.
+    Modified,
+    /// The object is gone, or no longer matches the selectors.
+    Deleted,
+    /// Nothing happened up to this revision; no object.
+    Bookmark,
+    /// Every object that existed when the watch began was sent; no object.
+    InitialEventsEnd,
+}
+
+/// One event of a watch.
+#[derive(Debug, Clone)]
+pub struct ObjectEvent {
+    /// The type of event.
+    pub kind: ObjectEventKind,
+    /// A watch from this revision resumes after the event.
+    pub revision: u64,
+    /// `"namespace/name"` or `"name"`; empty for bookmarks.
+    pub key: String,
+    /// The object's JSON; empty for bookmarks.
+    pub object: Bytes,
+}
+
+/// An open watch.
+#[async_trait]
+pub trait ObjectWatch: Send {
+    /// The next event; `None` once the resource is no longer served. An error ends the watch. Cancel-safe.
+    async fn next(&mut self) -> Option<Result<ObjectEvent, Status>>;
+}
+
+/// Supplies informers with objects.
+pub trait Source: Send + Sync {
+    /// Opens the feed of a resource.
+    fn feed(&self, gvr: &GroupVersionResource) -> Box<dyn Feed>;
+    /// Runs a task until it ends or the server shuts down.
+    fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>);
+}
+
+/// The changes of one resource, starting with a relist.
+#[async_trait]
+pub trait Feed: Send {
+    /// The next changes; `None` at shutdown.
+    async fn next(&mut self) -> Option<Batch>;
+}
+
+/// Changes up to one revision.
+pub struct Batch {
+    /// Whether `changes` holds every object, so that all others are gone.
+    pub relist: bool,
+    /// Keys with the object's JSON, or `None` for a deletion.
+    pub changes: Items<(Arc<str>, Option<Bytes>)>,
+    /// The revision.
+    pub revision: u64,
+}
