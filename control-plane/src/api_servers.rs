@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::version_skew::{self, PROGRAM_VERSION};
 
-const PREFIX: &str = "/pintle/servers/";
+const PREFIX: &str = pintle_api::storage::key::SERVERS;
 /// A server whose disk has space has a second key, with this at its end. On a full disk it can
 /// delete but not write: that is how it tells.
 const SPACE: &str = "/space";

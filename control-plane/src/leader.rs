@@ -45,7 +45,7 @@ pub(crate) async fn while_leading<F, Fut, E>(
     E: std::error::Error + 'static,
 {
     let name = candidate.work;
-    let key = format!("/pintle/leader/{name}");
+    let key = pintle_api::storage::key::fence(name);
     let (store, key, own, work) = (&candidate.store, &key, &candidate.server, &work);
     let client = &candidate.client;
     follow(store.leadership(), shutdown, name, |stop| async move {
@@ -63,6 +63,10 @@ pub(crate) async fn while_leading<F, Fut, E>(
         };
         if replaced.is_cancelled() && !stop.is_cancelled() {
             return Err(Ended::Replaced);
+        }
+        if !stop.is_cancelled() {
+            // ComponentStatus reports the failure until the restart.
+            stop.run_until_cancelled(fence.lower(store)).await;
         }
         ended.map_err(Ended::Work)
     })

@@ -141,24 +141,13 @@ fn bad_input_gets_kubernetes_answers_and_changes_nothing() {
         said.contains("doesn't have a resource type \"gadgets\""),
         "{said}"
     );
-    for (kind, instead) in [
-        (
-            "apiVersion: policy.networking.k8s.io/v1alpha1\nkind: AdminNetworkPolicy",
-            "use a NetworkPolicy",
-        ),
-        (
-            "apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition",
-            "CustomResourceDefinitions are not supported yet",
-        ),
-    ] {
-        let manifest = format!("{kind}\nmetadata: {{name: a}}\nspec: {{}}\n");
-        let applied = node.kubectl_stdin("apply -f -", &manifest);
-        let said = text(&applied.stderr);
-        assert!(
-            !applied.status.success() && said.contains(instead),
-            "{said}"
-        );
-    }
+    // An unknown kind does not stop the rest of the file.
+    let manifest = "apiVersion: example.com/v1\nkind: Gadget\nmetadata: {name: a}\n---\n\
+        apiVersion: v1\nkind: ConfigMap\nmetadata: {name: after}\n";
+    let applied = node.kubectl_stdin("apply -f -", manifest);
+    let said = text(&applied.stderr);
+    assert!(said.contains("no matches for kind \"Gadget\""), "{said}");
+    assert!(text(&applied.stdout).contains("configmap/after created"));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io;
-use std::net::TcpStream as StdStream;
+use std::net::{SocketAddr, TcpStream as StdStream};
 use std::path::PathBuf;
 
 use nix::sched::{CloneFlags, setns};
@@ -37,11 +37,16 @@ pub async fn serve(
     let (Some(netns), Ok(port)) = (netns, u16::try_from(target.port)) else {
         return Outcome::Internal(format!("pod \"{}\" has no sandbox", target.pod));
     };
-    let connected = match connect(netns, port).await {
+    let address = target.address.parse::<SocketAddr>().ok();
+    if address.is_none() && !target.address.is_empty() {
+        return Outcome::BadRequest("invalid address: expected IP:PORT".to_owned());
+    }
+    let connected = match connect(netns, address, port).await {
         Ok(stream) => stream,
         Err(error) => {
+            let peer = address.map_or_else(|| format!("localhost:{port}"), |to| to.to_string());
             return Outcome::Internal(format!(
-                "failed to connect to localhost:{port} inside namespace of pod \"{}\": {error}",
+                "failed to connect to {peer} inside namespace of pod \"{}\": {error}",
                 target.pod
             ));
         }
@@ -80,8 +85,8 @@ pub async fn serve(
     Outcome::Success
 }
 
-/// Connects to a port of the pod's loopback.
-async fn connect(netns: PathBuf, port: u16) -> io::Result<TcpStream> {
+/// Connects to `address`, or else to a port of the pod's loopback.
+async fn connect(netns: PathBuf, address: Option<SocketAddr>, port: u16) -> io::Result<TcpStream> {
     let (answer, answered) = oneshot::channel();
     std::thread::Builder::new()
         .name("port-forward".to_owned())
@@ -89,6 +94,9 @@ async fn connect(netns: PathBuf, port: u16) -> io::Result<TcpStream> {
             let result = File::open(netns).and_then(|namespace| {
                 // This thread alone moves, and ends with the connection made.
                 setns(&namespace, CloneFlags::CLONE_NEWNET)?;
+                if let Some(address) = address {
+                    return StdStream::connect(address);
+                }
                 StdStream::connect(("127.0.0.1", port))
                     .or_else(|_: io::Error| StdStream::connect(("::1", port)))
             });

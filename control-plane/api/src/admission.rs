@@ -9,10 +9,19 @@ use pintle_kube_types::{Object, Status};
 use crate::registry::Attributes;
 use crate::storage::persist::Effects;
 
+pub(crate) mod certificate;
+pub(crate) mod escalation;
+pub(crate) mod ingress_class;
+pub(crate) mod limit_ranger;
 pub(crate) mod namespace;
 pub(crate) mod node;
 pub(crate) mod pod;
+pub(crate) mod pod_security;
+pub(crate) mod priority;
+pub(crate) mod resource_quota;
+pub(crate) mod runtime_class;
 pub(crate) mod service_account;
+pub(crate) mod service_addresses;
 
 /// The operation being admitted. A patch is an update, or a create if it creates the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +51,8 @@ pub struct Review<'a> {
     pub warnings: Vec<String>,
     /// Joins the transaction of a stored object; a failed condition repeats admission.
     pub effects: Effects,
+    /// Held until the transaction ends, to serialize writes whose conditions would conflict.
+    lock: Option<tokio::sync::OwnedMutexGuard<()>>,
 }
 
 impl<'a> Review<'a> {
@@ -58,7 +69,14 @@ impl<'a> Review<'a> {
             dry_run,
             warnings: Vec::new(),
             effects: Effects::default(),
+            lock: None,
         }
+    }
+
+    /// The 403 that refuses `object`.
+    pub fn refuse(&self, object: &Object, why: &str) -> Status {
+        let resource = self.attributes.resource.group_resource();
+        Status::forbidden(&resource, display_name(object), why)
     }
 
     /// Whether the request creates an object of this resource.

@@ -62,6 +62,16 @@ pub struct ApiConfig {
     pub clock: SharedClock,
 }
 
+impl ApiConfig {
+    /// The CIDRs of ClusterIPs, in canonical form.
+    pub(crate) fn service_cidrs(&self) -> Vec<ipnet::IpNet> {
+        self.service_cidr
+            .split(',')
+            .filter_map(|cidr| Some(cidr.parse::<ipnet::IpNet>().ok()?.trunc()))
+            .collect()
+    }
+}
+
 /// How long pods stay on a lost node that do not say it themselves (the API server's
 /// `--default-not-ready-toleration-seconds` and its sibling).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Discovery: `/api`, `/apis`, `/api/v1`, `/apis/GROUP/VERSION`, legacy and aggregated.
 //!
 //! Watches nothing and changes nothing: every answer is computed from the [`Registry`], so that
-//! what is served and what is announced with a verb cannot differ. kubectl learns from it which kinds there
+//! what is served and what is announced cannot differ. kubectl learns from it which kinds there
 //! are, and with the aggregated form (Kubernetes 1.26 and later) in two requests.
 
 mod documents;
@@ -259,33 +259,13 @@ mod tests {
         assert_eq!(again.status(), StatusCode::NOT_MODIFIED);
     }
 
-    #[tokio::test]
-    async fn what_is_missing_is_named_without_a_verb() {
-        let path = "/apis/policy.networking.k8s.io/v1alpha1";
-        let list = body(get(path, "*/*", None).unwrap()).await;
-        let admin = &list["resources"][0];
-        assert_eq!(admin["kind"], "AdminNetworkPolicy");
-        assert_eq!(admin["verbs"], serde_json::json!([]));
-        let all = body(get("/apis", KUBECTL, None).unwrap()).await;
-        let policies = all["items"].as_array().unwrap().last().unwrap();
-        assert_eq!(policies["metadata"]["name"], "policy.networking.k8s.io");
-        assert_eq!(policies["versions"][0]["version"], "v1alpha2");
-        assert!(
-            !crate::kinds::registry()
-                .group_versions()
-                .iter()
-                .any(|(group, _)| {
-                    ["policy.networking.k8s.io", "apiextensions.k8s.io"].contains(&group.as_str())
-                })
-        );
-    }
-
     #[test]
     fn other_paths_are_not_discoverys() {
         for path in [
             "/api/v1/pods",
             "/apis/apps/v1/deployments",
             "/apis/none/v1",
+            "/apis/policy.networking.k8s.io/v1alpha1",
             "/x",
             "/api/v9",
         ] {

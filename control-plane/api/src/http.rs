@@ -24,6 +24,7 @@ use crate::pipeline::Core;
 use crate::request::path::ResourcePath;
 use crate::{discovery, openapi};
 
+mod compress;
 mod health;
 pub(crate) mod limits;
 mod list;
@@ -58,10 +59,12 @@ async fn handle(State(frontend): State<Arc<Frontend>>, request: Request<Body>) -
     let started = Instant::now();
     let path = ResourcePath::parse(request.uri().path());
     let labels = Labels::of(request.method(), path.as_ref());
+    let accepts_gzip = openapi::accepts_gzip(request.headers());
     let answered = AssertUnwindSafe(dispatch(&frontend, path, request))
         .catch_unwind()
         .await;
     let response = match answered {
+        Ok(Ok(response)) if accepts_gzip => compress::gzip(response),
         Ok(Ok(response)) => response,
         Ok(Err(status)) => respond::failure(&status),
         Err(_panic) => {
@@ -113,6 +116,12 @@ async fn dispatch(
         discovery::serve(&registry, &parts).or_else(|| openapi::serve(&registry, &parts))
     {
         return Ok(response);
+    }
+    if parts.method == Method::GET
+        && let Some((media_type, document)) = core.config.token_issuer.document(parts.uri.path())
+    {
+        let body = Body::from(document.to_string());
+        return Ok(respond::with_type(StatusCode::OK, media_type, body));
     }
     match parts.uri.path() {
         "/metrics" if parts.method == Method::GET => Ok(frontend.metrics.render(core)),

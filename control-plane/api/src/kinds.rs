@@ -5,19 +5,43 @@ use crate::registry::Registry;
 
 pub(crate) mod apps {
     pub(crate) mod controller_revision;
+    pub(crate) mod counts;
+    pub(crate) mod daemon_set;
     pub(crate) mod deployment;
     pub(crate) mod replica_set;
+    pub(crate) mod stateful_set;
+}
+pub(crate) mod authentication {
+    pub(crate) mod review;
+}
+pub(crate) mod authorization {
+    pub(crate) mod access_review;
+    pub(crate) mod rules_review;
+}
+pub(crate) mod batch {
+    pub(crate) mod cron_job;
+    pub(crate) mod job;
+}
+pub(crate) mod certificates {
+    pub(crate) mod signing_request;
 }
 pub(crate) mod coordination {
     pub(crate) mod lease;
 }
 pub(crate) mod core {
+    pub(crate) mod binding;
+    pub(crate) mod component_status;
     pub(crate) mod config_map;
     pub(crate) mod endpoints;
     pub(crate) mod event;
+    pub(crate) mod limit_range;
     pub(crate) mod namespace;
     pub(crate) mod node;
     pub(crate) mod pod;
+    pub(crate) mod pod_template;
+    mod proxy;
+    pub(crate) mod replication_controller;
+    pub(crate) mod resource_quota;
     pub(crate) mod secret;
     pub(crate) mod service;
     pub(crate) mod service_account;
@@ -25,32 +49,79 @@ pub(crate) mod core {
 pub(crate) mod discovery {
     pub(crate) mod endpoint_slice;
 }
+pub(crate) mod events {
+    pub(crate) mod event;
+}
 pub(crate) mod networking {
+    pub(crate) mod ingress;
+    pub(crate) mod ingress_class;
+    pub(crate) mod ip_address;
     pub(crate) mod network_policy;
+    mod reference;
+    pub(crate) mod service_cidr;
+}
+pub(crate) mod node {
+    pub(crate) mod runtime_class;
 }
 pub(crate) mod policy {
     pub(crate) mod pod_disruption_budget;
 }
+pub(crate) mod rbac {
+    pub(crate) mod binding;
+    pub(crate) mod role;
+}
+pub(crate) mod scheduling {
+    pub(crate) mod priority_class;
+}
+mod resource_names;
 mod warnings;
 
 /// The built-in resources, in the order that discovery lists them.
 pub(crate) fn builtin(pools: Pools) -> Registry {
     Registry::new(vec![
+        core::binding::resource(),
+        core::component_status::resource(),
         core::config_map::resource(),
         core::endpoints::resource(),
         core::event::resource(),
+        core::limit_range::resource(),
         core::namespace::resource(),
         core::node::resource(),
         core::pod::resource(),
+        core::pod_template::resource(),
+        core::replication_controller::resource(),
+        core::resource_quota::resource(),
         core::secret::resource(),
         core::service_account::resource(),
         core::service::resource(pools),
         apps::controller_revision::resource(),
+        apps::daemon_set::resource(),
         apps::deployment::resource(),
         apps::replica_set::resource(),
+        apps::stateful_set::resource(),
+        authentication::review::self_resource(),
+        authentication::review::token_resource(),
+        authorization::access_review::local_resource(),
+        authorization::access_review::self_resource(),
+        authorization::rules_review::resource(),
+        authorization::access_review::resource(),
+        batch::cron_job::resource(),
+        batch::job::resource(),
+        certificates::signing_request::resource(),
         policy::pod_disruption_budget::resource(),
+        events::event::resource(),
+        networking::ingress_class::resource(),
+        networking::ingress::resource(),
+        networking::ip_address::resource(),
         networking::network_policy::resource(),
+        networking::service_cidr::resource(),
+        rbac::binding::cluster_resource(),
+        rbac::role::cluster_resource(),
+        rbac::binding::resource(),
+        rbac::role::resource(),
+        scheduling::priority_class::resource(),
         coordination::lease::resource(),
+        node::runtime_class::resource(),
         discovery::endpoint_slice::resource(),
     ])
 }

@@ -13,10 +13,10 @@ use pintle_kube_types::status::Status;
 use tokio::sync::watch;
 
 mod attributes;
-mod missing;
 mod resource;
 pub mod strategy;
 mod subresource;
+mod versioned;
 
 pub use attributes::Attributes;
 pub(crate) use attributes::Verb;
@@ -30,20 +30,15 @@ pub use subresource::{
 pub struct Registry {
     ordered: Vec<Arc<Resource>>,
     by_name: HashMap<(String, String, String), Arc<Resource>>,
-    /// Not served, but named by discovery.
-    missing: Arc<[missing::Missing]>,
 }
 
 impl Registry {
     /// A registry of these resources, in the order that discovery lists them.
     pub fn new(resources: Vec<Resource>) -> Self {
-        Self::indexed(
-            resources.into_iter().map(Arc::new).collect(),
-            missing::all(),
-        )
+        Self::indexed(resources.into_iter().map(Arc::new).collect())
     }
 
-    fn indexed(ordered: Vec<Arc<Resource>>, missing: Arc<[missing::Missing]>) -> Self {
+    fn indexed(ordered: Vec<Arc<Resource>>) -> Self {
         let by_name = ordered
             .iter()
             .map(|resource| {
@@ -55,11 +50,7 @@ impl Registry {
                 (name, resource.clone())
             })
             .collect();
-        Self {
-            ordered,
-            by_name,
-            missing,
-        }
+        Self { ordered, by_name }
     }
 
     /// The schema of a kind that a resource or subresource takes as a body.
@@ -80,32 +71,15 @@ impl Registry {
         self.ordered.iter()
     }
 
-    /// What discovery lists: besides every resource those about which there is only to say why they are
-    /// not served.
-    pub(crate) fn announced(&self) -> impl Iterator<Item = &Resource> {
-        let missing = self.missing.iter().map(|missing| &missing.resource);
-        self.ordered.iter().map(AsRef::as_ref).chain(missing)
-    }
-
-    /// The resource that a request is for, or what its client hears.
+    /// The resource that a request is for, or 404.
     pub(crate) fn find(
         &self,
         group: &str,
         version: &str,
         plural: &str,
     ) -> Result<Arc<Resource>, Status> {
-        self.lookup(group, version, plural).ok_or_else(|| {
-            let mut status = Status::no_such_resource();
-            let missing = self.missing.iter().find(|missing| {
-                let resource = &missing.resource;
-                (&*resource.group, &*resource.version, &*resource.plural)
-                    == (group, version, plural)
-            });
-            if let Some(missing) = missing {
-                missing.why.clone_into(&mut status.message);
-            }
-            status
-        })
+        self.lookup(group, version, plural)
+            .ok_or_else(Status::no_such_resource)
     }
 
     /// The resource of a group, version and plural name.
@@ -127,22 +101,15 @@ impl Registry {
 
     /// Every group and version, in the order of first appearance.
     pub fn group_versions(&self) -> Vec<(String, String)> {
-        group_versions(self.ordered.iter().map(AsRef::as_ref))
-    }
-}
-
-/// Every group and version of these resources, in the order of first appearance.
-pub(crate) fn group_versions<'a>(
-    resources: impl Iterator<Item = &'a Resource>,
-) -> Vec<(String, String)> {
-    let mut found: Vec<(String, String)> = Vec::new();
-    for resource in resources {
-        let gv = (resource.group.to_string(), resource.version.to_string());
-        if !found.contains(&gv) {
-            found.push(gv);
+        let mut found: Vec<(String, String)> = Vec::new();
+        for resource in &self.ordered {
+            let gv = (resource.group.to_string(), resource.version.to_string());
+            if !found.contains(&gv) {
+                found.push(gv);
+            }
         }
+        found
     }
-    found
 }
 
 /// The current [`Registry`]. A request keeps the descriptor it started with.
@@ -191,7 +158,7 @@ impl SharedRegistry {
             }
             None => ordered.extend(new),
         }
-        *current = Arc::new(Registry::indexed(ordered, current.missing.clone()));
+        *current = Arc::new(Registry::indexed(ordered));
         self.changed.send_replace(());
     }
 }

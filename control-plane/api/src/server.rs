@@ -24,6 +24,8 @@ use crate::storage::persist::Storage;
 
 mod bootstrap;
 mod chains;
+mod default_roles;
+mod service_addresses;
 
 pub use crate::config::{ApiConfig, DefaultTolerations, VersionInfo};
 
@@ -93,10 +95,11 @@ impl ApiServer {
             shutdown: shutdown.clone(),
         }));
         let lister = Lister::new(storage.clone(), informers.clone());
+        let authorizers = chains::authorizers(&lister, storage.clone());
         let core = Arc::new(Core {
             registry: SharedRegistry::new(crate::kinds::builtin(pools)),
-            authorizers: chains::authorizers(&lister),
-            admission: chains::admission(&config, &lister),
+            admission: chains::admission(&config, &lister, &authorizers),
+            authorizers,
             config,
             storage,
             shutdown: shutdown.clone(),
@@ -111,6 +114,9 @@ impl ApiServer {
         };
         server
             .create_own_objects()
+            .await
+            .map_err(ApiError::Bootstrap)?;
+        default_roles::reconcile(&server.core.storage, server.core.clock().now())
             .await
             .map_err(ApiError::Bootstrap)?;
         Ok(server)

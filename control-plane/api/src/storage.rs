@@ -7,6 +7,7 @@
 //! - [`hub`]: one watch of the whole store, fanned out to caches per resource.
 //! - [`watch`]: what one client sees of it, through its namespace and selectors.
 
+pub mod convert;
 pub mod fence;
 pub mod fields;
 pub mod hub;

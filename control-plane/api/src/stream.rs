@@ -8,19 +8,21 @@
 //! - [`options`]: pure; query to typed options, which container is meant.
 //! - [`log`]: `GET pods/NAME/log`.
 //! - [`metrics`]: `GET nodes/NAME/proxy/metrics`, which is no pod's.
-//! - [`remote`]: exec and attach, over WebSocket (`v5.channel.k8s.io`, `v4.channel.k8s.io`) or
-//!   SPDY/3.1.
-//! - [`port_forward`]: connections to a pod's ports, over SPDY/3.1, also inside a WebSocket.
-//! - [`upgrade`], [`channels`], [`spdy`]: the transports.
+//! - [`remote`]: exec and attach, over WebSocket or SPDY/3.1.
+//! - [`port_forward`]: connections to a pod's ports, over WebSocket or SPDY/3.1.
+//! - [`proxy`]: HTTP requests to a pod.
+//! - [`upgrade`], [`channels`], [`spdy`], [`websocket`]: the transports.
 
 mod channels;
 mod log;
 mod metrics;
 mod options;
 mod port_forward;
+pub(crate) mod proxy;
 mod remote;
 mod spdy;
 mod upgrade;
+mod websocket;
 
 use std::sync::Arc;
 
@@ -60,6 +62,9 @@ pub async fn serve(
     request: ::http::Request<Body>,
 ) -> Result<::http::Response<Body>, Status> {
     match subresource {
+        "log" if upgrade::is_websocket(request.headers()) => {
+            log::serve_websocket(proxy.as_ref(), pod, request).await
+        }
         "log" => {
             // A reference to the request would not be Send: its body is not Sync.
             let query = request.uri().query().unwrap_or_default().to_owned();

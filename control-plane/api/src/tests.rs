@@ -23,7 +23,10 @@ use crate::clock::SystemClock;
 use crate::server::{ApiConfig, ApiServer, DefaultTolerations, VersionInfo};
 use crate::stream::{NodeProxy, NodeStream};
 
+mod admission;
 mod bad_input;
+mod batch;
+mod certificates;
 mod crud;
 mod deletion;
 mod depth;
@@ -31,12 +34,19 @@ mod evictions;
 mod fencing;
 mod impersonation;
 mod informers;
+mod input;
 mod lists;
+mod managed_fields;
+mod networking;
 mod nodes;
+mod rbac;
 mod registry;
 mod services;
+mod streams;
 mod subresources;
+mod views;
 mod watches;
+mod zero_values;
 
 /// Takes the user from a header; nobody is there without one.
 struct HeaderUser;
@@ -76,11 +86,14 @@ impl TokenIssuer for Issuer {
     }
 }
 
-struct NoNodes;
+struct Nodes;
 
 #[async_trait]
-impl NodeProxy for NoNodes {
-    async fn open(&self, node: &str, _target: Target) -> Result<NodeStream, Status> {
+impl NodeProxy for Nodes {
+    async fn open(&self, node: &str, target: Target) -> Result<NodeStream, Status> {
+        if node == streams::NODE {
+            return Ok(streams::open(target));
+        }
         Err(Status::service_unavailable(format!(
             "node {node} has no session"
         )))
@@ -136,7 +149,7 @@ impl Api {
             port: 6443,
             authenticator: Arc::new(HeaderUser),
             token_issuer: Arc::new(Issuer),
-            node_proxy: Arc::new(NoNodes),
+            node_proxy: Arc::new(Nodes),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
             version: VersionInfo {

@@ -417,6 +417,9 @@ pub struct PortForwardTarget {
     pub pod_uid: ::prost::alloc::string::String,
     #[prost(uint32, tag = "4")]
     pub port: u32,
+    /// `IP:PORT` to connect to from the pod's network namespace, instead of `port` on its loopback.
+    #[prost(string, tag = "5")]
+    pub address: ::prost::alloc::string::String,
 }
 /// A page of metrics of the node, in the OpenMetrics text format, on stdout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 
-use crate::registry::{Registry, Resource, Subresource, group_versions};
+use crate::registry::{Registry, Resource, Subresource};
 
 /// `APIVersions` of `/api`.
 pub(super) fn api_versions(server_address: &str) -> Value {
@@ -81,7 +81,7 @@ pub(super) fn aggregated(registry: &Registry, core: bool, version: &str) -> Valu
 
 fn group_names(registry: &Registry) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
-    for (group, _) in group_versions(registry.announced()) {
+    for (group, _) in registry.group_versions() {
         if !group.is_empty() && !names.contains(&group) {
             names.push(group);
         }
@@ -90,7 +90,8 @@ fn group_names(registry: &Registry) -> Vec<String> {
 }
 
 fn versions(registry: &Registry, group: &str) -> Vec<String> {
-    group_versions(registry.announced())
+    registry
+        .group_versions()
         .into_iter()
         .filter(|(of, _)| of == group)
         .map(|(_, version)| version)
@@ -120,7 +121,8 @@ fn announced<'a>(
     version: &'a str,
 ) -> impl Iterator<Item = &'a Resource> + 'a {
     registry
-        .announced()
+        .resources()
+        .map(AsRef::<Resource>::as_ref)
         .filter(move |resource| resource.group == group && resource.version == version)
 }
 

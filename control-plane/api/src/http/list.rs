@@ -1,15 +1,11 @@
 //! Lists: stored bytes strung together as they are sent, never decoded unless a table or
 //! metadata alone is wanted.
 
-use std::io::Write;
 use std::sync::Arc;
 
-use ::http::header::{CONTENT_ENCODING, VARY};
-use ::http::{HeaderValue, Response, StatusCode};
+use ::http::{Response, StatusCode};
 use axum::body::Body;
 use bytes::Bytes;
-use flate2::Compression;
-use flate2::write::GzEncoder;
 use futures_util::stream;
 use pintle_kube_types::Object;
 use pintle_kube_types::status::Status;
@@ -25,8 +21,6 @@ use crate::table;
 
 /// Bytes sent at a time.
 const CHUNK: usize = 64 * 1024;
-/// Answers from this size on are compressed for clients that ask for it.
-const GZIP_FROM: usize = 128 * 1024;
 
 fn metadata(page: &Page) -> Value {
     let mut metadata = Map::new();
@@ -75,7 +69,7 @@ pub(super) fn respond(
                 metadata,
                 core.clock().now(),
             );
-            Ok(send(table.to_string().into_bytes(), wanted))
+            Ok(respond::json_value(StatusCode::OK, &table))
         }
         Form::PartialMetadata => {
             let items: Vec<Value> = objects()?
@@ -88,7 +82,7 @@ pub(super) fn respond(
                 "metadata": metadata,
                 "items": items,
             });
-            Ok(send(list.to_string().into_bytes(), wanted))
+            Ok(respond::json_value(StatusCode::OK, &list))
         }
         Form::Yaml => respond::yaml(StatusCode::OK, &whole()?),
         Form::Object if wanted.pretty => Ok(respond::pretty(StatusCode::OK, &whole()?)),
@@ -98,7 +92,7 @@ pub(super) fn respond(
                 Value::from(resource.list_kind.as_ref()),
                 Value::from(resource.api_version()),
             );
-            Ok(stream_items(head, page.items, wanted))
+            Ok(stream_items(head, page.items))
         }
     }
 }
@@ -158,7 +152,7 @@ impl Iterator for Sender {
     }
 }
 
-fn stream_items(head: String, items: Vec<Arc<Entry>>, wanted: Wanted) -> Response<Body> {
+fn stream_items(head: String, items: Vec<Arc<Entry>>) -> Response<Body> {
     let size: usize = items.iter().map(|entry| entry.value().len()).sum();
     let mut sender = Sender {
         items: items.into_iter(),
@@ -173,64 +167,11 @@ fn stream_items(head: String, items: Vec<Arc<Entry>>, wanted: Wanted) -> Respons
         whole.extend(sender.flatten());
         return respond::json_bytes(StatusCode::OK, whole.into());
     }
-    if wanted.gzip && size >= GZIP_FROM {
-        let chunks = Gzip {
-            inner: sender,
-            encoder: Some(GzEncoder::new(Vec::new(), Compression::fast())),
-        };
-        return compressed(Body::from_stream(stream::iter(chunks)));
-    }
     let chunks = sender.map(|chunk| Ok::<_, std::io::Error>(Bytes::from(chunk)));
-    respond::with_type(
-        StatusCode::OK,
-        respond::JSON,
-        Body::from_stream(stream::iter(chunks)),
-    )
-}
-
-struct Gzip<I> {
-    inner: I,
-    encoder: Option<GzEncoder<Vec<u8>>>,
-}
-
-impl<I: Iterator<Item = Vec<u8>>> Iterator for Gzip<I> {
-    type Item = std::io::Result<Bytes>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let encoder = self.encoder.as_mut()?;
-            if let Some(chunk) = self.inner.next() {
-                if let Err(error) = encoder.write_all(&chunk) {
-                    self.encoder = None;
-                    return Some(Err(error));
-                }
-                if encoder.get_ref().is_empty() {
-                    continue;
-                }
-                return Some(Ok(std::mem::take(encoder.get_mut()).into()));
-            }
-            let rest = self.encoder.take()?.finish();
-            return Some(rest.map(Bytes::from));
-        }
-    }
-}
-
-fn compressed(body: Body) -> Response<Body> {
+    let body = Body::from_stream(stream::iter(chunks));
     let mut response = respond::with_type(StatusCode::OK, respond::JSON, body);
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     response
-}
-
-/// Bytes that are there already.
-fn send(bytes: Vec<u8>, wanted: Wanted) -> Response<Body> {
-    if !wanted.gzip || bytes.len() < GZIP_FROM {
-        return respond::json_bytes(StatusCode::OK, bytes.into());
-    }
-    let chunks = Gzip {
-        inner: std::iter::once(bytes),
-        encoder: Some(GzEncoder::new(Vec::new(), Compression::fast())),
-    };
-    compressed(Body::from_stream(stream::iter(chunks)))
+        .extensions_mut()
+        .insert(super::compress::Size(size));
+    response
 }

@@ -14,15 +14,19 @@ use super::respond::Wanted;
 use super::{list, respond, watch};
 use crate::auth::UserInfo;
 use crate::http::Frontend;
-use crate::pipeline::Deletion;
 use crate::pipeline::conform::conform;
-use crate::registry::{Action, Attributes, Registry, Verb};
+use crate::pipeline::{Deletion, scale};
+use crate::registry::{Action, Attributes, Registry, Resource, Verb};
 use crate::request::body;
 use crate::request::options::{
     DeleteOptions, ListOptions, WatchOptions, WriteOptions, check_force, json_type,
 };
 use crate::request::path::{Query, ResourcePath};
 use crate::storage::stored::Stored;
+use crate::table::Table;
+
+/// The longest name of a field manager.
+const MAX_MANAGER_LENGTH: usize = 128;
 
 /// Serves a request for a resource.
 pub(super) async fn serve(
@@ -31,9 +35,25 @@ pub(super) async fn serve(
     path: ResourcePath,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
-    let core = &*frontend.core;
-    let registry = core.registry.snapshot();
+    let registry = frontend.core.registry.snapshot();
     let resource = registry.find(&path.group, &path.version, &path.resource)?;
+    let served = serve_resource(frontend, registry, resource.clone(), user, path, request).await;
+    let mut response = served.unwrap_or_else(|status| respond::failure(&status));
+    if let Some(warning) = &resource.deprecation {
+        respond::warn(&mut response, warning);
+    }
+    Ok(response)
+}
+
+async fn serve_resource(
+    frontend: &Frontend,
+    registry: Arc<Registry>,
+    resource: Arc<Resource>,
+    user: UserInfo,
+    path: ResourcePath,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let core = &*frontend.core;
     let query = Query::parse(request.uri().query().unwrap_or_default());
     if path.namespace.is_some() != resource.namespaced
         && (path.namespace.is_some() || path.name.is_some())
@@ -75,9 +95,12 @@ pub(super) async fn serve(
         .headers
         .get(CONTENT_TYPE)
         .and_then(|value| value.to_str().ok());
-    let one = |code: StatusCode, stored: &Stored| {
-        respond::object(core, &attributes.resource, wanted, code, stored)
+    let printer: &dyn Table = match attributes.action() {
+        Ok(Some(Action::Scale(_))) => &scale::TABLE,
+        _ => &*attributes.resource.table,
     };
+    let one =
+        |code: StatusCode, stored: &Stored| respond::object(core, printer, wanted, code, stored);
     match verb {
         Verb::Get => one(StatusCode::OK, &core.get(&attributes).await?),
         Verb::List => {
@@ -169,6 +192,7 @@ fn verb(method: &Method, path: &ResourcePath, watching: bool) -> Result<Verb, St
         Method::GET if watching && path.subresource.is_none() => Verb::Watch,
         Method::GET if named => Verb::Get,
         Method::GET => Verb::List,
+        Method::HEAD | Method::OPTIONS if path.subresource.as_deref() == Some("proxy") => Verb::Get,
         Method::POST if !named || path.subresource.is_some() => Verb::Create,
         Method::PUT if named => Verb::Update,
         Method::PATCH if named => Verb::Patch,
@@ -224,6 +248,7 @@ fn write_options(parts: &Parts, query: &Query, kind: &str) -> Result<WriteOption
         .get(USER_AGENT)
         .and_then(|value| value.to_str().ok())
         .and_then(|agent| agent.split('/').next())
+        .map(|program| program.get(..MAX_MANAGER_LENGTH).unwrap_or(program))
         .filter(|program| !program.is_empty());
     agent
         .unwrap_or("unknown")

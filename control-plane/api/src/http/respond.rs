@@ -11,7 +11,6 @@ use pintle_kube_types::status::{Reason, Status};
 use serde_json::{Value, json};
 
 use crate::pipeline::Core;
-use crate::registry::Resource;
 use crate::request::negotiate::Form;
 use crate::request::path::Query;
 use crate::storage::stored::Stored;
@@ -26,7 +25,6 @@ pub(super) struct Wanted {
     pub(super) form: Form,
     pub(super) include: IncludeObject,
     pub(super) pretty: bool,
-    pub(super) gzip: bool,
 }
 
 impl Wanted {
@@ -55,14 +53,10 @@ impl Wanted {
                 .iter()
                 .any(|by_hand| agent.starts_with(by_hand))
         });
-        let gzip = header(::http::header::ACCEPT_ENCODING)
-            .split(',')
-            .any(|coding| coding.trim().split(';').next() == Some("gzip"));
         Ok(Self {
             form: crate::request::negotiate::negotiate(&parts.headers)?,
             include,
             pretty,
-            gzip,
         })
     }
 }
@@ -121,7 +115,7 @@ pub(super) fn failure(status: &Status) -> Response<Body> {
 /// One object in the form the client wants.
 pub(super) fn object(
     core: &Core,
-    resource: &Resource,
+    printer: &dyn table::Table,
     wanted: Wanted,
     code: StatusCode,
     stored: &Stored,
@@ -134,7 +128,7 @@ pub(super) fn object(
         Form::Table => {
             let metadata = json!({"resourceVersion": stored.revision().to_string()});
             let table = table::render(
-                &*resource.table,
+                printer,
                 &[Arc::new(stored.object()?)],
                 wanted.include,
                 metadata,
@@ -144,12 +138,17 @@ pub(super) fn object(
         }
     };
     for warning in stored.warnings() {
-        let quoted = warning.replace('\\', "\\\\").replace('"', "\\\"");
-        if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{quoted}\"")) {
-            response.headers_mut().append(WARNING, value);
-        }
+        warn(&mut response, warning);
     }
     Ok(response)
+}
+
+/// Adds a `Warning` header.
+pub(super) fn warn(response: &mut Response<Body>, warning: &str) {
+    let quoted = warning.replace('\\', "\\\\").replace('"', "\\\"");
+    if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{quoted}\"")) {
+        response.headers_mut().append(WARNING, value);
+    }
 }
 
 pub(super) fn pretty(code: StatusCode, value: &Value) -> Response<Body> {

@@ -460,8 +460,12 @@ impl Context<'_> {
         let mut operations: Vec<Operation> = Vec::new();
         for verb in subresource.verbs {
             let mut operation = match *verb {
-                "get" | "create" if connects => {
-                    let method = if *verb == "get" { "get" } else { "post" };
+                _ if connects => {
+                    let method = match *verb {
+                        "create" => "post",
+                        "update" => "put",
+                        other => other,
+                    };
                     let what = format!("connect {} requests to", method.to_uppercase());
                     let mut connect = self.operation(method, "connect", "connect", &what, &suffix);
                     connect.id = connect.id.replacen(
@@ -469,10 +473,10 @@ impl Context<'_> {
                         &format!("connect{}", capitalised(method)),
                         1,
                     );
-                    connect.parameters = if subresource.name == "portforward" {
-                        PORT_FORWARD.iter().collect()
-                    } else {
-                        CONNECT.iter().collect()
+                    connect.parameters = match subresource.name {
+                        "portforward" => PORT_FORWARD.iter().collect(),
+                        "proxy" => Vec::new(),
+                        _ => CONNECT.iter().collect(),
                     };
                     connect.returns = Shape::Text;
                     connect

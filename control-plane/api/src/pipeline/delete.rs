@@ -99,7 +99,7 @@ impl Core {
         check_options(options)?;
 
         for _ in 0..ATTEMPTS {
-            let current = attributes.read(&self.storage)?;
+            let current = resource.served(attributes.read(&self.storage)?).await?;
             let object = current.object()?;
             check_preconditions(attributes, name, options, &object, &current)?;
             let mut review = Review::new(
@@ -116,9 +116,8 @@ impl Core {
             } = review;
             let done = match decide(&*resource.strategy, &object, options, self.clock().now()) {
                 Step::Wait => return Ok(Deletion::Pending(current.stored())),
-                Step::Mark(marked) => self
-                    .storage
-                    .replace(resource.ttl, &current, &marked, effects, options.dry_run)
+                Step::Mark(marked) => resource
+                    .replace(&self.storage, &current, &marked, effects, options.dry_run)
                     .await?
                     .map(|stored| Deletion::Pending(stored.with_warnings(warnings))),
                 Step::Remove => {

@@ -49,6 +49,7 @@ impl Core {
         }
         self.store().linearizable().await.map_err(store_failed)?;
         let current = attributes.read(&self.storage)?;
+        let current = attributes.resource.served(current).await?;
         match action {
             None | Some(Action::Status | Action::Part(_)) => Ok(current.stored()),
             Some(Action::Scale(paths)) => Ok(Stored::of(
@@ -61,6 +62,18 @@ impl Core {
 
     /// Lists objects.
     pub(crate) async fn list(
+        &self,
+        attributes: &Attributes,
+        options: &ListOptions,
+    ) -> Result<Page, Status> {
+        let mut page = self.list_unconverted(attributes, options).await?;
+        if let Some(converter) = &attributes.resource.converter {
+            converter.serve(&mut page.items).await?;
+        }
+        Ok(page)
+    }
+
+    async fn list_unconverted(
         &self,
         attributes: &Attributes,
         options: &ListOptions,
@@ -296,6 +309,7 @@ pub(super) fn filter(attributes: &Attributes, options: &ListOptions) -> Result<F
     Ok(Filter {
         prefix: resource.prefix.len(),
         selectable: resource.fields.clone(),
+        converter: resource.converter.clone(),
         retired: resource.retired.clone(),
         scope,
         exact: exact.is_some(),

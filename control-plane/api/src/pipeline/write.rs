@@ -1,12 +1,16 @@
 //! Create, update and patch.
 
-use pintle_kube_types::patch::apply::Write;
-use pintle_kube_types::patch::{PatchError, apply};
+use pintle_kube_types::patch::PatchError;
+use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, patch, schema};
 use serde_json::{Value, json};
 
-use super::conform::{check_kind, check_name, check_namespace, conform_patched, normalise};
+use super::conform::{
+    canonical, check_kind, check_name, check_namespace, conform_patched, normalise,
+    restore_unchanged,
+};
+use super::manager::Manager;
 use crate::admission::{Operation, Review};
 use crate::auth::authorize::Access;
 use crate::clock::rfc3339;
@@ -40,9 +44,8 @@ impl Core {
             Some(_) => return Err(Status::method_not_allowed()),
         }
         check_kind(&attributes.resource, &mut object)?;
-        let mut object = normalise(&attributes.resource, object);
-        object.metadata_mut().remove("managedFields");
-        self.create_object(attributes, options, object).await
+        let manager = self.manager(attributes, options, None)?;
+        self.create_object(attributes, &manager, object).await
     }
 
     async fn create_virtual(
@@ -84,10 +87,12 @@ impl Core {
     async fn create_object(
         &self,
         attributes: &Attributes,
-        options: &WriteOptions,
+        manager: &Manager<'_>,
         mut object: Object,
     ) -> Result<Stored, Status> {
-        let resource = &attributes.resource;
+        let (resource, options) = (&attributes.resource, manager.options);
+        let sent = manager.replacement(&mut object, &ManagedFields::default());
+        let mut object = normalise(resource, object);
         check_namespace(attributes, &mut object)?;
         if object
             .resource_version()
@@ -108,6 +113,7 @@ impl Core {
 
         resource.apply_defaults(&mut object);
         let mut names_left = GENERATED_NAMES;
+        let mut tracked = true;
         for _ in 0..ATTEMPTS {
             let mut new = object.clone();
             let mut review = Review::new(attributes, Operation::Create, None, options.dry_run);
@@ -138,12 +144,22 @@ impl Core {
             }
             let mut effects = resource.strategy.allocate(&self.storage, &mut new, None)?;
             effects.extend(review.effects);
-            if let Some(stored) = self
-                .storage
-                .insert(resource.ttl, &key, &new, effects, options.dry_run)
-                .await?
+            if tracked {
+                // The manager owns the defaults, but not what admission and the strategy added.
+                let mut fields = sent.clone().unwrap_or_default();
+                manager.record(&mut fields, None, &object);
+                fields.put(&mut new);
+            }
+            match resource
+                .insert(&self.storage, &key, &new, effects, options.dry_run)
+                .await
             {
-                return Ok(stored.mark_created().with_warnings(review.warnings));
+                Ok(Some(stored)) => {
+                    return Ok(stored.mark_created().with_warnings(review.warnings));
+                }
+                Ok(None) => {}
+                Err(failure) if tracked && manager.retries_untracked(&failure) => tracked = false,
+                Err(failure) => return Err(failure),
             }
         }
         Err(Status::server_timeout(
@@ -180,14 +196,13 @@ impl Core {
             Some(_) => return Err(Status::method_not_allowed()),
         }
         check_kind(resource, &mut object)?;
-        let mut object = normalise(resource, object);
         check_name(attributes, &mut object)?;
-        resource.apply_defaults(&mut object);
+        let manager = self.manager(attributes, options, None)?;
         let missing = match (resource.create_on_update, &attributes.subresource) {
             (true, None) => Missing::Create,
             _ => Missing::NotFound,
         };
-        self.mutate(attributes, options, missing, |_| {
+        self.mutate(attributes, &manager, missing, |_| {
             Ok((object.clone(), Vec::new()))
         })
         .await
@@ -212,18 +227,18 @@ impl Core {
 
             Some(_) => return Err(Status::method_not_allowed()),
         }
+        let manager = self.manager(attributes, options, Some(kind))?;
         if kind == PatchKind::Apply {
-            return self.apply(attributes, options, body).await;
+            return self.apply(attributes, &manager, body).await;
         }
         let patch = ParsedPatch::parse(kind, body)?;
 
-        self.mutate(attributes, options, Missing::NotFound, |old| {
+        self.mutate(attributes, &manager, Missing::NotFound, |old| {
             let old = old.map(Object::to_value).unwrap_or_default();
             let value = patch.apply(resource.schema.get(), &old)?;
             let (mut new, warnings) =
                 conform_patched(resource, value, patch.strategic(), options.field_validation)?;
             check_name(attributes, &mut new)?;
-            resource.apply_defaults(&mut new);
             Ok((new, warnings))
         })
         .await
@@ -238,7 +253,7 @@ impl Core {
     pub(super) async fn mutate(
         &self,
         attributes: &Attributes,
-        options: &WriteOptions,
+        manager: &Manager<'_>,
         missing: Missing,
         make: impl Fn(Option<&Object>) -> Result<(Object, Vec<String>), Status> + Send + Sync,
     ) -> Result<Stored, Status> {
@@ -247,7 +262,8 @@ impl Core {
         let name = attributes.name()?;
         let key = attributes.key(name);
 
-        let schema = resource.schema.get();
+        let options = manager.options;
+        let mut tracked = true;
         let action = attributes.action()?;
         for _ in 0..ATTEMPTS {
             let Some(current) = self.storage.read(&key)? else {
@@ -262,29 +278,37 @@ impl Core {
                             })
                             .await?;
                         let created =
-                            Box::pin(self.create_object(attributes, options, object)).await?;
+                            Box::pin(self.create_object(attributes, manager, object)).await?;
                         return Ok(created.with_warnings(warnings));
                     }
                 }
                 return Err(Status::not_found(&resource.group_resource(), name));
             };
-            let old = current.object()?;
+            let current = resource.served(current).await?;
+            let mut old = current.object()?;
+            let detached = if manager.reads_entries() {
+                None
+            } else {
+                ManagedFields::take(&mut old)
+            };
             let (mut new, mut warnings) = make(Some(&old))?;
             check_version(attributes, name, &new, &current)?;
+            let mut fields = detached
+                .or_else(|| ManagedFields::take(&mut old))
+                .unwrap_or_default();
+            let mut same_ownership = true;
+            if let Some(replacement) = manager.replacement(&mut new, &fields) {
+                same_ownership = replacement.same_ownership(&fields);
+                fields = replacement;
+            }
+            let stored_spec = old.0.get("spec").cloned();
+            let (mut new, old) = (canonical(resource, new), canonical(resource, old));
             let mut review =
                 Review::new(attributes, Operation::Update, Some(&old), options.dry_run);
             self.admission.mutate(&mut review, &mut new).await?;
             carry_metadata(attributes, name, &mut new, &old)?;
             prepare::update(resource, action, &mut new, &old, self.caller(attributes));
-            if missing != Missing::Apply {
-                let write = Write {
-                    manager: options.manager(),
-                    api_version: &resource.api_version(),
-                    subresource: subresource.unwrap_or_default(),
-                    time: &rfc3339(self.clock().now()),
-                };
-                apply::track_update(Some(&old), &mut new, schema, &write);
-            }
+            manager.record(&mut fields, Some(&old), &new);
             let errors = prepare::validate_update(resource, action, &new, &old);
             if !errors.is_empty() {
                 return Err(Status::invalid(&resource.group_kind(), name, &errors));
@@ -310,15 +334,21 @@ impl Core {
                         .allocate(&self.storage, &mut new, Some(&old))?,
                 );
             }
-            if new == old {
+            if same_ownership && new == old {
                 return Ok(current.stored().with_warnings(warnings));
             }
-            if let Some(stored) = self
-                .storage
-                .replace(resource.ttl, &current, &new, effects, options.dry_run)
-                .await?
+            restore_unchanged(&mut new, &old, stored_spec);
+            if tracked {
+                fields.put(&mut new);
+            }
+            match resource
+                .replace(&self.storage, &current, &new, effects, options.dry_run)
+                .await
             {
-                return Ok(stored.with_warnings(warnings));
+                Ok(Some(stored)) => return Ok(stored.with_warnings(warnings)),
+                Ok(None) => {}
+                Err(failure) if tracked && manager.retries_untracked(&failure) => tracked = false,
+                Err(failure) => return Err(failure),
             }
         }
         Err(Status::modified(&resource.group_resource(), name))
@@ -332,8 +362,6 @@ pub(super) enum Missing {
     NotFound,
     /// Creates it.
     Create,
-    /// Creates it; and whoever applies has said which fields are whose.
-    Apply,
 }
 
 /// Optimistic concurrency: a given resourceVersion must be the present one.
@@ -432,7 +460,11 @@ impl ParsedPatch {
         match kind {
             PatchKind::Json => Ok(Self::Json(body.to_vec())),
             PatchKind::Merge => Ok(Self::Merge(object()?)),
-            PatchKind::Strategic => Ok(Self::Strategic(object()?)),
+            PatchKind::Strategic => {
+                let mut patch = object()?;
+                pintle_kube_types::json::whole_floats_to_integers(&mut patch);
+                Ok(Self::Strategic(patch))
+            }
             PatchKind::Apply => Err(Status::unsupported_media_type(&[
                 "application/json-patch+json",
                 "application/merge-patch+json",

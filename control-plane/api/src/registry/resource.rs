@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::registry::strategy::{Change, Strategy};
 use crate::registry::{Action, GET_PATCH_UPDATE, Handler, Subresource};
+use crate::storage::convert::Converter;
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
 use crate::table::{Printer, Table};
@@ -70,6 +71,9 @@ pub struct Resource {
     pub(crate) create_on_update: bool,
     pub(crate) returns_deleted: bool,
     pub(crate) ttl: Option<Duration>,
+    /// Set if the objects are stored in another version.
+    pub(crate) converter: Option<Arc<Converter>>,
+    pub(crate) deprecation: Option<String>,
     /// Cancelled when the descriptor leaves the registry.
     pub(crate) retired: CancellationToken,
     /// Prefix of the objects' keys in the store.
@@ -135,6 +139,8 @@ impl Resource {
             create_on_update: false,
             returns_deleted: false,
             ttl: None,
+            converter: None,
+            deprecation: None,
             retired: CancellationToken::new(),
         }
     }
@@ -150,6 +156,13 @@ impl Resource {
     #[must_use]
     pub fn category(mut self, name: &str) -> Self {
         self.categories.push(name.to_owned().into());
+        self
+    }
+
+    /// Adds a warning to every HTTP response for the resource.
+    #[must_use]
+    pub fn deprecated(mut self, warning: &str) -> Self {
+        self.deprecation = Some(warning.to_owned());
         self
     }
 
@@ -187,6 +200,7 @@ impl Resource {
     }
 
     /// Lets field selectors name the value at a dotted path as `name`; unset, it counts as `missing`.
+    /// A second path for the same name is used where the first is empty.
     #[must_use]
     pub fn field_at(mut self, name: &str, path: &str, missing: &'static str) -> Self {
         let field = SelectableField {

@@ -52,7 +52,8 @@ impl ResourcePath {
             segments.next();
         }
         let mut rest: Vec<String> = segments.collect();
-        if rest.iter().any(String::is_empty) {
+        // Later segments can only be part of a proxied path.
+        if rest.iter().take(5).any(String::is_empty) {
             return None;
         }
         // `namespaces/x/pods` is namespaced; `namespaces/x/status` is about the namespace.

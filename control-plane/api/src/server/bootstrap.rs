@@ -40,6 +40,11 @@ impl ApiServer {
             };
             ensure(&client, &namespace).await?;
         }
+        for class in crate::kinds::scheduling::priority_class::system_classes() {
+            ensure(&client, &class).await?;
+        }
+        self.reconcile_service_cidr(&client).await?;
+        self.reconcile_ip_addresses().await?;
         ensure(&client, &self.own_service()).await
     }
 
@@ -155,7 +160,7 @@ impl ApiServer {
 }
 
 /// Creates an object unless there is one of its name.
-async fn ensure<K: Kind>(client: &Client, object: &K) -> Result<(), Status> {
+pub(super) async fn ensure<K: Kind>(client: &Client, object: &K) -> Result<(), Status> {
     let metadata = object.metadata();
     let name = metadata.name.as_deref().unwrap_or_default();
     match client.get::<K>(metadata.namespace.as_deref(), name).await {

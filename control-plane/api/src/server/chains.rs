@@ -2,29 +2,50 @@
 
 use std::sync::Arc;
 
-use crate::admission::{Admission, namespace, node, pod, service_account};
+use crate::admission::ingress_class::DefaultIngressClass;
+use crate::admission::service_addresses::ServiceAddresses;
+use crate::admission::{Admission, certificate, escalation, namespace, node, pod, service_account};
+use crate::admission::{limit_ranger, pod_security, priority, resource_quota, runtime_class};
 use crate::auth;
-use crate::auth::authorize::Authorizers;
-use crate::auth::components::{Components, Masters};
+use crate::auth::authorize::{Authorizers, Masters};
 use crate::config::ApiConfig;
 use crate::storage::lister::Lister;
+use crate::storage::persist::Storage;
 
-pub(super) fn authorizers(lister: &Lister) -> Authorizers {
+pub(super) fn authorizers(lister: &Lister, storage: Arc<Storage>) -> Authorizers {
     Authorizers::new(vec![
         Arc::new(Masters),
         Arc::new(auth::node::NodeAuthorizer(lister.clone())),
-        Arc::new(Components),
-        Arc::new(auth::components::PublicPaths),
+        Arc::new(auth::rbac::Rbac::new(storage)),
     ])
 }
 
-pub(super) fn admission(config: &ApiConfig, lister: &Lister) -> Admission {
+pub(super) fn admission(
+    config: &ApiConfig,
+    lister: &Lister,
+    authorizers: &Authorizers,
+) -> Admission {
     Admission(vec![
         Box::new(namespace::NamespaceLifecycle(lister.clone())),
+        Box::new(limit_ranger::LimitRanger(lister.clone())),
         Box::new(node::NodeRestriction(lister.clone())),
         Box::new(node::TaintNodesByCondition),
         Box::new(service_account::ServiceAccount(lister.clone())),
         Box::new(pod::DefaultTolerationSeconds(config.default_tolerations)),
-        Box::new(pod::Priority),
+        Box::new(DefaultIngressClass(lister.clone())),
+        Box::new(ServiceAddresses {
+            lister: lister.clone(),
+            cidrs: config.service_cidrs(),
+        }),
+        Box::new(pod_security::PodSecurity(lister.clone())),
+        Box::new(priority::Priority(lister.clone())),
+        Box::new(runtime_class::RuntimeClass(lister.clone())),
+        Box::new(certificate::Certificates(authorizers.clone())),
+        Box::new(escalation::Escalation(lister.clone(), authorizers.clone())),
+        // Last, because it holds a lock until the write commits.
+        Box::new(resource_quota::ResourceQuota::new(
+            lister.clone(),
+            config.clock.clone(),
+        )),
     ])
 }

@@ -44,6 +44,18 @@ impl Fence {
         Ok(Self { key, revision })
     }
 
+    /// Deletes the fence, unless another one has replaced it.
+    pub async fn lower(&self, store: &Datastore) {
+        let txn = Txn {
+            compares: vec![self.compare()],
+            success: vec![Op::delete(self.key.clone())],
+            ..Txn::default()
+        };
+        if let Err(error) = store.txn(txn).await {
+            tracing::debug!(%error, "failed to delete the fence");
+        }
+    }
+
     /// Waits until somebody else has raised one at the same key: from then on this leader's
     /// writes are refused, whether or not it knows yet that it leads no more.
     pub async fn fallen(&self, store: &Datastore) {

@@ -31,7 +31,9 @@ pub(super) fn values(fields: &[SelectableField], object: &Object) -> BTreeMap<St
             Some(Value::String(text)) => text.clone(),
             Some(other) => other.to_string(),
         };
-        values.insert(field.name.clone(), value);
+        if values.get(&field.name).is_none_or(String::is_empty) {
+            values.insert(field.name.clone(), value);
+        }
     }
     values
 }

@@ -10,6 +10,15 @@ use bytes::Bytes;
 pub const FIRST: &[u8] = &[0];
 /// Prefix of objects.
 pub const REGISTRY: &str = "/registry/";
+/// Prefix of the claims of ClusterIPs.
+pub const SERVICE_IPS: &str = "/ranges/serviceips/";
+/// Prefix of the servers' registrations: JSON with the ID in `server`, under a lease.
+pub const SERVERS: &str = "/pintle/servers/";
+
+/// Key of a component's fence; its value is the ID of the server that raised it.
+pub fn fence(component: &str) -> String {
+    format!("/pintle/leader/{component}")
+}
 
 /// Prefix of a resource's objects.
 pub fn resource(group: &str, plural: &str) -> String {
@@ -45,12 +54,17 @@ pub fn resource_of(key: &[u8]) -> Option<&str> {
 
 /// Key that says who owns a cluster IP.
 pub fn service_ip(ip: std::net::IpAddr) -> Bytes {
-    format!("/ranges/serviceips/{ip}").into()
+    format!("{SERVICE_IPS}{ip}").into()
 }
 
 /// Key that says who owns a node port.
 pub fn node_port(port: u16) -> Bytes {
     format!("/ranges/nodeports/{port}").into()
+}
+
+/// Key that is written with the spec of the ResourceQuota `NAMESPACE/NAME`, but not with its status.
+pub fn quota_spec(quota: &str) -> Bytes {
+    format!("/quotaspecs/{quota}").into()
 }
 
 #[cfg(test)]

@@ -87,6 +87,11 @@ impl Storage {
         &self.store
     }
 
+    /// The server's time.
+    pub fn now(&self) -> Timestamp {
+        self.clock.now()
+    }
+
     /// The watch cache.
     pub fn hub(&self) -> &Arc<Hub> {
         &self.hub

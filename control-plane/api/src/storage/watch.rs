@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use pintle_client::ObjectEventKind;
 use pintle_datastore::Watcher;
 use pintle_kube_types::status::Status;
@@ -13,6 +12,7 @@ use pintle_store::{EventKind, WatchError};
 use tokio_util::sync::CancellationToken;
 
 use super::hub::{Change, Cursor, Entry, Event, decode_entry};
+use crate::storage::convert::Converter;
 use crate::storage::fields::SelectableField;
 
 /// One event of a watch.
@@ -31,11 +31,6 @@ impl ObjectEvent {
         self.entry.as_deref().map_or("", Entry::object_key)
     }
 
-    /// The object's JSON with its resourceVersion; empty for bookmarks.
-    pub fn object(&self) -> Bytes {
-        self.entry.as_deref().map(Entry::json).unwrap_or_default()
-    }
-
     /// The object's entry.
     pub fn entry(&self) -> Option<&Arc<Entry>> {
         self.entry.as_ref()
@@ -48,6 +43,7 @@ pub struct Filter {
     /// Length of the resource's key prefix.
     pub(crate) prefix: usize,
     pub(crate) selectable: Arc<[SelectableField]>,
+    pub(crate) converter: Option<Arc<Converter>>,
     /// Ends watches when the resource's descriptor is replaced or removed.
     pub(crate) retired: CancellationToken,
     /// Prefix of the keys: the resource's, or that of one of its namespaces.
@@ -202,6 +198,12 @@ impl ObjectWatch {
     /// is the last thing a watch says. Cancelling the future loses nothing.
     pub async fn next(&mut self) -> Option<Result<ObjectEvent, Status>> {
         loop {
+            if let (Some(converter), Some(event)) = (&self.filter.converter, self.ready.front_mut())
+                && let Err(failure) = converter.serve(event.entry.as_mut_slice()).await
+            {
+                self.ready.clear();
+                self.failure = Some(failure);
+            }
             if let Some(event) = self.ready.pop_front() {
                 return Some(Ok(event));
             }

@@ -1,19 +1,22 @@
-//! `GET pods/NAME/log`: a container's log as plain text.
+//! `GET pods/NAME/log`: a container's log as plain text, or in WebSocket messages.
 //!
 //! Watches and changes no state; the agent reads the log files, this passes the bytes on.
 
 use std::time::Duration;
 
 use ::http::header::CONTENT_TYPE;
-use ::http::{HeaderValue, Response};
+use ::http::{HeaderValue, Request, Response};
 use axum::body::{Body, Bytes};
+use hyper::rt::Executor as _;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::stream_frame::Frame;
 use tokio_stream::{Stream, StreamExt as _};
 
-use super::{NodeProxy, NodeStream, failure_of, node_of, options, truncated};
+use super::websocket::{self, Encoding};
+use super::{NodeProxy, NodeStream, failure_of, node_of, options, truncated, upgrade};
 
 /// A refusal by the agent that comes this soon becomes the response's status; after it, the
 /// response has begun.
@@ -44,6 +47,37 @@ pub(super) async fn serve(
         Some(_) => Ok(text(Body::from_stream(bytes(None, stream)))),
         None => Err(truncated()),
     }
+}
+
+pub(super) async fn serve_websocket(
+    proxy: &dyn NodeProxy,
+    pod: &Object,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let agreement = upgrade::agree(
+        request.headers(),
+        &["binary.k8s.io", "base64.binary.k8s.io", ""],
+        &[],
+    )?;
+    let encoding = Encoding::of(agreement.protocol);
+    let query = request.uri().query().unwrap_or_default().to_owned();
+    let log = serve(proxy, pod, &query).await?.into_body();
+    // An empty message tells the client that the stream is up.
+    let output: websocket::Output = Box::pin(
+        tokio_stream::once(Ok(Bytes::new()))
+            .chain(log.into_data_stream())
+            .map(move |chunk| match chunk {
+                Ok(bytes) => Ok(encoding.plain(bytes)),
+                Err(error) => Err(Status::service_unavailable(error.to_string())),
+            }),
+    );
+    let upgrade = hyper::upgrade::on(&mut request);
+    TokioExecutor::new().execute(async move {
+        if let Some(upgraded) = upgrade::upgraded(upgrade).await {
+            websocket::serve(TokioIo::new(upgraded), output, None).await;
+        }
+    });
+    Ok(agreement.response)
 }
 
 fn text(body: Body) -> Response<Body> {

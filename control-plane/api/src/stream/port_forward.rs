@@ -2,7 +2,7 @@
 //!
 //! Watches and changes no state. The client opens, on SPDY (directly, or inside a WebSocket), a
 //! pair of streams per connection: one for the bytes, one for an error. Each pair becomes one
-//! stream to the node's agent.
+//! stream to the node's agent. [`channel`] has the older WebSocket protocol.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,9 +22,18 @@ use tokio_util::task::TaskTracker;
 
 use super::spdy::{self, SpdyStream};
 use super::upgrade::{self, Transport};
+use super::websocket::Encoding;
 use super::{NodeProxy, NodeStream, channels, failure_of, node_of, truncated};
 
-const OVER_WEBSOCKET: [&str; 1] = ["SPDY/3.1+portforward.k8s.io"];
+mod channel;
+
+const TUNNELED_SPDY: &str = "SPDY/3.1+portforward.k8s.io";
+const OVER_WEBSOCKET: [&str; 4] = [
+    TUNNELED_SPDY,
+    "v4.channel.k8s.io",
+    "v4.base64.channel.k8s.io",
+    "",
+];
 const OVER_SPDY: [&str; 1] = ["portforward.k8s.io"];
 /// Streams accepted and not yet paired.
 const QUEUE: usize = 16;
@@ -50,17 +59,32 @@ pub(super) fn serve(
     let forwarder = Forwarder {
         proxy,
         node: node.to_owned(),
-        target: PortForwardTarget {
-            namespace: pod.namespace().unwrap_or_default().to_owned(),
-            pod: name.to_owned(),
-            pod_uid: pod.uid().unwrap_or_default().to_owned(),
-            port: 0,
-        },
+        target: target(pod),
     };
     let upgrade = hyper::upgrade::on(&mut request);
     // The connection outlives this response; it ends when the client leaves.
-    TokioExecutor::new().execute(run(upgrade, agreement.transport, forwarder));
+    if agreement.transport == Transport::Spdy || agreement.protocol == TUNNELED_SPDY {
+        TokioExecutor::new().execute(run(upgrade, agreement.transport, forwarder));
+    } else {
+        let encoding = Encoding::of(agreement.protocol);
+        let ports = channel::ports(request.uri().query().unwrap_or_default(), encoding)?;
+        TokioExecutor::new().execute(async move {
+            if let Some(upgraded) = upgrade::upgraded(upgrade).await {
+                channel::serve(TokioIo::new(upgraded), forwarder, ports, encoding).await;
+            }
+        });
+    }
     Ok(agreement.response)
+}
+
+/// A target in this pod, without a port.
+pub(super) fn target(pod: &Object) -> PortForwardTarget {
+    PortForwardTarget {
+        namespace: pod.namespace().unwrap_or_default().to_owned(),
+        pod: pod.name().unwrap_or_default().to_owned(),
+        pod_uid: pod.uid().unwrap_or_default().to_owned(),
+        ..PortForwardTarget::default()
+    }
 }
 
 async fn run(upgrade: OnUpgrade, transport: Transport, forwarder: Forwarder) {
@@ -121,10 +145,7 @@ impl Forwarder {
         };
         let told = match failure {
             Some(status) => {
-                let message = format!(
-                    "error forwarding port {port} to pod {}, uid {}: {}",
-                    self.target.pod, self.target.pod_uid, status.message
-                );
+                let message = self.describe(port, &status);
                 error.outgoing.send(Bytes::from(message)).await
             }
             None => Ok(()),
@@ -132,6 +153,13 @@ impl Forwarder {
         if told.is_err() || error.outgoing.finish().await.is_err() {
             tracing::trace!(port, "the client left before its connection ended");
         }
+    }
+
+    fn describe(&self, port: u16, status: &Status) -> String {
+        format!(
+            "error forwarding port {port} to pod {}, uid {}: {}",
+            self.target.pod, self.target.pod_uid, status.message
+        )
     }
 
     async fn open(&self, port: u16) -> Result<NodeStream, Status> {

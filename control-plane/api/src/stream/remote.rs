@@ -5,6 +5,8 @@
 //! since `v5.channel.k8s.io`, 255 with the number of a channel that the client has closed. On
 //! SPDY the client opens one stream for each of them. See Kubernetes'
 //! `apimachinery/pkg/util/remotecommand`.
+//!
+//! Before v4 the error channel carries only the message of a failure; before v3 SPDY has no resize stream.
 
 use std::time::Duration;
 
@@ -31,7 +33,8 @@ use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 use super::channels::{self, Connection};
 use super::spdy::{self, SpdyStream};
 use super::upgrade::{self, Transport};
-use super::{NodeProxy, NodeStream, node_of, truncated};
+use super::websocket::Encoding;
+use super::{NodeProxy, NodeStream, failure_of, node_of, truncated};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -40,8 +43,22 @@ const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-const OVER_WEBSOCKET: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
-const OVER_SPDY: [&str; 1] = ["v4.channel.k8s.io"];
+const OVER_WEBSOCKET: [&str; 8] = [
+    "v5.channel.k8s.io",
+    "v4.channel.k8s.io",
+    "v4.base64.channel.k8s.io",
+    "v3.channel.k8s.io",
+    "v2.channel.k8s.io",
+    "channel.k8s.io",
+    "base64.channel.k8s.io",
+    "",
+];
+const OVER_SPDY: [&str; 4] = [
+    "v4.channel.k8s.io",
+    "v3.channel.k8s.io",
+    "v2.channel.k8s.io",
+    "channel.k8s.io",
+];
 /// Nothing is said in a WebSocket before that. Up to 1.33, kubectl reads before it has made the streams
 /// that it reads for, and discards what is for one of them ("Unknown stream id 1, discarding message",
 /// kubernetes/kubernetes#131203): output that comes at once would be lost.
@@ -54,9 +71,9 @@ const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
 const PONG_INTERVAL: Duration = Duration::from_secs(20);
 const PONG_BYTES: usize = 64 << 10;
 /// How long a process may take to read the stdin that was in flight when its client closed.
-const STDIN_DRAIN_TIMEOUT: Duration = Duration::from_mins(5);
+pub(super) const STDIN_DRAIN_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// The streams a request asked for.
+/// The streams and the subprotocol that a request asked for.
 #[derive(Debug, Clone, Copy)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -67,10 +84,12 @@ struct Wanted {
     stdout: bool,
     stderr: bool,
     tty: bool,
+    version: u8,
+    encoding: Encoding,
 }
 
 impl Wanted {
-    fn of(target: &Target) -> Self {
+    fn of(target: &Target, protocol: &str) -> Self {
         let (stdin, stdout, stderr, tty) = match target {
             Target::Exec(exec) => (exec.stdin, exec.stdout, exec.stderr, exec.tty),
             Target::Attach(attach) => (attach.stdin, attach.stdout, attach.stderr, attach.tty),
@@ -83,7 +102,21 @@ impl Wanted {
             stdout,
             stderr,
             tty,
+            version: match protocol.as_bytes() {
+                [b'v', digit, ..] => digit - b'0',
+                _ => 1,
+            },
+            encoding: Encoding::of(protocol),
         }
+    }
+
+    /// What the error channel carries for the agent's final Status, or for its absence.
+    fn result(self, status: Option<Bytes>) -> Option<Bytes> {
+        let status = status.unwrap_or_else(no_result);
+        if self.version >= 4 {
+            return Some(status);
+        }
+        failure_of(&status).map(|failure| failure.message.into())
     }
 
     /// The channel on which an empty message tells the client that the stream is up.
@@ -115,7 +148,7 @@ pub(super) async fn serve(
             "cannot exec into a container in a completed pod; current phase is {phase}"
         )));
     }
-    let wanted = Wanted::of(&target);
+    let wanted = Wanted::of(&target, agreement.protocol);
     let upgrade = hyper::upgrade::on(&mut request);
     let stream = proxy.open(node, target).await?;
     // The connection outlives this response; it ends with the node's stream.
@@ -139,12 +172,12 @@ async fn over_websocket(mut connection: impl Connection, mut stream: NodeStream,
     let (sink, source) = socket.split();
     let output = async {
         tokio::time::sleep(CLIENT_STARTS).await;
-        to_client(sink, &mut stream.frames_in, wanted.first_output()).await;
+        to_client(sink, &mut stream.frames_in, wanted).await;
     };
     // The node's side decides when it is over; a client that leaves ends both.
     let closed_by_client = tokio::select! {
         () = output => false,
-        closed = to_node(source, &stream.frames_out) => closed,
+        closed = to_node(source, &stream.frames_out, wanted.encoding) => closed,
     };
     let node = async move {
         if closed_by_client && wanted.stdin && !wanted.tty {
@@ -171,12 +204,17 @@ async fn drain_stdin(mut stream: NodeStream) {
 async fn to_client(
     mut sink: SplitSink<WebSocketStream<impl Connection>, Message>,
     frames: &mut mpsc::Receiver<StreamFrame>,
-    first_output: u8,
+    wanted: Wanted,
 ) {
-    if sink.send(message(first_output, &[])).await.is_err() {
+    let message = |channel: u8, bytes: &[u8]| wanted.encoding.encode(channel, bytes);
+    if sink
+        .send(message(wanted.first_output(), &[]))
+        .await
+        .is_err()
+    {
         return;
     }
-    let mut finished = false;
+    let mut result = None;
     let (mut pong_at, mut since_pong) = (Instant::now() + PONG_INTERVAL, 0);
     loop {
         if since_pong >= PONG_BYTES || pong_at <= Instant::now() {
@@ -196,8 +234,8 @@ async fn to_client(
             }
             Some(Frame::Data(data)) => message(STDOUT, &data.data),
             Some(Frame::Status(status)) => {
-                finished = true;
-                message(ERROR, &status)
+                result = Some(status);
+                break;
             }
             _ => continue,
         };
@@ -205,11 +243,10 @@ async fn to_client(
         if sink.send(message).await.is_err() {
             return;
         }
-        if finished {
-            break;
-        }
     }
-    if !finished && sink.send(message(ERROR, &no_result())).await.is_err() {
+    if let Some(result) = wanted.result(result)
+        && sink.send(message(ERROR, &result)).await.is_err()
+    {
         return;
     }
     // kubectl takes a close without a code for a failure.
@@ -231,6 +268,7 @@ fn no_result() -> Bytes {
 async fn to_node(
     mut source: SplitStream<WebSocketStream<impl Connection>>,
     frames: &mpsc::Sender<StreamFrame>,
+    encoding: Encoding,
 ) -> bool {
     while let Some(Ok(message)) = source.next().await {
         let bytes = match message {
@@ -238,6 +276,10 @@ async fn to_node(
             Message::Text(text) => Bytes::from(text),
             Message::Close(_) => return true,
             Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => continue,
+        };
+        // Skipping a corrupt message would leave a gap in stdin.
+        let Ok(bytes) = encoding.decode(bytes) else {
+            return false;
         };
         let Some(frame) = frame(&bytes) else {
             continue;
@@ -248,18 +290,11 @@ async fn to_node(
 }
 
 /// Sends a frame to the node, or discards it if the process has exited.
-async fn forward(frames: &mpsc::Sender<StreamFrame>, frame: Frame) {
+pub(super) async fn forward(frames: &mpsc::Sender<StreamFrame>, frame: Frame) {
     let frame = StreamFrame { frame: Some(frame) };
     if frames.send(frame).await.is_err() {
         tracing::trace!("input after the end of the node's stream");
     }
-}
-
-fn message(channel: u8, bytes: &[u8]) -> Message {
-    let mut message = Vec::with_capacity(bytes.len() + 1);
-    message.push(channel);
-    message.extend_from_slice(bytes);
-    Message::Binary(Bytes::from(message))
 }
 
 /// The size of a terminal as clients send it.
@@ -279,7 +314,7 @@ fn resize(json: &[u8]) -> Option<Frame> {
     }))
 }
 
-fn stdin(data: Bytes) -> Frame {
+pub(super) fn stdin(data: Bytes) -> Frame {
     Frame::Data(StreamData {
         channel: Channel::Stdin.into(),
         data,
@@ -308,7 +343,7 @@ async fn spdy_session(connection: impl Connection, stream: NodeStream, wanted: W
     let session = async {
         let opened = tokio::time::timeout(STREAMS_TIMEOUT, Opened::collect(streams, wanted));
         if let Ok(Some(opened)) = opened.await {
-            opened.carry(stream).await;
+            opened.carry(stream, wanted).await;
         } else {
             tracing::debug!("a SPDY client did not open its streams");
         }
@@ -341,7 +376,7 @@ impl Opened {
                 && stdin.is_some() >= wanted.stdin
                 && stdout.is_some() >= wanted.stdout
                 && stderr.is_some() >= wanted.stderr
-                && resize.is_some() >= wanted.tty;
+                && resize.is_some() >= (wanted.tty && wanted.version >= 3);
             if complete {
                 return Some(Self {
                     error: error?,
@@ -365,7 +400,7 @@ impl Opened {
         }
     }
 
-    async fn carry(self, node: NodeStream) {
+    async fn carry(self, node: NodeStream, wanted: Wanted) {
         let NodeStream {
             frames_in,
             frames_out,
@@ -395,6 +430,7 @@ impl Opened {
             self.stdout.as_ref(),
             self.stderr.as_ref(),
             frames_in,
+            wanted,
         );
         tokio::select! {
             () = input => {}
@@ -410,10 +446,11 @@ async fn output(
     stdout: Option<&SpdyStream>,
     stderr: Option<&SpdyStream>,
     mut frames: mpsc::Receiver<StreamFrame>,
+    wanted: Wanted,
 ) {
     // client-go takes an empty error stream for success, even when the connection broke. Leading
     // whitespace leaves the final Status valid JSON and makes a missing one a decoding error.
-    if error.outgoing.send(Bytes::from_static(b" ")).await.is_err() {
+    if wanted.version >= 4 && error.outgoing.send(Bytes::from_static(b" ")).await.is_err() {
         return;
     }
     let mut result = None;
@@ -433,8 +470,10 @@ async fn output(
             return;
         }
     }
-    let result = result.unwrap_or_else(no_result);
-    let mut ended = error.outgoing.send(result).await;
+    let mut ended = match wanted.result(result) {
+        Some(result) => error.outgoing.send(result).await,
+        None => Ok(()),
+    };
     for stream in [Some(error), stdout, stderr].into_iter().flatten() {
         if ended.is_ok() {
             ended = stream.outgoing.finish().await;

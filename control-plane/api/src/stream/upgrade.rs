@@ -31,10 +31,19 @@ pub(super) enum Transport {
 #[derive(Debug)]
 pub(super) struct Agreement {
     pub(super) transport: Transport,
+    /// Empty if the client named none.
+    pub(super) protocol: &'static str,
     pub(super) response: Response<Body>,
 }
 
-/// Agrees on the best protocol both sides have.
+/// Whether the client asks for a WebSocket.
+pub(super) fn is_websocket(headers: &HeaderMap) -> bool {
+    headers
+        .get(UPGRADE)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+/// Agrees on the best protocol both sides have; an empty one matches a client that names none.
 pub(super) fn agree(
     headers: &HeaderMap,
     over_websocket: &[&'static str],
@@ -64,7 +73,7 @@ pub(super) fn agree(
         .collect();
     let protocol = served
         .iter()
-        .find(|protocol| offered.contains(protocol))
+        .find(|protocol| offered.contains(protocol) || (offered.is_empty() && protocol.is_empty()))
         .ok_or_else(|| {
             Status::new(
                 Reason::Forbidden,
@@ -79,7 +88,9 @@ pub(super) fn agree(
     let answer = response.headers_mut();
     answer.insert(UPGRADE, HeaderValue::from_static(upgrade));
     answer.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    answer.insert(header, HeaderValue::from_static(protocol));
+    if !protocol.is_empty() {
+        answer.insert(header, HeaderValue::from_static(protocol));
+    }
     if transport == Transport::WebSocket {
         let accept = headers
             .get(SEC_WEBSOCKET_KEY)
@@ -90,6 +101,7 @@ pub(super) fn agree(
     }
     Ok(Agreement {
         transport,
+        protocol,
         response,
     })
 }

@@ -61,35 +61,6 @@ async fn bodies_that_cannot_be_read() {
 }
 
 #[tokio::test]
-async fn kinds_that_are_missing_say_what_to_do_instead() {
-    let api = Api::start().await;
-    for (path, why) in [
-        (
-            "/apis/policy.networking.k8s.io/v1alpha1/adminnetworkpolicies",
-            "use a NetworkPolicy (networking.k8s.io/v1) in each namespace",
-        ),
-        (
-            "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
-            "CustomResourceDefinitions are not supported yet",
-        ),
-    ] {
-        let created = refused_json(&api, path, json!({"metadata": {"name": "x"}})).await;
-        // `kubectl apply` goes on to create what it does not find.
-        let found = api.get(&format!("{path}/x")).await.body;
-        for status in [created, found] {
-            assert_eq!(
-                (&status["code"], &status["reason"]),
-                (&json!(404), &json!("NotFound"))
-            );
-            assert!(
-                status["message"].as_str().unwrap().contains(why),
-                "{status}"
-            );
-        }
-    }
-}
-
-#[tokio::test]
 async fn unknown_fields() {
     let api = Api::start().await;
     let mut object = deployment("web");

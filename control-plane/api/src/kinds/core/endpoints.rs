@@ -16,6 +16,7 @@ use crate::table::{AGE, NAME, Printer, column, no_conditions};
 pub(crate) fn resource() -> Resource {
     Resource::of::<Endpoints>(EndpointsStrategy, &TABLE)
         .short_name("ep")
+        .deprecated("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice")
         .create_on_update()
 }
 

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Event;
-use pintle_kube_types::{ErrorList, FieldError, Object, Path};
+use pintle_kube_types::validation::invalid_each;
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
 use crate::registry::Resource;
-use crate::registry::strategy::{Change, Rules, Strategy};
+use crate::registry::strategy::{Change, Strategy};
 use crate::table::format::{name, object_number, object_text, or, parse_time, since};
 use crate::table::{Column, NAME, Printer, column, no_conditions, wide};
 
@@ -28,6 +29,7 @@ pub(crate) fn resource() -> Resource {
         .field("reportingComponent")
         .field("type")
         .field_at("source", "source.component", "")
+        .field_at("source", "reportingComponent", "")
 }
 
 struct EventStrategy;
@@ -35,47 +37,61 @@ struct EventStrategy;
 impl Strategy for EventStrategy {
     fn defaults(&self, _: &mut Map<String, Value>) {}
 
-    fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
-        RULES.validate(new, change, errors);
+    fn validate(&self, new: &Object, _: Change<'_>, errors: &mut ErrorList) {
+        validate(new, "reportingComponent", errors);
+    }
+
+    fn validate_name(&self, name: &str, _: bool) -> Vec<String> {
+        names::path_segment(name)
     }
 }
 
 /// How long an Event is kept (the API server's `--event-ttl`).
 const EVENT_TTL: Duration = Duration::from_hours(1);
 
-const RULES: Rules<Event> = Rules {
-    create: |new, errors| event(new, errors),
-    update: |new, _, errors| event(new, errors),
-    status: |_, _, _| {},
-};
-
-fn event(event: &Event, errors: &mut ErrorList) {
-    same_namespace(
-        event.metadata.namespace.as_deref(),
-        event.involved_object.namespace.as_deref(),
-        "involvedObject.namespace",
-        errors,
-    );
-}
-
-fn same_namespace(own: Option<&str>, involved: Option<&str>, field: &str, errors: &mut ErrorList) {
-    let (own, involved) = (own.unwrap_or(""), involved.unwrap_or(""));
-    // Events about objects outside of namespaces live in `default`.
-    let fits = if involved.is_empty() {
-        matches!(own, "default" | "kube-system" | "")
-    } else {
-        own == involved
+/// The rules of both API groups; `controller_field` is the group's name for `reportingComponent`.
+pub(crate) fn validate(event: &Object, controller_field: &str, errors: &mut ErrorList) {
+    let text = |field: &str| event.str_at(&[field]).unwrap_or_default();
+    let has_time = !text("eventTime").is_empty();
+    let involved = object_text(event, "/involvedObject/namespace");
+    let fits = match (involved, event.namespace().unwrap_or_default()) {
+        ("", own) => matches!(own, "" | "default") || (has_time && own == "kube-system"),
+        (_, own) => has_time || own == involved,
     };
     if !fits {
         errors.push(FieldError::invalid(
-            &Path::new(field),
+            &Path::new("involvedObject.namespace"),
             involved,
             "does not match event.namespace",
         ));
     }
+    if !has_time {
+        return;
+    }
+    let (path, controller) = (Path::new(controller_field), text("reportingComponent"));
+    if controller.is_empty() {
+        errors.push(FieldError::required(&path, ""));
+    }
+    invalid_each(errors, &path, controller, names::qualified_name(controller));
+    for (field, limit) in [
+        ("reportingInstance", 128),
+        ("action", 128),
+        ("reason", 128),
+        ("message", 1024),
+    ] {
+        if text(field).is_empty() && field != "message" {
+            errors.push(FieldError::required(&Path::new(field), ""));
+        } else if text(field).len() > limit {
+            errors.push(FieldError::invalid(
+                &Path::new(field),
+                "",
+                format!("can have at most {limit} characters"),
+            ));
+        }
+    }
 }
 
-static TABLE: Printer = Printer {
+pub(crate) static TABLE: Printer = Printer {
     columns: &[
         column("Last Seen", "string", "Time since it last happened."),
         column("Type", "string", "Normal or Warning."),

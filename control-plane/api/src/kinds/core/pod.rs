@@ -38,6 +38,7 @@ pub(crate) fn resource() -> Resource {
         .field("status.nominatedNodeName")
         .field_at("spec.hostNetwork", "spec.hostNetwork", "false")
         .with_status()
+        .with(super::proxy::to_pod())
         .with(Subresource::create(
             "binding",
             KindSchema::of::<Binding>(),
@@ -90,6 +91,10 @@ impl Strategy for PodStrategy {
         status::prepare_create(object);
     }
 
+    fn reset_by_subresources(&self) -> &'static [&'static [&'static str]] {
+        &[&["spec"], &["metadata", "ownerReferences"]]
+    }
+
     fn prepare_status(&self, new: &mut Object, old: &Object, _: Caller<'_>) {
         status::prepare_status(new, old);
     }
@@ -111,8 +116,14 @@ impl Connect for Stream {
         _: Option<&str>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let pod = attributes.read(context.storage())?.object()?;
         let subresource = attributes.subresource.as_deref().unwrap_or_default();
+        if subresource != "log" {
+            // A WebSocket upgrade is a GET, which read-only roles would allow.
+            let mut access = attributes.access();
+            access.verb = "create";
+            context.authorizers().check(&access).await?;
+        }
+        let pod = attributes.read(context.storage())?.object()?;
         stream::serve(&context.config().node_proxy, subresource, &pod, request).await
     }
 }

@@ -25,6 +25,7 @@ pub(crate) fn resource(pools: Pools) -> Resource {
         .category("all")
         .returns_deleted()
         .with_status()
+        .with(super::proxy::to_service())
         .field("spec.clusterIP")
         .field("spec.type")
 }
@@ -101,7 +102,7 @@ impl Strategy for ServiceStrategy {
         new: &mut Object,
         old: Option<&Object>,
     ) -> Result<Effects, Status> {
-        allocation::allocate(storage.store(), self.0, new, old)
+        allocation::allocate(storage, self.0, new, old)
     }
 
     fn release(&self, object: &Object) -> Effects {

@@ -16,6 +16,8 @@ const WANTED: Wanted = Wanted {
     stdout: true,
     stderr: false,
     tty: false,
+    version: 4,
+    encoding: Encoding::Binary,
 };
 
 /// A node that has sent all its output and, unless it was lost, the final status.
@@ -109,7 +111,10 @@ async fn stdin_reaches_a_slow_process_after_the_client_has_closed() {
     };
     let server = tokio::spawn(over_websocket(server, node, WANTED));
     let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
-    client.send(message(STDIN, CHUNK)).await.unwrap();
+    client
+        .send(Encoding::Binary.encode(STDIN, CHUNK))
+        .await
+        .unwrap();
     client.close(None).await.unwrap();
     for expected in [stdin(CHUNK.into()), Frame::Close(Channel::Stdin.into())] {
         tokio::time::sleep(PAUSE).await;

@@ -14,8 +14,9 @@ use pintle_store::{Compare, Op};
 use rand::Rng;
 use serde_json::{Value, json};
 
+use crate::kinds::networking::ip_address;
 use crate::storage::key;
-use crate::storage::persist::{Effects, store_failed};
+use crate::storage::persist::{Effects, Storage, store_failed};
 
 mod families;
 
@@ -352,7 +353,7 @@ pub(crate) fn release(service: &Object) -> Effects {
     let mut effects = Effects::default();
     effects
         .ops
-        .extend(ips.into_iter().map(|ip| Op::delete(key::service_ip(ip))));
+        .extend(ips.into_iter().flat_map(ip_keys).map(Op::delete));
     effects.ops.extend(
         numbers
             .into_iter()
@@ -364,12 +365,12 @@ pub(crate) fn release(service: &Object) -> Effects {
 /// Fills in the cluster IP and node ports a Service needs, and answers the conditions and
 /// writes by which it comes to own them.
 pub(crate) fn allocate(
-    store: &Datastore,
+    storage: &Storage,
     pools: Pools,
-
     new: &mut Object,
     old: Option<&Object>,
 ) -> Result<Effects, Status> {
+    let store = storage.store();
     let (old_ips, old_ports) = old.map(owned).unwrap_or_default();
     let owner = new.key();
     let invalid = |service: &Object, error: FieldError| {
@@ -401,7 +402,7 @@ pub(crate) fn allocate(
             let range = pools.of_family(family(*ip));
             let why = if !range.is_some_and(|range| range.contains(*ip)) {
                 "the provided network does not match the current range"
-            } else if taken(store, &key::service_ip(*ip))? {
+            } else if ip_taken(store, *ip)? {
                 "provided IP is already allocated"
             } else {
                 claim(&mut effects, key::service_ip(*ip), &owner);
@@ -445,8 +446,16 @@ pub(crate) fn allocate(
         }
     }
     let (new_ips, new_ports) = owned(new);
+    for ip in new_ips.difference(&old_ips) {
+        effects
+            .compares
+            .push(Compare::absent(ip_address::store_key(*ip)));
+        effects
+            .ops
+            .push(ip_address::put(*ip, &owner, storage.now()));
+    }
     for ip in old_ips.difference(&new_ips) {
-        effects.ops.push(Op::delete(key::service_ip(*ip)));
+        effects.ops.extend(ip_keys(*ip).map(Op::delete));
     }
     for port in old_ports.difference(&new_ports) {
         effects.ops.push(Op::delete(key::node_port(*port)));
@@ -506,10 +515,20 @@ fn taken(store: &Datastore, key: &[u8]) -> Result<bool, Status> {
     Ok(store.get(key).map_err(store_failed)?.is_some())
 }
 
+/// The keys of a ClusterIP's claim and of its IPAddress.
+fn ip_keys(ip: IpAddr) -> [bytes::Bytes; 2] {
+    [key::service_ip(ip), ip_address::store_key(ip)]
+}
+
+fn ip_taken(store: &Datastore, ip: IpAddr) -> Result<bool, Status> {
+    let [claim, object] = ip_keys(ip);
+    Ok(taken(store, &claim)? || taken(store, &object)?)
+}
+
 fn free_ip(store: &Datastore, range: ServiceRange) -> Result<IpAddr, Status> {
     let start = rand::rng().random_range(0..range.size);
     for ip in range.candidates(start) {
-        if !taken(store, &key::service_ip(ip))? {
+        if !ip_taken(store, ip)? {
             return Ok(ip);
         }
     }
