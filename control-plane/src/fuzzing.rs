@@ -71,6 +71,7 @@ fn patched(resource: &Resource, object: &Object, patch: &[u8]) {
             manager: "fuzz",
             api_version: config.api_version(),
             subresource: "",
+            ignored: &[],
             time: "2026-01-01T00:00:00Z",
         };
         drop(apply::apply(Some(object), &config, schema, &write, true));

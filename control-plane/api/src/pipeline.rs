@@ -23,9 +23,10 @@ use crate::storage::persist::Storage;
 mod apply;
 pub(crate) mod conform;
 pub(crate) mod delete;
+mod manager;
 mod prepare;
 mod read;
-mod scale;
+pub(crate) mod scale;
 pub(crate) mod write;
 
 pub(crate) use delete::Deletion;
@@ -79,9 +80,15 @@ impl Core {
         attributes: &'a Attributes,
         field_selector: &str,
     ) -> Result<Option<&'a Action>, Status> {
+        // Selecting one name requests that object, which `resourceNames` may allow.
+        let selector = pintle_kube_types::FieldSelector::parse(field_selector).ok();
+        let selected = selector
+            .as_ref()
+            .and_then(|fields| fields.required("metadata.name"));
         self.authorizers
             .check(&Access {
                 field_selector,
+                name: attributes.name.as_deref().or(selected),
                 ..attributes.access()
             })
             .await?;

@@ -1,4 +1,6 @@
 //! The in-process transport: a client's requests enter the pipeline without HTTP or authentication.
+//!
+//! Like informers, it returns objects without `managedFields`. An update that omits them keeps them.
 
 use std::sync::Arc;
 
@@ -44,7 +46,7 @@ impl InProcess {
 impl Transport for InProcess {
     async fn get(&self, request: Request<'_>) -> Result<Bytes, Status> {
         let attributes = self.attributes(&request, Verb::Get)?;
-        Ok(self.0.get(&attributes).await?.json())
+        Ok(self.0.get(&attributes).await?.json_unmanaged())
     }
 
     async fn list(
@@ -55,7 +57,7 @@ impl Transport for InProcess {
         let attributes = self.attributes(&request, Verb::List)?;
         let page = self.0.list(&attributes, &list_options(params)).await?;
         Ok((
-            Box::new(page.items.into_iter().map(|entry| entry.json())),
+            Box::new(page.items.into_iter().map(|entry| entry.json_unmanaged())),
             page.revision,
         ))
     }
@@ -86,7 +88,7 @@ impl Transport for InProcess {
         Ok(
             Fence::around(request.fence, self.0.create(&attributes, &options, object))
                 .await?
-                .json(),
+                .json_unmanaged(),
         )
     }
 
@@ -96,7 +98,7 @@ impl Transport for InProcess {
         Ok(
             Fence::around(request.fence, self.0.update(&attributes, &options, object))
                 .await?
-                .json(),
+                .json_unmanaged(),
         )
     }
 
@@ -114,7 +116,7 @@ impl Transport for InProcess {
             self.0.patch(&attributes, &options, kind, body.as_bytes()),
         )
         .await?
-        .json())
+        .json_unmanaged())
     }
 
     async fn delete(&self, request: Request<'_>, params: &DeleteParams) -> Result<(), Status> {
@@ -171,11 +173,16 @@ struct Watch(crate::storage::watch::ObjectWatch);
 #[async_trait]
 impl ObjectWatch for Watch {
     async fn next(&mut self) -> Option<Result<ObjectEvent, Status>> {
-        Some(self.0.next().await?.map(|event| ObjectEvent {
-            kind: event.kind,
-            revision: event.revision,
-            key: event.key().to_owned(),
-            object: event.object(),
+        Some(self.0.next().await?.map(|event| {
+            ObjectEvent {
+                kind: event.kind,
+                revision: event.revision,
+                key: event.key().to_owned(),
+                object: event
+                    .entry()
+                    .map(|entry| entry.json_unmanaged())
+                    .unwrap_or_default(),
+            }
         }))
     }
 }
@@ -205,13 +212,13 @@ fn delete_options(params: &DeleteParams) -> DeleteOptions {
     }
 }
 
-/// Fields are managed by who writes them: `system:node:a` is a `kubelet`, of another name the last
-/// part counts.
+/// Names the field manager as Kubernetes names the component; tools select fields by these names.
 fn options_of(attributes: &Attributes) -> WriteOptions {
-    let name = attributes.user.name.as_str();
-    let manager = match name.strip_prefix("system:node:") {
-        Some(_) => "kubelet",
-        None => name.rsplit(':').next().unwrap_or(name),
+    let manager = match attributes.user.name.as_str() {
+        "system:apiserver" => "kube-apiserver",
+        name if name.starts_with("system:node:") => "kubelet",
+        name if name.starts_with("system:serviceaccount:kube-system:") => "kube-controller-manager",
+        name => name.rsplit(':').next().unwrap_or(name),
     };
     WriteOptions {
         default_manager: manager.to_owned(),

@@ -24,6 +24,23 @@ pub fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(Value, Vec<St
     Ok((value, state.duplicates))
 }
 
+/// Turns floats without a fraction into integers, as Go does when it encodes untyped data again.
+pub fn whole_floats_to_integers(value: &mut Value) {
+    match value {
+        Value::Number(number) if number.is_f64() => {
+            let whole = number
+                .as_f64()
+                .and_then(|float| float.to_string().parse::<i64>().ok());
+            if let Some(whole) = whole {
+                *number = whole.into();
+            }
+        }
+        Value::Array(list) => list.iter_mut().for_each(whole_floats_to_integers),
+        Value::Object(map) => map.values_mut().for_each(whole_floats_to_integers),
+        _ => {}
+    }
+}
+
 /// Adds `[3]` to a path.
 fn push_index(path: &mut String, index: usize) {
     path.push('[');

@@ -27,6 +27,9 @@ pub enum PatchError {
     /// A JSON patch operation failed on this object.
     #[error("the server rejected our request due to an error in our request")]
     Operation(#[source] json_patch::PatchError),
+    /// A JSON patch operation is unknown or incomplete.
+    #[error("the server rejected our request due to an error in our request")]
+    Malformed(#[source] serde_json::Error),
     /// A JSON patch has more operations than allowed.
     #[error("The allowed maximum operations in a JSON patch is {limit}, got {actual}")]
     TooManyOperations {
@@ -95,7 +98,7 @@ impl PatchError {
     pub fn is_unprocessable(&self) -> bool {
         matches!(
             self,
-            Self::Operation(_) | Self::CopiedTooMuch { .. } | Self::TooDeep(_)
+            Self::Operation(_) | Self::Malformed(_) | Self::CopiedTooMuch { .. } | Self::TooDeep(_)
         )
     }
 

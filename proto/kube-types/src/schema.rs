@@ -17,9 +17,15 @@ mod keys;
 mod kind;
 mod normal;
 mod openapi;
+mod presence;
 
 pub use kind::KindSchema;
+pub use presence::Presence;
 pub use schemars::JsonSchema;
+
+/// The protobuf messages of the built-in types, one a line: `MESSAGE NUMBER:FIELD …`. `?FIELD` is a
+/// pointer to a scalar, and `=MESSAGE` is inlined in JSON.
+pub static PROTOBUF_FIELDS: &str = include_str!("schema/numbers.txt");
 
 /// The type of a value.
 #[derive(Clone, Debug, PartialEq)]
@@ -72,6 +78,8 @@ pub struct Field {
     pub schema: Arc<Schema>,
     /// Whether the API requires it.
     pub required: bool,
+    /// When a normalised object has it.
+    pub presence: Presence,
     /// How strategic merge patch treats it.
     pub patch: PatchStrategy,
     /// How server-side apply treats it, where it is a list.
@@ -188,10 +196,16 @@ pub fn prune(schema: &Schema, value: &mut Value) {
     normal::prune(schema, value);
 }
 
-/// Drops unknown fields, nulls and empty optional lists and maps, and writes quantities and times in
-/// their canonical form: what Kubernetes' decoding and encoding does to an object.
+/// Does what a round trip through Kubernetes' Go types does: [`normalise_partial`], and zero values are
+/// dropped or filled in by each field's [`Presence`].
 pub fn normalise(schema: &Schema, value: &mut Value) {
-    normal::normalise(schema, value);
+    normal::normalise(schema, value, true);
+}
+
+/// Drops unknown fields and nulls, and writes quantities, times and base64 in canonical form. For apply
+/// configurations, where a zero value differs from an absent field.
+pub fn normalise_partial(schema: &Schema, value: &mut Value) {
+    normal::normalise(schema, value, false);
 }
 
 /// `components.schemas` of one group and version for `/openapi/v3`, with descriptions and
@@ -464,6 +478,7 @@ mod tests {
                     "securityContext": {}, "containers": [],
                     "overhead": {"cpu": "1", "memory": "1500m"},
                 },
+                "status": {},
             })
         );
     }

@@ -23,7 +23,7 @@ use cargo_metadata::{Metadata, MetadataCommand, Package};
 use super::pointers::POINTERS;
 
 /// Where the table lies in the workspace.
-const TABLE: &str = "control-plane/api/src/request/protobuf/numbers.txt";
+const TABLE: &str = "proto/kube-types/src/schema/numbers.txt";
 
 /// The kinds that come in protobuf: those the API serves and those of their subresources.
 const ROOTS: &[&str] = &[

@@ -1,18 +1,14 @@
 //! Server-side apply: the client says which fields it wants, and owns them.
 
 use pintle_kube_types::patch::apply;
-use pintle_kube_types::patch::apply::Write;
 use pintle_kube_types::status::Status;
-use pintle_kube_types::{ErrorList, FieldError, GroupKind, Path};
 
 use super::conform::{check_name, conform};
+use super::manager::Manager;
 use super::write::Missing;
-use crate::clock::rfc3339;
 use crate::pipeline::Core;
 use crate::registry::Attributes;
 use crate::request::body;
-use crate::request::body::Encoding;
-use crate::request::options::WriteOptions;
 use crate::storage::stored::Stored;
 
 impl Core {
@@ -20,28 +16,12 @@ impl Core {
     pub(super) async fn apply(
         &self,
         attributes: &Attributes,
-        options: &WriteOptions,
+        manager: &Manager<'_>,
         configuration: &[u8],
     ) -> Result<Stored, Status> {
         let resource = &attributes.resource;
-        if options.field_manager.is_empty() {
-            return Err(Status::invalid(
-                &GroupKind::new("meta.k8s.io", "PatchOptions"),
-                "",
-                &ErrorList(vec![FieldError::required(
-                    &Path::new("fieldManager"),
-                    "is required for apply patch",
-                )]),
-            ));
-        }
-        let schema = resource.schema.get();
-        // JSON is YAML, but errors in it read better from its own parser.
-        let encoding = if configuration.trim_ascii_start().starts_with(b"{") {
-            Encoding::Json
-        } else {
-            Encoding::Yaml
-        };
-        let (value, duplicates) = body::decode(configuration, encoding, &|_| None)?;
+        let (schema, options) = (resource.schema.get(), manager.options);
+        let (value, duplicates) = body::decode_configuration(configuration)?;
         let (mut configuration, warnings) =
             conform(resource, value, duplicates, options.field_validation)?;
         // Only what is created has to say its name.
@@ -50,24 +30,21 @@ impl Core {
             configuration.set_name(attributes.name()?);
         }
         check_name(attributes, &mut configuration)?;
-        let time = rfc3339(self.clock().now());
-        let version = resource.api_version();
-        let write = Write {
-            manager: &options.field_manager,
-            api_version: &version,
-            subresource: attributes.subresource.as_deref().unwrap_or_default(),
-            time: &time,
-        };
         let missing = match attributes.subresource {
-            None => Missing::Apply,
+            None => Missing::Create,
             Some(_) => Missing::NotFound,
         };
-        self.mutate(attributes, options, missing, |live| {
+        self.mutate(attributes, manager, missing, |live| {
             if unnamed && live.is_none() {
                 return Err(Status::bad_request("name must be provided"));
             }
-            let mut new = apply::apply(live, &configuration, schema, &write, options.force)?;
-            resource.apply_defaults(&mut new);
+            let new = apply::apply(
+                live,
+                &configuration,
+                schema,
+                &manager.write(),
+                options.force,
+            )?;
             Ok((new, warnings.clone()))
         })
         .await

@@ -31,16 +31,26 @@ pub(crate) fn conform(
     check_kind(resource, &mut object)?;
 
     let value = object.into_value();
-    let mut report = schema::check(resource.schema.get(), &value);
+    let mut warnings = check_fields(&resource.schema, &value, duplicates, validation)?;
+    let object = Object::from_value(value).unwrap_or_default();
+    warnings.extend(resource.strategy.warnings(&object));
+    Ok((object, warnings))
+}
+
+/// Refuses wrong types, and handles unknown and duplicate fields as `validation` asks. Returns the warnings.
+pub(super) fn check_fields(
+    kind: &schema::KindSchema,
+    value: &Value,
+    duplicates: Vec<String>,
+    validation: FieldValidation,
+) -> Result<Vec<String>, Status> {
+    let mut report = schema::check(kind.get(), value);
     report.duplicate.extend(duplicates);
     if validation == FieldValidation::Ignore {
         report.unknown.clear();
         report.duplicate.clear();
     }
-    let mut warnings = report.into_result(&gvk, validation == FieldValidation::Strict)?;
-    let object = Object::from_value(value).unwrap_or_default();
-    warnings.extend(resource.strategy.warnings(&object));
-    Ok((normalise(resource, object), warnings))
+    report.into_result(&kind.gvk, validation == FieldValidation::Strict)
 }
 
 /// Makes what came of a patch an object of the resource's kind. Where it does not fit, the 422 shows
@@ -70,15 +80,37 @@ pub(crate) fn conform_patched(
     let mut object = Object::from_value(patched).unwrap_or_default();
     check_kind(resource, &mut object)?;
     warnings.extend(resource.strategy.warnings(&object));
-    Ok((normalise(resource, object), warnings))
+    Ok((object, warnings))
 }
 
 /// What decoding into Go's types and encoding again does to an object: unknown fields and
-/// nulls go, quantities become canonical.
+/// zero values go, quantities become canonical.
 pub(crate) fn normalise(resource: &Resource, object: Object) -> Object {
     let mut value = object.into_value();
     schema::normalise(resource.schema.get(), &mut value);
     Object::from_value(value).unwrap_or_default()
+}
+
+/// The normalised and defaulted object. An update compares the stored object in this form too, so that
+/// the form in which an earlier release stored it is not a change.
+pub(super) fn canonical(resource: &Resource, object: Object) -> Object {
+    let mut object = normalise(resource, object);
+    resource.apply_defaults(&mut object);
+    object
+}
+
+/// Gives the unchanged fields of the spec their stored form again. During a rolling upgrade, the
+/// controllers of 0.1.0 would take a normalised template for a new one.
+pub(super) fn restore_unchanged(new: &mut Object, old: &Object, stored_spec: Option<Value>) {
+    if let (Some(Value::Object(new)), Some(old), Some(Value::Object(stored))) =
+        (new.0.get_mut("spec"), old.0.get("spec"), stored_spec)
+    {
+        for (name, value) in stored {
+            if new.get(&name) == old.get(&name) {
+                new.insert(name, value);
+            }
+        }
+    }
 }
 
 /// Fills in kind and version, or refuses others than the resource's.

@@ -1,20 +1,50 @@
 //! The `scale` subresource: the replicas of a workload as `autoscaling/v1` Scale.
 
+use std::sync::LazyLock;
+
+use k8s_openapi::api::autoscaling::v1::Scale;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::defaults::default;
+use pintle_kube_types::object::object_entry;
+use pintle_kube_types::patch::apply::{self, ApplyError};
+use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::status::Status;
-use pintle_kube_types::{
-    ErrorList, FieldError, GroupKind, GroupVersionKind, LabelSelector, Object, Path, schema,
-};
+use pintle_kube_types::{ErrorList, FieldError, GroupKind, LabelSelector, Object, Path, schema};
 use serde_json::{Value, json};
 
-use super::conform::check_name;
+use super::conform::{check_fields, check_name};
+use super::manager::Manager;
 use super::write::{Missing, ParsedPatch};
 use crate::pipeline::Core;
+use crate::registry::strategy::keep_metadata;
 use crate::registry::{Attributes, ScalePaths};
-use crate::request::options::{PatchKind, WriteOptions, json_type};
+use crate::request::body;
+use crate::request::options::{PatchKind, WriteOptions};
 use crate::storage::stored::Stored;
+use crate::table::format::{age, name, object_number};
+use crate::table::{AGE, NAME, Printer, column, no_conditions};
 
-const SCALE: GroupVersionKind = GroupVersionKind::of("autoscaling", "v1", "Scale");
+static SCALE: LazyLock<KindSchema> = LazyLock::new(KindSchema::of::<Scale>);
+const REPLICAS: &[&str] = &["spec", "replicas"];
+
+/// The table of a Scale.
+pub(crate) static TABLE: &Printer = &Printer {
+    columns: &[
+        NAME,
+        column("Desired", "integer", "Desired replicas."),
+        column("Available", "integer", "Observed replicas."),
+        AGE,
+    ],
+    cells: |scale, now| {
+        vec![
+            name(scale),
+            object_number(scale, "/spec/replicas").into(),
+            object_number(scale, "/status/replicas").into(),
+            age(scale, now),
+        ]
+    },
+    conditions: no_conditions,
+};
 
 /// A workload's scale; the resourceVersion is the workload's.
 pub(super) fn view(paths: &ScalePaths, workload: &Object) -> Object {
@@ -34,15 +64,13 @@ pub(super) fn view(paths: &ScalePaths, workload: &Object) -> Object {
     let selector = at(&paths.selector)
         .and_then(selector_text)
         .unwrap_or_default();
-    let count = |path: &str| at(path).cloned().unwrap_or(json!(0));
-    let mut scale = Object::of_kind(&SCALE);
-    scale
-        .0
-        .insert("metadata".to_owned(), Value::Object(metadata));
-    scale.set_path(&["spec", "replicas"], count(&paths.spec_replicas));
-    scale.set_path(&["status", "replicas"], count(&paths.status_replicas));
-    scale.set_path(&["status", "selector"], json!(selector));
-    scale
+    let mut scale = json!({
+        "apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": metadata,
+        "spec": {"replicas": at(&paths.spec_replicas)},
+        "status": {"replicas": at(&paths.status_replicas), "selector": selector},
+    });
+    schema::normalise(SCALE.get(), &mut scale);
+    Object::from_value(scale).unwrap_or_default()
 }
 
 fn segments(path: &str) -> Vec<&str> {
@@ -72,8 +100,12 @@ impl Core {
         options: &WriteOptions,
         scale: &Object,
     ) -> Result<Stored, Status> {
-        self.scale(paths, attributes, options, |_| Ok(scale.clone()))
-            .await
+        let manager = self.manager(attributes, options, None)?;
+        let (scale, warnings) = conform(attributes, options, scale.to_value(), Vec::new())?;
+        self.scale(paths, attributes, &manager, |old| {
+            Ok((scaled(paths, old, &scale), warnings.clone()))
+        })
+        .await
     }
 
     pub(super) async fn patch_scale(
@@ -84,14 +116,28 @@ impl Core {
         kind: PatchKind,
         body: &[u8],
     ) -> Result<Stored, Status> {
+        let manager = self.manager(attributes, options, Some(kind))?;
+        if kind == PatchKind::Apply {
+            let (mut value, duplicates) = body::decode_configuration(body)?;
+            if let Value::Object(root) = &mut value {
+                default(object_entry(root, "metadata"), "name", attributes.name()?);
+            }
+            let (scale, warnings) = conform(attributes, options, value, duplicates)?;
+            let schema = attributes.resource.schema.get();
+            return self
+                .scale(paths, attributes, &manager, |old| {
+                    Ok((
+                        applied(paths, schema, &manager, old, &scale)?,
+                        warnings.clone(),
+                    ))
+                })
+                .await;
+        }
         let patch = ParsedPatch::parse(kind, body)?;
-        self.scale(paths, attributes, options, |scale| {
-            let value = patch.apply(
-                &schema::of::<k8s_openapi::api::autoscaling::v1::Scale>(),
-                &scale.to_value(),
-            )?;
-            Object::from_value(value)
-                .ok_or_else(|| Status::bad_request("the patched Scale is no object"))
+        self.scale(paths, attributes, &manager, |old| {
+            let value = patch.apply(SCALE.get(), &view(paths, old).into_value())?;
+            let (scale, warnings) = conform(attributes, options, value, Vec::new())?;
+            Ok((scaled(paths, old, &scale), warnings))
         })
         .await
     }
@@ -100,24 +146,16 @@ impl Core {
         &self,
         paths: &ScalePaths,
         attributes: &Attributes,
-        options: &WriteOptions,
-        make: impl Fn(&Object) -> Result<Object, Status> + Send + Sync,
+        manager: &Manager<'_>,
+        make: impl Fn(&Object) -> Result<(Object, Vec<String>), Status> + Send + Sync,
     ) -> Result<Stored, Status> {
-        let name = attributes.name()?;
         let workload = Attributes {
             subresource: None,
             ..attributes.clone()
         };
         let stored = self
-            .mutate(&workload, options, Missing::NotFound, |old| {
-                let old = old.cloned().unwrap_or_default();
-                let mut scale = make(&view(paths, &old))?;
-                check_name(attributes, &mut scale)?;
-                let replicas = replicas(name, &scale)?;
-                let mut new = old;
-                new.set_path(&segments(&paths.spec_replicas), json!(replicas));
-                new.set_resource_version(scale.resource_version());
-                Ok((new, Vec::new()))
+            .mutate(&workload, manager, Missing::NotFound, |old| {
+                make(old.unwrap_or(&Object::default()))
             })
             .await?;
         Ok(
@@ -127,31 +165,84 @@ impl Core {
     }
 }
 
-fn replicas(name: &str, scale: &Object) -> Result<i32, Status> {
-    let given = scale.get_path(&["spec", "replicas"]);
-    let path = Path::new("spec").child("replicas");
-    let refused = |error: FieldError| {
-        Status::invalid(
-            &GroupKind::new("autoscaling", "Scale"),
-            name,
-            &ErrorList(vec![error]),
-        )
-    };
-    match given {
-        None | Some(Value::Null) => Ok(0),
-        Some(value) => match value.as_i64().and_then(|count| i32::try_from(count).ok()) {
-            Some(count) if count >= 0 => Ok(count),
-            Some(_) => Err(refused(FieldError::invalid(
-                &path,
-                value,
-                "must be greater than or equal to 0",
-            ))),
-            None => Err(Status::bad_request(format!(
-                "Scale in version \"v1\" cannot be handled as a Scale: json: cannot unmarshal {} into Go struct field ScaleSpec.spec.replicas of type int32",
-                json_type(value),
-            ))),
-        },
+/// Checks and validates a Scale; returns it with the warnings.
+fn conform(
+    attributes: &Attributes,
+    options: &WriteOptions,
+    value: Value,
+    duplicates: Vec<String>,
+) -> Result<(Object, Vec<String>), Status> {
+    if let Some(kind) = value["kind"]
+        .as_str()
+        .filter(|kind| !matches!(*kind, "" | "Scale"))
+    {
+        return Err(Status::bad_request(format!(
+            "invalid kind {kind:?}: expected Scale"
+        )));
     }
+    let warnings = check_fields(&SCALE, &value, duplicates, options.field_validation)?;
+    let mut scale = Object::from_value(value).unwrap_or_default();
+    check_name(attributes, &mut scale)?;
+    let replicas = object_number(&scale, "/spec/replicas");
+    if replicas < 0 {
+        let error = FieldError::invalid(
+            &Path::new("spec").child("replicas"),
+            replicas,
+            "must be greater than or equal to 0",
+        );
+        return Err(Status::invalid(
+            &GroupKind::new("autoscaling", "Scale"),
+            attributes.name()?,
+            &ErrorList(vec![error]),
+        ));
+    }
+    Ok((scale, warnings))
+}
+
+/// The workload with the replica count and the preconditions of a Scale.
+fn scaled(paths: &ScalePaths, workload: &Object, scale: &Object) -> Object {
+    let mut new = workload.clone();
+    new.set_path(
+        &segments(&paths.spec_replicas),
+        object_number(scale, "/spec/replicas").into(),
+    );
+    new.set_resource_version(scale.resource_version());
+    new.set_uid(scale.uid());
+    new
+}
+
+/// Applies a Scale as a configuration of its workload, whose managers share the replica count.
+fn applied(
+    paths: &ScalePaths,
+    schema: &schema::Schema,
+    manager: &Manager<'_>,
+    workload: &Object,
+    scale: &Object,
+) -> Result<Object, ApplyError> {
+    let (path, write) = (segments(&paths.spec_replicas), manager.write());
+    let mut configuration = Object::default();
+    if let Some(replicas) = scale.get_path(REPLICAS) {
+        configuration.set_path(&path, replicas.clone());
+    }
+    let mut result = apply::apply(
+        Some(workload),
+        &configuration,
+        schema,
+        &write,
+        manager.options.force,
+    );
+    if let Err(ApplyError::Conflicts(conflicts)) = &mut result {
+        for conflict in conflicts {
+            if let Some(owner) = conflict.manager.strip_suffix(write.api_version) {
+                conflict.manager = format!("{owner}autoscaling/v1");
+            }
+        }
+    }
+    let result = result?;
+    let mut new = scaled(paths, workload, scale);
+    new.set_path(&path, result.get_path(&path).cloned().unwrap_or(json!(0)));
+    keep_metadata(&mut new, &result, "managedFields");
+    Ok(new)
 }
 
 #[cfg(test)]

@@ -74,6 +74,11 @@ pub trait Strategy: Send + Sync {
     /// Restores what a status update may not change, other than the spec.
     fn prepare_status(&self, new: &mut Object, old: &Object, caller: Caller<'_>) {}
 
+    /// The paths that `status` and subresources like it restore; a manager cannot own them through these.
+    fn reset_by_subresources(&self) -> &'static [&'static [&'static str]] {
+        &[&["spec"]]
+    }
+
     /// Whether an update increments the generation.
     fn is_new_generation(&self, new: &Object, old: &Object) -> bool {
         new.0.get("spec") != old.0.get("spec")

@@ -136,15 +136,29 @@ pub fn decode(
             let options = serde_saphyr::options! {
                 duplicate_keys: serde_saphyr::DuplicateKeyPolicy::PassThrough,
                 with_snippet: false,
+                legacy_octal_numbers: true,
             };
             serde_saphyr::with_deserializer_from_slice_with_options(bytes, options, |yaml| {
                 json::read(yaml)
+            })
+            .map(|(mut value, duplicates)| {
+                json::whole_floats_to_integers(&mut value);
+                (value, duplicates)
             })
             .map_err(|error| {
                 Status::bad_request(format!("error converting YAML to JSON: yaml: {error}"))
             })
         }
     }
+}
+
+/// Decodes the body of a server-side apply, which is YAML. Most clients send JSON, which parses faster.
+pub fn decode_configuration(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
+    let Ok((mut value, duplicates)) = json::parse(bytes) else {
+        return decode(bytes, Encoding::Yaml, &|_| None);
+    };
+    json::whole_floats_to_integers(&mut value);
+    Ok((value, duplicates))
 }
 
 #[cfg(test)]

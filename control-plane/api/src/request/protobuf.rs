@@ -3,7 +3,7 @@
 //!
 //! An envelope (`k8s\0`, then the kind and the bytes of the object) holds one message per
 //! object. The kind's [`Schema`] says what an object looks like; the one thing it does not know
-//! is under which number a field is encoded. That is in `protobuf/numbers.txt`, a message a
+//! is under which number a field is encoded. That is in [`schema::PROTOBUF_FIELDS`], a message a
 //! line, which `cargo xtask codegen` makes:
 //!
 //! ```text
@@ -89,7 +89,7 @@ enum Entry {
 type Entries = HashMap<u64, Entry>;
 
 static MESSAGES: LazyLock<HashMap<&'static str, Entries>> = LazyLock::new(|| {
-    include_str!("protobuf/numbers.txt")
+    schema::PROTOBUF_FIELDS
         .lines()
         .filter(|line| !line.starts_with('#'))
         .filter_map(|line| {

@@ -97,6 +97,11 @@ impl Entry {
         self.value.json(self.revision)
     }
 
+    /// As [`json`](Self::json), without `managedFields`.
+    pub fn json_unmanaged(&self) -> Bytes {
+        self.value.json_unmanaged(self.revision)
+    }
+
     /// Decodes the object, with its resourceVersion.
     pub fn object_with_version(&self) -> Result<Object, Status> {
         let mut object = self
@@ -121,7 +126,7 @@ impl Entry {
     }
 
     fn select(&self, fields: &[SelectableField]) -> Selectable {
-        match self.value.object() {
+        match Object::from_slice(&self.json_unmanaged()) {
             Ok(object) => Selectable {
                 labels: object
                     .labels()

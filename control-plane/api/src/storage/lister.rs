@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::hub::{Change, Cursor};
-use crate::storage::hub::{Entry, Hub};
+use crate::storage::hub::{Entry, Hub, Snapshot};
 use crate::storage::key;
 use crate::storage::persist::{Current, Storage, store_failed};
 
@@ -58,17 +58,51 @@ impl Lister {
 
     /// The objects of one namespace or of all, from the watch cache.
     pub fn list(&self, group: &str, plural: &str, namespace: Option<&str>) -> Vec<Arc<Entry>> {
+        self.snapshot(group, plural, namespace).entries
+    }
+
+    /// As [`list`](Self::list), decoded.
+    pub fn list_decoded(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Object>, Status> {
+        let entries = self.list(group, plural, namespace).into_iter();
+        entries.map(|entry| entry.object_with_version()).collect()
+    }
+
+    /// As [`list`](Self::list), with the revision of the watch cache.
+    pub fn snapshot(&self, group: &str, plural: &str, namespace: Option<&str>) -> Snapshot {
         let prefix = key::resource(group, plural);
         self.storage
             .hub()
             .resource(&prefix)
             .snapshot(&key::scope(&prefix, namespace))
-            .entries
     }
 
     /// Waits until [`list`](Self::list) reflects every write acknowledged before the call.
     pub async fn catch_up(&self) -> Result<(), Status> {
         self.storage.catch_up().await
+    }
+
+    /// Waits until [`list`](Self::list) reflects this server's store; needs no quorum.
+    pub async fn catch_up_locally(&self) -> Result<(), Status> {
+        self.storage.wait_for(self.storage.store().revision()).await
+    }
+
+    /// A cluster-scoped object. `None` is confirmed by a linearizable read.
+    pub async fn get_or_catch_up(
+        &self,
+        group: &str,
+        plural: &str,
+        name: &str,
+    ) -> Result<Option<Object>, Status> {
+        if let Some(object) = self.get(group, plural, None, name)? {
+            return Ok(Some(object));
+        }
+        self.catch_up().await?;
+        self.get(group, plural, None, name)
     }
 
     /// The shared informer of a kind: decoded and indexed, but it may lag behind the watch cache.
@@ -119,7 +153,7 @@ impl Feed for HubFeed {
                         let entry = event.entry();
                         (
                             entry.object_key().into(),
-                            (!event.deleted).then(|| entry.json()),
+                            (!event.deleted).then(|| entry.json_unmanaged()),
                         )
                     });
                     return Some(Batch {
@@ -135,7 +169,7 @@ impl Feed for HubFeed {
         let changes = snapshot
             .entries
             .into_iter()
-            .map(|entry| (entry.object_key().into(), Some(entry.json())));
+            .map(|entry| (entry.object_key().into(), Some(entry.json_unmanaged())));
         Some(Batch {
             relist: true,
             changes: Box::new(changes),

@@ -58,6 +58,14 @@ impl Stored {
         }
     }
 
+    /// As [`json`](Self::json), without the `managedFields` of a stored object.
+    pub(crate) fn json_unmanaged(&self) -> Bytes {
+        match self.revision {
+            0 => self.json(),
+            revision => self.value.json_unmanaged(revision),
+        }
+    }
+
     pub(crate) fn revision(&self) -> u64 {
         self.revision
     }

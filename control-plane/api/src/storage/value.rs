@@ -9,13 +9,17 @@
 //! │ 0x01   │ offset u32 LE │ {"kind":"Pod","apiVersion":"v1","metadata":{▲"name":…},… │
 //! └────────┴───────────────┴──────────────────────────────────────────────────────────┘
 //! ```
+//!
+//! `managedFields` comes first in the metadata, so that readers that do not need it can skip it.
 
 use bytes::Bytes;
 use pintle_kube_types::object::{Object, ObjectError};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 const FORMAT: u8 = 1;
 const HEADER: usize = 5;
+const MANAGED_FIELDS: &str = "managedFields";
 
 /// Why a stored value cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -47,8 +51,11 @@ impl Encoded {
         let offset = out.len() - HEADER;
         let mut first = true;
         if let Some(metadata) = object.metadata() {
+            if let Some(entries) = metadata.get(MANAGED_FIELDS) {
+                write_field(&mut out, &mut first, MANAGED_FIELDS, entries);
+            }
             for (name, value) in metadata {
-                if name != "resourceVersion" {
+                if name != "resourceVersion" && name != MANAGED_FIELDS {
                     write_field(&mut out, &mut first, name, value);
                 }
             }
@@ -102,17 +109,21 @@ impl Encoded {
 
     /// Appends the object's JSON with the given resourceVersion.
     pub fn write_json(&self, revision: u64, out: &mut Vec<u8>) {
-        let json = &self.bytes[HEADER..];
-        let (head, tail) = json.split_at(self.offset());
-        out.reserve(json.len() + 42);
-        out.extend_from_slice(head);
-        out.extend_from_slice(b"\"resourceVersion\":\"");
-        out.extend_from_slice(revision.to_string().as_bytes());
-        out.push(b'"');
-        if tail.first() != Some(&b'}') {
-            out.push(b',');
-        }
-        out.extend_from_slice(tail);
+        let (head, tail) = self.bytes[HEADER..].split_at(self.offset());
+        splice(head, revision, tail, out);
+    }
+
+    /// As [`json`](Self::json), without `managedFields`.
+    pub fn json_unmanaged(&self, revision: u64) -> Bytes {
+        let (head, tail) = self.bytes[HEADER..].split_at(self.offset());
+        let mut out = Vec::new();
+        splice(
+            head,
+            revision,
+            skip_managed_fields(tail).unwrap_or(tail),
+            &mut out,
+        );
+        out.into()
     }
 
     /// The object's JSON without a resourceVersion.
@@ -131,6 +142,26 @@ impl Encoded {
     pub fn object(&self) -> Result<Object, ValueError> {
         Object::from_slice(&self.bytes[HEADER..]).map_err(ValueError::Json)
     }
+}
+
+fn splice(head: &[u8], revision: u64, tail: &[u8], out: &mut Vec<u8>) {
+    out.reserve(head.len() + tail.len() + 42);
+    out.extend_from_slice(head);
+    out.extend_from_slice(b"\"resourceVersion\":\"");
+    out.extend_from_slice(revision.to_string().as_bytes());
+    out.push(b'"');
+    if tail.first() != Some(&b'}') {
+        out.push(b',');
+    }
+    out.extend_from_slice(tail);
+}
+
+fn skip_managed_fields(metadata: &[u8]) -> Option<&[u8]> {
+    let entries = metadata.strip_prefix(b"\"managedFields\":")?;
+    let mut values = serde_json::Deserializer::from_slice(entries).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    let rest = &entries[values.byte_offset()..];
+    Some(rest.strip_prefix(b",").unwrap_or(rest))
 }
 
 fn write_field(out: &mut Vec<u8>, first: &mut bool, name: &str, value: &Value) {

@@ -48,6 +48,7 @@ async fn the_deepest_accepted_object_can_be_listed() {
     ] {
         for (levels, code) in [(MAX_DEPTH, 200), (MAX_DEPTH + 1, 422), (126, 422)] {
             let mut object = api.create(CONFIG_MAPS, config_map("deep")).await;
+            let before = depth::of_value(&object);
             let managed = json!([{
                 "manager": "m", "operation": "Apply", "apiVersion": "v1",
                 "fieldsType": "FieldsV1", "fieldsV1": nested("f:a", levels - 4),
@@ -61,7 +62,7 @@ async fn the_deepest_accepted_object_can_be_listed() {
             };
             assert_eq!(answer.code, code, "{kind}, {levels}: {}", answer.body);
             let listed = api.get(CONFIG_MAPS).await.body;
-            let stored = if code == 200 { MAX_DEPTH } else { 2 };
+            let stored = if code == 200 { MAX_DEPTH } else { before };
             assert_eq!(depth::of_value(&listed["items"][0]), stored, "{kind}");
             assert_eq!(api.delete(OBJECT).await.code, 200);
         }

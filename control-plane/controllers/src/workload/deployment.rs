@@ -21,9 +21,9 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner, pods, selector};
 
 mod revision;
-mod rolling;
+pub(super) mod rolling;
 mod status;
-mod template;
+pub(crate) mod template;
 
 pub(crate) use rolling::scaled;
 
@@ -678,9 +678,10 @@ fn classify(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Sets {
             .zip(has)
             .is_some_and(|(wanted, has)| template::equal(wanted, has))
     };
-    let new = owned
-        .iter()
-        .position(is_new)
+    // 0.1.0 made a replica set for each spelling of one template: the highest revision has the pods.
+    let new = (0..owned.len())
+        .filter(|index| is_new(&owned[*index]))
+        .min_by_key(|index| std::cmp::Reverse(revision::revision_of(&owned[*index].metadata)))
         .map(|index| owned.remove(index));
     Sets { new, old: owned }
 }

@@ -1,16 +1,20 @@
 //! Server-side apply, `application/apply-patch+yaml`: who owns which field.
 //!
 //! [`apply`] merges a manager's configuration into an object and takes away what the manager no longer
-//! wants; [`track_update`] records who changed what in every other write. Both keep
+//! wants; [`ManagedFields`] records who changed what in every other write. Both keep
 //! `metadata.managedFields`; the semantics are those of `structured-merge-diff`. The time is handed in.
 
 use serde_json::{Map, Value, json};
 
-use super::fieldset::FieldSet;
+use super::fieldset::{Element, FieldSet};
 use super::typed::{self, Place};
 use crate::object::Object;
-use crate::schema::{Schema, normalise};
+use crate::schema::{Schema, normalise, normalise_partial};
 use crate::status::{Cause, Status};
+
+mod managed;
+
+pub use managed::ManagedFields;
 
 /// Writers of an object that existed before anything was applied to it.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
@@ -32,6 +36,8 @@ pub struct Write<'a> {
     pub subresource: &'a str,
     /// Now, as `metav1.Time`.
     pub time: &'a str,
+    /// Paths that this endpoint resets, so that the manager does not come to own them.
+    pub ignored: &'a [&'a [&'a str]],
 }
 
 /// A field another manager owns.
@@ -226,69 +232,48 @@ fn owners(object: &Object) -> Option<Vec<Owner>> {
         .collect::<Option<Vec<_>>>()
 }
 
-fn set_owners(object: &mut Object, mut owners: Vec<Owner>) {
-    owners.retain(|o| !o.fields.is_empty());
-    owners.sort_by(|a, b| {
-        (
-            a.operation,
-            &a.time,
-            &a.manager,
-            &a.api_version,
-            &a.subresource,
-        )
-            .cmp(&(
-                b.operation,
-                &b.time,
-                &b.manager,
-                &b.api_version,
-                &b.subresource,
-            ))
-    });
-    if owners.is_empty() {
-        object.remove_path(&["metadata", "managedFields"]);
-        return;
-    }
-    let entries: Vec<Value> = owners.iter().map(Owner::encode).collect();
-    object
-        .metadata_mut()
-        .insert("managedFields".to_owned(), entries.into());
-}
+/// Fields without an owner: those that identify an object or are set by the system.
+const SYSTEM: &[&[&str]] = &[
+    &["apiVersion"],
+    &["kind"],
+    &["metadata", "name"],
+    &["metadata", "namespace"],
+    &["metadata", "creationTimestamp"],
+    &["metadata", "selfLink"],
+    &["metadata", "uid"],
+    &["metadata", "generation"],
+    &["metadata", "managedFields"],
+    &["metadata", "resourceVersion"],
+];
+const STATUS: &[&[&str]] = &[&["status"]];
 
-/// Fields nobody owns: those that identify an object or are set by the system.
-fn nobodys(subresource: &str) -> FieldSet {
-    const SYSTEM: &[&[&str]] = &[
-        &["apiVersion"],
-        &["kind"],
-        &["metadata", "name"],
-        &["metadata", "namespace"],
-        &["metadata", "creationTimestamp"],
-        &["metadata", "selfLink"],
-        &["metadata", "uid"],
-        &["metadata", "generation"],
-        &["metadata", "managedFields"],
-        &["metadata", "resourceVersion"],
-    ];
-    let mut set = FieldSet::of_fields(SYSTEM);
-    // Each end point leaves the fields of the other alone.
-    let other: &[&[&str]] = if subresource == "status" {
-        &[&["spec"], &["metadata", "labels"]]
-    } else {
-        &[&["status"]]
-    };
-    set = set.union(&FieldSet::of_fields(other));
+/// The part of a set that a manager can own.
+fn owned(mut set: FieldSet, ignored: &[&[&str]]) -> FieldSet {
+    if let Some(metadata) = set.children.get_mut(&Element::Field("metadata".to_owned())) {
+        metadata.member = false;
+    }
+    for path in SYSTEM {
+        set.remove_field(path);
+    }
+    for path in ignored {
+        set.remove_field(path);
+    }
     set
 }
 
-fn owned(set: &FieldSet, subresource: &str) -> FieldSet {
-    let mut set = set.recursive_difference(&nobodys(subresource));
-    // Metadata itself belongs to nobody either, but what is in it may.
-    if let Some(metadata) = set
-        .children
-        .get_mut(&super::fieldset::Element::Field("metadata".to_owned()))
-    {
-        metadata.member = false;
+fn owned_changes(all: typed::Comparison, ignored: &[&[&str]]) -> typed::Comparison {
+    typed::Comparison {
+        added: owned(all.added, ignored),
+        modified: owned(all.modified, ignored),
+        removed: owned(all.removed, ignored),
     }
-    set.difference(&FieldSet::new())
+}
+
+/// The zero value of a kind, to which a create is compared.
+fn zero_object(schema: &Schema) -> Value {
+    let mut zero = json!({});
+    normalise(schema, &mut zero);
+    zero
 }
 
 /// The object as far as managers are concerned.
@@ -347,7 +332,10 @@ fn prune(place: Place<'_>, merged: &Value, owners: &[Owner], last: Option<&Field
     let kept = typed::field_set(place, &pruned).with_parents();
     let managed = owners
         .iter()
-        .fold(nobodys(""), |set, owner| set.union(&owner.fields))
+        .fold(
+            FieldSet::of_fields(&[SYSTEM, STATUS].concat()),
+            |set, owner| set.union(&owner.fields),
+        )
         .with_parents();
     let unwanted = all.difference(&kept).difference(&managed);
     let pruned = typed::remove(place, merged, &unwanted).unwrap_or_else(empty);
@@ -384,7 +372,9 @@ pub fn apply(
         }
         (result, _) => result?,
     };
-    if write.manager == KUBECTL && live.is_some_and(|live| live.annotation(LAST_APPLIED).is_some())
+    if write.manager == KUBECTL
+        && write.subresource.is_empty()
+        && live.is_some_and(|live| live.annotation(LAST_APPLIED).is_some())
     {
         let mut text = config.clone();
         text.remove_path(&["metadata", "annotations", LAST_APPLIED]);
@@ -407,7 +397,7 @@ fn apply_once(
     }
     let place = Place::root(schema);
     let mut config = config.to_value();
-    normalise(schema, &mut config);
+    normalise_partial(schema, &mut config);
     if let Some((list, element)) = typed::duplicate(place, &config, "") {
         return Err(ApplyError::Duplicate {
             list,
@@ -420,18 +410,12 @@ fn apply_once(
         let mut before = Owner::new(write, Operation::Update);
         BEFORE_FIRST_APPLY.clone_into(&mut before.manager);
         before.subresource = String::new();
-        before.fields = owned(&typed::compare(place, &json!({}), &live).added, "");
+        let set = typed::compare(place, &zero_object(schema), &live);
+        before.fields = owned(set.added.union(&set.modified), STATUS);
         owners.push(before);
     }
     let mut writer = Owner::new(write, Operation::Apply);
-    writer.fields = owned(&typed::field_set(place, &config), write.subresource);
-    // Fields of the other end point are not part of what is applied.
-    let ignored = FieldSet::of_fields(if write.subresource == "status" {
-        &[&["spec"]]
-    } else {
-        &[&["status"]]
-    });
-    let config = typed::remove(place, &config, &ignored).unwrap_or_else(|| json!({}));
+    writer.fields = owned(typed::field_set(place, &config), write.ignored);
     let merged = typed::merge(place, &live, &config);
     let position = owners.iter().position(|o| o.is_same(&writer));
     let last = position.map(|i| owners[i].clone());
@@ -440,7 +424,7 @@ fn apply_once(
         None => owners.push(writer.clone()),
     }
     let result = prune(place, &merged, &owners, last.as_ref().map(|l| &l.fields));
-    let comparison = typed::compare(place, &live, &result);
+    let comparison = owned_changes(typed::compare(place, &live, &result), write.ignored);
     displace(&mut owners, &writer, &comparison, force).map_err(ApplyError::Conflicts)?;
     // An apply that changes nothing keeps its time.
     if let Some(last) = last
@@ -452,7 +436,7 @@ fn apply_once(
         slot.time = last.time;
     }
     let mut object = Object::from_value(result).unwrap_or_default();
-    set_owners(&mut object, owners);
+    ManagedFields::encode(&owners).put(&mut object);
     Ok(object)
 }
 
@@ -465,69 +449,13 @@ fn left_by_client_side_apply(live: &Object, schema: &Schema) -> FieldSet {
     else {
         return FieldSet::new();
     };
-    normalise(schema, &mut last);
+    normalise_partial(schema, &mut last);
     let place = Place::root(schema);
     let comparison = typed::compare(place, &last, &bare(live));
     typed::field_set(place, &last)
         .with_parents()
         .difference(&comparison.modified)
         .difference(&comparison.removed)
-}
-
-/// Records in `new` who wrote what in a create (`live` is `None`), update or patch.
-///
-/// Where a client sent no managers the known ones are kept; `managedFields: [{}]` forgets them. An
-/// object nobody is recorded for is left alone.
-pub fn track_update(live: Option<&Object>, new: &mut Object, schema: &Schema, write: &Write<'_>) {
-    let sent = new
-        .metadata()
-        .and_then(|m| m.get("managedFields"))
-        .and_then(Value::as_array);
-    let reset =
-        sent.is_some_and(|list| matches!(list.as_slice(), [Value::Object(one)] if one.is_empty()));
-    if reset {
-        new.remove_path(&["metadata", "managedFields"]);
-        return;
-    }
-    let known = match owners(new) {
-        Some(sent) if !sent.is_empty() => Some(sent),
-        _ => live.and_then(owners),
-    };
-    let mut owners = known.unwrap_or_default();
-    if live.is_some() && owners.is_empty() {
-        new.remove_path(&["metadata", "managedFields"]);
-        return;
-    }
-    let place = Place::root(schema);
-    let old = live.map_or_else(|| json!({}), bare);
-    let comparison = typed::compare(place, &old, &bare(new));
-    let mut writer = Owner::new(write, Operation::Update);
-    let own = owners.iter().position(|o| o.is_same(&writer));
-    if comparison.is_same() {
-        set_owners(new, owners);
-        return;
-    }
-    // Updates never conflict: the last writer owns.
-    let forced = displace(&mut owners, &writer, &comparison, true);
-    debug_assert!(forced.is_ok(), "a forced write has no conflicts");
-    let before = own.map(|i| owners[i].fields.clone()).unwrap_or_default();
-    let fields = before
-        .difference(&comparison.removed)
-        .union(&comparison.modified)
-        .union(&comparison.added);
-    writer.fields = owned(&fields, write.subresource);
-    match own.and_then(|i| owners.get_mut(i)) {
-        Some(slot) => {
-            // The time is that of the last change of ownership.
-            if slot.fields == writer.fields {
-                writer.time.clone_from(&slot.time);
-            }
-            *slot = writer;
-        }
-        None => owners.push(writer),
-    }
-    cap_updaters(&mut owners);
-    set_owners(new, owners);
 }
 
 /// Merges the oldest updaters where there are too many.

@@ -126,14 +126,10 @@ impl FieldSet {
         self.children.get(element)
     }
 
-    /// Drops branches without members.
+    /// Drops the empty children of a node whose children are already tidy.
     fn tidied(mut self) -> Self {
-        self.children = self
-            .children
-            .into_iter()
-            .map(|(element, child)| (element, child.tidied()))
-            .filter(|(_, child)| child.member || !child.children.is_empty())
-            .collect();
+        self.children
+            .retain(|_, child| child.member || !child.children.is_empty());
         self
     }
 
@@ -193,23 +189,19 @@ impl FieldSet {
         .tidied()
     }
 
-    /// Like [`FieldSet::difference`], but a path takes everything below it along.
-    #[must_use]
-    pub fn recursive_difference(&self, other: &Self) -> Self {
-        let children = self
-            .children
-            .iter()
-            .filter_map(|(element, child)| match other.children.get(element) {
-                Some(theirs) if theirs.member => None,
-                Some(theirs) => Some((element.clone(), child.recursive_difference(theirs))),
-                None => Some((element.clone(), child.clone())),
-            })
-            .collect();
-        Self {
-            member: self.member,
-            children,
+    /// Removes a path of field names and everything below it.
+    pub fn remove_field(&mut self, path: &[&str]) {
+        let Some((first, rest)) = path.split_first() else {
+            *self = Self::new();
+            return;
+        };
+        let element = Element::Field((*first).to_owned());
+        if let Some(child) = self.children.get_mut(&element) {
+            child.remove_field(rest);
+            if child.is_empty() {
+                self.children.remove(&element);
+            }
         }
-        .tidied()
     }
 
     /// The set with every inner node of a path a member too.
@@ -251,17 +243,30 @@ impl FieldSet {
     /// As `FieldsV1`.
     pub fn to_fields_v1(&self) -> Value {
         let mut map = Map::new();
+        self.edit_fields_v1(&mut map, true);
+        Value::Object(map)
+    }
+
+    /// Adds these paths to a canonical `FieldsV1`, or removes them, without visiting its other paths.
+    pub fn edit_fields_v1(&self, fields: &mut Map<String, Value>, add: bool) {
         for (element, child) in &self.children {
-            let mut inner = match child.to_fields_v1() {
-                Value::Object(inner) => inner,
-                _ => Map::new(),
+            let name = element.wire();
+            let (was_member, mut inner) = match fields.remove(&name) {
+                Some(Value::Object(mut inner)) => {
+                    (inner.is_empty() || inner.remove(".").is_some(), inner)
+                }
+                _ if add => (false, Map::new()),
+                _ => continue,
             };
-            if child.member && !inner.is_empty() {
+            child.edit_fields_v1(&mut inner, add);
+            let is_member = if child.member { add } else { was_member };
+            if is_member && !inner.is_empty() {
                 inner.insert(".".to_owned(), Value::Object(Map::new()));
             }
-            map.insert(element.wire(), Value::Object(inner));
+            if is_member || !inner.is_empty() {
+                fields.insert(name, Value::Object(inner));
+            }
         }
-        Value::Object(map)
     }
 
     /// From `FieldsV1`; `None` where it is malformed.
@@ -327,6 +332,11 @@ mod tests {
             prop_assert_eq!(a.intersection(&b), b.intersection(&a));
             prop_assert!(a.difference(&b).intersection(&b).is_empty());
             prop_assert_eq!(a.difference(&b).union(&a.intersection(&b)), a.clone());
+            for (add, expected) in [(true, a.union(&b)), (false, a.difference(&b))] {
+                let mut wire = a.to_fields_v1();
+                b.edit_fields_v1(wire.as_object_mut().expect("a map"), add);
+                prop_assert_eq!(wire, expected.to_fields_v1());
+            }
             prop_assert_eq!(FieldSet::from_fields_v1(&a.to_fields_v1()), Some(a));
         }
     }

@@ -2,12 +2,14 @@
 //!
 //! Pure; the result goes through defaults and validation like an update.
 
+use std::num::NonZeroUsize;
 use std::slice;
 
 use json_patch::PatchOperation;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::PatchError;
+use crate::defaults::str_of;
 use crate::depth::{self, MAX_DEPTH, TooDeep};
 
 /// As many operations as the API accepts in one patch.
@@ -17,25 +19,31 @@ pub const MAX_COPIED_BYTES: usize = 3 * 1024 * 1024;
 
 /// Applies a JSON patch: all operations, or none.
 pub fn apply_json_patch(current: &Value, patch: &[u8]) -> Result<Value, PatchError> {
-    let patch: json_patch::Patch = serde_json::from_slice(patch).map_err(PatchError::Decode)?;
-    if patch.0.len() > MAX_OPERATIONS {
+    let patch: Vec<Map<String, Value>> =
+        serde_json::from_slice(patch).map_err(PatchError::Decode)?;
+    if patch.len() > MAX_OPERATIONS {
         return Err(PatchError::TooManyOperations {
             limit: MAX_OPERATIONS,
-            actual: patch.0.len(),
+            actual: patch.len(),
         });
     }
     let mut value = current.clone();
     let mut copied = 0;
     // An object stored before the limit existed may keep its depth.
     let max_depth = MAX_DEPTH.max(depth::of_value(current));
-    for operation in &patch.0 {
+    for operation in patch {
+        let Some(operation) = to_standard(operation, &value) else {
+            continue;
+        };
+        let operation: PatchOperation =
+            serde_json::from_value(operation).map_err(PatchError::Malformed)?;
         let mut source = |from: &str| {
             let source = value.pointer(from);
             copied += source.map_or(0, encoded_len);
             source.map_or(0, depth::of_value)
         };
         // Checked before the operation runs: even dropping too deep a value overflows the stack.
-        let reached = match operation {
+        let reached = match &operation {
             PatchOperation::Add(op) => op.path.count() + depth::of_value(&op.value),
             PatchOperation::Replace(op) => op.path.count() + depth::of_value(&op.value),
             PatchOperation::Copy(op) => op.path.count() + source(op.from.as_str()),
@@ -54,9 +62,60 @@ pub fn apply_json_patch(current: &Value, patch: &[u8]) -> Result<Value, PatchErr
         if reached > max_depth {
             return Err(TooDeep.into());
         }
-        json_patch::patch(&mut value, slice::from_ref(operation)).map_err(PatchError::Operation)?;
+        json_patch::patch(&mut value, slice::from_ref(&operation))
+            .map_err(PatchError::Operation)?;
     }
     Ok(value)
+}
+
+/// Translates Kubernetes' dialect to RFC 6902; `None` for a test that has passed. In the dialect an absent
+/// member or `value` reads as null, and negative indexes count from the end of a list.
+fn to_standard(mut operation: Map<String, Value>, document: &Value) -> Option<Value> {
+    let op = str_of(&operation, "op").to_owned();
+    let inserts = matches!(op.as_str(), "add" | "copy" | "move");
+    for (name, inserts) in [("path", inserts), ("from", false)] {
+        if let Some(Value::String(pointer)) = operation.get_mut(name)
+            && pointer.starts_with('/')
+            && pointer.contains("/-")
+        {
+            *pointer = resolve_negative_indexes(pointer, document, inserts);
+        }
+    }
+    let is_null = operation.entry("value").or_insert(Value::Null).is_null();
+    let read = str_of(&operation, if op == "copy" { "from" } else { "path" });
+    let parent = read
+        .rsplit_once('/')
+        .and_then(|(parent, _)| document.pointer(parent));
+    if parent.is_some_and(Value::is_object) && document.pointer(read).is_none() {
+        match op.as_str() {
+            "test" if is_null => return None,
+            "replace" => operation["op"] = "add".into(),
+            "copy" => {
+                operation["op"] = "add".into();
+                operation["value"] = Value::Null;
+            }
+            _ => {}
+        }
+    }
+    Some(operation.into())
+}
+
+/// Index -1 is the last item, or the position after it if the operation `inserts` there.
+fn resolve_negative_indexes(pointer: &str, document: &Value, inserts: bool) -> String {
+    let mut resolved = String::new();
+    let mut node = Some(document);
+    let mut tokens = pointer.split('/').skip(1).peekable();
+    while let Some(token) = tokens.next() {
+        let extra = usize::from(inserts && tokens.peek().is_none());
+        let index = node.and_then(Value::as_array).and_then(|list| {
+            let back: NonZeroUsize = token.strip_prefix('-')?.parse().ok()?;
+            (list.len() + extra).checked_sub(back.get())
+        });
+        let step = index.map_or_else(|| format!("/{token}"), |index| format!("/{index}"));
+        node = node.and_then(|node| node.pointer(&step));
+        resolved.push_str(&step);
+    }
+    resolved
 }
 
 /// How many bytes of JSON a value is.

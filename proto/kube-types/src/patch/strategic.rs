@@ -4,6 +4,8 @@
 //! `$deleteFromPrimitiveList/…` and `$setElementOrder/…` steer it. Pure; the result goes through
 //! defaults and validation like an update.
 
+use std::collections::HashMap;
+
 use serde_json::{Map, Value};
 
 use super::{PatchError, json_type};
@@ -121,12 +123,14 @@ fn merge_map(
                 }
             }
             Value::Array(list) if member.merges() => {
-                let old = match current.remove(name) {
-                    Some(Value::Array(old)) => old,
-                    _ => Vec::new(),
-                };
                 let order = patch.get(&format!("{ELEMENT_ORDER}{name}"));
-                let merged = merge_list(&old, list, order, member, &join(path, name))?;
+                let merged = match current.remove(name) {
+                    Some(Value::Array(old)) => {
+                        merge_list(&old, list, order, member, &join(path, name))?
+                    }
+                    // A new list keeps items with equal merge keys, such as one port over TCP and UDP.
+                    _ => strip_list(list, member),
+                };
                 current.insert(name.clone(), Value::Array(merged));
             }
             Value::Array(list) => {
@@ -156,6 +160,14 @@ fn strip(value: &Value, schema: Option<&Schema>) -> Value {
     }
 }
 
+/// The items of a merge list that are not directives.
+fn strip_list(list: &[Value], member: Member<'_>) -> Vec<Value> {
+    list.iter()
+        .filter(|item| item.get(DIRECTIVE).is_none())
+        .map(|item| strip(item, member.items()))
+        .collect()
+}
+
 fn strip_map(map: &Map<String, Value>, schema: Option<&Schema>) -> Map<String, Value> {
     map.iter()
         .filter(|(name, value)| {
@@ -168,13 +180,7 @@ fn strip_map(map: &Map<String, Value>, schema: Option<&Schema>) -> Map<String, V
         .map(|(name, value)| {
             let member = Member::of(schema, name);
             let value = match value {
-                // Elements to delete delete nothing here.
-                Value::Array(list) if member.merges() => Value::Array(
-                    list.iter()
-                        .filter(|item| item.get(DIRECTIVE).is_none())
-                        .map(|item| strip(item, member.items()))
-                        .collect(),
-                ),
+                Value::Array(list) if member.merges() => Value::Array(strip_list(list, member)),
                 other => strip(other, member.schema),
             };
             (name.clone(), value)
@@ -223,7 +229,8 @@ fn reorder_only(
     if let Some(Value::Array(list)) = current.get_mut(field) {
         let old = std::mem::take(list);
         let server: Vec<Value> = old.clone();
-        *list = reorder(old, &server, order, member, &join(path, field))?;
+        let order = check_order(&[], order, member, &join(path, field))?;
+        *list = reorder(old, &server, order, member);
     }
     Ok(())
 }
@@ -239,13 +246,11 @@ fn merge_list(
         Some(key) => merge_by_key(current.to_vec(), patch, key, member, path)?,
         None => merge_primitives(current.to_vec(), patch),
     };
-    match order {
-        Some(order) => {
-            check_order(patch, order, member, path)?;
-            reorder(merged, current, order, member, path)
-        }
-        None => Ok(merged),
-    }
+    let order = match order {
+        Some(order) => check_order(patch, order, member, path)?,
+        None => patch,
+    };
+    Ok(reorder(merged, current, order, member))
 }
 
 fn merge_primitives(mut current: Vec<Value>, patch: &[Value]) -> Vec<Value> {
@@ -289,11 +294,7 @@ fn merge_by_key(
         .iter()
         .any(|item| item.get(DIRECTIVE).and_then(Value::as_str) == Some("replace"));
     if replaces {
-        return Ok(patch
-            .iter()
-            .filter(|item| item.get(DIRECTIVE).is_none())
-            .map(|item| strip(item, member.items()))
-            .collect());
+        return Ok(strip_list(patch, member));
     }
     for item in patch {
         let Value::Object(map) = item else { continue };
@@ -335,12 +336,12 @@ fn identity<'a>(item: &'a Value, member: Member<'_>) -> Option<&'a Value> {
     }
 }
 
-fn check_order(
+fn check_order<'a>(
     patch: &[Value],
-    order: &Value,
+    order: &'a Value,
     member: Member<'_>,
     path: &str,
-) -> Result<(), PatchError> {
+) -> Result<&'a [Value], PatchError> {
     let error = |why| PatchError::ElementOrder {
         path: path.to_owned(),
         why,
@@ -367,7 +368,16 @@ fn check_order(
             }
         }
     }
-    Ok(())
+    Ok(order)
+}
+
+/// The first position of each identity in a list.
+fn positions<'a>(list: &'a [Value], member: Member<'_>) -> HashMap<&'a Value, usize> {
+    list.iter()
+        .enumerate()
+        .rev()
+        .filter_map(|(position, item)| Some((identity(item, member)?, position)))
+        .collect()
 }
 
 /// Puts the elements named in `order` into that order; those only the server has keep their place
@@ -375,22 +385,12 @@ fn check_order(
 fn reorder(
     merged: Vec<Value>,
     server: &[Value],
-    order: &Value,
+    order: &[Value],
     member: Member<'_>,
-    path: &str,
-) -> Result<Vec<Value>, PatchError> {
-    let order = order.as_array().ok_or_else(|| PatchError::ElementOrder {
-        path: path.to_owned(),
-        why: "it must be a list",
-    })?;
-    let rank = |item: &Value| {
-        let id = identity(item, member)?;
-        order.iter().position(|o| identity(o, member) == Some(id))
-    };
-    let server_rank = |item: &Value| {
-        let id = identity(item, member)?;
-        server.iter().position(|s| identity(s, member) == Some(id))
-    };
+) -> Vec<Value> {
+    let (order, server) = (positions(order, member), positions(server, member));
+    let rank = |item: &Value| order.get(identity(item, member)?).copied();
+    let server_rank = |item: &Value| server.get(identity(item, member)?).copied();
     let (mut listed, only_server): (Vec<Value>, Vec<Value>) =
         merged.into_iter().partition(|item| rank(item).is_some());
     listed.sort_by_key(|item| rank(item));
@@ -409,7 +409,7 @@ fn reorder(
         result.push(item);
     }
     result.extend(rest);
-    Ok(result)
+    result
 }
 
 #[cfg(test)]
@@ -453,8 +453,8 @@ mod tests {
             patched(&current, &patch),
             pod(json!([
                 {"name": "a", "image": "a:1", "env": [{"name": "Y", "value": "2"}]},
-                {"name": "b", "image": "b:1"},
                 {"name": "c", "image": "c:1"},
+                {"name": "b", "image": "b:1"},
             ]))
         );
     }
@@ -591,6 +591,18 @@ mod tests {
         })
     }
 
+    fn sorted(mut pod: Pod) -> Pod {
+        let containers = &mut pod.spec.as_mut().expect("a spec").containers;
+        containers.sort_by(|a, b| a.name.cmp(&b.name));
+        for env in containers
+            .iter_mut()
+            .filter_map(|container| container.env.as_mut())
+        {
+            env.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+        pod
+    }
+
     proptest! {
         #[test]
         fn merging_is_idempotent_and_agrees_with_deep_merge(a in containers(), b in containers()) {
@@ -601,7 +613,7 @@ mod tests {
             let mut oracle: Pod = serde_json::from_value(current).expect("a pod");
             oracle.merge_from(serde_json::from_value(patch).expect("a pod"));
             let ours: Pod = serde_json::from_value(once).expect("a pod");
-            prop_assert_eq!(ours, oracle);
+            prop_assert_eq!(sorted(ours), sorted(oracle));
         }
 
         #[test]

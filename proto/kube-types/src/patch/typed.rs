@@ -186,6 +186,18 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
+    fn attach(&mut self, element: impl Fn() -> Element, child: Self) {
+        for (set, child) in [
+            (&mut self.added, child.added),
+            (&mut self.modified, child.modified),
+            (&mut self.removed, child.removed),
+        ] {
+            if !child.is_empty() {
+                set.children.insert(element(), child);
+            }
+        }
+    }
+
     /// True where they do not.
     pub(super) fn is_same(&self) -> bool {
         self.added.is_empty() && self.modified.is_empty() && self.removed.is_empty()
@@ -194,87 +206,60 @@ impl Comparison {
 
 /// Compares two values.
 pub(super) fn compare(place: Place<'_>, old: &Value, new: &Value) -> Comparison {
-    let mut comparison = Comparison::default();
-    walk(
-        place,
-        Some(old),
-        Some(new),
-        &mut Vec::new(),
-        &mut comparison,
-    );
-    comparison
+    walk(place, Some(old), Some(new))
 }
 
-fn is_blank(value: Option<&Value>) -> bool {
-    match value {
-        None | Some(Value::Null) => true,
-        Some(Value::Object(map)) => map.is_empty(),
-        Some(Value::Array(list)) => list.is_empty(),
-        Some(_) => false,
-    }
-}
-
-fn walk(
+/// Compares two structs or maps.
+pub(super) fn compare_members(
     place: Place<'_>,
-    old: Option<&Value>,
-    new: Option<&Value>,
-    path: &mut Vec<Element>,
-    out: &mut Comparison,
-) {
-    let Some(shown) = new.or(old) else { return };
-    let node = place.node(shown);
-    let same_kind = match (old, new) {
-        (Some(old), Some(new)) => std::mem::discriminant(old) == std::mem::discriminant(new),
-        _ => true,
-    };
-    if matches!(node, Node::Leaf) || !same_kind || (is_blank(old) && is_blank(new)) {
-        match (old, new) {
-            (None, Some(_)) => out.added.insert(path),
-            (Some(_), None) => out.removed.insert(path),
-            (Some(old), Some(new)) if old != new => out.modified.insert(path),
-            _ => {}
-        }
-        return;
+    old: &Map<String, Value>,
+    new: &Map<String, Value>,
+) -> Comparison {
+    let mut out = Comparison::default();
+    let removed = old.keys().filter(|name| !new.contains_key(*name));
+    for name in new.keys().chain(removed) {
+        let child = walk(place.member(name), old.get(name), new.get(name));
+        out.attach(|| Element::Field(name.clone()), child);
     }
+    out
+}
+
+fn walk(place: Place<'_>, old: Option<&Value>, new: Option<&Value>) -> Comparison {
+    let mut out = Comparison::default();
+    let Some(shown) = new.or(old).filter(|_| old != new) else {
+        return out;
+    };
+    let same_kind =
+        old.is_none_or(|old| std::mem::discriminant(old) == std::mem::discriminant(shown));
+    let node = if same_kind {
+        place.node(shown)
+    } else {
+        Node::Leaf
+    };
     match node {
         Node::Struct(_) | Node::Map => {
-            let old = old.and_then(Value::as_object);
-            let new = new.and_then(Value::as_object);
-            let names: BTreeSet<&String> = old.into_iter().chain(new).flat_map(Map::keys).collect();
-            for name in names {
-                path.push(Element::Field(name.clone()));
-                walk(
-                    place.member(name),
-                    old.and_then(|m| m.get(name)),
-                    new.and_then(|m| m.get(name)),
-                    path,
-                    out,
-                );
-                path.pop();
-            }
+            let empty = Map::new();
+            let old = old.and_then(Value::as_object).unwrap_or(&empty);
+            let new = new.and_then(Value::as_object).unwrap_or(&empty);
+            out = compare_members(place, old, new);
         }
         Node::Set(items) | Node::Keyed(items, _) => {
             let (old, new) = (index(&node, old), index(&node, new));
-            let elements: BTreeSet<&Element> = old.keys().chain(new.keys()).collect();
-            for element in elements {
-                path.push(element.clone());
-                walk(
+            let removed = old.keys().filter(|element| !new.contains_key(*element));
+            for element in new.keys().chain(removed) {
+                let child = walk(
                     Place::of(items),
                     old.get(element).copied(),
                     new.get(element).copied(),
-                    path,
-                    out,
                 );
-                path.pop();
+                out.attach(|| element.clone(), child);
             }
         }
-        Node::Leaf => {}
+        Node::Leaf => out.modified.member = old.is_some() && new.is_some(),
     }
-    match (old, new) {
-        (None, Some(_)) => out.added.insert(path),
-        (Some(_), None) => out.removed.insert(path),
-        _ => {}
-    }
+    out.added.member = old.is_none();
+    out.removed.member = new.is_none();
+    out
 }
 
 /// Puts `config` over `live`.

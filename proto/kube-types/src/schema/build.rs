@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::{Map, Value};
 
-use super::{Field, ListType, PatchStrategy, Schema, Shape, keys};
+use super::{Field, ListType, PatchStrategy, Schema, Shape, keys, presence};
 
 /// Where references to definitions point.
 pub(super) const REFERENCE: &str = "#/components/schemas/";
@@ -203,9 +203,11 @@ impl Builder<'_> {
                         None => (String::new(), extension(source)),
                     };
                     let atomic = list == "atomic" || schema.atomic;
+                    let required = required.contains(&field.as_str());
                     let field_schema = Field {
+                        presence: presence::of(name, field, &schema.shape, required),
                         schema,
-                        required: required.contains(&field.as_str()),
+                        required,
                         patch: parse_patch(&patch),
                         list: parse_list(&list),
                         atomic,

@@ -3,8 +3,6 @@
 //! The words are those of Go's `encoding/json`, of `sigs.k8s.io/json` in strict mode and of the types
 //! that decode themselves (quantities, times, int-or-string).
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::{Schema, SchemaReport, Shape, build, keys};
@@ -212,13 +210,10 @@ fn go_type(schema: &Schema) -> String {
 
 /// Where base64 goes wrong, as Go counts it.
 fn base64_error(text: &str) -> Option<usize> {
-    let clean: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
-    match STANDARD.decode(&clean) {
-        Ok(_) => None,
-        Err(base64::DecodeError::InvalidByte(at, _)) => Some(at),
-        Err(base64::DecodeError::InvalidLastSymbol(..)) => Some(clean.len().saturating_sub(4)),
-        Err(_) => Some(clean.len() / 4 * 4),
-    }
+    Some(match super::normal::decode_base64(text).err()? {
+        base64::DecodeError::InvalidByte(at, _) => at,
+        _ => text.replace(['\r', '\n'], "").len() / 4 * 4,
+    })
 }
 
 fn time_error(text: &str, micro: bool) -> String {

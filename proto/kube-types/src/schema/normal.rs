@@ -3,9 +3,11 @@
 //! So that what is stored does not depend on how a client wrote it, and applying the same manifest
 //! twice changes nothing.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use serde_json::Value;
 
-use super::{Schema, Shape};
+use super::{Field, Presence, Schema, Shape};
 use crate::quantity::Quantity;
 use crate::time::{format_micro_time, format_time, parse_time};
 
@@ -34,42 +36,43 @@ pub(super) fn prune(schema: &Schema, value: &mut Value) {
     }
 }
 
-/// Drops unknown fields, nulls and empty optional lists and maps; writes quantities and times in
-/// canonical form. Values of the wrong type stay as they are.
-pub(super) fn normalise(schema: &Schema, value: &mut Value) {
+/// Zero values are dropped and filled in only in a `whole` object. Values of the wrong type stay as they are.
+pub(super) fn normalise(schema: &Schema, value: &mut Value, whole: bool) {
+    if value.is_null() {
+        *value = zero(schema);
+    }
     match (&schema.shape, &mut *value) {
         (Shape::Struct(fields), Value::Object(map)) => {
-            map.retain(|name, value| {
-                let Some(field) = fields.get(name.as_str()) else {
-                    return false;
-                };
-                if value.is_null() {
-                    return false;
+            map.retain(|name, value| match fields.get(name.as_str()) {
+                Some(field) if !value.is_null() => {
+                    normalise(&field.schema, value, whole);
+                    !(whole && is_omitted(field, value))
                 }
-                field.required || !is_empty(&field.schema, value)
+                _ => false,
             });
-            for (name, value) in map.iter_mut() {
-                if let Some(field) = fields.get(name.as_str()) {
-                    normalise(&field.schema, value);
+            for (name, field) in fields {
+                if whole && field.presence == Presence::Always && !map.contains_key(&**name) {
+                    normalise(
+                        &field.schema,
+                        map.entry(&**name).or_insert(Value::Null),
+                        whole,
+                    );
                 }
             }
         }
         (Shape::Map(values), Value::Object(map)) => {
             for value in map.values_mut() {
-                if value.is_null() {
-                    *value = zero(values);
-                } else {
-                    normalise(values, value);
-                }
+                normalise(values, value, whole);
             }
         }
         (Shape::List(items), Value::Array(list)) => {
             for value in list {
-                if value.is_null() {
-                    *value = zero(items);
-                } else {
-                    normalise(items, value);
-                }
+                normalise(items, value, whole);
+            }
+        }
+        (Shape::Bytes, Value::String(text)) => {
+            if let Ok(bytes) = decode_base64(text) {
+                *text = STANDARD.encode(bytes);
             }
         }
         (Shape::Quantity, Value::String(text)) => {
@@ -99,16 +102,26 @@ pub(super) fn normalise(schema: &Schema, value: &mut Value) {
     }
 }
 
-/// Empty in the sense of Go's `omitempty` for lists and maps; structs are pointers and stay.
-fn is_empty(schema: &Schema, value: &Value) -> bool {
-    match (&schema.shape, value) {
-        (Shape::Map(_), Value::Object(map)) => map.is_empty(),
-        (Shape::List(_), Value::Array(list)) => list.is_empty(),
-        _ => false,
+/// Decodes as Go does, which ignores line breaks and the unused bits of the last symbol.
+pub(super) fn decode_base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
+    const GO: GeneralPurpose = GeneralPurpose::new(
+        &base64::alphabet::STANDARD,
+        PAD.with_decode_allow_trailing_bits(true),
+    );
+    GO.decode(text)
+        .or_else(|_| GO.decode(text.replace(['\r', '\n'], "")))
+}
+
+/// Whether Go's `omitempty` leaves the field out.
+fn is_omitted(field: &Field, value: &Value) -> bool {
+    match (&field.schema.shape, value) {
+        (Shape::Map(_), Value::Object(map)) => !field.required && map.is_empty(),
+        (Shape::List(_), Value::Array(list)) => !field.required && list.is_empty(),
+        _ => field.presence == Presence::NonZero && *value == zero(&field.schema),
     }
 }
 
-/// What Go makes of a null inside a list or a map.
+/// Go's zero value of a type.
 fn zero(schema: &Schema) -> Value {
     match schema.shape {
         Shape::Struct(_) | Shape::Map(_) => Value::Object(serde_json::Map::new()),

@@ -58,6 +58,10 @@ impl Strategy for Deployments {
         object.set_path(&["status"], json!({}));
     }
 
+    fn reset_by_subresources(&self) -> &'static [&'static [&'static str]] {
+        &[&["spec"], &["metadata", "labels"]]
+    }
+
     fn prepare_status(&self, new: &mut Object, old: &Object, _: Caller<'_>) {
         keep_metadata(new, old, "labels");
     }

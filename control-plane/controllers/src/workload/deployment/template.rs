@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::schema;
 use serde_json::Value;
 
 /// The label that tells the pods of one replica set of a deployment from those of another.
@@ -31,6 +32,8 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 
 fn normal(template: &PodTemplateSpec) -> Option<Value> {
     let mut value = template.to_json_value().ok()?;
+    // 0.1.0 stored zero values such as `hostNetwork: false`.
+    schema::normalise(&schema::of::<PodTemplateSpec>(), &mut value);
     normalise(&mut value);
     Some(value)
 }

@@ -22,7 +22,16 @@ fn write<'a>(manager: &'a str, time: &'a str) -> Write<'a> {
         api_version: "apps/v1",
         subresource: "",
         time,
+        ignored: STATUS,
     }
+}
+
+fn track_update(live: Option<&Object>, new: &mut Object, schema: &Schema, write: &Write<'_>) {
+    let mut fields = ManagedFields::take(new)
+        .and_then(ManagedFields::canonical)
+        .unwrap_or_default();
+    fields.record(live, new, schema, write);
+    fields.put(new);
 }
 
 fn config(spec: Value) -> Object {
@@ -190,7 +199,7 @@ fn creates_and_resets_are_tracked() {
     assert_eq!(
         object.pointer("/metadata/managedFields/0/fieldsV1"),
         Some(
-            &json!({"f:spec": {".": {}, "f:replicas": {}, "f:template": {".": {}, "f:metadata": {".": {}, "f:labels": {".": {}, "f:a": {}}}}}})
+            &json!({"f:spec": {"f:replicas": {}, "f:template": {"f:metadata": {"f:labels": {".": {}, "f:a": {}}}}}})
         )
     );
     let mut reset = object.clone();
@@ -223,6 +232,7 @@ fn status_belongs_to_its_own_end_point() {
     reported.set_path(&["status", "replicas"], json!(3));
     let status = Write {
         subresource: "status",
+        ignored: &[&["spec"]],
         ..write("controller", "2024-01-02T00:00:00Z")
     };
     track_update(Some(&object), &mut reported, &schema(), &status);
