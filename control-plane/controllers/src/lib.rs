@@ -18,17 +18,20 @@
 //! An idle cluster uses no CPU: nothing is resynced on a timer; what must happen later (a progress
 //! deadline, a node's grace period) is a delayed key.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_client::Client;
 use tokio_util::sync::CancellationToken;
 
+mod access;
 mod meta;
 mod node;
 mod runtime;
 mod service;
 mod workload;
 
+pub use access::{Signer, Signing};
 use runtime::clock::Clock;
 use runtime::harness::Host;
 
@@ -43,6 +46,8 @@ pub struct ControllersConfig {
     pub node_cidr_mask: u8,
     /// The certificate authority pods verify the API server with, PEM.
     pub root_ca_pem: String,
+    /// Without one, the controllers of token Secrets and certificate requests do not run.
+    pub signer: Option<Arc<dyn Signer>>,
     /// What becomes of nodes that fail, and of their pods.
     pub node_life: NodeLife,
     /// Addresses for Services of type LoadBalancer, as ranges such as `192.0.2.240/28`.
@@ -98,6 +103,7 @@ impl ControllersConfig {
             pod_cidr: pod_cidr.into(),
             node_cidr_mask: 24,
             root_ca_pem: root_ca_pem.into(),
+            signer: None,
             node_life: NodeLife::default(),
             load_balancer_ranges: Vec::new(),
         }
@@ -140,15 +146,28 @@ pub async fn run(
     node::lifecycle::NodeLifecycle::start(&mut host, config.node_life);
     node::taint_eviction::TaintEviction::start(&mut host);
     node::pod_gc::PodGc::start(&mut host, config.node_life);
+    access::aggregation::Aggregation::start(&mut host);
+    if let Some(signer) = config.signer {
+        access::certificates::Certificates::start(&mut host, signer.clone());
+        access::token_secret::TokenSecrets::start(&mut host, signer, config.root_ca_pem.clone());
+    }
     meta::service_account::ServiceAccounts::start(&mut host);
     meta::root_ca::RootCa::start(&mut host, config.root_ca_pem);
     meta::namespace::Namespaces::start(&mut host);
     meta::garbage_collector::GarbageCollector::start(&mut host);
+    meta::resource_quota::ResourceQuotas::start(&mut host);
     workload::deployment::Deployments::start(&mut host);
     workload::replicaset::ReplicaSets::start(&mut host);
+    workload::replicaset::ReplicationControllers::start(&mut host);
+    workload::statefulset::StatefulSets::start(&mut host);
+    workload::daemonset::DaemonSets::start(&mut host);
+    workload::job::Jobs::start(&mut host);
+    workload::job::ttl::TtlAfterFinished::start(&mut host);
+    workload::cronjob::CronJobs::start(&mut host);
     workload::disruption::Disruption::start(&mut host);
     service::endpointslice::EndpointSlices::start(&mut host);
     service::endpoints::EndpointsController::start(&mut host);
+    service::mirroring::Mirroring::start(&mut host);
     service::load_balancer::LoadBalancers::start(&mut host, addresses);
     service::network_policy::NetworkPolicies::start(&mut host);
     if host.join().await {

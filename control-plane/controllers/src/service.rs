@@ -6,6 +6,7 @@ pub(crate) mod endpoints;
 pub(crate) mod endpointslice;
 pub(crate) mod load_balancer;
 mod membership;
+pub(crate) mod mirroring;
 pub(crate) mod network_policy;
 pub(crate) mod pool;
 mod unserved;

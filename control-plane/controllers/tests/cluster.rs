@@ -11,10 +11,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use http::request::Parts;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::apps::v1::{
+    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
+};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Endpoints, Event, Namespace, Node, Pod, Service, ServiceAccount,
+    ConfigMap, Endpoints, Event, Namespace, Node, Pod, ReplicationController, Service,
+    ServiceAccount,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -23,6 +27,7 @@ use pintle_api::auth::authenticate::{
 };
 use pintle_api::clock::SystemClock;
 use pintle_api::server::{ApiConfig, ApiServer, DefaultTolerations, VersionInfo};
+use pintle_api::storage::fence::Fence;
 use pintle_api::stream::{NodeProxy, NodeStream};
 use pintle_client::{
     Client, DeleteParams, InformerEvent, Kind, ListParams, Patch, PropagationPolicy, UserInfo,
@@ -38,10 +43,24 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+#[path = "cluster/apps.rs"]
+mod apps;
+#[path = "cluster/batch.rs"]
+mod batch;
+#[path = "cluster/daemon_set.rs"]
+mod daemon_set;
+#[path = "cluster/mirroring.rs"]
+mod mirroring;
 #[path = "cluster/node_life.rs"]
 mod node_life;
+#[path = "cluster/quota.rs"]
+mod quota;
 #[path = "cluster/registry.rs"]
 mod registry;
+#[path = "cluster/stateful_set.rs"]
+mod stateful_set;
+#[path = "cluster/upgrade.rs"]
+mod upgrade;
 
 struct Nobody;
 
@@ -77,10 +96,13 @@ struct Cluster {
     changes: watch::Receiver<u64>,
     stop: CancellationToken,
     controllers: CancellationToken,
+    election: Election,
     tasks: JoinSet<()>,
     _directory: tempfile::TempDir,
 }
 
+/// The store, locked while a new leader raises its fence.
+type Election = Arc<tokio::sync::Mutex<Store>>;
 type Alive = Arc<Mutex<BTreeSet<String>>>;
 
 impl Cluster {
@@ -96,6 +118,7 @@ impl Cluster {
         })
         .await
         .unwrap();
+        let election = Election::new(store.clone().into());
         let server = Box::pin(ApiServer::build(ApiConfig {
             store: store.into(),
             service_cidr: "10.96.0.0/16".to_owned(),
@@ -126,7 +149,12 @@ impl Cluster {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let controllers = stop.child_token();
-        tasks.spawn(control(client.clone(), node_life, controllers.clone()));
+        tasks.spawn(control(
+            client.clone(),
+            election.clone(),
+            node_life,
+            controllers.clone(),
+        ));
         {
             let (config, stop) = (SchedulerConfig::new(client.clone()), stop.clone());
             tasks.spawn(async move { pintle_scheduler::run(config, stop).await.unwrap() });
@@ -144,12 +172,19 @@ impl Cluster {
         follow::<Node>(&client, &sender, &stop, &mut tasks);
         follow::<ReplicaSet>(&client, &sender, &stop, &mut tasks);
         follow::<Deployment>(&client, &sender, &stop, &mut tasks);
+        follow::<StatefulSet>(&client, &sender, &stop, &mut tasks);
+        follow::<DaemonSet>(&client, &sender, &stop, &mut tasks);
+        follow::<ReplicationController>(&client, &sender, &stop, &mut tasks);
+        follow::<ControllerRevision>(&client, &sender, &stop, &mut tasks);
+        follow::<Job>(&client, &sender, &stop, &mut tasks);
+        follow::<CronJob>(&client, &sender, &stop, &mut tasks);
         follow::<EndpointSlice>(&client, &sender, &stop, &mut tasks);
         follow::<Endpoints>(&client, &sender, &stop, &mut tasks);
         follow::<Namespace>(&client, &sender, &stop, &mut tasks);
         follow::<ServiceAccount>(&client, &sender, &stop, &mut tasks);
         follow::<ConfigMap>(&client, &sender, &stop, &mut tasks);
         follow::<Event>(&client, &sender, &stop, &mut tasks);
+        follow::<k8s_openapi::api::core::v1::ResourceQuota>(&client, &sender, &stop, &mut tasks);
         follow::<PodDisruptionBudget>(&client, &sender, &stop, &mut tasks);
         let cluster = Self {
             server,
@@ -159,6 +194,7 @@ impl Cluster {
             changes,
             stop,
             controllers,
+            election,
             tasks,
             _directory: directory,
         };
@@ -178,12 +214,14 @@ impl Cluster {
         }
     }
 
-    /// Stops the controllers in the middle of whatever they do, and starts them again.
+    /// Stops the controllers in the middle of whatever they do and starts new ones, which fence them
+    /// off as at a change of leader.
     fn restart_controllers(&mut self) {
         self.controllers.cancel();
         self.controllers = self.stop.child_token();
         self.tasks.spawn(control(
             self.client.clone(),
+            self.election.clone(),
             self.node_life,
             self.controllers.clone(),
         ));
@@ -354,7 +392,15 @@ fn annotation(
         .cloned()
 }
 
-async fn control(client: Client, node_life: NodeLife, stop: CancellationToken) {
+async fn control(client: Client, election: Election, node_life: NodeLife, stop: CancellationToken) {
+    let client = {
+        let store = election.lock().await;
+        if stop.is_cancelled() {
+            return;
+        }
+        let fence = Fence::raise(&store.clone().into(), "/pintle/leader/test", "test").await;
+        client.fenced(fence.unwrap())
+    };
     let config = ControllersConfig {
         node_life,
         ..ControllersConfig::new(client, "10.244.0.0/16", "PEM")
@@ -424,7 +470,8 @@ async fn agent(client: Client, alive: Alive, stop: CancellationToken) {
     }
 }
 
-/// What an agent does about one pod of its node.
+/// What an agent does about one pod of its node. The status of a pod with the image `manual` is left to
+/// the test.
 async fn attend(client: &Client, pod: &Pod) {
     static ADDRESS: AtomicUsize = AtomicUsize::new(2);
     let (namespace, name) = (
@@ -442,11 +489,12 @@ async fn attend(client: &Client, pod: &Pod) {
         .status
         .as_ref()
         .is_none_or(|status| status.pod_ip.is_none())
+        && pod.spec.as_ref().unwrap().containers[0].image.as_deref() != Some("manual")
     {
         let address = ADDRESS.fetch_add(1, Ordering::Relaxed);
         let ip = format!("10.244.{}.{}", address / 250, address % 250);
         let now = client.now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-        let status = json!({"status": {
+        let status = json!({"metadata": {"uid": pod.metadata.uid}, "status": {
             "phase": "Running",
             "podIP": ip,
             "podIPs": [{"ip": ip}],

@@ -22,12 +22,12 @@ use crate::runtime::{objects, owner, pods, selector};
 use crate::workload::deployment::is_namespace_terminating;
 
 mod hints;
-mod plan;
+pub(super) mod plan;
 mod topology;
 
 const NAME: &str = "endpointslice-controller";
 const WORKERS: usize = 5;
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const ZONE: &str = "topology.kubernetes.io/zone";

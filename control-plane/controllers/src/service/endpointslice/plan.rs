@@ -45,7 +45,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    fn extend(&mut self, other: Plan) {
+    pub(crate) fn extend(&mut self, other: Plan) {
         self.create.extend(other.create);
         self.update.extend(other.update);
         self.delete.extend(other.delete);
@@ -87,7 +87,10 @@ fn identity(endpoint: &Endpoint) -> (String, String) {
     (uid, address)
 }
 
-fn port_key(ports: &[EndpointPort]) -> Vec<(String, String, i32, String)> {
+/// Identifies a set of ports.
+pub(crate) type PortKey = Vec<(String, String, i32, String)>;
+
+pub(crate) fn port_key(ports: &[EndpointPort]) -> PortKey {
     let mut key: Vec<_> = ports
         .iter()
         .map(|port| {
