@@ -21,17 +21,23 @@
 pub const ANNOUNCED_BY: &str = "pintle.io/announced-by";
 
 pub mod balancing;
+pub mod cron;
 pub mod defaults;
 pub mod depth;
 pub mod external;
 pub mod field;
 pub mod gvk;
 pub mod hash;
+pub mod job;
 pub mod json;
+pub mod lookup;
 pub mod names;
 pub mod object;
 pub mod patch;
+pub mod placement;
 pub mod quantity;
+pub mod quota;
+pub mod resource_list;
 pub mod schema;
 pub mod selector;
 pub mod status;

@@ -1,0 +1,154 @@
+//! What an object consumes of a ResourceQuota. Shared by admission and the quota controller.
+//!
+//! API resources are named as in `count/NAME`: `pods`, `deployments.apps`.
+
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+
+use crate::lookup::{at, entries, items, text};
+use crate::quantity::Format;
+use crate::resource_list::{self, ResourceList, is_native, pod_total};
+use crate::time::parse_time;
+use crate::{Object, Quantity};
+
+/// The API resource whose objects consume `name`, a key of `spec.hard`.
+pub fn consumer(name: &str) -> Option<&str> {
+    let request = name.strip_prefix("requests.").unwrap_or(name);
+    let compute = name.strip_prefix("limits.").unwrap_or(request);
+    match name {
+        // Kubernetes never counts Events.
+        "count/events" | "count/events.events.k8s.io" => None,
+        "configmaps"
+        | "persistentvolumeclaims"
+        | "pods"
+        | "replicationcontrollers"
+        | "resourcequotas"
+        | "secrets"
+        | "services" => Some(name),
+        "services.loadbalancers" | "services.nodeports" => Some("services"),
+        _ if matches!(compute, "cpu" | "memory" | "ephemeral-storage")
+            || request.starts_with("hugepages-")
+            || (request != name && !is_native(request)) =>
+        {
+            Some("pods")
+        }
+        _ => name.strip_prefix("count/"),
+    }
+}
+
+/// The part of a quota's `spec.hard` that objects of `resource` consume.
+pub fn limits(quota: &Object, resource: &str) -> ResourceList {
+    let mut hard = resource_list::parse(at(quota, "/spec/hard"));
+    hard.retain(|name, _| consumer(name) == Some(resource));
+    hard
+}
+
+/// The total that `objects` consume of each of the quota's [`limits`].
+pub fn used(quota: &Object, resource: &str, objects: &[Object], now: Timestamp) -> ResourceList {
+    let mut total = ResourceList::new();
+    for object in objects
+        .iter()
+        .filter(|object| in_scope(quota, resource, object))
+    {
+        resource_list::add(&mut total, &usage(resource, object, now));
+    }
+    let mut used = limits(quota, resource);
+    for (name, amount) in &mut used {
+        *amount = total.remove(name).unwrap_or_default();
+    }
+    used
+}
+
+fn usage(resource: &str, object: &Object, now: Timestamp) -> ResourceList {
+    let count =
+        |n: usize| Quantity::from_units(n.try_into().unwrap_or(i64::MAX), Format::DecimalSi);
+    let spec = at(object, "/spec");
+    let mut usage = ResourceList::from([(format!("count/{resource}"), count(1))]);
+    match resource {
+        "pods" if is_finished(object) || expiry(object).is_some_and(|end| end <= now) => {
+            return usage;
+        }
+        "pods" => compute_usage(spec, &mut usage),
+        "services" if matches!(text(&spec["type"]), "NodePort" | "LoadBalancer") => {
+            let is_balancer = spec["type"] == "LoadBalancer";
+            let allocates = !is_balancer || spec["allocateLoadBalancerNodePorts"] != false;
+            let ports = items(&spec["ports"]).iter();
+            let ports = ports.filter(|port| allocates || port["nodePort"].as_i64() > Some(0));
+            usage.insert("services.nodeports".to_owned(), count(ports.count()));
+            usage.insert(
+                "services.loadbalancers".to_owned(),
+                count(is_balancer.into()),
+            );
+        }
+        _ => {}
+    }
+    usage.insert(resource.to_owned(), count(1));
+    usage
+}
+
+fn compute_usage(spec: &Value, usage: &mut ResourceList) {
+    let mut overhead = resource_list::parse(&spec["overhead"]);
+    let (mut requests, mut limits) = (pod_total(spec, "requests"), pod_total(spec, "limits"));
+    resource_list::add(&mut requests, &overhead);
+    overhead.retain(|name, _| limits.get(name).is_some_and(|limit| !limit.is_zero()));
+    resource_list::add(&mut limits, &overhead);
+    for (name, amount) in requests {
+        usage.insert(format!("requests.{name}"), amount);
+        // An extended resource may be named like an object count.
+        if is_native(&name) {
+            usage.insert(name, amount);
+        }
+    }
+    for (name, amount) in limits {
+        usage.insert(format!("limits.{name}"), amount);
+    }
+}
+
+/// Whether a pod has succeeded or failed; only `count/pods` still counts it.
+pub fn is_finished(pod: &Object) -> bool {
+    matches!(text(at(pod, "/status/phase")), "Succeeded" | "Failed")
+}
+
+/// The time from which a pod that is stuck terminating, as on a lost node, counts as finished.
+pub fn expiry(pod: &Object) -> Option<Timestamp> {
+    let grace = SignedDuration::from_secs(pod.deletion_grace_period_seconds()?);
+    parse_time(pod.deletion_timestamp()?)?
+        .checked_add(grace)
+        .ok()
+}
+
+/// Whether an object matches every scope of a quota.
+pub fn in_scope(quota: &Object, resource: &str, object: &Object) -> bool {
+    let scopes = items(at(quota, "/spec/scopes")).iter();
+    let terms = items(at(quota, "/spec/scopeSelector/matchExpressions")).iter();
+    scopes
+        .map(|scope| (scope, &Value::Null))
+        .chain(terms.map(|term| (&term["scopeName"], term)))
+        .all(|(scope, term)| resource == "pods" && pod_in_scope(object, text(scope), term))
+}
+
+fn pod_in_scope(pod: &Object, scope: &str, term: &Value) -> bool {
+    let spec = at(pod, "/spec");
+    let class = &spec["priorityClassName"];
+    match scope {
+        "Terminating" => !spec["activeDeadlineSeconds"].is_null(),
+        "NotTerminating" => spec["activeDeadlineSeconds"].is_null(),
+        "BestEffort" => text(at(pod, "/status/qosClass")) == "BestEffort",
+        "NotBestEffort" => text(at(pod, "/status/qosClass")) != "BestEffort",
+        "PriorityClass" => match text(&term["operator"]) {
+            "In" => items(&term["values"]).contains(class),
+            "NotIn" => !items(&term["values"]).contains(class),
+            "DoesNotExist" => text(class).is_empty(),
+            _ => !text(class).is_empty(),
+        },
+        "CrossNamespacePodAffinity" => ["podAffinity", "podAntiAffinity"]
+            .into_iter()
+            .flat_map(|kind| entries(&spec["affinity"][kind]))
+            .flat_map(|(_, terms)| items(terms))
+            .map(|term| term.get("podAffinityTerm").unwrap_or(term))
+            .any(|term| {
+                !items(&term["namespaces"]).is_empty() || term["namespaceSelector"].is_object()
+            }),
+        _ => false,
+    }
+}
