@@ -80,6 +80,8 @@ pub enum ErrorType {
     Duplicate,
     /// A malformed value.
     Invalid,
+    /// A malformed value that the message omits.
+    InvalidOmitted,
     /// A value outside an enumeration.
     NotSupported,
     /// A value that may not be set (now, or by this client).
@@ -101,7 +103,7 @@ impl ErrorType {
             Self::NotFound => "FieldValueNotFound",
             Self::Required => "FieldValueRequired",
             Self::Duplicate => "FieldValueDuplicate",
-            Self::Invalid => "FieldValueInvalid",
+            Self::Invalid | Self::InvalidOmitted => "FieldValueInvalid",
             Self::NotSupported => "FieldValueNotSupported",
             Self::Forbidden => "FieldValueForbidden",
             Self::TooLong => "FieldValueTooLong",
@@ -116,7 +118,7 @@ impl ErrorType {
             Self::NotFound => "Not found",
             Self::Required => "Required value",
             Self::Duplicate => "Duplicate value",
-            Self::Invalid | Self::TypeInvalid => "Invalid value",
+            Self::Invalid | Self::InvalidOmitted | Self::TypeInvalid => "Invalid value",
             Self::NotSupported => "Unsupported value",
             Self::Forbidden => "Forbidden",
             Self::TooLong => "Too long",
@@ -128,7 +130,7 @@ impl ErrorType {
     fn shows_value(self) -> bool {
         !matches!(
             self,
-            Self::Required | Self::Forbidden | Self::TooLong | Self::Internal
+            Self::Required | Self::Forbidden | Self::TooLong | Self::Internal | Self::InvalidOmitted
         )
     }
 }
@@ -164,6 +166,11 @@ impl FieldError {
     /// A malformed value, and why.
     pub fn invalid(path: &Path, value: impl Serialize, detail: impl Into<String>) -> Self {
         Self::with(ErrorType::Invalid, path, to_value(value), detail)
+    }
+
+    /// Like [`Self::invalid`], without showing the value.
+    pub fn invalid_omitted(path: &Path, detail: impl Into<String>) -> Self {
+        Self::with(ErrorType::InvalidOmitted, path, Value::Null, detail)
     }
 
     /// A missing value; `detail` may be empty.
