@@ -1,6 +1,7 @@
 //! Wall-clock time as a value that is passed in, so that decisions can be replayed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 
@@ -16,6 +17,12 @@ impl Clock {
 
     pub(crate) fn now(&self) -> Timestamp {
         (self.0)()
+    }
+
+    /// The time left until a Unix second; zero once it has come.
+    pub(crate) fn until(&self, second: i64) -> Duration {
+        let time = Timestamp::from_second(second.max(0)).unwrap_or(Timestamp::MAX);
+        Duration::try_from(time.duration_since(self.now())).unwrap_or_default()
     }
 }
 

@@ -1,0 +1,244 @@
+//! The Job controller: runs pods until enough of them have succeeded or too many have failed.
+//!
+//! Watches: Jobs and Pods. Changes: Pods and Job status. Who reacts next: the scheduler to new pods, the
+//! CronJob and TTL controllers to a finished Job.
+//!
+//! A finished pod is counted exactly once, wherever the controller crashes:
+//!
+//! ```text
+//!   finalizer holds the pod ─▶ UID in uncountedTerminatedPods ─▶ finalizer removed ─▶ UID becomes a count
+//! ```
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
+use pintle_client::{Client, Informer, ListParams};
+use pintle_kube_types::{LabelSelector, Status};
+use tokio::time::Instant;
+
+use crate::runtime::adoption::Owner;
+use crate::runtime::clock::Clock;
+use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::pod_control::PodControl;
+use crate::runtime::queue::WorkQueue;
+use crate::runtime::{objects, owner, selector};
+
+mod backoff;
+mod finalizer;
+mod indexed;
+mod plan;
+mod policy;
+mod tally;
+pub(crate) mod ttl;
+
+const NAME: &str = "job-controller";
+/// A sync reads all pods of its Job. Pausing in proportion batches the events of a large Job.
+const PAUSE_PER_POD: Duration = Duration::from_micros(100);
+
+/// The controller; see the module documentation.
+pub(crate) struct Jobs {
+    control: PodControl,
+    informer: Informer<Job>,
+    progress: Mutex<HashMap<String, Progress>>,
+    clock: Clock,
+    queue: WorkQueue,
+}
+
+/// What is kept between the syncs of an unfinished Job.
+#[derive(Default)]
+struct Progress {
+    uid: Option<String>,
+    /// Whether the pod cache is known to show the writes of earlier leaders and of failed requests.
+    verified: bool,
+    /// The revision of our last change to a pod's finalizer.
+    revision: u64,
+    paused_until: Option<Instant>,
+    backoff: backoff::Backoff,
+}
+
+impl Jobs {
+    /// Starts the controller's tasks.
+    pub(crate) fn start(host: &mut Host) {
+        let control = PodControl::new(host, NAME, NAME);
+        let this = Arc::new(Self {
+            informer: control.client.informer(),
+            control,
+            progress: Mutex::default(),
+            clock: host.clock(),
+            queue: WorkQueue::new(),
+        });
+        this.control
+            .watch(host, &this.informer, &this.queue, selects);
+        let pods = this.control.pods.clone();
+        host.work(&this, &this.queue, 5, async move { pods.synced().await });
+        finalizer::Orphans::start(host);
+    }
+
+    async fn sync(
+        &self,
+        key: &str,
+        cached: &Job,
+        progress: &mut Progress,
+    ) -> Result<(), ReconcileError> {
+        if let Some(pause) = progress
+            .paused_until
+            .and_then(|end| end.checked_duration_since(Instant::now()))
+        {
+            self.queue.add_after(key.to_owned(), pause);
+            return Ok(());
+        }
+        if !self.control.satisfied(key) || self.control.pods.resource_version() < progress.revision
+        {
+            return Err(ReconcileError::Stale);
+        }
+        // The cached status may lack a pod whose finalizer the pod cache already shows as removed.
+        let (client, meta) = (&self.control.client, &cached.metadata);
+        let job = live(client, meta, objects::name(meta), objects::uid(meta)).await?;
+        let Some(job) = job.filter(|job| is_managed(job)) else {
+            return Ok(());
+        };
+        let Some(spec) = &job.spec else { return Ok(()) };
+        if !progress.verified {
+            self.verify_cache(&job, spec).await?;
+            progress.verified = true;
+        }
+        let owner = Owner::of(&*job);
+        let selected = |pod: &Pod| Some(selects(&job, &pod.metadata));
+        let pods = self
+            .control
+            .claim(&owner, &selected, Some(finalizer::NAME))
+            .await?;
+        let revisions = pods.iter().map(|pod| objects::revision(&pod.metadata));
+        progress.revision = revisions.fold(progress.revision, u64::max);
+        let pause = PAUSE_PER_POD * tally::count(pods.iter()).unsigned_abs();
+        progress.paused_until = Some(Instant::now() + pause.min(Duration::from_secs(1)));
+
+        let plan = plan::plan(&job, spec, &pods, progress.backoff, self.clock.now());
+        if let Some(second) = plan.wake {
+            self.queue
+                .add_after(key.to_owned(), self.clock.until(second));
+        }
+        if job.status.as_ref() != Some(&plan.status) {
+            let mut updated = job.clone();
+            updated.status = Some(plan.status);
+            client.update_status(&*updated).await?;
+        }
+        progress.backoff = plan.backoff;
+        if let Some((type_, reason, message)) = plan.event {
+            self.control
+                .recorder
+                .record(owner.subject.clone(), type_, &reason, message);
+        }
+        for revision in join_all(
+            plan.release
+                .iter()
+                .map(|pod| finalizer::remove(client, pod)),
+        )
+        .await
+        {
+            progress.revision = progress.revision.max(revision?);
+        }
+        self.control.delete(&owner, &plan.delete).await?;
+        Ok(self.control.create(&owner, &plan.create).await?)
+    }
+
+    /// Fails unless the cache shows the Job's pods as they are stored. A finalizer that lingered in the
+    /// cache would have its pod counted twice.
+    async fn verify_cache(&self, job: &Job, spec: &JobSpec) -> Result<(), ReconcileError> {
+        // The first sync sets this field before it creates or counts a pod.
+        if job
+            .status
+            .as_ref()
+            .is_none_or(|status| status.ready.is_none())
+        {
+            return Ok(());
+        }
+        let selector =
+            LabelSelector::from_typed(spec.selector.as_ref()).map_err(Status::internal_error)?;
+        let params = ListParams::default().labels(selector.to_string());
+        let (namespace, uid) = (
+            job.metadata.namespace.as_deref(),
+            objects::uid(&job.metadata),
+        );
+        let (stored, revision) = self.control.client.list::<Pod>(namespace, &params).await?;
+        let version = |pod: &Pod| {
+            let meta = &pod.metadata;
+            let ours =
+                owner::controller_of(meta)?.uid == uid && meta.namespace.as_deref() == namespace;
+            (ours && selects(job, meta)).then(|| objects::revision(meta))
+        };
+        let cached = self.control.pods.by_owner(uid);
+        let same = cached
+            .iter()
+            .map(Arc::as_ref)
+            .filter_map(version)
+            .eq(stored.iter().filter_map(version));
+        if same || self.control.pods.resource_version() >= revision {
+            Ok(())
+        } else {
+            Err(ReconcileError::Stale)
+        }
+    }
+}
+
+impl Reconcile for Jobs {
+    const NAME: &'static str = "job";
+
+    async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
+        let progress = self.progress.lock().remove(key);
+        let Some(job) = self.informer.get(key).filter(|job| is_managed(job)) else {
+            self.control.forget(key);
+            return Ok(());
+        };
+        let mut progress = progress
+            .filter(|progress| progress.uid == job.metadata.uid)
+            .unwrap_or_default();
+        progress.uid.clone_from(&job.metadata.uid);
+        let result = Box::pin(self.sync(key, &job, &mut progress)).await;
+        progress.verified &= !matches!(result, Err(ReconcileError::Api(_)));
+        self.progress.lock().insert(key.to_owned(), progress);
+        result
+    }
+}
+
+/// The stored Job of this name and UID in the namespace of `neighbor`.
+pub(super) async fn live(
+    client: &Client,
+    neighbor: &ObjectMeta,
+    name: &str,
+    uid: &str,
+) -> Result<Option<Box<Job>>, Status> {
+    match client.get::<Job>(neighbor.namespace.as_deref(), name).await {
+        Ok(job) if objects::uid(&job.metadata) == uid => Ok(Some(Box::new(job))),
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(None),
+    }
+}
+
+/// The `Complete` or `Failed` condition of a finished Job.
+pub(super) fn finished(job: &Job) -> Option<&JobCondition> {
+    pintle_kube_types::job::finished(job.status.as_ref()?)
+}
+
+fn is_external(job: &Job) -> bool {
+    let manager = job
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.managed_by.as_deref());
+    manager.is_some_and(|manager| manager != "kubernetes.io/job-controller")
+}
+
+fn is_managed(job: &Job) -> bool {
+    !is_external(job) && finished(job).is_none()
+}
+
+fn selects(job: &Job, pod: &ObjectMeta) -> bool {
+    let wanted = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    wanted.is_some_and(|wanted| selector::matches(wanted, pod.labels.as_ref()))
+}

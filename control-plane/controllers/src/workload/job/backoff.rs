@@ -1,0 +1,76 @@
+//! The delay before a failed pod is replaced: 10 seconds, doubling up to 10 minutes. Times are Unix seconds.
+
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
+
+use crate::runtime::pods;
+
+/// The failures since the last success. As in Kubernetes, a new leader starts from none.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Backoff {
+    pub(super) failures: i32,
+    pub(super) last: i64,
+}
+
+impl Backoff {
+    /// Adds finished pods, each as its finish time and whether it succeeded.
+    pub(super) fn observe(&mut self, mut finished: Vec<(i64, bool)>) {
+        finished.sort_unstable();
+        for (time, succeeded) in finished {
+            self.failures = if succeeded {
+                0
+            } else {
+                self.failures.saturating_add(1)
+            };
+            self.last = time;
+        }
+    }
+
+    /// When the next pod may be created.
+    pub(super) fn end(self) -> i64 {
+        match self.failures {
+            ..=0 => i64::MIN,
+            1..=6 => self.last.saturating_add(5_i64 << self.failures),
+            _ => self.last.saturating_add(600),
+        }
+    }
+}
+
+/// The statuses of a pod's containers, then of its init containers.
+pub(super) fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    pod.status.iter().flat_map(|status| {
+        status
+            .container_statuses
+            .iter()
+            .chain(&status.init_container_statuses)
+            .flatten()
+    })
+}
+
+pub(super) fn terminated(container: &ContainerStatus) -> Option<&ContainerStateTerminated> {
+    container.state.as_ref()?.terminated.as_ref()
+}
+
+/// The best estimate of when a finished or terminating pod stopped.
+pub(super) fn finish_time(pod: &Pod) -> i64 {
+    let meta = &pod.metadata;
+    let exits: Option<Vec<_>> = containers(pod)
+        .map(|container| terminated(container)?.finished_at.as_ref())
+        .collect();
+    let unready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False");
+    let stopped = exits
+        .into_iter()
+        .flatten()
+        .max()
+        .or_else(|| unready?.last_transition_time.as_ref());
+    match (stopped, &meta.deletion_timestamp) {
+        (Some(time), _) => time.0.as_second(),
+        (None, Some(time)) => time
+            .0
+            .as_second()
+            .saturating_sub(meta.deletion_grace_period_seconds.unwrap_or(0)),
+        (None, None) => meta
+            .creation_timestamp
+            .as_ref()
+            .map_or(0, |time| time.0.as_second()),
+    }
+}

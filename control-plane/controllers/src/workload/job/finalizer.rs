@@ -1,0 +1,123 @@
+//! The tracking finalizer, and its removal from pods whose Job is gone, finished or no longer their owner.
+//!
+//! Watches: Jobs and Pods. Changes: Pods. Who reacts next: the API, which can then remove a deleted pod.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Pod;
+use pintle_client::{Client, Informer, Patch, object_key};
+use pintle_kube_types::Status;
+use serde_json::json;
+
+use super::{finished, is_external, live};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::queue::WorkQueue;
+use crate::runtime::{objects, owner, pods};
+
+pub(super) const NAME: &str = "batch.kubernetes.io/job-tracking";
+
+pub(super) fn is_set(pod: &Pod) -> bool {
+    pod.metadata
+        .finalizers
+        .iter()
+        .flatten()
+        .any(|name| name == NAME)
+}
+
+/// Removes the finalizer and returns the pod's revision. Conflicts if the pod may have finished or been
+/// adopted since it was read.
+pub(super) async fn remove(client: &Client, pod: &Pod) -> Result<u64, Status> {
+    let meta = &pod.metadata;
+    let mut patch =
+        json!({"metadata": {"uid": meta.uid, "$deleteFromPrimitiveList/finalizers": [NAME]}});
+    if pods::is_active(pod) || owner::controller_of(meta).is_none() {
+        patch["metadata"]["resourceVersion"] = json!(meta.resource_version);
+    }
+    let patch = Patch::Strategic(patch);
+    match client
+        .patch::<Pod>(meta.namespace.as_deref(), objects::name(meta), &patch, None)
+        .await
+    {
+        // A patch that completes a deletion may return the pod at its previous revision.
+        Ok(pod) => Ok(objects::revision(&pod.metadata).max(objects::revision(meta) + 1)),
+        Err(error) if error.is_not_found() => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+/// The controller of orphaned finalizers. Its keys are pods.
+pub(super) struct Orphans {
+    client: Client,
+    jobs: Informer<Job>,
+    pods: Informer<Pod>,
+    queue: WorkQueue,
+}
+
+impl Orphans {
+    pub(super) fn start(host: &mut Host) {
+        let client = host.client(super::NAME);
+        let this = Arc::new(Self {
+            jobs: client.informer(),
+            pods: client.informer(),
+            queue: WorkQueue::new(),
+            client,
+        });
+        let controller = Arc::clone(&this);
+        host.watch(&this.pods, move |event| {
+            if let (_, Some(pod)) = objects::sides(&event) {
+                controller.enqueue(pod);
+            }
+        });
+        let controller = Arc::clone(&this);
+        host.watch(&this.jobs, move |event| {
+            let (old, new) = objects::sides(&event);
+            if let Some(job) = new.or(old)
+                && !new.is_some_and(tracks_pods)
+            {
+                for pod in controller.pods.by_owner(objects::uid(&job.metadata)) {
+                    controller.enqueue(&pod);
+                }
+            }
+        });
+        let jobs = this.jobs.clone();
+        host.work(&this, &this.queue, 5, async move { jobs.synced().await });
+    }
+
+    fn enqueue(&self, pod: &Pod) {
+        if is_set(pod) {
+            self.queue.add(object_key(&pod.metadata));
+        }
+    }
+}
+
+fn tracks_pods(job: &Job) -> bool {
+    is_external(job) || finished(job).is_none()
+}
+
+impl Reconcile for Orphans {
+    const NAME: &'static str = "job-orphans";
+
+    async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
+        let Some(pod) = self.pods.get(key).filter(|pod| is_set(pod)) else {
+            return Ok(());
+        };
+        if let Some(owner) = owner::controller_of(&pod.metadata) {
+            let cached = self.jobs.get(&objects::sibling(&pod.metadata, &owner.name));
+            if owner.kind != "Job"
+                || owner.api_version != "batch/v1"
+                || cached.is_some_and(|job| {
+                    objects::uid(&job.metadata) == owner.uid && tracks_pods(&job)
+                })
+            {
+                return Ok(());
+            }
+            let stored = live(&self.client, &pod.metadata, &owner.name, &owner.uid).await?;
+            if stored.as_deref().is_some_and(tracks_pods) {
+                return Err(ReconcileError::Stale);
+            }
+        }
+        remove(&self.client, &pod).await?;
+        Ok(())
+    }
+}
