@@ -40,6 +40,7 @@ mod streams;
 mod survival;
 mod traffic;
 mod virtual_machine;
+mod workloads;
 
 /// What the stories share.
 #[path = "../harness"]
