@@ -130,7 +130,11 @@ impl ErrorType {
     fn shows_value(self) -> bool {
         !matches!(
             self,
-            Self::Required | Self::Forbidden | Self::TooLong | Self::Internal | Self::InvalidOmitted
+            Self::Required
+                | Self::Forbidden
+                | Self::TooLong
+                | Self::Internal
+                | Self::InvalidOmitted
         )
     }
 }
