@@ -134,7 +134,7 @@ pub(crate) enum Command {
     },
     /// Print a kubeconfig with a new client certificate for a user
     ///
-    /// Members of system:masters have full access; other users are limited to API discovery. A
+    /// Members of system:masters have full access; other users need RBAC role bindings. A
     /// certificate cannot be revoked, so keep --ttl short.
     Kubeconfig(Kubeconfig),
     /// Print a completion script for a shell

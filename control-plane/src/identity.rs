@@ -1,28 +1,28 @@
-//! Who a request is from: certificates and tokens, checked against what is so now.
+//! Authenticates requests against the current state, and mints tokens for `serviceaccounts/token`.
 //!
-//! Service-account tokens are also minted here for `serviceaccounts/token`, and their keys
-//! published. Watches service accounts and pods, with which a token dies, and the record of the
-//! nodes' keys ([`crate::node_keys`]): the certificate of a machine whose name was given to another
-//! one is good for nothing, long before it ends. Changes nothing; the API's pipeline authorises the
-//! user it gives.
+//! A token is valid only while its service account and its bound object exist, and a node's certificate only
+//! while its key is the node's ([`crate::node_keys`]). Both are read from this server's store, which has no
+//! initial sync to wait for. The API's pipeline then authorizes the user.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::{Request, State};
-use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
-use http::StatusCode;
-use http::header::CONTENT_TYPE;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
-use k8s_openapi::api::core::v1::{ConfigMap, Pod, ServiceAccount};
+use k8s_openapi::api::core::v1::ConfigMap;
 use pintle_api::auth::UserInfo;
 use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, RequestAuthenticator, TokenIssuer, TokenSpec,
     VerifyToken,
 };
-use pintle_client::{Client, Informer};
+use pintle_api::storage::key;
+use pintle_api::storage::persist::store_failed;
+use pintle_api::storage::value::Encoded;
+use pintle_client::from_object;
+use pintle_datastore::Datastore;
+use pintle_kube_types::Object;
 use pintle_kube_types::status::{Reason, Status};
+use pintle_kube_types::time::parse_time;
 use serde_json::Value;
 
 use crate::clock;
@@ -30,38 +30,23 @@ use crate::join::certificate_node;
 use crate::node_keys;
 use crate::service_account::{
     Claims, Reference, ServiceAccountTokens, TokenSubject, service_account_groups,
+    service_account_user,
 };
+
+/// How long a token outlives the `deletionTimestamp` of an object that finalizers retain.
+const DELETION_LEEWAY_SECONDS: i64 = 60;
 
 /// Verifies bearer tokens: the signature, then that what the token is bound to still exists.
 #[derive(Debug)]
 pub struct BoundTokenVerifier {
     tokens: Arc<ServiceAccountTokens>,
-    bound: OnceLock<Bound>,
-}
-
-#[derive(Debug)]
-struct Bound {
-    accounts: Informer<ServiceAccount>,
-    pods: Informer<Pod>,
-    config_maps: Informer<ConfigMap>,
+    store: Datastore,
 }
 
 impl BoundTokenVerifier {
-    /// Until [`look_up_through`](Self::look_up_through) no token is accepted.
-    pub fn new(tokens: Arc<ServiceAccountTokens>) -> Self {
-        Self {
-            tokens,
-            bound: OnceLock::new(),
-        }
-    }
-
-    /// Where to look up what credentials are bound to: the API is built after its authenticator.
-    pub fn look_up_through(&self, client: &Client) {
-        self.bound.get_or_init(|| Bound {
-            accounts: client.informer(),
-            pods: client.informer(),
-            config_maps: client.informer(),
-        });
+    /// Looks up bound objects in `store`.
+    pub fn new(tokens: Arc<ServiceAccountTokens>, store: Datastore) -> Self {
+        Self { tokens, store }
     }
 
     /// The API's authenticator with these tokens, and with the nodes that are.
@@ -72,41 +57,114 @@ impl BoundTokenVerifier {
         })
     }
 
-    /// Whether a certificate that is a node's has a key that is the node's.
-    fn is_of_its_node(&self, peer: &PeerCertificate) -> bool {
-        let (Some((node, key)), Some(bound)) = (certificate_node(peer), self.bound.get()) else {
-            return true;
-        };
-        // As with tokens: nobody is refused for what is not loaded yet.
-        !bound.config_maps.has_synced()
-            || node_keys::is_known(
-                bound
-                    .config_maps
-                    .get(&node_keys::record_key(&node))
-                    .as_deref(),
-                &key,
-            )
+    fn read(
+        &self,
+        plural: &str,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Result<Option<Object>, Status> {
+        let key = key::object(&key::resource("", plural), namespace, name);
+        let stored = self.store.get(&key).map_err(store_failed)?;
+        let object = stored.map(|stored| Encoded::from_stored(stored.value)?.object());
+        object.transpose().map_err(Status::internal_error)
     }
 
-    fn still_bound(&self, claims: &Claims) -> bool {
-        let Some(bound) = self.bound.get() else {
+    /// Whether a certificate that is a node's has a key that is the node's.
+    fn is_of_its_node(&self, peer: &PeerCertificate) -> Result<bool, Status> {
+        let Some((node, key)) = certificate_node(peer) else {
+            return Ok(true);
+        };
+        let record = self.read("configmaps", None, &node_keys::record_key(&node))?;
+        let record = record.as_ref().map(from_object::<ConfigMap>).transpose()?;
+        Ok(node_keys::is_known(record.as_ref(), &key))
+    }
+
+    fn exists(&self, plural: &str, namespace: Option<&str>, reference: &Reference) -> bool {
+        let Ok(Some(object)) = self.read(plural, namespace, &reference.name) else {
             return false;
         };
-        let claims = &claims.kubernetes;
-        let key = |name: &str| format!("{}/{name}", claims.namespace);
-        // An informer that is still loading would refuse every token of a running cluster.
-        if !bound.accounts.has_synced() || !bound.pods.has_synced() {
-            return true;
+        let now = clock::unix_seconds(clock::now()).cast_signed();
+        let deleted = object.deletion_timestamp().and_then(parse_time);
+        object.uid() == Some(reference.uid.as_str())
+            && deleted.is_none_or(|time| now - time.as_second() <= DELETION_LEEWAY_SECONDS)
+    }
+
+    fn account_user(&self, namespace: &str, account: Reference) -> Option<UserInfo> {
+        self.exists("serviceaccounts", Some(namespace), &account)
+            .then(|| UserInfo {
+                name: service_account_user(namespace, &account.name),
+                uid: account.uid,
+                groups: service_account_groups(namespace),
+                ..UserInfo::default()
+            })
+    }
+
+    /// The user of a token, and those of `audiences` that it is valid for.
+    fn review(&self, token: &str, audiences: &[String]) -> Option<(UserInfo, Vec<String>)> {
+        let own = self.tokens.issuer();
+        let mut wanted: Vec<&str> = audiences.iter().map(String::as_str).collect();
+        if wanted.is_empty() {
+            wanted.push(own);
         }
-        let account = bound.accounts.get(&key(&claims.serviceaccount.name));
-        if account.and_then(|a| a.metadata.uid.clone()).as_ref() != Some(&claims.serviceaccount.uid)
-        {
-            return false;
+        match self.tokens.verify(token, &wanted) {
+            Ok(mut claims) => {
+                let mut valid = std::mem::take(&mut claims.aud);
+                valid.retain(|audience| wanted.contains(&audience.as_str()));
+                Some((self.bound_user(claims)?, valid))
+            }
+            Err(error) => {
+                tracing::debug!(
+                    error = &error as &dyn std::error::Error,
+                    "not a valid bound token"
+                );
+                let user = self.legacy_user(token).filter(|_| wanted.contains(&own))?;
+                Some((user, vec![own.to_owned()]))
+            }
         }
-        claims.pod.as_ref().is_none_or(|reference| {
-            let pod = bound.pods.get(&key(&reference.name));
-            pod.and_then(|p| p.metadata.uid.clone()).as_ref() == Some(&reference.uid)
-        })
+    }
+
+    fn bound_user(&self, claims: Claims) -> Option<UserInfo> {
+        let bound = claims.kubernetes;
+        let namespace = Some(bound.namespace.as_str());
+        // The node in a pod's token is only informational.
+        let still_bound = match (&bound.pod, &bound.secret, &bound.node) {
+            (Some(pod), _, _) => self.exists("pods", namespace, pod),
+            (_, Some(secret), _) => self.exists("secrets", namespace, secret),
+            (_, _, Some(node)) => self.exists("nodes", None, node),
+            _ => true,
+        };
+        let mut user = self
+            .account_user(&bound.namespace, bound.serviceaccount)
+            .filter(|_| still_bound)?;
+        let mut extra = |key: &str, value: String| {
+            let key = format!("authentication.kubernetes.io/{key}");
+            user.extra.insert(key, vec![value]);
+        };
+        extra("credential-id", format!("JTI={}", claims.jti));
+        if let Some(pod) = bound.pod {
+            extra("pod-name", pod.name);
+            extra("pod-uid", pod.uid);
+        }
+        if let Some(node) = bound.node {
+            extra("node-name", node.name);
+            extra("node-uid", node.uid);
+        }
+        Some(user)
+    }
+
+    fn legacy_user(&self, token: &str) -> Option<UserInfo> {
+        let claims = self.tokens.verify_legacy(token)?;
+        let secret = self
+            .read("secrets", Some(&claims.namespace), &claims.secret)
+            .ok()??;
+        let held = STANDARD.decode(secret.str_at(&["data", "token"])?).ok()?;
+        aws_lc_rs::constant_time::verify_slices_are_equal(&held, token.as_bytes()).ok()?;
+        let account = Reference {
+            name: claims.name,
+            uid: claims.uid,
+        };
+        self.account_user(&claims.namespace, account)
+            .filter(|_| secret.deletion_timestamp().is_none())
     }
 }
 
@@ -124,7 +182,7 @@ impl Authenticate for BoundAuthenticator {
     ) -> Result<UserInfo, Status> {
         let user = self.inner.authenticate(parts, peer)?;
         let of_node = peer.filter(|_| user.node_name().is_some());
-        if of_node.is_none_or(|peer| self.verifier.is_of_its_node(peer)) {
+        if of_node.map_or(Ok(true), |peer| self.verifier.is_of_its_node(peer))? {
             return Ok(user);
         }
         Err(Status::new(
@@ -135,41 +193,15 @@ impl Authenticate for BoundAuthenticator {
             ),
         ))
     }
+
+    fn review_token(&self, token: &str, audiences: &[String]) -> Option<(UserInfo, Vec<String>)> {
+        self.verifier.review(token, audiences)
+    }
 }
 
 impl VerifyToken for BoundTokenVerifier {
     fn verify(&self, token: &str) -> Option<UserInfo> {
-        let claims = match self.tokens.verify(token, &[]) {
-            Ok(claims) => claims,
-            Err(error) => {
-                tracing::debug!(error = &error as &dyn std::error::Error, "token refused");
-                return None;
-            }
-        };
-        if !self.still_bound(&claims) {
-            tracing::debug!(subject = claims.sub, "token of a deleted object refused");
-            return None;
-        }
-        let mut user = UserInfo {
-            name: claims.sub,
-            uid: claims.kubernetes.serviceaccount.uid,
-            groups: service_account_groups(&claims.kubernetes.namespace),
-            ..UserInfo::default()
-        };
-        let mut extra = |key: &str, value: String| {
-            let key = format!("authentication.kubernetes.io/{key}");
-            user.extra.insert(key, vec![value]);
-        };
-        extra("credential-id", format!("JTI={}", claims.jti));
-        if let Some(pod) = claims.kubernetes.pod {
-            extra("pod-name", pod.name);
-            extra("pod-uid", pod.uid);
-        }
-        if let Some(node) = claims.kubernetes.node {
-            extra("node-name", node.name);
-            extra("node-uid", node.uid);
-        }
-        Some(user)
+        self.review(token, &[]).map(|(user, _)| user)
     }
 }
 
@@ -179,25 +211,28 @@ pub struct Minter(pub Arc<ServiceAccountTokens>);
 
 impl TokenIssuer for Minter {
     fn issue(&self, spec: &TokenSpec) -> Result<IssuedToken, Status> {
-        let pod = spec
-            .bound_object
-            .as_ref()
-            .filter(|(kind, _, _)| kind == "Pod")
-            .map(|(_, name, uid)| Reference {
-                name: name.clone(),
-                uid: uid.clone(),
-            });
+        let bound = |wanted: &str| {
+            spec.bound_object
+                .as_ref()
+                .filter(|(kind, _, _)| kind == wanted)
+                .map(|(_, name, uid)| Reference {
+                    name: name.clone(),
+                    uid: uid.clone(),
+                })
+        };
         let subject = TokenSubject {
             namespace: spec.namespace.clone(),
             service_account: Reference {
                 name: spec.service_account.clone(),
                 uid: spec.service_account_uid.clone(),
             },
-            pod,
-            node: spec.node.as_ref().map(|(name, uid)| Reference {
-                name: name.clone(),
-                uid: uid.clone(),
-            }),
+            pod: bound("Pod"),
+            secret: bound("Secret"),
+            node: spec
+                .node
+                .clone()
+                .map(|(name, uid)| Reference { name, uid })
+                .or_else(|| bound("Node")),
         };
         let audiences = if spec.audiences.is_empty() {
             vec![self.0.issuer().to_owned()]
@@ -216,60 +251,14 @@ impl TokenIssuer for Minter {
             expires: jiff::Timestamp::from_second(expires).unwrap_or(jiff::Timestamp::MAX),
         })
     }
-}
 
-/// `/.well-known/openid-configuration` and `/openid/v1/jwks`, for those who verify tokens
-/// themselves; as in Kubernetes, not for the unauthenticated.
-#[derive(Clone)]
-pub struct IdentityEndpoints {
-    /// Whose keys are published.
-    pub tokens: Arc<ServiceAccountTokens>,
-    /// Who may read them.
-    pub authenticator: Arc<dyn Authenticate>,
-}
-
-impl std::fmt::Debug for IdentityEndpoints {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("IdentityEndpoints").finish_non_exhaustive()
-    }
-}
-
-impl IdentityEndpoints {
-    /// The routes.
-    pub fn router(self) -> Router {
-        Router::new()
-            .route(
-                "/.well-known/openid-configuration",
-                get(
-                    |State(endpoints): State<Self>, request: Request| async move {
-                        let body = endpoints.tokens.openid_configuration();
-                        endpoints.answer(request, "application/json", &body)
-                    },
-                ),
-            )
-            .route(
-                "/openid/v1/jwks",
-                get(
-                    |State(endpoints): State<Self>, request: Request| async move {
-                        let body = endpoints.tokens.jwks().clone();
-                        endpoints.answer(request, "application/jwk-set+json", &body)
-                    },
-                ),
-            )
-            .with_state(self)
-    }
-
-    fn answer(&self, request: Request, content_type: &'static str, body: &Value) -> Response {
-        let (parts, _) = request.into_parts();
-        let peer = parts.extensions.get::<PeerCertificate>();
-        match self.authenticator.authenticate(&parts, peer) {
-            Ok(_) => ([(CONTENT_TYPE, content_type)], body.to_string()).into_response(),
-            Err(status) => {
-                let code =
-                    StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-                let body = serde_json::to_string(&status).unwrap_or_default();
-                (code, [(CONTENT_TYPE, "application/json")], body).into_response()
+    fn document(&self, path: &str) -> Option<(&'static str, Value)> {
+        match path.strip_suffix('/').unwrap_or(path) {
+            "/.well-known/openid-configuration" => {
+                Some(("application/json", self.0.openid_configuration()))
             }
+            "/openid/v1/jwks" => Some(("application/jwk-set+json", self.0.jwks().clone())),
+            _ => None,
         }
     }
 }

@@ -338,8 +338,10 @@ mod tests {
             .unwrap()
             .credential();
         let tokens = ServiceAccountTokens::new("cluster.local", &KeyPair::generate().unwrap());
-        let verifier = Arc::new(BoundTokenVerifier::new(Arc::new(tokens.unwrap())));
-        verifier.look_up_through(&api.client());
+        let verifier = Arc::new(BoundTokenVerifier::new(
+            Arc::new(tokens.unwrap()),
+            api.store().clone().into(),
+        ));
         let authenticator = verifier.authenticator();
         let user = |certificate_pem: &str| {
             let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).unwrap();
@@ -379,10 +381,7 @@ mod tests {
                     .unwrap();
             }
         }
-        // The record comes by way of an informer.
-        while user(&certificates[0]).is_ok() || user(&certificates[1]).is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        assert_eq!(user(&certificates[1]).unwrap().name, "system:node:a");
         let refused = user(&certificates[0]).unwrap_err();
         assert_eq!(refused.code, 401);
         assert!(refused.message.contains("another machine"), "{refused}");

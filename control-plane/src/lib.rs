@@ -37,6 +37,7 @@ pub mod run;
 pub mod server;
 pub mod service_account;
 pub mod session;
+mod signer;
 pub mod snapshot;
 mod state;
 #[cfg(test)]

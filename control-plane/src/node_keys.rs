@@ -260,6 +260,12 @@ impl NodeKeys {
         .await
     }
 
+    /// Whether `node` has a record that lists `key`.
+    pub(crate) async fn is_recorded(&self, node: &str, key: &KeyHash) -> Result<bool, Status> {
+        let record = self.get(node).await?;
+        Ok(record.is_some() && is_known(record.as_ref(), key))
+    }
+
     /// Whether `key` may act as `node`; changes nothing.
     pub(crate) async fn knows(&self, node: &str, key: &KeyHash) -> Result<bool, Status> {
         Ok(is_known(self.get(node).await?.as_ref(), key))

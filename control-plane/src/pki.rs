@@ -9,7 +9,8 @@
 //! One file holds a key and its certificate, so that no crash can leave one without the other.
 
 pub(crate) mod member;
-mod subject;
+mod request;
+pub(crate) mod subject;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

@@ -37,7 +37,7 @@ use crate::config::{ConfigError, ControlPlaneConfig, Joins};
 use crate::datastore::{self, DatastoreError, Shared};
 use crate::etcd::{self, Etcd, EtcdListen};
 use crate::group::Group;
-use crate::identity::{BoundTokenVerifier, IdentityEndpoints, Minter};
+use crate::identity::{BoundTokenVerifier, Minter};
 use crate::join::JoinServer;
 use crate::join_server::ServerJoiner;
 use crate::kubeconfig::KubeconfigError;
@@ -51,6 +51,7 @@ use crate::service_account::{ServiceAccountTokens, TokenError};
 use crate::session::{
     Board, Cluster, Outage, Relay, RelayServer, SessionServer, Sessions, end_replaced,
 };
+use crate::signer::ClusterSigner;
 use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
 use crate::token::JoinTokens;
@@ -155,7 +156,6 @@ struct Inner {
     /// HOST:PORT of every API server, this one first.
     servers: watch::Sender<Vec<String>>,
     tokens: Arc<ServiceAccountTokens>,
-    authenticator: Arc<BoundTokenVerifier>,
     sessions: Sessions,
     settings: ClusterSettings,
     listeners: Mutex<Option<Vec<TcpListener>>>,
@@ -225,7 +225,7 @@ impl ControlPlane {
             pki.service_account_key(),
         )?);
         let sessions = Sessions::default();
-        let authenticator = Arc::new(BoundTokenVerifier::new(Arc::clone(&tokens)));
+        let authenticator = Arc::new(BoundTokenVerifier::new(Arc::clone(&tokens), store.clone()));
         let api = Box::pin(ApiServer::build(ApiConfig {
             store: store.clone(),
             service_cidr: config.service_cidr.to_string(),
@@ -242,7 +242,6 @@ impl ControlPlane {
         }))
         .await?;
         let system = api.client(UserInfo::apiserver());
-        authenticator.look_up_through(&system);
         let node_keys = NodeKeys::new(system.clone(), state.servers());
         if let State::Shared(shared) = &state {
             let claimed = node_keys.claim_own(&config.node_name, shared.is_new, clock::now());
@@ -284,7 +283,6 @@ impl ControlPlane {
                 node_keys,
                 servers: watch::Sender::new(servers),
                 tokens,
-                authenticator,
                 sessions,
                 settings,
                 listeners: Mutex::new(Some(listeners)),
@@ -302,7 +300,7 @@ impl ControlPlane {
         let tls = Arc::new(inner.pki.server_tls().map_err(RunError::Tls)?);
         let tasks = TaskTracker::new();
         let services = Services {
-            rest: self.rest(),
+            rest: inner.api.router(),
             grpc: self.grpc(&shutdown, &tasks),
         };
         let (api, stop) = (inner.api.clone(), shutdown.clone());
@@ -568,16 +566,15 @@ impl ControlPlane {
             node_cidr_mask: config.node_cidr_mask(),
             node_life: config.node_life,
             load_balancer_ranges: balanced.map(ToString::to_string).collect(),
+            signer: Some(Arc::new(ClusterSigner {
+                pki: Arc::clone(&self.inner.pki),
+                tokens: Arc::clone(&self.inner.tokens),
+                node_keys: self.inner.node_keys.clone(),
+                store: self.inner.store.clone(),
+                node_certificate_ttl: config.node_certificate_life,
+            })),
             ..ControllersConfig::new(client, config.pod_cidr.to_string(), self.ca_pem())
         }
-    }
-
-    fn rest(&self) -> axum::Router {
-        let endpoints = IdentityEndpoints {
-            tokens: Arc::clone(&self.inner.tokens),
-            authenticator: self.inner.authenticator.authenticator(),
-        };
-        self.inner.api.router().merge(endpoints.router())
     }
 
     fn grpc(&self, shutdown: &CancellationToken, tasks: &TaskTracker) -> axum::Router {

@@ -17,6 +17,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::clock;
 
+mod legacy;
+
 /// Kubernetes' bounds for `spec.expirationSeconds` of a TokenRequest.
 const MIN_EXPIRATION: u64 = 600;
 const MAX_EXPIRATION: u64 = 1 << 32;
@@ -45,7 +47,9 @@ pub struct TokenSubject {
     pub service_account: Reference,
     /// The pod the token is bound to.
     pub pod: Option<Reference>,
-    /// The node that pod runs on.
+    /// The Secret the token is bound to.
+    pub secret: Option<Reference>,
+    /// The node that pod runs on, or else the one the token is bound to.
     pub node: Option<Reference>,
 }
 
@@ -100,7 +104,10 @@ pub struct KubernetesClaims {
     /// The pod, when bound to one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Reference>,
-    /// The pod's node.
+    /// The Secret, when bound to one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Reference>,
+    /// The pod's node, or else the bound one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Reference>,
 }
@@ -195,6 +202,7 @@ impl ServiceAccountTokens {
                 namespace: subject.namespace,
                 serviceaccount: subject.service_account,
                 pod: subject.pod,
+                secret: subject.secret,
                 node: subject.node,
             },
         };
@@ -261,6 +269,7 @@ mod tests {
                 name: "web-0".to_owned(),
                 uid: "u2".to_owned(),
             }),
+            secret: None,
             node: None,
         }
     }

@@ -39,7 +39,11 @@ impl TestApi {
             node_ports: (30000, 32767),
             cluster_domain: "cluster.local".to_owned(),
             port: 6443,
-            authenticator: Arc::new(BoundTokenVerifier::new(Arc::clone(&tokens))).authenticator(),
+            authenticator: Arc::new(BoundTokenVerifier::new(
+                Arc::clone(&tokens),
+                store.clone().into(),
+            ))
+            .authenticator(),
             token_issuer: Arc::new(Minter(tokens)),
             node_proxy: Arc::new(Sessions::default()),
             default_tolerations: DefaultTolerations::default(),

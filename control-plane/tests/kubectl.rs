@@ -11,6 +11,9 @@ use pintle_control_plane::config::Cidr;
 use pintle_control_plane::{BuildError, ControlPlane, ControlPlaneConfig};
 use tokio_util::sync::CancellationToken;
 
+#[path = "kubectl/access.rs"]
+mod access;
+
 /// Each test has loopback's own piece of a pod range: the gateway listener is on it.
 fn config(dir: &Path, third: u8) -> ControlPlaneConfig {
     ControlPlaneConfig {

@@ -40,6 +40,20 @@ pub(super) fn replace(
     organizations: &[&str],
     key: &impl SigningKey,
 ) -> Result<Vec<u8>, SubjectError> {
+    let mut name: Vec<u8> = organizations
+        .iter()
+        .flat_map(|organization| attribute(ORGANIZATION, organization))
+        .collect();
+    name.extend(attribute(COMMON_NAME, common_name));
+    replace_der(certificate, &encode(SEQUENCE, &name), key)
+}
+
+/// As [`replace`], with a subject in DER.
+pub(super) fn replace_der(
+    certificate: &[u8],
+    subject: &[u8],
+    key: &impl SigningKey,
+) -> Result<Vec<u8>, SubjectError> {
     let outer = one(certificate, SEQUENCE)?;
     let [to_be_signed, algorithm, _signature] = &elements(outer.content)?[..] else {
         return Err(SubjectError::Layout);
@@ -53,16 +67,10 @@ pub(super) fn replace(
     {
         return Err(SubjectError::Layout);
     }
-    let mut name: Vec<u8> = organizations
-        .iter()
-        .flat_map(|organization| attribute(ORGANIZATION, organization))
-        .collect();
-    name.extend(attribute(COMMON_NAME, common_name));
-    let subject = encode(SEQUENCE, &name);
     let content: Vec<u8> = fields
         .iter()
         .enumerate()
-        .flat_map(|(at, field)| if at == SUBJECT { &subject } else { field.whole })
+        .flat_map(|(at, field)| if at == SUBJECT { subject } else { field.whole })
         .copied()
         .collect();
     let to_be_signed = encode(SEQUENCE, &content);

@@ -275,6 +275,7 @@ impl Requests {
                 name: request.pod_name.clone(),
                 uid: request.pod_uid.clone(),
             }),
+            secret: None,
             node: node.map(|node| Reference {
                 name: self.node.to_string(),
                 uid: node.metadata.uid.unwrap_or_default(),

@@ -57,6 +57,9 @@ impl Plugin for NodeRestriction {
         review: &mut Review<'_>,
         object: Option<&Object>,
     ) -> Result<(), Status> {
+        if let Some(old) = review.old {
+            restrict_to_own(review.attributes, old)?;
+        }
         match object.zip(review.old) {
             Some((new, old)) => restrict_update(review.attributes, new, old),
             None => Ok(()),
@@ -78,6 +81,26 @@ fn taint_new(node: &mut Object) {
         taints.push(json!({"key": NOT_READY, "effect": "NoSchedule"}));
         node.set_path(&["spec", "taints"], Value::Array(taints));
     }
+}
+
+/// Even with a role that allows more, a node updates and deletes only its own Node, Lease and pods.
+fn restrict_to_own(attributes: &Attributes, stored: &Object) -> Result<(), Status> {
+    let node = attributes.user.node_name().unwrap_or_default();
+    let name = display_name(stored);
+    let why = match attributes.target() {
+        ("", "nodes", _) if name != node => {
+            format!("node {node:?} is not allowed to modify node {name:?}")
+        }
+        ("", "pods", _) if stored.str_at(&["spec", "nodeName"]) != Some(node) => {
+            format!("node {node:?} can only modify pods with spec.nodeName set to itself")
+        }
+        ("coordination.k8s.io", "leases", _) if name != node => {
+            "can only access node lease with the same name as the requesting node".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    let resource = attributes.resource.group_resource();
+    Err(Status::forbidden(&resource, name, why))
 }
 
 fn restrict_create(attributes: &Attributes, object: &Object) -> Result<(), Status> {

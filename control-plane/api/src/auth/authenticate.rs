@@ -37,6 +37,11 @@ pub trait Authenticate: Send + Sync {
         parts: &Parts,
         peer: Option<&PeerCertificate>,
     ) -> Result<UserInfo, Status>;
+
+    /// The user of a bearer token, and those of the audiences that it is valid for. No audience means the API's.
+    fn review_token(&self, _token: &str, _audiences: &[String]) -> Option<(UserInfo, Vec<String>)> {
+        None
+    }
 }
 
 /// Verifies bearer tokens.
@@ -151,6 +156,11 @@ pub struct IssuedToken {
 pub trait TokenIssuer: Send + Sync {
     /// Signs a token.
     fn issue(&self, spec: &TokenSpec) -> Result<IssuedToken, Status>;
+
+    /// The media type and content of the issuer's OpenID discovery document or key set at a path.
+    fn document(&self, _path: &str) -> Option<(&'static str, serde_json::Value)> {
+        None
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use pintle_kube_types::{GroupResource, Status};
 
-use crate::auth::UserInfo;
+use crate::auth::rbac::rule::Rule;
+use crate::auth::{GROUP_MASTERS, UserInfo};
 
 /// What a user asks to do: a verb on a resource, or on a non-resource path.
 #[derive(Debug, Clone, Copy)]
@@ -117,11 +118,46 @@ impl Decision {
     }
 }
 
+/// The permissions of a user, as far as the authorizers can list them.
+#[derive(Debug, Default)]
+pub struct RuleSet {
+    /// The rules that apply.
+    pub rules: Vec<Rule>,
+    /// Whether an authorizer allows more than it lists.
+    pub incomplete: bool,
+    /// Errors of the evaluation, such as missing roles.
+    pub errors: Vec<String>,
+}
+
+/// Several errors as one message, in Kubernetes' format.
+pub(crate) fn aggregate(mut errors: Vec<String>) -> Option<String> {
+    errors.sort();
+    errors.dedup();
+    if errors.len() > 1 {
+        Some(format!("[{}]", errors.join(", ")))
+    } else {
+        errors.pop()
+    }
+}
+
 /// One link of the authorizer chain.
 #[async_trait]
 pub trait Authorizer: Send + Sync {
     /// Decides on a request.
     async fn authorize(&self, access: &Access<'_>) -> Decision;
+
+    /// Lists a user's permissions in a namespace, or at the cluster scope.
+    async fn add_rules(&self, _user: &UserInfo, _namespace: Option<&str>, _set: &mut RuleSet) {}
+}
+
+/// Members of `system:masters` may do everything, whatever the roles say.
+pub(crate) struct Masters;
+
+#[async_trait]
+impl Authorizer for Masters {
+    async fn authorize(&self, access: &Access<'_>) -> Decision {
+        Decision::allow_if(access.user.in_group(GROUP_MASTERS))
+    }
 }
 
 /// Authorizers in order: the first with an opinion decides. Cheap to clone.
@@ -145,6 +181,20 @@ impl Authorizers {
             }
         }
         Decision::NoOpinion(reasons.join("\n"))
+    }
+
+    /// Whether the request is allowed.
+    pub async fn allows(&self, access: &Access<'_>) -> bool {
+        matches!(self.decide(access).await, Decision::Allow(_))
+    }
+
+    /// A user's permissions in a namespace, or at the cluster scope.
+    pub async fn rules(&self, user: &UserInfo, namespace: Option<&str>) -> RuleSet {
+        let mut set = RuleSet::default();
+        for authorizer in &*self.0 {
+            authorizer.add_rules(user, namespace, &mut set).await;
+        }
+        set
     }
 
     /// Fails with 403 unless the request is allowed.

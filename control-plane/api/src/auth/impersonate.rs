@@ -128,14 +128,14 @@ mod tests {
     use super::*;
     use std::sync::Arc;
 
-    use crate::auth::components::{Components, Masters};
+    use crate::auth::authorize::Masters;
 
     fn resolve(requester: UserInfo, pairs: &[(&'static str, &str)]) -> Result<UserInfo, Status> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(*name, value.parse().unwrap());
         }
-        let chain = Authorizers::new(vec![Arc::new(Masters), Arc::new(Components)]);
+        let chain = Authorizers::new(vec![Arc::new(Masters)]);
         futures_util::FutureExt::now_or_never(effective_user(&chain, requester, &headers)).unwrap()
     }
 
@@ -190,16 +190,5 @@ mod tests {
             groups(&[(USER, "a"), (GROUP, GROUP_UNAUTHENTICATED)]),
             [GROUP_UNAUTHENTICATED]
         );
-    }
-
-    #[test]
-    fn components_may_not_impersonate() {
-        for user in [
-            UserInfo::controller("job-controller"),
-            UserInfo::scheduler(),
-            UserInfo::node("n"),
-        ] {
-            assert_eq!(resolve(user, &[(USER, "a")]).unwrap_err().code, 403);
-        }
     }
 }

@@ -3,7 +3,8 @@
 use async_trait::async_trait;
 use serde_json::Value;
 
-use crate::auth::authorize::{Access, Authorizer, Decision};
+use crate::auth::UserInfo;
+use crate::auth::authorize::{Access, Authorizer, Decision, RuleSet};
 use crate::storage::lister::Lister;
 
 /// Namespace of the nodes' Leases.
@@ -21,6 +22,14 @@ impl Authorizer for NodeAuthorizer {
         match node_may(&self.0, access, node) {
             Ok(()) => Decision::allow_if(true),
             Err(reason) => Decision::NoOpinion(reason),
+        }
+    }
+
+    async fn add_rules(&self, user: &UserInfo, _: Option<&str>, set: &mut RuleSet) {
+        if user.node_name().is_some() {
+            set.incomplete = true;
+            set.errors
+                .push("node authorizer does not support user rule resolution".to_owned());
         }
     }
 }
@@ -86,7 +95,7 @@ fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<(), Stri
         ("", "services" | "endpoints", None) | ("discovery.k8s.io", "endpointslices", None) => {
             plain(access.reads())
         }
-        ("", "events", None) => plain(writes),
+        ("" | "events.k8s.io", "events", None) => plain(writes),
         ("coordination.k8s.io", "leases", None) => {
             plain(writes || matches!(verb, "get" | "delete"))?;
             if access.namespace != Some(LEASES) {

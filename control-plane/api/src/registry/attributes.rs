@@ -57,7 +57,11 @@ impl Attributes {
         Access {
             version: &resource.version,
             subresource: self.subresource.as_deref(),
-            namespace: self.namespace.as_deref(),
+            // A Namespace counts as inside itself, so that its RoleBindings apply to it.
+            namespace: match self.target() {
+                ("", "namespaces", _) => self.name.as_deref(),
+                _ => self.namespace.as_deref(),
+            },
             name: self.name.as_deref(),
             ..Access::resource(
                 &self.user,

@@ -55,3 +55,31 @@ async fn impersonation_needs_the_verb_and_a_user() {
         }
     }
 }
+
+#[tokio::test]
+async fn roles_grant_impersonation_by_name_and_to_no_component() {
+    let api = Api::start().await;
+    super::rbac::grant_everywhere(&api, "r", &["impersonate core users nobody"]).await;
+    let jane = api.as_user("jane");
+    assert_eq!(
+        jane.call(Method::GET, "/api", &[NOBODY], "").await.code,
+        200
+    );
+    assert_eq!(
+        jane.call(Method::GET, "/api", &[NOBODY, MASTERS], "")
+            .await
+            .code,
+        403
+    );
+    for user in [
+        "system:serviceaccount:kube-system:generic-garbage-collector",
+        "system:kube-scheduler",
+        "node:n",
+    ] {
+        let answer = api
+            .as_user(user)
+            .call(Method::GET, "/api", &[NOBODY], "")
+            .await;
+        assert_eq!(answer.code, 403, "{user}");
+    }
+}

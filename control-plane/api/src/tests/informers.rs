@@ -32,8 +32,7 @@ fn owned(name: &str, owner: &str) -> ConfigMap {
 }
 
 fn client(api: &Api) -> Client {
-    api.server
-        .client(UserInfo::controller("deployment-controller"))
+    api.server.client(UserInfo::apiserver())
 }
 
 async fn next(events: &mut InformerEvents<ConfigMap>) -> String {

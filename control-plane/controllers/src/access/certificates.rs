@@ -1,0 +1,119 @@
+//! Has approved CertificateSigningRequests signed, and deletes old ones.
+//!
+//! Watches the requests and writes their status, which the requester reads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest as Request, CertificateSigningRequestCondition as Condition,
+};
+use pintle_client::{Client, DeleteParams, Informer};
+
+use super::{Signer, Signing};
+use crate::runtime::clock::Clock;
+use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::objects;
+use crate::runtime::queue::WorkQueue;
+
+/// How long an issued, denied or failed request is kept.
+const FINISHED_TTL: Duration = Duration::from_hours(1);
+/// How long a request waits for approval, and then for its signer.
+const PENDING_TTL: Duration = Duration::from_hours(24);
+
+pub(crate) struct Certificates {
+    client: Client,
+    requests: Informer<Request>,
+    signer: Arc<dyn Signer>,
+    queue: WorkQueue,
+    clock: Clock,
+}
+
+impl Certificates {
+    pub(crate) fn start(host: &mut Host, signer: Arc<dyn Signer>) {
+        let client = host.client("certificate-controller");
+        let requests: Informer<Request> = client.informer();
+        let queue = WorkQueue::new();
+        let this = Arc::new(Self {
+            client,
+            requests: requests.clone(),
+            signer,
+            queue: queue.clone(),
+            clock: host.clock(),
+        });
+        host.watch(&requests, move |event| {
+            if let (_, Some(request)) = objects::sides(&event) {
+                queue.add(objects::name(&request.metadata).to_owned());
+            }
+        });
+        host.work(
+            &this,
+            &this.queue,
+            2,
+            async move { requests.synced().await },
+        );
+    }
+
+    async fn sign(&self, request: &Request) -> Result<(), ReconcileError> {
+        let mut next = request.clone();
+        let status = next.status.get_or_insert_default();
+        match self.signer.certificate(&request.spec).await? {
+            Signing::OtherSigner => return Ok(()),
+            Signing::Issued(pem) => status.certificate = Some(ByteString(pem.into_bytes())),
+            Signing::Refused(why) => status.conditions.get_or_insert_default().push(Condition {
+                type_: "Failed".to_owned(),
+                status: "True".to_owned(),
+                reason: Some("SignerValidationFailure".to_owned()),
+                message: Some(why),
+                ..Condition::default()
+            }),
+        }
+        self.client.update_status(&next).await?;
+        Ok(())
+    }
+}
+
+fn condition<'a>(request: &'a Request, kind: &str) -> Option<&'a Condition> {
+    let conditions = request.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == kind)
+}
+
+impl Reconcile for Certificates {
+    const NAME: &'static str = "certificates";
+
+    async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
+        let Some(request) = self.requests.get(key) else {
+            return Ok(());
+        };
+        let [approved, denied, failed] =
+            ["Approved", "Denied", "Failed"].map(|kind| condition(&request, kind));
+        let certificate = request
+            .status
+            .as_ref()
+            .and_then(|status| status.certificate.as_ref());
+        let finished =
+            denied.or(failed).is_some() || certificate.is_some_and(|pem| !pem.0.is_empty());
+        let decided = denied
+            .or(failed)
+            .or(approved)
+            .and_then(|last| last.last_update_time.as_ref());
+        let age = decided
+            .or(request.metadata.creation_timestamp.as_ref())
+            .and_then(|since| Duration::try_from(self.clock.now().duration_since(since.0)).ok());
+        let ttl = if finished { FINISHED_TTL } else { PENDING_TTL };
+        let left = ttl.saturating_sub(age.unwrap_or_default());
+        if left.is_zero() {
+            let params = DeleteParams {
+                precondition_resource_version: request.metadata.resource_version.clone(),
+                ..DeleteParams::default()
+            };
+            return Ok(self.client.delete::<Request>(None, key, &params).await?);
+        }
+        self.queue.add_after(key.to_owned(), left);
+        if approved.is_some() && !finished {
+            self.sign(&request).await?;
+        }
+        Ok(())
+    }
+}
