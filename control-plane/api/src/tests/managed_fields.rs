@@ -41,12 +41,12 @@ async fn with_web() -> (Api, Value) {
 #[tokio::test]
 async fn the_creator_owns_its_fields_and_their_defaults() {
     let (api, web) = with_web().await;
-    // As kube-apiserver 1.34 records it, except that there the `containers` list itself has no owner.
+    // As kube-apiserver 1.34 records it.
     let expected = json!({"f:spec": {
         "f:progressDeadlineSeconds": {}, "f:replicas": {}, "f:revisionHistoryLimit": {}, "f:selector": {},
         "f:strategy": {"f:rollingUpdate": {".": {}, "f:maxSurge": {}, "f:maxUnavailable": {}}, "f:type": {}},
         "f:template": {"f:metadata": {"f:labels": {".": {}, "f:app": {}}}, "f:spec": {
-            "f:containers": {".": {}, "k:{\"name\":\"c\"}": {
+            "f:containers": {"k:{\"name\":\"c\"}": {
                 ".": {}, "f:image": {}, "f:imagePullPolicy": {}, "f:name": {}, "f:resources": {},
                 "f:terminationMessagePath": {}, "f:terminationMessagePolicy": {},
             }},

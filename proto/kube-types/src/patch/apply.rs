@@ -273,7 +273,19 @@ fn owned_changes(all: typed::Comparison, ignored: &[&[&str]]) -> typed::Comparis
 fn zero_object(schema: &Schema) -> Value {
     let mut zero = json!({});
     normalise(schema, &mut zero);
+    add_required_lists(schema, &mut zero);
     zero
+}
+
+/// Go's zero value has these lists, so a manager comes to own only their items.
+fn add_required_lists(schema: &Schema, zero: &mut Value) {
+    for (name, field) in schema.fields().into_iter().flatten() {
+        if field.required && field.schema.items().is_some() {
+            zero[&**name] = json!([]);
+        } else if let Some(member) = zero.get_mut(&**name) {
+            add_required_lists(&field.schema, member);
+        }
+    }
 }
 
 /// The object as far as managers are concerned.
