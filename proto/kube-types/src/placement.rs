@@ -1,0 +1,172 @@
+//! Node selectors, node affinity and tolerations, on which the scheduler and the DaemonSet controller
+//! must agree.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{
+    NodeAffinity, NodeSelectorRequirement, NodeSelectorTerm, Pod, Taint, Toleration,
+};
+
+type Labels = BTreeMap<String, String>;
+
+fn label<'a>(labels: Option<&'a Labels>, key: &str) -> Option<&'a str> {
+    labels?.get(key).map(String::as_str)
+}
+
+/// The pod's node affinity.
+pub fn affinity(pod: &Pod) -> Option<&NodeAffinity> {
+    pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()
+}
+
+fn requirement(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
+    let values = requirement.values.as_deref().unwrap_or_default();
+    let listed = |value: &str| values.iter().any(|wanted| wanted == value);
+    let compare = |test: fn(i64, i64) -> bool| {
+        let wanted = values.first().and_then(|wanted| wanted.parse().ok());
+        value
+            .and_then(|value| value.parse().ok())
+            .zip(wanted)
+            .is_some_and(|(value, wanted)| test(value, wanted))
+    };
+    match requirement.operator.as_str() {
+        "In" => value.is_some_and(listed),
+        "NotIn" => !value.is_some_and(listed),
+        "Exists" => value.is_some(),
+        "DoesNotExist" => value.is_none(),
+        "Gt" => compare(|value, wanted| value > wanted),
+        "Lt" => compare(|value, wanted| value < wanted),
+        _ => false,
+    }
+}
+
+/// Whether a term matches the node. An empty term matches nothing.
+pub fn term(term: &NodeSelectorTerm, name: &str, labels: Option<&Labels>) -> bool {
+    let expressions = term.match_expressions.as_deref().unwrap_or_default();
+    let fields = term.match_fields.as_deref().unwrap_or_default();
+    if expressions.is_empty() && fields.is_empty() {
+        return false;
+    }
+    expressions
+        .iter()
+        .all(|wanted| requirement(wanted, label(labels, &wanted.key)))
+        && fields
+            .iter()
+            .all(|wanted| wanted.key == "metadata.name" && requirement(wanted, Some(name)))
+}
+
+/// Whether the pod's node selector and required affinity allow the node.
+pub fn allows(pod: &Pod, name: &str, labels: Option<&Labels>) -> bool {
+    let selected = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.node_selector.iter().flatten())
+        .all(|(key, value)| label(labels, key) == Some(value));
+    let required = affinity(pod).and_then(|affinity| {
+        affinity
+            .required_during_scheduling_ignored_during_execution
+            .as_ref()
+    });
+    selected
+        && required.is_none_or(|required| {
+            required
+                .node_selector_terms
+                .iter()
+                .any(|wanted| term(wanted, name, labels))
+        })
+}
+
+fn tolerated_by(toleration: &Toleration, taint: &Taint) -> bool {
+    let empty = |text: Option<&str>| text.is_none_or(str::is_empty);
+    if !empty(toleration.effect.as_deref())
+        && toleration.effect.as_deref() != Some(taint.effect.as_str())
+    {
+        return false;
+    }
+    if !empty(toleration.key.as_deref()) && toleration.key.as_deref() != Some(taint.key.as_str()) {
+        return false;
+    }
+    let value = taint.value.as_deref().unwrap_or_default();
+    let wanted = toleration.value.as_deref().unwrap_or_default();
+    let compare = |test: fn(i64, i64) -> bool| {
+        value
+            .parse()
+            .ok()
+            .zip(wanted.parse().ok())
+            .is_some_and(|(value, wanted)| test(value, wanted))
+    };
+    match toleration.operator.as_deref() {
+        Some("Exists") => true,
+        None | Some("" | "Equal") => !empty(toleration.key.as_deref()) && value == wanted,
+        Some("Lt") => compare(|value, wanted| value < wanted),
+        Some("Gt") => compare(|value, wanted| value > wanted),
+        Some(_) => false,
+    }
+}
+
+/// Whether one of the pod's tolerations covers the taint.
+pub fn tolerates(pod: &Pod, taint: &Taint) -> bool {
+    pod.spec
+        .iter()
+        .flat_map(|spec| spec.tolerations.iter().flatten())
+        .any(|toleration| tolerated_by(toleration, taint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn operators() {
+        let check = |operator: &str, values: &[&str], value: Option<&str>| {
+            requirement(
+                &NodeSelectorRequirement {
+                    key: "k".into(),
+                    operator: operator.into(),
+                    values: Some(values.iter().map(|value| (*value).to_owned()).collect()),
+                },
+                value,
+            )
+        };
+        assert!(check("In", &["a", "b"], Some("b")));
+        assert!(!check("In", &["a"], None));
+        assert!(check("NotIn", &["a"], None));
+        assert!(check("Exists", &[], Some("")));
+        assert!(check("DoesNotExist", &[], None));
+        assert!(check("Gt", &["3"], Some("4")));
+        assert!(!check("Gt", &["3"], Some("x")));
+        assert!(check("Lt", &["3"], Some("2")));
+        assert!(!check("Like", &["3"], Some("3")));
+    }
+
+    fn toleration(key: &str, operator: &str, value: &str, effect: &str) -> Toleration {
+        let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        Toleration {
+            key: some(key),
+            operator: some(operator),
+            value: some(value),
+            effect: some(effect),
+            toleration_seconds: None,
+        }
+    }
+
+    #[test]
+    fn tolerations() {
+        let taint = Taint {
+            key: "gpu".into(),
+            value: Some("5".into()),
+            effect: "NoSchedule".into(),
+            time_added: None,
+        };
+        let covers = |key, operator, value, effect| {
+            tolerated_by(&toleration(key, operator, value, effect), &taint)
+        };
+        assert!(covers("gpu", "Exists", "", ""));
+        assert!(covers("", "Exists", "", ""));
+        assert!(covers("gpu", "", "5", "NoSchedule"));
+        assert!(!covers("gpu", "Equal", "6", ""));
+        assert!(!covers("gpu", "Exists", "", "NoExecute"));
+        assert!(!covers("cpu", "Exists", "", ""));
+        assert!(covers("gpu", "Gt", "4", ""));
+        assert!(!covers("gpu", "Lt", "4", ""));
+    }
+}
