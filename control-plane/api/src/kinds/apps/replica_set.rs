@@ -122,7 +122,7 @@ fn replica_set_status(status: &ReplicaSetStatus, errors: &mut ErrorList) {
     );
 }
 
-static TABLE: Printer = Printer {
+pub(crate) static TABLE: Printer = Printer {
     columns: &[
         NAME,
         column("Desired", "integer", "Pods wanted."),
