@@ -29,6 +29,11 @@ pub(crate) fn uid(meta: &ObjectMeta) -> &str {
     meta.uid.as_deref().unwrap_or_default()
 }
 
+/// The value of one of the object's labels.
+pub(crate) fn label<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+    meta.labels.as_ref()?.get(key).map(String::as_str)
+}
+
 /// The revision the object was last changed at.
 pub(crate) fn revision(meta: &ObjectMeta) -> u64 {
     meta.resource_version

@@ -1,5 +1,6 @@
 //! Questions about a pod's state that several controllers ask.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -70,6 +71,19 @@ pub(crate) fn until_available(
     let since = ready_since(pod)?;
     let elapsed = Duration::try_from(now.duration_since(since)).unwrap_or(Duration::ZERO);
     Some(Duration::from_secs(min_ready).saturating_sub(elapsed))
+}
+
+/// When the next ready pod becomes available.
+pub(crate) fn next_available(
+    active: &[Arc<Pod>],
+    min_ready: i32,
+    now: Timestamp,
+) -> Option<Duration> {
+    active
+        .iter()
+        .filter_map(|pod| until_available(pod, min_ready, now))
+        .filter(|left| !left.is_zero())
+        .min()
 }
 
 /// The node the pod is bound to.

@@ -1,6 +1,6 @@
 //! The disruption controller: says how many of the pods of a budget may be evicted now.
 //!
-//! Watches: PodDisruptionBudgets, Pods, and the ReplicaSets and Deployments that pods belong to.
+//! Watches: PodDisruptionBudgets, Pods, and the scalable workloads that pods belong to.
 //! Changes: the status of budgets; the `DisruptionTarget` condition of pods whose eviction came to
 //! nothing. Who reacts next: the eviction API, which spends what the status allows.
 //!
@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, Patch, object_key};
 use pintle_kube_types::Status;
 use serde_json::json;
 
@@ -40,6 +40,8 @@ pub(crate) struct Disruption {
     pods: Informer<Pod>,
     sets: Informer<ReplicaSet>,
     deployments: Informer<Deployment>,
+    stateful_sets: Informer<StatefulSet>,
+    replication_controllers: Informer<ReplicationController>,
     recorder: EventRecorder,
     clock: Clock,
     queue: WorkQueue,
@@ -62,6 +64,8 @@ impl Disruption {
             pods: client.informer(),
             sets: client.informer(),
             deployments: client.informer(),
+            stateful_sets: client.informer(),
+            replication_controllers: client.informer(),
             recorder: host.recorder(NAME, "controllermanager"),
             clock: host.clock(),
             queue: queue.clone(),
@@ -79,36 +83,20 @@ impl Disruption {
             let controller = Arc::clone(&this);
             host.watch(&this.pods, move |event| controller.on_pod(&event));
         }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.sets, move |event| {
-                let size = |set: &ReplicaSet| set.spec.as_ref().and_then(|spec| spec.replicas);
-                let (old, new) = objects::sides(&event);
-                if let Some(set) = new.or(old)
-                    && old.map(size) != new.map(size)
-                {
-                    controller.scale_changed(objects::namespace(&set.metadata));
-                }
-            });
-        }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.deployments, move |event| {
-                let size = |web: &Deployment| web.spec.as_ref().and_then(|spec| spec.replicas);
-                let (old, new) = objects::sides(&event);
-                if let Some(deployment) = new.or(old)
-                    && old.map(size) != new.map(size)
-                {
-                    controller.scale_changed(objects::namespace(&deployment.metadata));
-                }
-            });
-        }
+        this.watch_scale(host, &this.sets, |it| it.spec.as_ref()?.replicas);
+        this.watch_scale(host, &this.deployments, |it| it.spec.as_ref()?.replicas);
+        this.watch_scale(host, &this.stateful_sets, |it| it.spec.as_ref()?.replicas);
+        this.watch_scale(host, &this.replication_controllers, |it| {
+            it.spec.as_ref()?.replicas
+        });
         let controller = Arc::clone(&this);
         host.work(&this, &queue, 1, async move {
             controller.budgets.synced().await;
             controller.pods.synced().await;
             controller.sets.synced().await;
             controller.deployments.synced().await;
+            controller.stateful_sets.synced().await;
+            controller.replication_controllers.synced().await;
         });
         StaleTargets::start(host);
     }
@@ -139,10 +127,23 @@ impl Disruption {
     }
 
     /// A limit in percent is a share of the scale.
-    fn scale_changed(&self, namespace: &str) {
-        for budget in self.budgets.list_namespace(namespace) {
-            self.queue.add(object_key(&budget.metadata));
-        }
+    fn watch_scale<K: Kind>(
+        &self,
+        host: &mut Host,
+        workloads: &Informer<K>,
+        scale: fn(&K) -> Option<i32>,
+    ) {
+        let (budgets, queue) = (self.budgets.clone(), self.queue.clone());
+        host.watch(workloads, move |event| {
+            let (old, new) = objects::sides(&event);
+            if let Some(workload) = new.or(old)
+                && old.map(scale) != new.map(scale)
+            {
+                for budget in budgets.list_namespace(objects::namespace(workload.metadata())) {
+                    queue.add(object_key(&budget.metadata));
+                }
+            }
+        });
     }
 
     fn budgets_of(&self, pod: &Pod) -> Vec<Arc<PodDisruptionBudget>> {
@@ -178,30 +179,40 @@ impl Disruption {
         Ok((sum, unmanaged))
     }
 
-    /// The scale of a replica set, or of the deployment it belongs to.
+    /// The UID and scale of a pod's controller, or of the Deployment above it.
     fn scale_of(&self, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
-        let of = |owner: &OwnerReference, kind: &str| {
-            owner.kind == kind && owner.api_version.starts_with("apps/")
+        let replicas = match owner.kind.as_str() {
+            "ReplicaSet" => {
+                let set = resolve(&self.sets, namespace, owner)?;
+                if let Some(above) = owner::controller_of(&set.metadata)
+                    && above.kind == "Deployment"
+                    && above.api_version.starts_with("apps/")
+                {
+                    return self.scale_of(namespace, above);
+                }
+                set.spec.as_ref()?.replicas
+            }
+            "Deployment" => {
+                resolve(&self.deployments, namespace, owner)?
+                    .spec
+                    .as_ref()?
+                    .replicas
+            }
+            "StatefulSet" => {
+                resolve(&self.stateful_sets, namespace, owner)?
+                    .spec
+                    .as_ref()?
+                    .replicas
+            }
+            "ReplicationController" => {
+                resolve(&self.replication_controllers, namespace, owner)?
+                    .spec
+                    .as_ref()?
+                    .replicas
+            }
+            _ => return None,
         };
-        if !of(owner, "ReplicaSet") {
-            return None;
-        }
-        let set = self.sets.get(&format!("{namespace}/{}", owner.name))?;
-        if objects::uid(&set.metadata) != owner.uid {
-            return None;
-        }
-        let above = owner::controller_of(&set.metadata).filter(|owner| of(owner, "Deployment"));
-        let Some(above) = above else {
-            let replicas = set.spec.as_ref().and_then(|spec| spec.replicas);
-            return Some((owner.uid.clone(), replicas.unwrap_or(1)));
-        };
-        let deployment = self
-            .deployments
-            .get(&format!("{namespace}/{}", above.name))?;
-        (objects::uid(&deployment.metadata) == above.uid).then(|| {
-            let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas);
-            (above.uid.clone(), replicas.unwrap_or(1))
-        })
+        Some((owner.uid.clone(), replicas.unwrap_or(1)))
     }
 
     /// What the status should be, and when to look again.
@@ -270,6 +281,15 @@ impl Disruption {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+fn resolve<K: Kind>(
+    cache: &Informer<K>,
+    namespace: &str,
+    owner: &OwnerReference,
+) -> Option<Arc<K>> {
+    let found = cache.get(&format!("{namespace}/{}", owner.name))?;
+    (objects::uid(found.metadata()) == owner.uid).then_some(found)
 }
 
 impl Reconcile for Disruption {

@@ -81,19 +81,6 @@ pub(crate) fn calculate(
     }
 }
 
-/// When the next ready pod becomes available.
-pub(crate) fn next_available(
-    active: &[Arc<Pod>],
-    min_ready: i32,
-    now: Timestamp,
-) -> Option<Duration> {
-    active
-        .iter()
-        .filter_map(|pod| pods::until_available(pod, min_ready, now))
-        .filter(|left| !left.is_zero())
-        .min()
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::apps::v1::ReplicaSetSpec;
@@ -136,10 +123,10 @@ mod tests {
         assert_eq!(status.available_replicas, Some(1));
         assert_eq!(status.terminating_replicas, Some(1));
         assert_eq!(
-            next_available(&pods, 30, at(100)),
+            pods::next_available(&pods, 30, at(100)),
             Some(Duration::from_secs(10))
         );
-        assert_eq!(next_available(&pods, 0, at(100)), None);
+        assert_eq!(pods::next_available(&pods, 0, at(100)), None);
     }
 
     #[test]

@@ -1,0 +1,166 @@
+//! Finds the dependents of a workload: adopts orphans that it selects and releases those it no longer does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use pintle_client::{Client, Informer, InformerEvent, Kind, Patch, object_key};
+use pintle_kube_types::GroupVersionResource;
+use serde_json::json;
+
+use super::harness::{Host, ReconcileError};
+use super::objects;
+use super::owner::{self, Claim};
+use super::queue::WorkQueue;
+
+/// Objects without a controller, by namespace.
+const ORPHANS: &str = "orphans";
+
+/// A workload of any kind, in the forms that its dependents and events refer to it.
+pub(crate) struct Owner<'a> {
+    pub(crate) meta: &'a ObjectMeta,
+    pub(crate) key: String,
+    pub(crate) reference: OwnerReference,
+    pub(crate) subject: ObjectReference,
+    gvr: GroupVersionResource,
+}
+
+impl<'a> Owner<'a> {
+    pub(crate) fn of<K: Kind>(object: &'a K) -> Self {
+        Self {
+            meta: object.metadata(),
+            key: object_key(object.metadata()),
+            reference: owner::controller_reference(object),
+            subject: objects::reference(object),
+            gvr: GroupVersionResource::of(K::GROUP, K::VERSION, K::PLURAL),
+        }
+    }
+
+    pub(crate) fn is_deleting(&self) -> bool {
+        self.meta.deletion_timestamp.is_some()
+    }
+
+    /// Fails unless the stored owner is the cached one and is not being deleted. Otherwise it could
+    /// adopt what the garbage collector has just orphaned.
+    pub(crate) async fn check_live(&self, client: &Client) -> Result<(), ReconcileError> {
+        let namespace = self.meta.namespace.as_deref();
+        match client
+            .dyn_get(&self.gvr, namespace, &self.reference.name)
+            .await
+        {
+            Ok(live)
+                if live.uid() == self.meta.uid.as_deref()
+                    && live.deletion_timestamp().is_none() =>
+            {
+                Ok(())
+            }
+            Err(error) if !error.is_not_found() => Err(error.into()),
+            _ => Err(ReconcileError::Stale),
+        }
+    }
+}
+
+/// Queues a workload of kind `O` when one of its dependents of kind `K` changes, or an orphan that it
+/// selects appears. Required before [`claim`].
+pub(crate) fn watch<O: Kind, K: Kind>(
+    host: &mut Host,
+    owners: &Informer<O>,
+    dependents: &Informer<K>,
+    queue: &WorkQueue,
+    selects: fn(&O, &ObjectMeta) -> bool,
+) {
+    dependents.add_index(ORPHANS, |object| {
+        match owner::controller_of(object.metadata()) {
+            Some(_) => Vec::new(),
+            None => vec![objects::namespace(object.metadata()).to_owned()],
+        }
+    });
+    let (owners, queue) = (owners.clone(), queue.clone());
+    host.watch(dependents, move |event: InformerEvent<K>| {
+        let (old, new) = objects::sides(&event);
+        let (old, new) = (old.map(K::metadata), new.map(K::metadata));
+        for meta in old.into_iter().chain(new) {
+            if let Some(owner) = owner::controller_of(meta).filter(|owner| owner.kind == O::KIND) {
+                queue.add(objects::sibling(meta, &owner.name));
+            }
+        }
+        if let Some(meta) = new.filter(|new| became_adoptable(old, new)) {
+            for candidate in owners.list_namespace(objects::namespace(meta)) {
+                if selects(&candidate, meta) {
+                    queue.add(object_key(candidate.metadata()));
+                }
+            }
+        }
+    });
+}
+
+fn became_adoptable(old: Option<&ObjectMeta>, new: &ObjectMeta) -> bool {
+    owner::controller_of(new).is_none()
+        && new.deletion_timestamp.is_none()
+        && old.is_none_or(|old| owner::controller_of(old).is_some() || old.labels != new.labels)
+}
+
+/// The dependents of `owner` in the order of names, including finished and terminating ones.
+///
+/// `selects` returns `None` for objects to leave alone. `finalizer` is added on adoption and removed
+/// on release.
+pub(crate) async fn claim<K: Kind>(
+    client: &Client,
+    dependents: &Informer<K>,
+    owner: &Owner<'_>,
+    selects: &(dyn Fn(&K) -> Option<bool> + Sync),
+    finalizer: Option<&str>,
+) -> Result<Vec<Arc<K>>, ReconcileError> {
+    let uid = owner.reference.uid.as_str();
+    // Orphans first: an adoption that reaches the cache between the two reads is then not missed.
+    let mut found = dependents.by_index(ORPHANS, objects::namespace(owner.meta));
+    found.extend(dependents.by_owner(uid));
+    let candidates: BTreeMap<&str, &Arc<K>> = found
+        .iter()
+        .filter(|object| object.metadata().namespace == owner.meta.namespace)
+        .map(|object| (objects::name(object.metadata()), object))
+        .collect();
+    let mut claimed = Vec::new();
+    let mut checked = false;
+    for (name, object) in candidates {
+        let meta = object.metadata();
+        let Some(selected) = selects(object) else {
+            continue;
+        };
+        let (mut patch, finalizers) = match owner::claim(meta, uid, owner.is_deleting(), selected) {
+            Claim::Keep => {
+                claimed.push(Arc::clone(object));
+                continue;
+            }
+            Claim::Ignore => continue,
+            Claim::Release => (
+                owner::release_patch([uid], objects::uid(meta)),
+                "$deleteFromPrimitiveList/finalizers",
+            ),
+            Claim::Adopt => {
+                if !checked {
+                    owner.check_live(client).await?;
+                    checked = true;
+                }
+                (
+                    owner::adopt_patch(&owner.reference, objects::uid(meta)),
+                    "finalizers",
+                )
+            }
+        };
+        if let Some(finalizer) = finalizer {
+            patch["metadata"][finalizers] = json!([finalizer]);
+        }
+        let patch = Patch::Strategic(patch);
+        match client
+            .patch::<K>(meta.namespace.as_deref(), name, &patch, None)
+            .await
+        {
+            Ok(adopted) if selected => claimed.push(Arc::new(adopted)),
+            Err(error) if !error.is_not_found() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    Ok(claimed)
+}

@@ -1,0 +1,192 @@
+//! Creates, deletes and claims the pods of workloads, with the events and expectations that go with it.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_client::{Client, DeleteParams, EventRecorder, Informer, Kind, object_key};
+use pintle_kube_types::Status;
+
+use super::adoption::{self, Owner};
+use super::expectations::{Expectations, Seen};
+use super::harness::{Host, ReconcileError};
+use super::queue::WorkQueue;
+use super::{objects, pods};
+use crate::workload::deployment::is_namespace_terminating;
+
+/// The most pods that one sync creates or deletes.
+pub(crate) const BURST: usize = 500;
+
+/// One controller's access to pods.
+pub(crate) struct PodControl {
+    pub(crate) client: Client,
+    pub(crate) pods: Informer<Pod>,
+    pub(crate) recorder: EventRecorder,
+    expectations: Expectations,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Verb {
+    Create,
+    Delete,
+}
+
+impl PodControl {
+    /// Acts as the service account `controller`; events name `component` as their source.
+    pub(crate) fn new(host: &Host, controller: &str, component: &str) -> Self {
+        let client = host.client(controller);
+        Self {
+            pods: client.informer(),
+            recorder: host.recorder(controller, component),
+            expectations: Expectations::default(),
+            client,
+        }
+    }
+
+    /// Queues a workload when it or one of its pods changes, or an orphan that it selects appears.
+    pub(crate) fn watch<O: Kind>(
+        &self,
+        host: &mut Host,
+        owners: &Informer<O>,
+        queue: &WorkQueue,
+        selects: fn(&O, &ObjectMeta) -> bool,
+    ) {
+        adoption::watch(host, owners, &self.pods, queue, selects);
+        let queue = queue.clone();
+        host.watch(owners, move |event| {
+            if let Some(owner) = objects::latest(&event) {
+                queue.add(object_key(owner.metadata()));
+            }
+        });
+    }
+
+    /// Whether the cache shows every creation and deletion made for the workload `key`. Call it before
+    /// reading pods; if it is false, a pod event follows.
+    pub(crate) fn satisfied(&self, key: &str) -> bool {
+        self.expectations
+            .satisfied(key, self.pods.resource_version(), |pod| {
+                self.pods.get(pod).map(|pod| Seen {
+                    uid: objects::uid(&pod.metadata).to_owned(),
+                    deleting: pods::is_terminating(&pod),
+                })
+            })
+    }
+
+    /// Drops the expectations of a workload that is gone.
+    pub(crate) fn forget(&self, key: &str) {
+        self.expectations.forget(key);
+    }
+
+    /// The pods of `owner`; see [`adoption::claim`].
+    pub(crate) async fn claim(
+        &self,
+        owner: &Owner<'_>,
+        selects: &(dyn Fn(&Pod) -> Option<bool> + Sync),
+        finalizer: Option<&str>,
+    ) -> Result<Vec<Arc<Pod>>, ReconcileError> {
+        adoption::claim(&self.client, &self.pods, owner, selects, finalizer).await
+    }
+
+    /// Creates pods in batches of 1, 2, 4 and so on, and stops after a batch with a failure, so that an
+    /// exhausted quota costs one request. A terminating namespace is not an error.
+    pub(crate) async fn create(&self, owner: &Owner<'_>, mut pods: &[Pod]) -> Result<(), Status> {
+        let mut size = 1;
+        while !pods.is_empty() {
+            let (batch, rest) = pods.split_at(pods.len().min(size));
+            let results = join_all(batch.iter().map(|pod| self.create_one(owner, pod))).await;
+            match results.into_iter().find_map(Result::err) {
+                Some(error) if is_namespace_terminating(&error) => break,
+                Some(error) => return Err(error),
+                None => (pods, size) = (rest, size * 2),
+            }
+        }
+        Ok(())
+    }
+
+    async fn create_one(&self, owner: &Owner<'_>, pod: &Pod) -> Result<(), Status> {
+        let created = self.client.create(pod).await.inspect_err(|error| {
+            if !is_namespace_terminating(error) {
+                self.record(owner, Verb::Create, pod, Some(error));
+            }
+        })?;
+        let meta = &created.metadata;
+        self.expectations.created(
+            &owner.key,
+            object_key(meta),
+            objects::uid(meta).to_owned(),
+            objects::revision(meta),
+        );
+        self.record(owner, Verb::Create, &created, None);
+        Ok(())
+    }
+
+    /// Deletes pods concurrently, each by its UID, and returns the first failure.
+    pub(crate) async fn delete(&self, owner: &Owner<'_>, pods: &[Arc<Pod>]) -> Result<(), Status> {
+        let results = join_all(pods.iter().map(|pod| self.delete_one(owner, pod))).await;
+        results.into_iter().collect()
+    }
+
+    async fn delete_one(&self, owner: &Owner<'_>, pod: &Pod) -> Result<(), Status> {
+        let meta = &pod.metadata;
+        let params = DeleteParams {
+            precondition_uid: meta.uid.clone(),
+            ..DeleteParams::default()
+        };
+        match self
+            .client
+            .delete::<Pod>(meta.namespace.as_deref(), objects::name(meta), &params)
+            .await
+        {
+            Ok(()) => self.record(owner, Verb::Delete, pod, None),
+            // Gone, or replaced by another pod of that name.
+            Err(error) if error.is_not_found() || error.is_conflict() => return Ok(()),
+            Err(error) => {
+                self.record(owner, Verb::Delete, pod, Some(&error));
+                return Err(error);
+            }
+        }
+        self.expectations
+            .deleted(&owner.key, object_key(meta), objects::uid(meta).to_owned());
+        Ok(())
+    }
+
+    fn record(&self, owner: &Owner<'_>, verb: Verb, pod: &Pod, error: Option<&Status>) {
+        let (name, set) = (objects::name(&pod.metadata), &owner.reference.name);
+        let message = match (owner.reference.kind.as_str(), verb, error) {
+            ("StatefulSet", _, None) => {
+                format!("{verb:?} Pod {name} in StatefulSet {set} successful")
+            }
+            ("StatefulSet", _, Some(error)) => {
+                format!("{verb:?} Pod {name} in StatefulSet {set} failed error: {error}")
+            }
+            (_, _, None) => format!("{verb:?}d pod: {name}"),
+            (_, Verb::Create, Some(error)) => format!("Error creating: {error}"),
+            (_, Verb::Delete, Some(error)) => format!("Error deleting: {error}"),
+        };
+        let (type_, reason) = match error {
+            None => ("Normal", format!("Successful{verb:?}")),
+            Some(_) => ("Warning", format!("Failed{verb:?}")),
+        };
+        self.recorder
+            .record(owner.subject.clone(), type_, &reason, message);
+    }
+}
+
+/// A pod of `template` that `owner` controls, with a `generateName`.
+pub(crate) fn new_pod(owner: &Owner<'_>, template: &PodTemplateSpec) -> Pod {
+    let meta = template.metadata.clone().unwrap_or_default();
+    Pod {
+        metadata: ObjectMeta {
+            generate_name: Some(format!("{}-", owner.reference.name)),
+            namespace: owner.meta.namespace.clone(),
+            labels: meta.labels,
+            annotations: meta.annotations,
+            finalizers: meta.finalizers,
+            owner_references: Some(vec![owner.reference.clone()]),
+            ..ObjectMeta::default()
+        },
+        spec: template.spec.clone(),
+        status: None,
+    }
+}

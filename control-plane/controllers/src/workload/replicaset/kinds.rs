@@ -1,0 +1,118 @@
+//! The two kinds that the ReplicaSet controller serves. A ReplicationController is a ReplicaSet whose
+//! selector is a plain map and whose status lacks `terminatingReplicas`.
+
+use std::borrow::Cow;
+
+use k8s_openapi::api::apps::v1::{
+    ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus,
+};
+use k8s_openapi::api::core::v1::{
+    ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use pintle_client::Kind;
+
+use crate::runtime::selector;
+
+/// A kind that asks for a number of identical pods.
+pub(crate) trait Replicated: Kind {
+    /// The controller's name in logs.
+    const NAME: &'static str;
+    /// Its service account and the source of its events.
+    const ACCOUNT: &'static str;
+
+    fn selects(&self, pod: &ObjectMeta) -> bool;
+
+    fn as_replica_set(&self) -> Cow<'_, ReplicaSet>;
+
+    /// A copy with `status`, unless that changes nothing.
+    fn with_status(&self, status: ReplicaSetStatus) -> Option<Self>;
+}
+
+impl Replicated for ReplicaSet {
+    const NAME: &'static str = "replicaset";
+    const ACCOUNT: &'static str = "replicaset-controller";
+
+    fn selects(&self, pod: &ObjectMeta) -> bool {
+        self.spec.as_ref().is_some_and(|spec| {
+            !selector::is_empty(&spec.selector)
+                && selector::matches(&spec.selector, pod.labels.as_ref())
+        })
+    }
+
+    fn as_replica_set(&self) -> Cow<'_, ReplicaSet> {
+        Cow::Borrowed(self)
+    }
+
+    fn with_status(&self, status: ReplicaSetStatus) -> Option<Self> {
+        let status = Some(status);
+        (self.status != status).then(|| Self {
+            status,
+            ..self.clone()
+        })
+    }
+}
+
+/// Converts a status to the other kind's, given the fields that only the target has.
+macro_rules! convert {
+    ($from:ident => $status:ident { $($rest:tt)* }, $condition:ident) => {
+        $status {
+            replicas: $from.replicas,
+            fully_labeled_replicas: $from.fully_labeled_replicas,
+            ready_replicas: $from.ready_replicas,
+            available_replicas: $from.available_replicas,
+            observed_generation: $from.observed_generation,
+            conditions: $from.conditions.map(|conditions| {
+                let converted = conditions.into_iter().map(|condition| $condition {
+                    type_: condition.type_,
+                    status: condition.status,
+                    reason: condition.reason,
+                    message: condition.message,
+                    last_transition_time: condition.last_transition_time,
+                });
+                converted.collect()
+            }),
+            $($rest)*
+        }
+    };
+}
+
+impl Replicated for ReplicationController {
+    const NAME: &'static str = "replicationcontroller";
+    const ACCOUNT: &'static str = "replication-controller";
+
+    fn selects(&self, pod: &ObjectMeta) -> bool {
+        let wanted = self.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+        wanted.is_some_and(|wanted| selector::contains_all(wanted, pod.labels.as_ref()))
+    }
+
+    fn as_replica_set(&self) -> Cow<'_, ReplicaSet> {
+        let Self {
+            metadata,
+            spec,
+            status,
+        } = self.clone();
+        Cow::Owned(ReplicaSet {
+            metadata,
+            spec: spec.map(|spec| ReplicaSetSpec {
+                replicas: spec.replicas,
+                min_ready_seconds: spec.min_ready_seconds,
+                selector: LabelSelector { match_labels: spec.selector, match_expressions: None },
+                template: spec.template,
+            }),
+            status: status.map(|from| {
+                convert!(from => ReplicaSetStatus { terminating_replicas: None }, ReplicaSetCondition)
+            }),
+        })
+    }
+
+    fn with_status(&self, status: ReplicaSetStatus) -> Option<Self> {
+        let status = Some(
+            convert!(status => ReplicationControllerStatus {}, ReplicationControllerCondition),
+        );
+        (self.status != status).then(|| Self {
+            status,
+            ..self.clone()
+        })
+    }
+}
