@@ -41,6 +41,7 @@ mod survival;
 mod traffic;
 mod upgrade;
 mod virtual_machine;
+mod workloads;
 
 /// What the stories share.
 #[path = "../harness"]
