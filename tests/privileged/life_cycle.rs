@@ -190,3 +190,34 @@ fn a_corrupt_data_directory_is_refused_and_kept() {
     node.up();
     assert_eq!(node.field("configmap/kept", "{.data.a}"), "b");
 }
+
+#[test]
+fn a_server_starts_on_a_full_disk_and_restores_default_roles_later() {
+    const DISK_MIB: u32 = 128;
+    let Some(mut node) = Node::prepare("") else {
+        return;
+    };
+    node.use_small_disk(DISK_MIB);
+    node.up();
+    node.kubectl("delete clusterrole system:auth-delegator");
+    let ballast = node.path("data/ballast");
+    std::fs::write(&ballast, vec![1; (DISK_MIB as usize) << 20]).expect_err("the disk is full");
+    let large = serde_json::json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"generateName": "large-"}, "data": {"x": "x".repeat(900_000)},
+    });
+    node.wait("writes are refused", |node| {
+        let created = node.kubectl_stdin("create -f -", &large.to_string());
+        !created.status.success()
+    });
+
+    node.signal(Signal::SIGTERM);
+    let _output = node.launch(node.up_command());
+    let exists = |node: &Node, object| node.try_kubectl(&format!("get {object}")).status.success();
+    node.wait("reads are served", |node| exists(node, "namespace/default"));
+    assert!(!exists(&node, "clusterrole/system:auth-delegator"));
+    std::fs::remove_file(ballast).expect("removed");
+    node.wait("the role is back", |node| {
+        exists(node, "clusterrole/system:auth-delegator")
+    });
+}

@@ -116,9 +116,6 @@ impl ApiServer {
             .create_own_objects()
             .await
             .map_err(ApiError::Bootstrap)?;
-        default_roles::reconcile(&server.core.storage, server.core.clock().now())
-            .await
-            .map_err(ApiError::Bootstrap)?;
         Ok(server)
     }
 

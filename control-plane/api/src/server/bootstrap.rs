@@ -5,6 +5,7 @@
 //! there tells all nodes alike what is usual for Services. The service-account controller and the data path react.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Namespace, Service, ServicePort,
@@ -26,6 +27,7 @@ const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-no
 const NAME: &str = "kubernetes";
 const PORT_NAME: &str = "https";
 const PORT: i32 = 443;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl ApiServer {
     pub(super) async fn create_own_objects(&self) -> Result<(), Status> {
@@ -40,12 +42,35 @@ impl ApiServer {
             };
             ensure(&client, &namespace).await?;
         }
-        for class in crate::kinds::scheduling::priority_class::system_classes() {
-            ensure(&client, &class).await?;
+        match self.reconcile_defaults(&client).await {
+            // A server with a full disk must still start and serve reads, also just after an upgrade.
+            Err(status) if status.code == 503 => {
+                tracing::warn!(%status, "failed to write the default objects; retrying");
+                let retry = self.clone().retry_defaults(client.clone());
+                let shutdown = self.core.shutdown().clone();
+                self.tasks.spawn(shutdown.run_until_cancelled_owned(retry));
+            }
+            result => result?,
         }
-        self.reconcile_service_cidr(&client).await?;
-        self.reconcile_ip_addresses().await?;
         ensure(&client, &self.own_service()).await
+    }
+
+    /// Writes the objects that administrators and nodes can do without for a while.
+    async fn reconcile_defaults(&self, client: &Client) -> Result<(), Status> {
+        super::default_roles::reconcile(&self.core.storage, self.core.clock().now()).await?;
+        for class in crate::kinds::scheduling::priority_class::system_classes() {
+            ensure(client, &class).await?;
+        }
+        self.reconcile_service_cidr(client).await?;
+        self.reconcile_ip_addresses().await
+    }
+
+    async fn retry_defaults(self, client: Client) {
+        while let Err(status) = self.reconcile_defaults(&client).await {
+            tracing::debug!(%status, "failed to write the default objects");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        tracing::info!("wrote the default objects");
     }
 
     fn own_service(&self) -> Service {
