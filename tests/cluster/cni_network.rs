@@ -171,7 +171,8 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
 
     server.kubectl("delete pod web late");
     server.wait("their addresses are free", |_| files(&leases).len() == 1);
-    assert!(!rules().contains(&address), "{}", rules());
+    // The bridge plugin releases an address before it deletes its rules.
+    server.wait("their rules are gone", |_| !rules().contains(&address));
     drop(client);
     server.enter();
     let down = server.down();

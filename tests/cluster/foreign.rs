@@ -10,7 +10,7 @@ use aya::programs::{CgroupAttachMode, CgroupSockAddr, SchedClassifier};
 use aya::sys::{Stats, enable_stats};
 use aya::{Ebpf, EbpfLoader};
 
-use crate::harness::node::target_dir;
+use crate::harness::node::workspace;
 
 /// Programs that let everything pass: Pintle's own, with maps in which there is nothing.
 pub(crate) struct Foreign {
@@ -31,7 +31,7 @@ impl Foreign {
         let pins = PathBuf::from(format!("/sys/fs/bpf/foreign-{}", std::process::id()));
         fs::create_dir_all(&pins).unwrap();
         let load = || {
-            let object = target_dir().join("bpf/pintle.bpf.o");
+            let object = workspace().join("agent-ebpf/pintle.bpf.o");
             let mut loader = EbpfLoader::new();
             loader.default_map_pin_directory(&pins);
             loader.load_file(object).unwrap()
