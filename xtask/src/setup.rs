@@ -113,9 +113,8 @@ pub(crate) fn conda(dir: &Path, package: &str) -> Result<()> {
     )
 }
 
-/// Reads another Debian suite into package lists under target/, and returns the options that make apt use them.
-/// The machine's own sources stay as they are.
-pub(crate) fn suite(workspace: &Path, name: &str) -> Result<Vec<String>> {
+/// The URL of the Debian mirror that the machine uses.
+pub(crate) fn mirror() -> Result<String> {
     refresh_package_lists()?;
     let mirrors = output(Command::new("apt-get").args([
         "indextargets",
@@ -123,9 +122,18 @@ pub(crate) fn suite(workspace: &Path, name: &str) -> Result<Vec<String>> {
         "$(REPO_URI)",
         "Created-By: Packages",
         "Codename: bookworm",
+        "Origin: Debian",
     ]))?;
     let mirror = mirrors.lines().next();
-    let mirror = mirror.context("apt knows no mirror of Debian 12")?;
+    Ok(mirror
+        .context("apt knows no mirror of Debian 12")?
+        .to_owned())
+}
+
+/// Reads another Debian suite into package lists under target/, and returns the options that make apt use them.
+/// The machine's own sources stay as they are.
+pub(crate) fn suite(workspace: &Path, name: &str) -> Result<Vec<String>> {
+    let mirror = mirror()?;
     let dir = crate::target_dir(workspace).join("apt").join(name);
     for sub in ["lists/partial", "cache/archives/partial"] {
         std::fs::create_dir_all(dir.join(sub))?;

@@ -98,18 +98,7 @@ fn base_system(dir: &Path) -> Result<PathBuf> {
     }
     println!("vm: bootstrapping Debian 12");
     setup::require(&[("mmdebstrap", "mmdebstrap")])?;
-    setup::refresh_package_lists()?;
-    let query = [
-        "indextargets",
-        "--format=$(REPO_URI)",
-        "Codename: bookworm",
-        "Origin: Debian",
-    ];
-    let mirrors = output(Command::new("apt-get").args(query))?;
-    let mirror = mirrors
-        .lines()
-        .next()
-        .context("apt has no Debian 12 source")?;
+    let mirror = &setup::mirror()?;
     // The host's settings for that mirror, such as a proxy.
     let settings = ["http", "https", "Check-Date", "Check-Valid-Until"];
     let settings = output(
