@@ -95,7 +95,7 @@ const STEPS: [Step; 6] = [
         clients: "64",
         connections: "8",
         amount: SECONDS,
-        rate: Some((0.5, 0.5)),
+        rate: Some((1.0, 0.5)),
         latency: (None, None),
     },
     Step {
