@@ -1,0 +1,43 @@
+//! Networks as text, in the config file and in `instance.json`.
+
+use pintle_control_plane::{Cidr, ClusterCidr};
+use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+pub(super) fn serialize<S: Serializer>(
+    cidr: &ClusterCidr,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(cidr)
+}
+
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<ClusterCidr, D::Error> {
+    String::deserialize(deserializer)?
+        .parse()
+        .map_err(D::Error::custom)
+}
+
+pub(super) mod option {
+    use super::{ClusterCidr, Deserializer};
+
+    pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<ClusterCidr>, D::Error> {
+        super::deserialize(deserializer).map(Some)
+    }
+}
+
+pub(super) mod list {
+    use super::{Cidr, Deserialize, Deserializer, Error};
+
+    pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<Cidr>, D::Error> {
+        let texts = Vec::<String>::deserialize(deserializer)?;
+        let ranges = texts
+            .iter()
+            .map(|text| text.parse().map_err(D::Error::custom));
+        ranges.collect()
+    }
+}

@@ -1,0 +1,230 @@
+//! Tests of how flags and the config file become settings.
+
+use clap::Parser;
+
+use super::*;
+use crate::cli::{Cli, Command};
+
+/// Settings of `pintle up` with these flags.
+pub(crate) fn resolve(args: &[&str]) -> Result<Settings, ConfigError> {
+    let mut words = vec!["pintle", "--run-dir", "/run/t", "up", "--node-name", "n1"];
+    words.extend(args);
+    let cli = Cli::try_parse_from(words).expect("parses");
+    let Command::Up(up) = cli.command else {
+        panic!("not `up`")
+    };
+    Settings::resolve(&cli.instance, &up, None)
+}
+
+#[test]
+fn packaged_config_is_valid_as_shipped_and_uncommented() {
+    let shipped = include_str!("../../packaging/config.yaml");
+    let uncommented = shipped.replace("\n# ", "\n## ").replace("\n#", "\n");
+    let (common, _) = uncommented.split_once("# --- Servers only").unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (text, bind, suits_agents) in [
+        (shipped, "127.0.0.1", true),
+        (common, "127.0.0.1", true),
+        (uncommented.as_str(), "192.0.2.10", false),
+    ] {
+        std::fs::write(&file, text).unwrap();
+        let settings = resolve(&["--config", file.path().to_str().unwrap()]).unwrap();
+        assert_eq!(settings.bind.to_string(), bind);
+        let agent = super::ConfigFile::of_agent(Some(file.path()));
+        assert_eq!(agent.is_ok(), suits_agents);
+    }
+}
+
+#[test]
+fn defaults_are_the_documented_ones() {
+    let settings = resolve(&[]).expect("resolves");
+    assert_eq!(settings.bind.to_string(), "127.0.0.1");
+    assert_eq!(settings.port, 6443);
+    assert_eq!(settings.pod_cidr.to_string(), "10.244.0.0/16");
+    assert_eq!(settings.service_cidr.to_string(), "10.96.0.0/16");
+    assert_eq!(settings.data_dir, PathBuf::from("/var/lib/pintle"));
+    assert_eq!(settings.instance_id().len(), 8);
+}
+
+#[test]
+fn an_error_names_its_option() {
+    for (args, want) in [
+        (
+            ["--pod-cidr", "10.96.0.0/12"],
+            "--service-cidr 10.96.0.0/16 (the default) overlaps --pod-cidr 10.96.0.0/12;",
+        ),
+        (
+            ["--pod-cidr", "10.1.0.0/25"],
+            "--pod-cidr `10.1.0.0/25`: too small",
+        ),
+        (["--port", "0"], "--port `0`"),
+        (
+            ["--etcd-listen", "127.0.0.1:0"],
+            "--etcd-listen `https://127.0.0.1:0`: give a port",
+        ),
+        (
+            ["--cluster-domain", "Cluster_Local"],
+            "--cluster-domain Cluster_Local",
+        ),
+    ] {
+        let error = resolve(&args).expect_err("refused").to_string();
+        assert!(error.starts_with(want), "{error}");
+    }
+}
+
+#[test]
+fn a_datastore_has_what_it_needs_and_no_more() {
+    let plain = resolve(&["--datastore", "etcd://db1,db2/one"]).expect("resolves");
+    let datastore = plain.datastore.expect("a datastore");
+    assert_eq!(
+        datastore.address.to_string(),
+        "etcd://db1:2379,db2:2379/one"
+    );
+    assert_eq!(datastore.tls, None);
+    let tls = ["--datastore", "etcds://db1", "--datastore-ca", "/ca"];
+    let identity = ["--datastore-cert", "/cert", "--datastore-key", "/key"];
+    let secure = resolve(&[tls, identity].concat()).expect("resolves");
+    let tls_files = secure.datastore.and_then(|datastore| datastore.tls);
+    assert!(tls_files.is_some_and(|tls| tls.identity.is_some()));
+    let etcd = ["--datastore", "etcd://db1"];
+    for (args, want) in [
+        (
+            [&tls[..2], &[]].concat(),
+            "--datastore `etcds://db1:2379/pintle`: give --datastore-ca",
+        ),
+        (
+            [&tls[..], &identity[..2]].concat(),
+            "--datastore-cert `/cert`: give --datastore-key",
+        ),
+        (
+            [&etcd[..], &tls[2..]].concat(),
+            "--datastore-ca `/ca`: etcd:// is not encrypted; write etcds://",
+        ),
+        (
+            identity.to_vec(),
+            "--datastore-cert `/cert`: give --datastore etcds://HOST:PORT too",
+        ),
+        (
+            [&etcd[..], &["--join", "s1:6443"]].concat(),
+            "--join: it cannot be had with --datastore",
+        ),
+        (
+            [&etcd[..], &["--raft-port", "2390"]].concat(),
+            "--raft-port: it cannot be had with --datastore",
+        ),
+        (
+            [&etcd[..], &["--etcd-listen", "127.0.0.1:2390"]].concat(),
+            "--etcd-listen: it cannot be had with --datastore",
+        ),
+    ] {
+        let error = resolve(&args).expect_err("refused").to_string();
+        assert!(error.starts_with(want), "{error}");
+    }
+}
+
+#[test]
+fn patience_with_nodes_is_a_setting() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("config.yaml");
+    let resolve = |text: &str| {
+        std::fs::write(&file, text).expect("written");
+        resolve(&["--config", file.to_str().expect("text")])
+    };
+    let settings = resolve("nodeMonitorGracePeriod: 1m30s\nnodeEvictionRate: 1\ndefaultUnreachableTolerationSeconds: 30\n")
+        .expect("resolves");
+    assert_eq!(settings.node_life.grace, Duration::from_secs(90));
+    assert_eq!(settings.default_tolerations.unreachable_seconds, 30);
+    assert_eq!(settings.default_tolerations.not_ready_seconds, 300);
+    for (text, want) in [
+        (
+            "nodeMonitorGracePeriod: 8s",
+            "nodeMonitorGracePeriod 8s: nodes tell",
+        ),
+        (
+            "nodeEvictionRate: -1",
+            "nodeEvictionRate -1: give nodes per second",
+        ),
+        (
+            "unhealthyZoneThreshold: 55",
+            "unhealthyZoneThreshold 55: give a share",
+        ),
+        (
+            "defaultNotReadyTolerationSeconds: -1",
+            "defaultNotReadyTolerationSeconds -1: give seconds",
+        ),
+        (
+            "dataPathMemory: 1Mi",
+            "dataPathMemory: `1Mi`: give an amount",
+        ),
+        (
+            "evictionHard: {nodefs.available: all}",
+            "evictionHard: nodefs.available `all`: give an amount",
+        ),
+    ] {
+        let error = resolve(text).expect_err("refused").to_string();
+        assert!(error.starts_with(want), "{error}");
+    }
+    let error = resolve("nodeMonitorGracePeriod: soon")
+        .expect_err("refused")
+        .to_string();
+    assert!(
+        error.contains("`soon` is no length of time such as"),
+        "{error}"
+    );
+}
+
+#[test]
+fn clients_outside_are_forwarded_as_the_file_says() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("config.yaml");
+    let resolve = |text: &str| {
+        std::fs::write(&file, text).expect("written");
+        resolve(&["--config", file.to_str().expect("text")])
+    };
+    let forwarding = |text: &str| resolve(text).expect("resolves").control_plane().forwarding;
+    assert_eq!(forwarding("port: 6443"), Forwarding::Snat);
+    assert_eq!(forwarding("forwarding: dsr"), Forwarding::Dsr);
+    let error = resolve("forwarding: nat").expect_err("refused").to_string();
+    assert!(error.contains("\"nat\" is not one of snat, dsr"), "{error}");
+}
+
+#[test]
+fn pods_may_be_connected_by_others() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("config.yaml");
+    let resolve = |text: &str| {
+        std::fs::write(&file, text).expect("written");
+        resolve(&["--config", file.to_str().expect("text")])
+    };
+    let plugins = |text: &str| resolve(text).expect("resolves").pod_plugins;
+    assert_eq!(plugins("podNetwork: pintle"), None);
+    let plugins = plugins("podNetwork: cni\ncniConfDir: /x").expect("plugins");
+    assert_eq!(plugins.networks, PathBuf::from("/x"));
+    assert_eq!(plugins.folders, PLUGINS.map(PathBuf::from));
+    let error = resolve("cniConfDir: /x").expect_err("refused").to_string();
+    assert!(error.starts_with("podNetwork: cniConfDir and"), "{error}");
+}
+
+#[test]
+fn a_flag_wins_over_the_file() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let file = dir.path().join("config.yaml");
+    std::fs::write(&file, "port: 7443\nnodeName: from-file\netcdListen: http://127.0.0.1:2379\nregistries:\n  docker.io:\n    mirrors: [\"http://127.0.0.1:5000\"]\n")
+        .expect("written");
+    let file = file.to_str().expect("text");
+    let settings = resolve(&["--config", file, "--port", "8443"]).expect("resolves");
+    assert_eq!((settings.port, settings.node_name.as_str()), (8443, "n1"));
+    assert_eq!(settings.registries["docker.io"], ["http://127.0.0.1:5000"]);
+    std::fs::write(file, "nodeLabels: {node-role.kubernetes.io/db: \"\"}\n").expect("written");
+    let error = resolve(&["--config", file])
+        .expect_err("refused")
+        .to_string();
+    assert!(error.contains("node-role.kubernetes.io/db"), "{error}");
+    let etcd = settings.etcd_listen.expect("from the file");
+    assert_eq!(etcd.to_string(), "http://127.0.0.1:2379");
+    std::fs::write(file, "prot: 1\n").expect("written");
+    let error = resolve(&["--config", file])
+        .expect_err("refused")
+        .to_string();
+    assert!(error.contains("prot"), "{error}");
+}
