@@ -108,12 +108,7 @@ impl Lines {
 
     /// Logs what arrived.
     pub(crate) fn push(&mut self, bytes: &[u8], log: &mut Log) -> io::Result<()> {
-        let mut stamp = String::with_capacity(48);
-        clock::write_rfc3339(&mut stamp, clock::now_nanos());
-        stamp.push_str(match self.source {
-            Source::Stdout => " stdout ",
-            Source::Stderr => " stderr ",
-        });
+        let stamp = self.stamp();
         let mut out = Vec::with_capacity(bytes.len() + 64);
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -145,12 +140,26 @@ impl Lines {
         }
     }
 
-    /// Logs an unfinished last line at the end of the stream.
+    /// Logs an unfinished last line at the end of the stream, as partial: it had no newline.
     pub(crate) fn finish(&mut self, log: &mut Log) -> io::Result<()> {
         if self.partial.is_empty() {
             return Ok(());
         }
-        self.push(b"\n", log)
+        let last = std::mem::take(&mut self.partial);
+        let mut out = Vec::new();
+        entry(&mut out, &self.stamp(), b'P', &last, &[]);
+        log.append(&out)
+    }
+
+    /// `TIME STREAM `.
+    fn stamp(&self) -> String {
+        let mut stamp = String::with_capacity(48);
+        clock::write_rfc3339(&mut stamp, clock::now_nanos());
+        stamp.push_str(match self.source {
+            Source::Stdout => " stdout ",
+            Source::Stderr => " stderr ",
+        });
+        stamp
     }
 }
 
@@ -184,7 +193,7 @@ mod tests {
         lines.finish(&mut log).unwrap();
         assert_eq!(
             lines_of(&path),
-            ["stdout F one", "stdout F two", "stdout F ", "stdout F last"]
+            ["stdout F one", "stdout F two", "stdout F ", "stdout P last"]
         );
     }
 

@@ -210,7 +210,8 @@ pub(super) fn read_existing(
             let ends = !entry.partial;
             kept.push_back(line.clone());
             lines += usize::from(ends);
-            while lines > tail {
+            // An unterminated last line counts as a line.
+            while lines + usize::from(!ends) > tail {
                 let Some(dropped) = kept.pop_front() else {
                     break;
                 };
@@ -397,6 +398,22 @@ mod tests {
             ),
         ] {
             assert_eq!(read(&target), expected, "{target:?}");
+        }
+    }
+
+    #[test]
+    fn an_unterminated_last_line_is_a_line_without_a_newline() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("0.log");
+        std::fs::write(&log, "t stdout F one\nt stdout P tw\nt stdout P o\n").unwrap();
+        for (tail, expected) in [(None, "one\ntwo"), (Some(1), "two"), (Some(0), "")] {
+            let mut printer = Printer::new(Selection {
+                tail,
+                ..Selection::default()
+            });
+            let mut chunks = Vec::new();
+            read_existing(&parts(&log), &mut printer, &mut chunks).unwrap();
+            assert_eq!(chunks.concat(), expected.as_bytes(), "{tail:?}");
         }
     }
 

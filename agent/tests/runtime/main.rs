@@ -106,7 +106,7 @@ async fn runs_and_logs() {
     // Each stream is in order; two pipes are not ordered against each other.
     let last = log.lines().rfind(|line| line.contains(" stdout "));
     assert!(
-        last.is_some_and(|line| line.ends_with(" stdout F lastmade")),
+        last.is_some_and(|line| line.ends_with(" stdout P lastmade")),
         "{log}"
     );
     let listed = f.runtime.list();

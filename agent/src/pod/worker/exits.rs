@@ -11,12 +11,15 @@ use super::Rooms;
 use super::table::log_dir;
 use crate::pod::machine::{Observed, ObservedContainer, Termination};
 use crate::runtime::{ContainerStatus, Exit};
+use crate::stream::logs::{self, Entry};
 
 /// Longest message of a termination.
 const MESSAGE_LIMIT: u64 = 4096;
 /// Longest message taken from the log instead.
-const LOG_LIMIT: u64 = 2048;
+const LOG_LIMIT: usize = 2048;
 const LOG_LINES: usize = 80;
+/// Bytes at the end of a log that hold those limits, with one entry of the greatest length.
+const LOG_WINDOW: u64 = 32 << 10;
 
 /// Nanoseconds since the epoch as a time.
 pub(super) fn at(nanoseconds: i64) -> Timestamp {
@@ -89,7 +92,9 @@ pub(super) fn termination(
     let message = container.and_then(|(spec, attempt)| {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let file = rooms.volumes.termination_log(uid, &spec.name, attempt);
-        let from_file = read_head(&file, MESSAGE_LIMIT).filter(|text| !text.is_empty());
+        let from_file = read_end(&file, MESSAGE_LIMIT)
+            .filter(|bytes| !bytes.is_empty())
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let fall_back = spec.termination_message_policy.as_deref() == Some("FallbackToLogsOnError");
         if from_file.is_some() || !fall_back || exit.code == 0 {
             return from_file;
@@ -110,35 +115,52 @@ pub(super) fn termination(
     }
 }
 
-fn read_head(path: &Path, limit: u64) -> Option<String> {
-    let mut content = Vec::new();
-    File::open(path)
-        .ok()?
-        .take(limit)
-        .read_to_end(&mut content)
-        .ok()?;
-    Some(String::from_utf8_lossy(&content).into_owned())
-}
-
-/// The end of a CRI log, without its time stamps.
-fn last_lines(path: &Path) -> Option<String> {
+/// The last `limit` bytes of a file.
+fn read_end(path: &Path, limit: u64) -> Option<Vec<u8>> {
     let mut file = File::open(path).ok()?;
     let length = file.metadata().ok()?.len();
-    // Time stamps and tags take room as well.
-    file.seek(SeekFrom::Start(length.saturating_sub(LOG_LIMIT * 4)))
+    file.seek(SeekFrom::Start(length.saturating_sub(limit)))
         .ok()?;
     let mut content = Vec::new();
-    file.read_to_end(&mut content).ok()?;
-    let text = String::from_utf8_lossy(&content);
-    let lines: Vec<&str> = text
-        .lines()
-        .filter_map(|line| line.splitn(4, ' ').nth(3))
+    file.take(limit).read_to_end(&mut content).ok()?;
+    Some(content)
+}
+
+/// The end of a CRI log, as the container wrote it.
+fn last_lines(path: &Path) -> Option<String> {
+    let content = read_end(path, LOG_WINDOW)?;
+    let entries: Vec<Entry<'_>> = content
+        .split(|byte| *byte == b'\n')
+        .filter_map(logs::parse)
         .collect();
-    let mut message = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-    let limit = usize::try_from(LOG_LIMIT).unwrap_or(usize::MAX);
-    while message.len() > limit {
-        message.remove(0);
+    let mut message = Vec::new();
+    for entry in &entries[entries.len().saturating_sub(LOG_LINES)..] {
+        message.extend_from_slice(entry.text);
+        if !entry.partial {
+            message.push(b'\n');
+        }
     }
-    message.push('\n');
-    Some(message)
+    let end = &message[message.len().saturating_sub(LOG_LIMIT)..];
+    (!end.is_empty()).then(|| String::from_utf8_lossy(end).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_message_from_a_log_is_its_end_byte_for_byte() {
+        let long = format!("t stdout P {}\nt stdout F y\n", "x".repeat(16 << 10));
+        for (log, expected) in [
+            (String::new(), None),
+            ("t stdout P DONE\n".into(), Some("DONE".into())),
+            ("t stdout F a\nt stderr F b\n".into(), Some("a\nb\n".into())),
+            ("t stdout F a\n".repeat(100), Some("a\n".repeat(80))),
+            (long, Some("x".repeat(2046) + "y\n")),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, log).unwrap();
+            assert_eq!(last_lines(file.path()), expected);
+        }
+    }
 }
