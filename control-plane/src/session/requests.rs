@@ -340,8 +340,19 @@ impl Requests {
 }
 
 /// The agent's view of a pod, without losing what others wrote: conditions it does not set
-/// (PodScheduled, readiness gates, DisruptionTarget) and the QoS class.
+/// (PodScheduled, readiness gates, DisruptionTarget) and the QoS class. A terminal phase is final:
+/// controllers have acted on it, whatever an agent that was unreachable reports later.
 pub(super) fn merge_pod_status(stored: PodStatus, mut reported: PodStatus) -> PodStatus {
+    let is_terminal =
+        |status: &PodStatus| matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+    if is_terminal(&stored) {
+        if !is_terminal(&reported) {
+            return stored;
+        }
+        reported.phase = stored.phase;
+        reported.reason = stored.reason.or(reported.reason);
+        reported.message = stored.message.or(reported.message);
+    }
     let mut conditions = reported.conditions.unwrap_or_default();
     let theirs: Vec<_> = stored
         .conditions
@@ -436,6 +447,30 @@ mod tests {
         );
         assert_eq!(merged.qos_class.as_deref(), Some("Burstable"));
         assert_eq!(merged.phase.as_deref(), Some("Running"));
+    }
+
+    #[test]
+    fn a_returning_agent_cannot_change_a_terminal_phase() {
+        let stored = PodStatus {
+            phase: Some("Failed".to_owned()),
+            reason: Some("NodeLost".to_owned()),
+            conditions: Some(vec![condition("Ready", "False")]),
+            ..PodStatus::default()
+        };
+        let reported = |phase: &str, ready| PodStatus {
+            phase: Some(phase.to_owned()),
+            conditions: Some(vec![condition("Ready", ready)]),
+            container_statuses: Some(Vec::new()),
+            ..PodStatus::default()
+        };
+        let merged = merge_pod_status(stored.clone(), reported("Running", "True"));
+        assert_eq!(merged, stored);
+        let merged = merge_pod_status(stored.clone(), reported("Succeeded", "False"));
+        let expected = PodStatus {
+            container_statuses: Some(Vec::new()),
+            ..stored
+        };
+        assert_eq!(merged, expected);
     }
 
     #[test]
