@@ -200,6 +200,16 @@ impl Machine {
                 .push(old.unwrap_or_else(|| new_container(container, role)));
         }
         self.pod = pod;
+        if terminal_phase(&self.pod).is_some() && !self.must_end() {
+            // The control plane gave the pod up, e.g. while this node was unreachable.
+            let status = self.pod.status.as_ref();
+            self.facts.stop = Some(Stop {
+                since: now,
+                grace: self.spec_grace(),
+                reason: status.and_then(|status| status.reason.clone()),
+                message: status.and_then(|status| status.message.clone()),
+            });
+        }
         if let Some(meta) = Some(&self.pod.metadata)
             && meta.deletion_timestamp.is_some()
         {
@@ -360,6 +370,12 @@ impl Machine {
             _ => container.role == Role::Main || !exit.succeeded(),
         }
     }
+}
+
+/// The phase that the API has for a pod, if it is one that a pod never leaves.
+pub fn terminal_phase(pod: &Pod) -> Option<&'static str> {
+    let phase = pod.status.as_ref()?.phase.as_deref()?;
+    ["Succeeded", "Failed"].into_iter().find(|it| *it == phase)
 }
 
 /// The action of the first `restartPolicyRules` entry that an exit code matches.

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 pub use table::{ContainerEntry, PodEntry, PodTable};
 
 use super::environment::Downward;
-use super::machine::{Action, Event, Machine, ProbeKind, Teardown, Termination};
+use super::machine::{Action, Event, Machine, ProbeKind, Teardown, Termination, terminal_phase};
 use super::record::{self, Record, RecordError};
 use super::seams::{Images, Networks, Sandboxes};
 use crate::clock::Clock;
@@ -172,13 +172,13 @@ impl Worker {
         let observed = exits::observe(&rooms, pod);
         let facts = facts.unwrap_or_else(|| {
             let mut facts = Machine::new(pod.clone(), now).facts().clone();
-            if has_ended(pod) && observed.shim_pid.is_none() {
+            if terminal_phase(pod).is_some() && observed.shim_pid.is_none() {
                 facts.terminal = true;
                 facts.teardown = Teardown::Done;
             }
             facts
         });
-        let silent = has_ended(pod) && facts.never_ran();
+        let silent = terminal_phase(pod).is_some() && facts.never_ran();
         let (machine, first) = Machine::resume(pod.clone(), facts, &observed, now);
         let (answer, answers) = mpsc::unbounded_channel();
         Ok(Self {
@@ -384,14 +384,6 @@ async fn wait(wake: Option<Duration>) {
         Some(wake) => tokio::time::sleep(wake).await,
         None => std::future::pending().await,
     }
-}
-
-/// Whether the API says that the pod is over.
-fn has_ended(pod: &Pod) -> bool {
-    pod.status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref())
-        .is_some_and(|phase| phase == "Succeeded" || phase == "Failed")
 }
 
 /// `MountVolume.SetUp failed for volume "v" : configmap "m" not found`.

@@ -11,7 +11,8 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::pod::backoff;
 use crate::pod::machine::{
-    ContainerFacts, ID_SCHEME, Image, ImageFailure, Life, Machine, Role, Step, Termination,
+    ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, Role, Step, Termination,
+    terminal_phase,
 };
 use crate::pod::resources::qos_name;
 
@@ -22,14 +23,18 @@ pub type HostAddresses = [IpAddr];
 pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> PodStatus {
     let facts = machine.facts();
     let statuses = |wanted: &dyn Fn(Role) -> bool| -> Option<Vec<ContainerStatus>> {
-        let mut list: Vec<ContainerStatus> = machine
+        let list: Vec<ContainerStatus> = machine
             .containers()
-            .filter(|(_, container)| wanted(container.role))
-            .map(|(spec, container)| container_status(machine, spec, container))
+            .enumerate()
+            .filter(|(_, (_, container))| wanted(container.role))
+            .map(|(index, (spec, container))| {
+                let mut status = container_status(machine, spec, container);
+                if facts.has_ended() && was_due(facts, index) {
+                    terminated_for_good(&mut status);
+                }
+                status
+            })
             .collect();
-        if facts.terminal {
-            list.iter_mut().for_each(terminated_for_good);
-        }
         (!list.is_empty()).then_some(list)
     };
     let is_init = |role| matches!(role, Role::Init | Role::Sidecar);
@@ -90,11 +95,25 @@ fn whole_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
 
-/// A pod that has ended shows no container that waits or runs (status_manager.go,
-/// `TerminatePod`).
+/// Whether the pod got as far as this container. Those behind an init container that never
+/// succeeded stay `PodInitializing` (status_manager.go, `TerminatePod`).
+fn was_due(facts: &Facts, index: usize) -> bool {
+    let later = &facts.containers[index..];
+    index == 0
+        || facts.initialized
+        || later.iter().any(ContainerFacts::has_run)
+        || facts
+            .containers
+            .iter()
+            .all(|container| match container.role {
+                Role::Init => container.exited().is_some_and(Termination::succeeded),
+                Role::Sidecar => false,
+                Role::Main | Role::Ephemeral => true,
+            })
+}
+
+/// A container of a pod that has ended is not shown as waiting.
 fn terminated_for_good(status: &mut ContainerStatus) {
-    status.ready = false;
-    status.started = Some(false);
     if status
         .state
         .as_ref()
@@ -117,6 +136,9 @@ fn terminated_for_good(status: &mut ContainerStatus) {
 
 /// kubelet_pods.go, `getPhase`.
 fn phase(machine: &Machine, main: &[ContainerStatus]) -> &'static str {
+    if let Some(phase) = terminal_phase(machine.pod()) {
+        return phase;
+    }
     let facts = machine.facts();
     let mut failed_init = false;
     let mut pending_init = false;
@@ -124,7 +146,7 @@ fn phase(machine: &Machine, main: &[ContainerStatus]) -> &'static str {
         match container.role {
             Role::Init => match container.exited() {
                 Some(exit) if exit.succeeded() => {}
-                Some(_) if facts.terminal => failed_init = true,
+                Some(_) if facts.has_ended() => failed_init = true,
                 _ => pending_init = true,
             },
             Role::Sidecar => {
@@ -141,7 +163,7 @@ fn phase(machine: &Machine, main: &[ContainerStatus]) -> &'static str {
             .and_then(|state| state.terminated.as_ref())
             .is_some_and(|terminated| terminated.exit_code == 0)
     });
-    if facts.terminal {
+    if facts.has_ended() {
         let stopped = facts
             .stop
             .as_ref()
@@ -397,12 +419,12 @@ fn initialized(machine: &Machine, phase: &str) -> PodCondition {
         })
         .map(|(_, container)| container.name.as_str())
         .collect();
-    if incomplete.is_empty() || phase == "Succeeded" {
+    let main_has_run = machine
+        .containers()
+        .any(|(_, container)| container.role == Role::Main && container.has_run());
+    if incomplete.is_empty() || main_has_run || phase == "Succeeded" {
         let reason = (phase == "Succeeded").then_some("PodCompleted");
         return condition("Initialized", true, reason, None);
-    }
-    if phase == "Failed" {
-        return condition("Initialized", false, Some("PodFailed"), None);
     }
     condition(
         "Initialized",

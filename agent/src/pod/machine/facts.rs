@@ -261,6 +261,11 @@ impl Facts {
         }
     }
 
+    /// Whether the pod is over and its last container, perhaps a sidecar, has stopped.
+    pub fn has_ended(&self) -> bool {
+        self.terminal && !self.containers.iter().any(ContainerFacts::is_alive)
+    }
+
     /// Whether the pod was over before this node began with it.
     pub fn never_ran(&self) -> bool {
         self.terminal
@@ -326,6 +331,11 @@ impl ContainerFacts {
             Life::Exited { exit, .. } => Some(exit),
             _ => None,
         }
+    }
+
+    /// Whether it was ever started.
+    pub fn has_run(&self) -> bool {
+        self.last.is_some() || matches!(self.life, Life::Running(_) | Life::Exited { .. })
     }
 
     /// Whether it runs or is about to.

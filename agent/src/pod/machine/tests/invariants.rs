@@ -204,7 +204,7 @@ impl World {
         }
         // The status can be told at any time, and a terminal phase is final.
         let status = self.bench.status();
-        if facts.terminal {
+        if facts.has_ended() {
             assert!(matches!(
                 status.phase.as_deref(),
                 Some("Succeeded" | "Failed")
