@@ -70,6 +70,7 @@ const OMITTED: &[&str] = &[
     "authentication.v1.TokenReviewSpec.token",
     "core.v1.ContainerRestartRule.action",
     "core.v1.ContainerRestartRuleOnExitCodes.operator",
+    "core.v1.ImageVolumeStatus.imageRef",
     "core.v1.LocalObjectReference.name",
     "core.v1.PodCertificateProjection.keyType",
     "core.v1.PodCertificateProjection.signerName",
