@@ -21,6 +21,7 @@ use crate::auth::authenticate::PeerCertificate;
 use crate::auth::authorize::Access;
 use crate::auth::{UserInfo, impersonate};
 use crate::pipeline::Core;
+use crate::request::negotiate;
 use crate::request::path::ResourcePath;
 use crate::{discovery, openapi};
 
@@ -29,6 +30,7 @@ mod health;
 pub(crate) mod limits;
 mod list;
 pub(crate) mod metrics;
+mod protobuf;
 mod resource;
 mod respond;
 mod watch;
@@ -60,6 +62,7 @@ async fn handle(State(frontend): State<Arc<Frontend>>, request: Request<Body>) -
     let path = ResourcePath::parse(request.uri().path());
     let labels = Labels::of(request.method(), path.as_ref());
     let accepts_gzip = openapi::accepts_gzip(request.headers());
+    let failures_in_protobuf = negotiate::failures_in_protobuf(request.headers());
     let answered = AssertUnwindSafe(dispatch(&frontend, path, request))
         .catch_unwind()
         .await;
@@ -77,6 +80,9 @@ async fn handle(State(frontend): State<Arc<Frontend>>, request: Request<Body>) -
     frontend
         .metrics
         .observe(labels, response.status().as_u16(), started.elapsed());
+    if failures_in_protobuf {
+        return protobuf::failure(response);
+    }
     response
 }
 

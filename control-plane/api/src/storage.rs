@@ -14,6 +14,7 @@ pub mod hub;
 pub mod key;
 pub mod lister;
 pub mod persist;
+pub mod projection;
 pub mod stored;
 pub mod value;
 pub mod watch;

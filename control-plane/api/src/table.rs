@@ -7,11 +7,13 @@
 
 pub mod format;
 
-use std::sync::Arc;
-
 use jiff::Timestamp;
+use pintle_kube_types::Status;
 use pintle_kube_types::object::Object;
 use serde_json::{Value, json};
+
+use crate::storage::projection::Projection;
+use crate::storage::stored::Stored;
 
 /// What each row carries besides its cells (`includeObject`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -97,6 +99,41 @@ pub trait Table: Send + Sync {
     fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value>;
     /// The `conditions` of the object's row.
     fn conditions(&self, object: &Object) -> Option<Value>;
+    /// The fields that a row is printed from; `None` for all.
+    fn reads(&self) -> Option<&Projection> {
+        None
+    }
+}
+
+/// A table that reads only some fields.
+pub(crate) struct Projected {
+    table: Box<dyn Table>,
+    reads: Projection,
+}
+
+impl Projected {
+    pub(crate) fn new(table: Box<dyn Table>, paths: &[&str]) -> Self {
+        let reads = Projection::new(paths);
+        Self { table, reads }
+    }
+}
+
+impl Table for Projected {
+    fn columns(&self) -> Vec<Column<'_>> {
+        self.table.columns()
+    }
+
+    fn cells(&self, object: &Object, now: Timestamp) -> Vec<Value> {
+        self.table.cells(object, now)
+    }
+
+    fn conditions(&self, object: &Object) -> Option<Value> {
+        self.table.conditions(object)
+    }
+
+    fn reads(&self) -> Option<&Projection> {
+        Some(&self.reads)
+    }
 }
 
 impl Table for &Printer {
@@ -133,17 +170,11 @@ pub static DEFAULT: Printer = Printer {
     conditions: no_conditions,
 };
 
-/// Renders objects of one resource as a Table.
+/// The JSON of a Table up to its first row; `]}` ends it.
 ///
-/// `list_metadata` is the `metadata` of the list (`resourceVersion`, `continue`,
-/// `remainingItemCount`), or of the table of a single object or watch event.
-pub fn render(
-    printer: &dyn Table,
-    objects: &[Arc<Object>],
-    include: IncludeObject,
-    list_metadata: Value,
-    now: Timestamp,
-) -> Value {
+/// `metadata` is that of the list (`resourceVersion`, `continue`, `remainingItemCount`), or of the table of a
+/// single object or watch event.
+pub(crate) fn head(printer: &dyn Table, metadata: &Value) -> Vec<u8> {
     let columns: Vec<Value> = printer
         .columns()
         .iter()
@@ -157,42 +188,75 @@ pub fn render(
             })
         })
         .collect();
-    let rows: Vec<Value> = objects
-        .iter()
-        .map(|object| row(printer, object, include, now))
-        .collect();
-    let mut table = json!({
-        "kind": "Table",
-        "apiVersion": "meta.k8s.io/v1",
-        "columnDefinitions": columns,
-        "rows": rows,
-    });
-    table["metadata"] = list_metadata;
-    table
+    let columns = Value::from(columns);
+    format!(
+        r#"{{"kind":"Table","apiVersion":"meta.k8s.io/v1","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
+    )
+    .into_bytes()
 }
 
-fn row(printer: &dyn Table, object: &Object, include: IncludeObject, now: Timestamp) -> Value {
-    let mut row = json!({ "cells": printer.cells(object, now) });
-    if let Some(conditions) = printer.conditions(object) {
-        row["conditions"] = conditions;
+/// The JSON of the Table of one object.
+pub(crate) fn single(
+    printer: &dyn Table,
+    stored: &Stored,
+    include: IncludeObject,
+    now: Timestamp,
+) -> Result<Vec<u8>, Status> {
+    let metadata = json!({"resourceVersion": stored.revision().to_string()});
+    let mut out = head(printer, &metadata);
+    write_row(printer, stored, include, now, &mut out)?;
+    out.extend_from_slice(b"]}");
+    Ok(out)
+}
+
+/// Appends the JSON of an object's row. What the row includes of the object is copied from the stored bytes.
+pub(crate) fn write_row(
+    printer: &dyn Table,
+    stored: &Stored,
+    include: IncludeObject,
+    now: Timestamp,
+    out: &mut Vec<u8>,
+) -> Result<(), Status> {
+    let json = stored.json_unmanaged();
+    let object = match printer.reads() {
+        Some(projection) => projection.decode(&json)?,
+        None => Object::from_slice(&json).map_err(Status::internal_error)?,
+    };
+    out.extend_from_slice(br#"{"cells":"#);
+    serde_json::to_writer(&mut *out, &printer.cells(&object, now))
+        .map_err(Status::internal_error)?;
+    if let Some(conditions) = printer.conditions(&object) {
+        out.extend_from_slice(br#","conditions":"#);
+        out.extend_from_slice(conditions.to_string().as_bytes());
     }
     match include {
         IncludeObject::None => {}
         IncludeObject::Metadata => {
-            row["object"] = json!({
-                "kind": "PartialObjectMetadata",
-                "apiVersion": "meta.k8s.io/v1",
-                "metadata": object.metadata(),
-            });
+            out.extend_from_slice(br#","object":"#);
+            stored.write_partial(out);
         }
-        IncludeObject::Object => row["object"] = object.to_value(),
+        IncludeObject::Object => {
+            out.extend_from_slice(br#","object":"#);
+            out.extend_from_slice(&stored.json());
+        }
     }
-    row
+    out.push(b'}');
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn render(printer: &dyn Table, object: &Object, include: IncludeObject) -> Value {
+        let table = single(
+            printer,
+            &Stored::of(object, 1),
+            include,
+            Timestamp::UNIX_EPOCH,
+        );
+        serde_json::from_slice(&table.unwrap()).unwrap()
+    }
 
     #[test]
     fn every_row_has_a_cell_for_every_column() {
@@ -204,13 +268,7 @@ mod tests {
                 "metadata": {"name": "x", "creationTimestamp": "2026-01-01T00:00:00Z"},
             }))
             .unwrap();
-            let table = render(
-                &*resource.table,
-                &[Arc::new(object)],
-                IncludeObject::default(),
-                json!({"resourceVersion": "1"}),
-                Timestamp::UNIX_EPOCH,
-            );
+            let table = render(&*resource.table, &object, IncludeObject::default());
             let columns = table["columnDefinitions"].as_array().unwrap();
             let row = &table["rows"][0];
             assert_eq!(
@@ -229,17 +287,8 @@ mod tests {
         let registry = crate::kinds::registry();
         let resource = registry.lookup("", "v1", "configmaps").unwrap();
         let object = json!({"metadata": {"name": "x"}, "data": {"a": "1"}});
-        let objects = [Arc::new(Object::from_value(object).unwrap())];
-        let shown = |include| {
-            render(
-                &*resource.table,
-                &objects,
-                include,
-                json!({}),
-                Timestamp::UNIX_EPOCH,
-            )["rows"][0]
-                .clone()
-        };
+        let object = Object::from_value(object).unwrap();
+        let shown = |include| render(&*resource.table, &object, include)["rows"][0].clone();
         assert_eq!(shown(IncludeObject::None).get("object"), None);
         assert_eq!(shown(IncludeObject::Object)["object"]["data"]["a"], "1");
     }

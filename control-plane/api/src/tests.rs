@@ -39,6 +39,7 @@ mod lists;
 mod managed_fields;
 mod networking;
 mod nodes;
+mod protobuf;
 mod rbac;
 mod registry;
 mod services;

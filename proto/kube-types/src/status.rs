@@ -208,6 +208,8 @@ pub struct Status {
     pub message: String,
     /// What it is about.
     pub details: Option<Box<StatusDetails>>,
+    /// `metadata.continue`: the token with which an expired list can be finished at the latest revision.
+    pub continue_token: Option<Box<str>>,
 }
 
 impl Status {
@@ -218,6 +220,7 @@ impl Status {
             reason,
             message: message.into(),
             details: None,
+            continue_token: None,
         }
     }
 
@@ -477,11 +480,15 @@ impl Status {
 impl Serialize for Status {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
-        struct Empty {}
+        struct ListMeta<'a> {
+            #[serde(rename = "continue", skip_serializing_if = "Option::is_none")]
+            token: Option<&'a str>,
+        }
+        let token = self.continue_token.as_deref();
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("kind", "Status")?;
         map.serialize_entry("apiVersion", "v1")?;
-        map.serialize_entry("metadata", &Empty {})?;
+        map.serialize_entry("metadata", &ListMeta { token })?;
         map.serialize_entry("status", "Failure")?;
         if !self.message.is_empty() {
             map.serialize_entry("message", &self.message)?;
@@ -523,6 +530,7 @@ impl<'de> Deserialize<'de> for Status {
             reason: wire.reason,
             message: wire.message,
             details: wire.details,
+            continue_token: None,
         })
     }
 }

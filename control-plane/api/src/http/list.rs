@@ -1,5 +1,4 @@
-//! Lists: stored bytes strung together as they are sent, never decoded unless a table or
-//! metadata alone is wanted.
+//! Lists: items are written from their stored bytes while the response is sent.
 
 use std::sync::Arc;
 
@@ -7,14 +6,14 @@ use ::http::{Response, StatusCode};
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-use pintle_kube_types::Object;
-use pintle_kube_types::status::Status;
+use pintle_kube_types::{Object, Status};
 use serde_json::{Map, Value, json};
 
-use super::respond::{self, Wanted};
+use super::protobuf::{self, Encoder};
+use super::respond::{self, JSON, Wanted};
 use crate::pipeline::{Core, Page};
 use crate::registry::Resource;
-use crate::request::negotiate::Form;
+use crate::request::negotiate::{Form, PROTOBUF};
 use crate::storage::hub::Entry;
 use crate::storage::stored::Stored;
 use crate::table;
@@ -38,140 +37,167 @@ fn metadata(page: &Page) -> Value {
 }
 
 /// A page in the form the client wants.
-pub(super) fn respond(
+pub(super) async fn respond(
     core: &Core,
-    resource: &Resource,
+    resource: &Arc<Resource>,
     wanted: Wanted,
     page: Page,
 ) -> Result<Response<Body>, Status> {
-    let metadata = metadata(&page);
-    let objects = || -> Result<Vec<Arc<Object>>, Status> {
-        page.items
-            .iter()
-            .map(|entry| entry.object_with_version().map(Arc::new))
-            .collect()
+    list(core, resource, wanted, &metadata(&page), page.items).await
+}
+
+/// The objects a deletecollection deleted.
+pub(super) async fn respond_deleted(
+    core: &Core,
+    resource: &Arc<Resource>,
+    wanted: Wanted,
+    deleted: &[Stored],
+) -> Result<Response<Body>, Status> {
+    let entry =
+        |stored: &Stored| Entry::new(Bytes::new(), 0, stored.value().clone(), stored.revision());
+    let items = deleted.iter().map(entry).map(Arc::new).collect();
+    list(core, resource, wanted, &json!({}), items).await
+}
+
+async fn list(
+    core: &Core,
+    resource: &Arc<Resource>,
+    wanted: Wanted,
+    metadata: &Value,
+    items: Vec<Arc<Entry>>,
+) -> Result<Response<Body>, Status> {
+    if let Some(encoder) = Encoder::of(&resource.schema, wanted.form) {
+        // The envelope begins with the length of the whole list.
+        let mut messages = Vec::with_capacity(items.len());
+        for entry in items {
+            messages.push(encoder.entry(&entry)?);
+            tokio::task::coop::consume_budget().await;
+        }
+        let size = messages.iter().map(Bytes::len).sum();
+        let chunks = Chunks {
+            buffer: encoder.list_head(&resource.list_kind, metadata, &messages)?,
+            items: messages.into_iter(),
+            write: |message: &Bytes, out: &mut Vec<u8>| {
+                protobuf::write_item(message, out);
+                Ok(())
+            },
+            separator: b"",
+            tail: b"",
+        };
+        return send(PROTOBUF, size, chunks);
+    }
+    let head = |kind: &str, api_version: &str| {
+        let (kind, api_version) = (Value::from(kind), Value::from(api_version));
+        format!(r#"{{"kind":{kind},"apiVersion":{api_version},"metadata":{metadata},"items":["#)
+            .into_bytes()
     };
     let whole = || -> Result<Value, Status> {
-        let items: Vec<Value> = objects()?.iter().map(|object| object.to_value()).collect();
+        let objects = items
+            .iter()
+            .map(|entry| entry.object_with_version().map(Object::into_value));
         Ok(json!({
             "kind": resource.list_kind,
             "apiVersion": resource.api_version(),
             "metadata": metadata,
-            "items": items,
+            "items": objects.collect::<Result<Value, _>>()?,
         }))
     };
     match wanted.form {
         Form::Table => {
-            let table = table::render(
-                &*resource.table,
-                &objects()?,
-                wanted.include,
-                metadata,
-                core.clock().now(),
-            );
-            Ok(respond::json_value(StatusCode::OK, &table))
+            let head = table::head(&*resource.table, metadata);
+            let (resource, now) = (resource.clone(), core.clock().now());
+            send_json(head, items, move |entry, out| {
+                table::write_row(&*resource.table, &entry.stored(), wanted.include, now, out)
+            })
         }
         Form::PartialMetadata => {
-            let items: Vec<Value> = objects()?
-                .iter()
-                .map(|object| respond::partial(object))
-                .collect();
-            let list = json!({
-                "kind": "PartialObjectMetadataList",
-                "apiVersion": "meta.k8s.io/v1",
-                "metadata": metadata,
-                "items": items,
-            });
-            Ok(respond::json_value(StatusCode::OK, &list))
+            let head = head("PartialObjectMetadataList", "meta.k8s.io/v1");
+            send_json(head, items, |entry, out| {
+                entry.stored().write_partial(out);
+                Ok(())
+            })
         }
         Form::Yaml => respond::yaml(StatusCode::OK, &whole()?),
-        Form::Object if wanted.pretty => Ok(respond::pretty(StatusCode::OK, &whole()?)),
-        Form::Object => {
-            let head = format!(
-                "{{\"kind\":{},\"apiVersion\":{},\"metadata\":{metadata},\"items\":[",
-                Value::from(resource.list_kind.as_ref()),
-                Value::from(resource.api_version()),
-            );
-            Ok(stream_items(head, page.items))
+        _ if wanted.pretty => Ok(respond::pretty(StatusCode::OK, &whole()?)),
+        _ => {
+            let head = head(&resource.list_kind, &resource.api_version());
+            send_json(head, items, |entry, out| {
+                entry.value().write_json(entry.revision(), out);
+                Ok(())
+            })
         }
     }
-}
-
-/// The objects a deletecollection deleted.
-pub(super) fn respond_deleted(
-    resource: &Resource,
-    deleted: &[Stored],
-) -> Result<Response<Body>, Status> {
-    let items: Vec<Value> = deleted
-        .iter()
-        .map(|stored| stored.object().map(Object::into_value))
-        .collect::<Result<_, _>>()?;
-    Ok(respond::json_value(
-        StatusCode::OK,
-        &json!({
-            "kind": resource.list_kind,
-            "apiVersion": resource.api_version(),
-            "metadata": {},
-            "items": items,
-        }),
-    ))
 }
 
 /// A list as it is being sent.
-struct Sender {
-    items: std::vec::IntoIter<Arc<Entry>>,
-    first: bool,
-    ended: bool,
+struct Chunks<T, W> {
+    /// What is written but not sent; at first, the list's head.
     buffer: Vec<u8>,
+    items: std::vec::IntoIter<T>,
+    write: W,
+    separator: &'static [u8],
+    tail: &'static [u8],
 }
 
-impl Sender {
-    fn fill(&mut self) {
-        while self.buffer.len() < CHUNK && !self.ended {
-            let Some(entry) = self.items.next() else {
-                self.buffer.extend_from_slice(b"]}");
-                self.ended = true;
-                return;
+impl<T, W: FnMut(&T, &mut Vec<u8>) -> Result<(), Status>> Iterator for Chunks<T, W> {
+    type Item = Result<Vec<u8>, Status>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut chunk = std::mem::take(&mut self.buffer);
+        while chunk.len() < CHUNK {
+            let Some(item) = self.items.next() else {
+                chunk.extend_from_slice(std::mem::take(&mut self.tail));
+                break;
             };
-            if !self.first {
-                self.buffer.push(b',');
+            if let Err(status) = (self.write)(&item, &mut chunk) {
+                return Some(Err(status));
             }
-            self.first = false;
-            entry.value().write_json(entry.revision(), &mut self.buffer);
+            if !self.items.as_slice().is_empty() {
+                chunk.extend_from_slice(self.separator);
+            }
         }
+        if chunk.len() >= CHUNK {
+            self.buffer.reserve(CHUNK + CHUNK / 4);
+        }
+        (!chunk.is_empty()).then_some(Ok(chunk))
     }
 }
 
-impl Iterator for Sender {
-    type Item = Vec<u8>;
-
-    fn next(&mut self) -> Option<Vec<u8>> {
-        self.fill();
-        let chunk = std::mem::take(&mut self.buffer);
-        (!chunk.is_empty()).then_some(chunk)
-    }
-}
-
-fn stream_items(head: String, items: Vec<Arc<Entry>>) -> Response<Body> {
-    let size: usize = items.iter().map(|entry| entry.value().len()).sum();
-    let mut sender = Sender {
+fn send_json(
+    head: Vec<u8>,
+    items: Vec<Arc<Entry>>,
+    write: impl FnMut(&Arc<Entry>, &mut Vec<u8>) -> Result<(), Status> + Send + 'static,
+) -> Result<Response<Body>, Status> {
+    let size = items.iter().map(|entry| entry.value().len()).sum();
+    let chunks = Chunks {
+        buffer: head,
         items: items.into_iter(),
-        first: true,
-        ended: false,
-        buffer: head.into_bytes(),
+        write,
+        separator: b",",
+        tail: b"]}",
     };
+    send(JSON, size, chunks)
+}
+
+/// Sends a body of about `size` bytes.
+fn send(
+    content_type: &'static str,
+    size: usize,
+    chunks: impl Iterator<Item = Result<Vec<u8>, Status>> + Send + 'static,
+) -> Result<Response<Body>, Status> {
     if size < CHUNK {
         // Small enough to have a length.
-        let bytes = sender.next().unwrap_or_default();
-        let mut whole = bytes;
-        whole.extend(sender.flatten());
-        return respond::json_bytes(StatusCode::OK, whole.into());
+        let whole = chunks.collect::<Result<Vec<_>, _>>()?.concat();
+        return Ok(respond::with_type(
+            StatusCode::OK,
+            content_type,
+            whole.into(),
+        ));
     }
-    let chunks = sender.map(|chunk| Ok::<_, std::io::Error>(Bytes::from(chunk)));
     let body = Body::from_stream(stream::iter(chunks));
-    let mut response = respond::with_type(StatusCode::OK, respond::JSON, body);
+    let mut response = respond::with_type(StatusCode::OK, content_type, body);
     response
         .extensions_mut()
         .insert(super::compress::Size(size));
-    response
+    Ok(response)
 }

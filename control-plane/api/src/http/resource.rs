@@ -6,8 +6,9 @@ use ::http::header::{CONTENT_TYPE, USER_AGENT};
 use ::http::request::Parts;
 use ::http::{Method, Request, Response, StatusCode};
 use axum::body::Body;
-use pintle_kube_types::Object;
+use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::status::Status;
+use pintle_kube_types::{GroupVersionKind, Object};
 use serde_json::{Value, json};
 
 use super::respond::Wanted;
@@ -90,7 +91,8 @@ async fn serve_resource(
         _ => Some(frontend.limits.write()?),
     };
     let (parts, request_body) = request.into_parts();
-    let wanted = Wanted::of(&parts, &query)?;
+    let schema = response_schema(&attributes);
+    let wanted = Wanted::of(&parts, &query, schema)?;
     let content_type = parts
         .headers
         .get(CONTENT_TYPE)
@@ -99,14 +101,15 @@ async fn serve_resource(
         Ok(Some(Action::Scale(_))) => &scale::TABLE,
         _ => &*attributes.resource.table,
     };
-    let one =
-        |code: StatusCode, stored: &Stored| respond::object(core, printer, wanted, code, stored);
+    let one = |code: StatusCode, stored: &Stored| {
+        respond::object(core, schema, printer, wanted, code, stored)
+    };
     match verb {
         Verb::Get => one(StatusCode::OK, &core.get(&attributes).await?),
         Verb::List => {
             let options = ListOptions::from_query(&query)?;
             let page = core.list(&attributes, &options).await?;
-            list::respond(core, &attributes.resource, wanted, page)
+            list::respond(core, &attributes.resource, wanted, page).await
         }
         Verb::Watch => {
             let options = WatchOptions::from_query(&query)?;
@@ -156,7 +159,7 @@ async fn serve_resource(
             let deletion = core.delete(&attributes, &options).await?;
             match deletion {
                 Deletion::Removed(stored) if !attributes.resource.returns_deleted => {
-                    Ok(deleted(&attributes, &stored.object()?))
+                    one(StatusCode::OK, &deleted(&attributes, &stored)?)
                 }
                 Deletion::Pending(stored) if options.cascades() => {
                     one(StatusCode::ACCEPTED, &stored)
@@ -171,9 +174,18 @@ async fn serve_resource(
             let list = ListOptions::from_query(&query)?;
             let options = delete_options(&registry, &query, content_type, request_body).await?;
             let stored = core.delete_collection(&attributes, &list, &options).await?;
-            list::respond_deleted(&attributes.resource, &stored)
+            list::respond_deleted(core, &attributes.resource, wanted, &stored).await
         }
     }
+}
+
+/// The kind of the objects that a request returns.
+fn response_schema(attributes: &Attributes) -> &KindSchema {
+    let resource = &attributes.resource;
+    let subresource = attributes.subresource.as_deref();
+    subresource
+        .and_then(|name| resource.subresource(name)?.schema.as_ref())
+        .unwrap_or(&resource.schema)
 }
 
 /// The code of an update or patch.
@@ -278,7 +290,8 @@ async fn delete_options(
 }
 
 /// The Status of a completed delete.
-fn deleted(attributes: &Attributes, object: &Object) -> Response<Body> {
+fn deleted(attributes: &Attributes, stored: &Stored) -> Result<Stored, Status> {
+    let object = stored.object()?;
     let mut details = json!({
         "name": object.name(),
         "kind": attributes.resource.plural,
@@ -287,14 +300,8 @@ fn deleted(attributes: &Attributes, object: &Object) -> Response<Body> {
     if !attributes.resource.group.is_empty() {
         details["group"] = Value::from(attributes.resource.group.as_ref());
     }
-    respond::json_value(
-        StatusCode::OK,
-        &json!({
-            "kind": "Status",
-            "apiVersion": "v1",
-            "metadata": {},
-            "status": "Success",
-            "details": details,
-        }),
-    )
+    let mut status = Object::of_kind(&GroupVersionKind::of("", "v1", "Status"));
+    status.set_path(&["status"], "Success".into());
+    status.set_path(&["details"], details);
+    Ok(Stored::of(&status, 0).with_warnings(stored.warnings().to_vec()))
 }

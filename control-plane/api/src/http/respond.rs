@@ -1,18 +1,18 @@
 //! Responses: status codes, headers, and the forms of single objects.
 
-use std::sync::Arc;
-
 use ::http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER, WARNING};
 use ::http::{HeaderValue, Response, StatusCode};
 use axum::body::Body;
 use bytes::Bytes;
-use pintle_kube_types::Object;
+use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::status::{Reason, Status};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::protobuf::{Encoder, Failure};
 use crate::pipeline::Core;
-use crate::request::negotiate::Form;
+use crate::request::negotiate::{self, Form, PROTOBUF};
 use crate::request::path::Query;
+use crate::request::protobuf;
 use crate::storage::stored::Stored;
 use crate::table;
 use crate::table::IncludeObject;
@@ -28,7 +28,11 @@ pub(super) struct Wanted {
 }
 
 impl Wanted {
-    pub(super) fn of(parts: &::http::request::Parts, query: &Query) -> Result<Self, Status> {
+    pub(super) fn of(
+        parts: &::http::request::Parts,
+        query: &Query,
+        kind: &KindSchema,
+    ) -> Result<Self, Status> {
         let header = |name: ::http::HeaderName| {
             parts
                 .headers
@@ -54,7 +58,7 @@ impl Wanted {
                 .any(|by_hand| agent.starts_with(by_hand))
         });
         Ok(Self {
-            form: crate::request::negotiate::negotiate(&parts.headers)?,
+            form: negotiate::negotiate(&parts.headers, protobuf::supports(kind))?,
             include,
             pretty,
         })
@@ -98,8 +102,9 @@ pub(super) fn failure(status: &Status) -> Response<Body> {
     if matches!(status.reason, Reason::InternalError | Reason::Unknown) {
         tracing::error!(%status, "a request failed");
     }
-    let body = serde_json::to_vec(status).unwrap_or_default();
-    let mut response = json_bytes(code, body.into());
+    let body = Bytes::from(serde_json::to_vec(status).unwrap_or_default());
+    let mut response = json_bytes(code, body.clone());
+    response.extensions_mut().insert(Failure(body));
     let retry = status
         .details
         .as_ref()
@@ -112,29 +117,37 @@ pub(super) fn failure(status: &Status) -> Response<Body> {
     response
 }
 
-/// One object in the form the client wants.
+/// One object of a kind, or the `Status` of a success, in the form the client wants.
 pub(super) fn object(
     core: &Core,
+    kind: &KindSchema,
     printer: &dyn table::Table,
     wanted: Wanted,
     code: StatusCode,
     stored: &Stored,
 ) -> Result<Response<Body>, Status> {
-    let mut response = match wanted.form {
-        Form::Object if !wanted.pretty => json_bytes(code, stored.json()),
-        Form::Object => pretty(code, &stored.object()?.into_value()),
-        Form::Yaml => yaml(code, &stored.object()?.into_value())?,
-        Form::PartialMetadata => json_value(code, &partial(&stored.object()?)),
-        Form::Table => {
-            let metadata = json!({"resourceVersion": stored.revision().to_string()});
-            let table = table::render(
-                printer,
-                &[Arc::new(stored.object()?)],
-                wanted.include,
-                metadata,
-                core.clock().now(),
-            );
-            json_value(code, &table)
+    let is_status = stored.value().is_status();
+    let mut response = if let Some(encoder) = Encoder::of(kind, wanted.form) {
+        let encoder = if is_status {
+            Encoder::status()
+        } else {
+            encoder
+        };
+        with_type(code, PROTOBUF, encoder.object(&stored.json())?.into())
+    } else {
+        match wanted.form {
+            Form::Yaml => yaml(code, &stored.object()?.into_value())?,
+            Form::PartialMetadata if !is_status => {
+                let mut json = Vec::new();
+                stored.write_partial(&mut json);
+                json_bytes(code, json.into())
+            }
+            Form::Table if !is_status => {
+                let table = table::single(printer, stored, wanted.include, core.clock().now())?;
+                json_bytes(code, table.into())
+            }
+            _ if wanted.pretty => pretty(code, &stored.object()?.into_value()),
+            _ => json_bytes(code, stored.json()),
         }
     };
     for warning in stored.warnings() {
@@ -160,13 +173,4 @@ pub(super) fn pretty(code: StatusCode, value: &Value) -> Response<Body> {
 pub(super) fn yaml(code: StatusCode, value: &Value) -> Result<Response<Body>, Status> {
     let text = serde_saphyr::to_string(value).map_err(Status::internal_error)?;
     Ok(with_type(code, "application/yaml", Body::from(text)))
-}
-
-/// `meta.k8s.io/v1` PartialObjectMetadata.
-pub(super) fn partial(object: &Object) -> Value {
-    json!({
-        "kind": "PartialObjectMetadata",
-        "apiVersion": "meta.k8s.io/v1",
-        "metadata": object.metadata(),
-    })
 }

@@ -1,4 +1,4 @@
-//! Watches over HTTP: one JSON frame per event, each ended by a newline.
+//! Watches over HTTP: one frame per event, a line of JSON or a length-prefixed protobuf message.
 //!
 //! The body is pulled by the connection, so a client that does not read costs nothing here;
 //! when the hub's history has moved past it, it is told 410 and cut off.
@@ -13,10 +13,11 @@ use futures_util::stream;
 use pintle_client::ObjectEventKind;
 use pintle_kube_types::status::Status;
 use rand::Rng;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::protobuf::{self, Encoder};
 use super::respond::{self, Wanted};
 use crate::http::Frontend;
 use crate::pipeline::Core;
@@ -39,6 +40,7 @@ struct Frames {
     core: Arc<Core>,
     resource: Arc<Resource>,
     wanted: Wanted,
+    protobuf: Option<Encoder>,
     events: ObjectWatch,
     bookmarks: bool,
     next_bookmark: Instant,
@@ -66,6 +68,7 @@ pub(super) fn respond(
         shutdown: frontend.core.shutdown().clone(),
         _open: frontend.metrics.open_watch(),
         core: frontend.core.clone(),
+        protobuf: Encoder::of(&resource.schema, wanted.form),
         resource,
         wanted,
         events,
@@ -75,11 +78,15 @@ pub(super) fn respond(
         ended: false,
     };
     frames.next_bookmark = frames.bookmark_after(now);
+    let content_type = match frames.protobuf {
+        Some(_) => protobuf::WATCH,
+        None => respond::JSON,
+    };
     let body = stream::unfold(frames, |mut frames| async move {
         let chunk = frames.next_chunk().await?;
         Some((Ok::<_, std::io::Error>(chunk), frames))
     });
-    respond::with_type(StatusCode::OK, respond::JSON, Body::from_stream(body))
+    respond::with_type(StatusCode::OK, content_type, Body::from_stream(body))
 }
 
 impl Frames {
@@ -129,85 +136,76 @@ impl Frames {
     }
 
     fn frame(&mut self, event: Result<ObjectEvent, Status>, out: &mut Vec<u8>) {
-        let encoded = event.and_then(|event| self.encode(&event));
-        match encoded {
-            Ok((kind, object)) => {
-                out.extend_from_slice(b"{\"type\":\"");
-                out.extend_from_slice(kind.as_bytes());
-                out.extend_from_slice(b"\",\"object\":");
-                out.extend_from_slice(&object);
-            }
-            Err(status) => {
-                self.ended = true;
-                out.extend_from_slice(b"{\"type\":\"ERROR\",\"object\":");
-                out.extend_from_slice(&serde_json::to_vec(&status).unwrap_or_default());
-            }
+        let start = out.len();
+        let Err(status) = event.and_then(|event| self.write(&event, out)) else {
+            return;
+        };
+        self.ended = true;
+        out.truncate(start);
+        let json = serde_json::to_vec(&status).unwrap_or_default();
+        if self.protobuf.is_some() {
+            let encoder = Encoder::status();
+            encoder.write_event("ERROR", &encoder.encode(&json).unwrap_or_default(), out);
+        } else {
+            out.extend_from_slice(b"{\"type\":\"ERROR\",\"object\":");
+            out.extend_from_slice(&json);
+            out.extend_from_slice(b"}\n");
         }
-        out.extend_from_slice(b"}\n");
     }
 
-    fn encode(&self, event: &ObjectEvent) -> Result<(&'static str, Bytes), Status> {
-        let kind = match event.kind {
+    fn write(&self, event: &ObjectEvent, out: &mut Vec<u8>) -> Result<(), Status> {
+        let type_ = match event.kind {
             ObjectEventKind::Added => "ADDED",
             ObjectEventKind::Modified => "MODIFIED",
             ObjectEventKind::Deleted => "DELETED",
-            ObjectEventKind::Bookmark => return Ok(("BOOKMARK", self.bookmark(event, false))),
-            ObjectEventKind::InitialEventsEnd => {
-                return Ok(("BOOKMARK", self.bookmark(event, true)));
-            }
+            ObjectEventKind::Bookmark | ObjectEventKind::InitialEventsEnd => "BOOKMARK",
         };
-        let Some(entry) = event.entry() else {
-            return Ok((kind, Bytes::new()));
-        };
-        let object = match self.wanted.form {
-            Form::Object | Form::Yaml => entry.json(),
-            Form::PartialMetadata => respond::partial(&entry.object_with_version()?)
-                .to_string()
-                .into(),
-            Form::Table => self.table(
-                &[Arc::new(entry.object_with_version()?)],
-                json!({"resourceVersion": event.revision.to_string()}),
-            ),
-        };
-        Ok((kind, object))
+        if let Some(encoder) = &self.protobuf {
+            let message = match event.entry() {
+                Some(entry) => encoder.entry(entry)?,
+                None => encoder.encode(&self.bookmark(event))?.into(),
+            };
+            encoder.write_event(type_, &message, out);
+            return Ok(());
+        }
+        out.extend_from_slice(b"{\"type\":\"");
+        out.extend_from_slice(type_.as_bytes());
+        out.extend_from_slice(b"\",\"object\":");
+        match (event.entry(), self.wanted.form) {
+            (None, _) => out.extend(self.bookmark(event)),
+            (Some(entry), Form::PartialMetadata) => entry.stored().write_partial(out),
+            (Some(entry), Form::Table) => out.extend(table::single(
+                &*self.resource.table,
+                &entry.stored(),
+                self.wanted.include,
+                self.core.clock().now(),
+            )?),
+            (Some(entry), _) => entry.value().write_json(entry.revision(), out),
+        }
+        out.extend_from_slice(b"}\n");
+        Ok(())
     }
 
-    fn table(&self, objects: &[Arc<pintle_kube_types::Object>], metadata: Value) -> Bytes {
-        table::render(
-            &*self.resource.table,
-            objects,
-            self.wanted.include,
-            metadata,
-            self.core.clock().now(),
-        )
-        .to_string()
-        .into()
-    }
-
-    fn bookmark(&self, event: &ObjectEvent, initial_end: bool) -> Bytes {
+    /// The JSON of a bookmark's object.
+    fn bookmark(&self, event: &ObjectEvent) -> Vec<u8> {
         let mut metadata = json!({
             "resourceVersion": event.revision.to_string(),
             "creationTimestamp": null,
         });
-        if initial_end {
+        if matches!(event.kind, ObjectEventKind::InitialEventsEnd) {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
-        match self.wanted.form {
-            Form::Table => self.table(&[], metadata),
-            Form::PartialMetadata => json!({
-                "kind": "PartialObjectMetadata",
-                "apiVersion": "meta.k8s.io/v1",
-                "metadata": metadata,
-            })
+        let (kind, api_version) = match self.wanted.form {
+            Form::Table => {
+                let mut table = table::head(&*self.resource.table, &metadata);
+                table.extend_from_slice(b"]}");
+                return table;
+            }
+            Form::PartialMetadata => ("PartialObjectMetadata", "meta.k8s.io/v1".to_owned()),
+            _ => (&*self.resource.kind, self.resource.api_version()),
+        };
+        json!({"kind": kind, "apiVersion": api_version, "metadata": metadata})
             .to_string()
-            .into(),
-            Form::Object | Form::Yaml => json!({
-                "kind": self.resource.kind,
-                "apiVersion": self.resource.api_version(),
-                "metadata": metadata,
-            })
-            .to_string()
-            .into(),
-        }
+            .into_bytes()
     }
 }

@@ -1,8 +1,8 @@
 //! Get, list and watch.
 //!
 //! Lists are answered from the hub's caches, once those hold everything that was
-//! acknowledged before the request; pages after the first, and exact revisions, from the
-//! store's history.
+//! acknowledged before the request. Later pages and exact revisions come from the store's history
+//! only if the hub's no longer covers them.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::{Page, scale};
 use crate::pipeline::Core;
 use crate::registry::{Action, Attributes, Resource};
 use crate::request::options::{ListOptions, VersionMatch, WatchOptions};
-use crate::storage::hub::{Entry, decode_entry};
+use crate::storage::hub::{Entry, Query, Snapshot, decode_entry};
 use crate::storage::key;
 use crate::storage::persist::store_failed;
 use crate::storage::stored::Stored;
@@ -32,13 +32,15 @@ const CHUNK: usize = 500;
 struct Continue {
     /// Format.
     v: String,
-    /// Revision of the list.
-    rv: u64,
+    /// Revision of the list, or [`LATEST`].
+    rv: i64,
     /// First key of the page, below the scope.
     start: String,
 }
 
 const CONTINUE_FORMAT: &str = "meta.k8s.io/v1";
+/// The revision in the token that replaces an expired one.
+const LATEST: i64 = -1;
 
 impl Core {
     /// Reads one object, or its `scale`.
@@ -106,18 +108,22 @@ impl Core {
                 remaining: None,
             });
         }
-        if !options.continue_token.is_empty() {
+        let mut start = String::new();
+        let version = if options.continue_token.is_empty() {
+            parse_version(&options.resource_version)?
+        } else {
             let token = decode_continue(&options.continue_token)?;
-            return self
-                .list_store(&filter, token.rv, &token.start, options.limit, true)
-                .await;
-        }
-        let version = parse_version(&options.resource_version)?;
+            if let Ok(revision) = u64::try_from(token.rv) {
+                return self
+                    .list_at(&filter, revision, &token.start, options.limit)
+                    .await;
+            }
+            start = token.start;
+            None
+        };
         match version {
             Some(revision) if revision > 0 && options.version_match == VersionMatch::Exact => {
-                return self
-                    .list_store(&filter, revision, "", options.limit, false)
-                    .await;
+                return self.list_at(&filter, revision, "", options.limit).await;
             }
             Some(revision) => self.storage.wait_for(revision).await?,
             None => {
@@ -125,37 +131,32 @@ impl Core {
                 self.storage.wait_for(revision).await?;
             }
         }
-        let snapshot = self
-            .hub()
-            .resource(&attributes.resource.prefix)
-            .snapshot(&filter.scope);
-        let mut matching = snapshot
-            .entries
-            .into_iter()
-            .filter(|entry| filter.matches(entry));
-        if options.limit == 0 {
-            return Ok(Page {
-                items: matching.collect(),
-                revision: snapshot.revision,
-                continue_token: None,
-                remaining: None,
-            });
-        }
-        let items: Vec<Arc<Entry>> = matching.by_ref().take(options.limit).collect();
-        let left = matching.count();
-        let continue_token = match items.last() {
-            Some(last) if left > 0 => Some(encode_continue(
-                snapshot.revision,
-                &start_after(last, &filter.scope),
-            )),
-            _ => None,
+        let cache = self.hub().resource(&attributes.resource.prefix);
+        let selected = cache.select(&query(&filter, &start, options.limit));
+        Ok(page(&filter, selected, options.limit))
+    }
+
+    /// Lists at a past revision.
+    async fn list_at(
+        &self,
+        filter: &Filter,
+        revision: u64,
+        start: &str,
+        limit: usize,
+    ) -> Result<Page, Status> {
+        let cache = self.hub().resource(&filter.scope[..filter.prefix]);
+        let Some(selected) = cache.select_at(&query(filter, start, limit), revision) else {
+            return self.list_store(filter, revision, start, limit).await;
         };
-        Ok(Page {
-            items,
-            revision: snapshot.revision,
-            remaining: (left > 0 && unselective(&filter)).then_some(left as u64),
-            continue_token,
-        })
+        // A revision expires when the store compacts it, so that all servers agree.
+        let probe = RangeRequest {
+            revision: Some(revision),
+            keys_only: true,
+            ..RangeRequest::key(filter.scope.clone())
+        };
+        let probed = self.store().range(&probe).await;
+        probed.map_err(|error| range_failed(error, start))?;
+        Ok(page(filter, selected, limit))
     }
 
     /// Lists from the store's history.
@@ -165,7 +166,6 @@ impl Core {
         revision: u64,
         start: &str,
         limit: usize,
-        continued: bool,
     ) -> Result<Page, Status> {
         let end = pintle_store::prefix_end(filter.scope.as_bytes());
         let mut next = format!("{}{start}", filter.scope).into_bytes();
@@ -181,16 +181,7 @@ impl Core {
                     ..RangeRequest::default()
                 })
                 .await
-                .map_err(|error| match error {
-                    StoreError::Compacted { .. } if continued => Status::expired(
-                        "The provided continue parameter is too old to display a consistent \
-                         list result. You must start a new list without the continue parameter.",
-                    ),
-                    StoreError::Compacted { .. } => {
-                        Status::expired("The resourceVersion for the provided list is too old.")
-                    }
-                    other => store_failed(other),
-                })?;
+                .map_err(|error| range_failed(error, start))?;
             let mut remaining = response.count;
             for kv in response.kvs {
                 next = kv.key.to_vec();
@@ -210,7 +201,10 @@ impl Core {
                         items,
                         revision,
                         continue_token: more.then(|| {
-                            encode_continue(revision, &start_after(&entry, &filter.scope))
+                            encode_continue(
+                                revision.cast_signed(),
+                                &start_after(&entry, &filter.scope),
+                            )
                         }),
                         remaining: (more && unselective(filter)).then_some(remaining),
                     });
@@ -278,6 +272,56 @@ impl Core {
             )),
             Err(error) => Err(store_failed(error)),
         }
+    }
+}
+
+/// The failure of a page that begins at `start`.
+fn range_failed(error: StoreError, start: &str) -> Status {
+    match error {
+        StoreError::Compacted { .. } if !start.is_empty() => Status {
+            continue_token: Some(encode_continue(LATEST, start).into()),
+            ..Status::expired(
+                "The provided continue parameter is too old to display a consistent list result. You can \
+                 start a new list without the continue parameter, or use the continue token in this response \
+                 to retrieve the remainder of the results. Continuing with the provided token results in an \
+                 inconsistent list - objects that were created, modified, or deleted between the time the \
+                 first chunk was returned and now may show up in the list.",
+            )
+        },
+        StoreError::Compacted { .. } => {
+            Status::expired("The resourceVersion for the provided list is too old.")
+        }
+        other => store_failed(other),
+    }
+}
+
+/// The candidates of a page; without selectors, they are the page.
+fn query<'a>(filter: &'a Filter, start: &'a str, limit: usize) -> Query<'a> {
+    let mut query = filter.query(start);
+    if limit > 0 && unselective(filter) {
+        query.limit = limit;
+    }
+    query
+}
+
+/// The first `limit` matches among the candidates, after which `remaining` more were counted.
+fn page(filter: &Filter, (snapshot, remaining): (Snapshot, usize), limit: usize) -> Page {
+    let candidates = snapshot.entries.into_iter();
+    let mut matching = candidates.filter(|entry| filter.matches(entry));
+    let limit = if limit == 0 { usize::MAX } else { limit };
+    let items: Vec<Arc<Entry>> = matching.by_ref().take(limit).collect();
+    let more = remaining > 0 || matching.next().is_some();
+    let continue_token = items.last().filter(|_| more).map(|last| {
+        encode_continue(
+            snapshot.revision.cast_signed(),
+            &start_after(last, &filter.scope),
+        )
+    });
+    Page {
+        items,
+        revision: snapshot.revision,
+        remaining: (remaining > 0).then_some(remaining as u64),
+        continue_token,
     }
 }
 
@@ -405,7 +449,7 @@ fn start_after(entry: &Entry, scope: &str) -> String {
     format!("{}\0", key.strip_prefix(scope).unwrap_or_default())
 }
 
-fn encode_continue(revision: u64, start: &str) -> String {
+fn encode_continue(revision: i64, start: &str) -> String {
     let token = Continue {
         v: CONTINUE_FORMAT.to_owned(),
         rv: revision,

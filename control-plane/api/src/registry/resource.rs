@@ -17,7 +17,7 @@ use crate::registry::{Action, GET_PATCH_UPDATE, Handler, Subresource};
 use crate::storage::convert::Converter;
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
-use crate::table::{Printer, Table};
+use crate::table::{Printer, Projected, Table};
 
 const STANDARD: &[&str] = &[
     "create",
@@ -187,6 +187,23 @@ impl Resource {
         self.field_at(path, path, "")
     }
 
+    /// As [`field`](Self::field); a list that requires one value of the field is served from an index.
+    #[must_use]
+    pub fn indexed_field(mut self, path: &str) -> Self {
+        self = self.field(path);
+        if let Some(field) = Arc::make_mut(&mut self.fields).last_mut() {
+            field.indexed = true;
+        }
+        self
+    }
+
+    /// Declares the dotted paths that the table reads, so that rows are printed without decoding the rest.
+    #[must_use]
+    pub fn table_reads(mut self, paths: &[&str]) -> Self {
+        self.table = Box::new(Projected::new(self.table, paths));
+        self
+    }
+
     /// Adds the `status` subresource; updates of the object itself then leave the status alone.
     #[must_use]
     pub fn with_status(self) -> Self {
@@ -207,6 +224,7 @@ impl Resource {
             name: name.to_owned(),
             pointer: format!("/{}", path.replace('.', "/")),
             missing,
+            indexed: false,
         };
         self.fields = self.fields.iter().cloned().chain([field]).collect();
         self

@@ -1,7 +1,7 @@
 //! The form of an answer, from the `Accept` header.
 
-use ::http::HeaderMap;
 use ::http::header::ACCEPT;
+use ::http::{HeaderMap, HeaderValue};
 use pintle_kube_types::status::Status;
 
 /// A form the API can answer in.
@@ -16,13 +16,37 @@ pub enum Form {
     PartialMetadata,
     /// The object or list, as YAML.
     Yaml,
+    /// The object or list, as protobuf.
+    Protobuf,
+    /// [`PartialMetadata`](Self::PartialMetadata), as protobuf.
+    PartialProtobuf,
 }
 
-/// Media types of plain answers, for the message of a 406.
-const MEDIA_TYPES: [&str; 2] = ["application/json", "application/yaml"];
+/// The media type of Kubernetes' protobuf encoding.
+pub const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
-/// The first acceptable form, in the order of preference.
-pub fn negotiate(headers: &HeaderMap) -> Result<Form, Status> {
+/// Media types of plain answers, for the message of a 406.
+const MEDIA_TYPES: [&str; 3] = ["application/json", "application/yaml", PROTOBUF];
+
+/// The first acceptable form, in the order of preference. Every kind has protobuf metadata, but only some
+/// have a protobuf encoding of their own.
+pub fn negotiate(headers: &HeaderMap, has_protobuf: bool) -> Result<Form, Status> {
+    if headers.get_all(ACCEPT).iter().all(HeaderValue::is_empty) {
+        return Ok(Form::Object);
+    }
+    forms(headers)
+        .find(|form| has_protobuf || *form != Form::Protobuf)
+        .ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES[..2 + usize::from(has_protobuf)]))
+}
+
+/// Whether a failure is sent as protobuf: the clauses for tables and metadata do not apply to it.
+pub fn failures_in_protobuf(headers: &HeaderMap) -> bool {
+    forms(headers).find(|form| matches!(form, Form::Object | Form::Yaml | Form::Protobuf))
+        == Some(Form::Protobuf)
+}
+
+/// The forms that the client accepts, in the order of preference.
+fn forms(headers: &HeaderMap) -> impl Iterator<Item = Form> {
     let mut wanted = headers
         .get_all(ACCEPT)
         .iter()
@@ -30,15 +54,9 @@ pub fn negotiate(headers: &HeaderMap) -> Result<Form, Status> {
         .flat_map(|value| value.split(','))
         .map(Clause::parse)
         .collect::<Vec<_>>();
-    if wanted.is_empty() {
-        return Ok(Form::Object);
-    }
     // Stable: equal preference keeps the client's order.
     wanted.sort_by(|a, b| b.quality.total_cmp(&a.quality));
-    wanted
-        .iter()
-        .find_map(Clause::form)
-        .ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES))
+    wanted.into_iter().filter_map(|clause| clause.form())
 }
 
 struct Clause {
@@ -76,20 +94,24 @@ impl Clause {
     }
 
     fn form(&self) -> Option<Form> {
-        let json = match self.media_type.as_str() {
-            "application/json" | "*/*" | "application/*" => true,
-            "application/yaml" => false,
+        let plain = match self.media_type.as_str() {
+            "application/json" | "*/*" | "application/*" => Form::Object,
+            "application/yaml" => Form::Yaml,
+            PROTOBUF => Form::Protobuf,
             _ => return None,
         };
-        let meta = self.parameter("g") == Some("meta.k8s.io") && self.parameter("v") == Some("v1");
-        match self.parameter("as") {
-            None if json => Some(Form::Object),
-            None => Some(Form::Yaml),
-            Some("Table") if json && meta => Some(Form::Table),
-            Some("PartialObjectMetadata" | "PartialObjectMetadataList") if json && meta => {
-                Some(Form::PartialMetadata)
-            }
-            Some(_) => None,
+        let Some(kind) = self.parameter("as") else {
+            return Some(plain);
+        };
+        if self.parameter("g") != Some("meta.k8s.io") || self.parameter("v") != Some("v1") {
+            return None;
+        }
+        let partial = matches!(kind, "PartialObjectMetadata" | "PartialObjectMetadataList");
+        match plain {
+            Form::Object if kind == "Table" => Some(Form::Table),
+            Form::Object if partial => Some(Form::PartialMetadata),
+            Form::Protobuf if partial => Some(Form::PartialProtobuf),
+            _ => None,
         }
     }
 }
@@ -101,7 +123,7 @@ mod tests {
     fn form(accept: &str) -> Option<Form> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, accept.parse().expect("a header value"));
-        negotiate(&headers).ok()
+        negotiate(&headers, true).ok()
     }
 
     #[test]
@@ -115,14 +137,18 @@ mod tests {
             ),
             (
                 "application/vnd.kubernetes.protobuf;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json",
-                Some(Form::PartialMetadata),
+                Some(Form::PartialProtobuf),
             ),
             (
                 "application/vnd.kubernetes.protobuf,application/json",
-                Some(Form::Object),
+                Some(Form::Protobuf),
             ),
             ("application/json;q=0.5,application/yaml", Some(Form::Yaml)),
-            ("application/vnd.kubernetes.protobuf", None),
+            (
+                "application/vnd.kubernetes.protobuf;as=Table;g=meta.k8s.io;v=v1",
+                None,
+            ),
+            ("application/cbor", None),
         ] {
             assert_eq!(form(accept), expected, "{accept}");
         }

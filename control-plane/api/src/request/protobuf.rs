@@ -14,7 +14,9 @@
 //!   1:=MESSAGE  another message whose fields are the object's own
 //! ```
 //!
-//! Answers are JSON: every client that sends protobuf also takes that.
+//! [`encode`] writes responses by the same table.
+
+pub mod encode;
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -24,7 +26,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::DeleteOptions;
 use pintle_kube_types::GroupVersionKind;
-use pintle_kube_types::schema::{self, Schema, Shape};
+use pintle_kube_types::schema::{self, KindSchema, Schema, Shape};
 use serde_json::{Map, Value, json};
 
 use crate::clock::{rfc3339, rfc3339_micro};
@@ -221,6 +223,11 @@ impl<'a> Wire<'a> {
             other => Err(other.wrong(field)),
         }
     }
+}
+
+/// Whether a kind has a protobuf encoding; custom resources have none.
+pub fn supports(kind: &KindSchema) -> bool {
+    kind.document().is_none() && MESSAGES.contains_key(&*kind.get().name)
 }
 
 /// Finds the schema of a kind.

@@ -14,6 +14,19 @@ pub struct SelectableField {
     pub pointer: String,
     /// Its value when it is unset.
     pub missing: &'static str,
+    /// Whether the watch cache indexes objects by it.
+    pub indexed: bool,
+}
+
+impl SelectableField {
+    /// The value that a selector compares with.
+    pub(super) fn value(&self, object: &Object) -> String {
+        match object.pointer(&self.pointer) {
+            None | Some(Value::Null) => self.missing.to_owned(),
+            Some(Value::String(text)) => text.clone(),
+            Some(other) => other.to_string(),
+        }
+    }
 }
 
 /// The values that field selectors compare with.
@@ -26,13 +39,8 @@ pub(super) fn values(fields: &[SelectableField], object: &Object) -> BTreeMap<St
         values.extend(value.map(|value| (name.to_owned(), value.to_owned())));
     }
     for field in fields {
-        let value = match object.pointer(&field.pointer) {
-            None | Some(Value::Null) => field.missing.to_owned(),
-            Some(Value::String(text)) => text.clone(),
-            Some(other) => other.to_string(),
-        };
         if values.get(&field.name).is_none_or(String::is_empty) {
-            values.insert(field.name.clone(), value);
+            values.insert(field.name.clone(), field.value(object));
         }
     }
     values

@@ -25,7 +25,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
+use crate::storage::stored::Stored;
 use crate::storage::value::Encoded;
+
+mod select;
+
+pub(crate) use select::Query;
 
 /// Most events kept per resource.
 const HISTORY_EVENTS: usize = 4096;
@@ -54,6 +59,7 @@ pub struct Entry {
     value: Encoded,
     revision: u64,
     selectable: OnceLock<(Arc<[SelectableField]>, Selectable)>,
+    protobuf: OnceLock<Bytes>,
 }
 
 impl Entry {
@@ -64,6 +70,7 @@ impl Entry {
             value,
             revision,
             selectable: OnceLock::new(),
+            protobuf: OnceLock::new(),
         }
     }
 
@@ -100,6 +107,22 @@ impl Entry {
     /// As [`json`](Self::json), without `managedFields`.
     pub fn json_unmanaged(&self) -> Bytes {
         self.value.json_unmanaged(self.revision)
+    }
+
+    pub(crate) fn stored(&self) -> Stored {
+        Stored::new(self.value.clone(), self.revision)
+    }
+
+    /// The object's protobuf message, which `encode` makes of its JSON at first use.
+    pub(crate) fn protobuf(
+        &self,
+        encode: impl FnOnce(&[u8]) -> Result<Vec<u8>, Status>,
+    ) -> Result<Bytes, Status> {
+        if let Some(cached) = self.protobuf.get() {
+            return Ok(cached.clone());
+        }
+        let encoded = encode(&self.json())?.into_boxed_slice();
+        Ok(self.protobuf.get_or_init(|| encoded.into()).clone())
     }
 
     /// Decodes the object, with its resourceVersion.
@@ -174,6 +197,10 @@ impl Event {
 
     /// The object before the change, at the revision of the change.
     pub fn prev_at_change(&self) -> Option<Arc<Entry>> {
+        if self.deleted {
+            // Shared, with its encodings, by all watchers.
+            return Some(self.entry.clone());
+        }
         self.prev
             .as_ref()
             .map(|prev| Arc::new(prev.at(self.entry.revision)))
@@ -216,6 +243,7 @@ pub struct ResourceCache {
 #[derive(Debug)]
 struct Cached {
     objects: BTreeMap<Bytes, Arc<Entry>>,
+    indexes: Vec<select::Index>,
     history: VecDeque<Arc<Event>>,
     history_bytes: usize,
     /// Every event with a revision above this one is in `history`.
@@ -229,6 +257,7 @@ impl ResourceCache {
         Self {
             inner: RwLock::new(Cached {
                 objects: BTreeMap::new(),
+                indexes: Vec::new(),
                 history: VecDeque::new(),
                 history_bytes: 0,
                 floor,
@@ -289,6 +318,9 @@ impl ResourceCache {
             let mut cached = self.inner.write();
             for change in changes {
                 if let Some(event) = cached.change(change) {
+                    for index in &mut cached.indexes {
+                        index.apply(&event);
+                    }
                     cached.history_bytes += event.entry.value.len();
                     cached.last = event.entry.revision;
                     cached.history.push_back(Arc::new(event));
@@ -340,12 +372,14 @@ pub struct Cursor {
 impl Cursor {
     /// The present objects; the cursor then continues after them.
     pub fn snapshot(&mut self) -> Snapshot {
-        self.snapshot_of("")
+        let snapshot = self.cache.snapshot("");
+        self.position = snapshot.revision;
+        snapshot
     }
 
-    /// The present objects below a prefix; the cursor then continues after them.
-    pub fn snapshot_of(&mut self, scope: &str) -> Snapshot {
-        let snapshot = self.cache.snapshot(scope);
+    /// The present objects of a query; the cursor then continues after them.
+    pub(crate) fn select(&mut self, query: &Query<'_>) -> Snapshot {
+        let (snapshot, _) = self.cache.select(query);
         self.position = snapshot.revision;
         snapshot
     }
@@ -571,6 +605,7 @@ impl Hub {
                 .into_iter()
                 .map(|entry| (entry.key.clone(), entry))
                 .collect();
+            cached.indexes.clear();
             // Every cursor is behind the new floor, so each takes a new snapshot.
             cached.history.clear();
             cached.history_bytes = 0;

@@ -50,6 +50,19 @@ impl Stored {
         &self.warnings
     }
 
+    pub(crate) fn value(&self) -> &Encoded {
+        &self.value
+    }
+
+    /// Appends the object as a `PartialObjectMetadata`, in JSON.
+    pub(crate) fn write_partial(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(
+            br#"{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":"#,
+        );
+        self.value.write_metadata(self.revision, out);
+        out.push(b'}');
+    }
+
     pub(crate) fn json(&self) -> Bytes {
         if self.revision == 0 {
             self.value.json_unversioned()

@@ -126,6 +126,25 @@ impl Encoded {
         out.into()
     }
 
+    /// Appends the JSON of the object's metadata, with the given resourceVersion unless that is 0.
+    pub fn write_metadata(&self, revision: u64, out: &mut Vec<u8>) {
+        let json = &self.bytes[HEADER + self.offset().saturating_sub(1)..];
+        let mut values = serde_json::Deserializer::from_slice(json).into_iter::<IgnoredAny>();
+        let metadata = match values.next() {
+            Some(Ok(_)) => &json[..values.byte_offset()],
+            _ => b"{}",
+        };
+        match revision {
+            0 => out.extend_from_slice(metadata),
+            _ => splice(b"{", revision, &metadata[1..], out),
+        }
+    }
+
+    /// Whether the object is a `Status`.
+    pub fn is_status(&self) -> bool {
+        self.bytes[HEADER..].starts_with(br#"{"kind":"Status","apiVersion":"v1","#)
+    }
+
     /// The object's JSON without a resourceVersion.
     pub fn json_unversioned(&self) -> Bytes {
         self.bytes.slice(HEADER..)
@@ -171,7 +190,8 @@ fn write_field(out: &mut Vec<u8>, first: &mut bool, name: &str, value: &Value) {
     *first = false;
     write_string(out, name);
     out.push(b':');
-    out.extend_from_slice(value.to_string().as_bytes());
+    // Neither a `Value` nor a `Vec` fails.
+    drop(serde_json::to_writer(out, value));
 }
 
 fn write_string(out: &mut Vec<u8>, text: &str) {

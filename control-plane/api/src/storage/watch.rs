@@ -11,7 +11,7 @@ use pintle_kube_types::{FieldSelector, LabelSelector};
 use pintle_store::{EventKind, WatchError};
 use tokio_util::sync::CancellationToken;
 
-use super::hub::{Change, Cursor, Entry, Event, decode_entry};
+use super::hub::{Change, Cursor, Entry, Event, Query, decode_entry};
 use crate::storage::convert::Converter;
 use crate::storage::fields::SelectableField;
 
@@ -55,6 +55,18 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// The watch cache's query for every object that may match, from the key `start` on.
+    pub(crate) fn query<'a>(&'a self, start: &'a str) -> Query<'a> {
+        let mut indexed = self.selectable.iter().filter(|field| field.indexed);
+        Query {
+            scope: &self.scope,
+            start,
+            index: indexed
+                .find_map(|field| Some((field, self.fields.as_ref()?.required(&field.name)?))),
+            limit: usize::MAX,
+        }
+    }
+
     /// Whether an object is selected.
     pub fn matches(&self, entry: &Entry) -> bool {
         let key = entry.store_key();
@@ -123,7 +135,7 @@ impl ObjectWatch {
 
     /// Begins with the present objects as `Added`.
     pub(crate) fn with_initial(filter: Filter, mut cursor: Cursor, mark_end: bool) -> Self {
-        let snapshot = cursor.snapshot_of(&filter.scope);
+        let snapshot = cursor.select(&filter.query(""));
         let mut ready: VecDeque<ObjectEvent> = snapshot
             .entries
             .into_iter()

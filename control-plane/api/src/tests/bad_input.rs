@@ -231,7 +231,7 @@ async fn paths_and_methods_that_are_not_served() {
         .patch(&format!("{CONFIG_MAPS}/x"), "nonsense", json!({}))
         .await;
     assert_eq!(answer.code, 415);
-    let accept = [("accept", "application/vnd.kubernetes.protobuf")];
+    let accept = [("accept", "application/cbor")];
     let answer = api
         .call(Method::GET, CONFIG_MAPS, &accept, Body::empty())
         .await;

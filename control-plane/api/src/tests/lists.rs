@@ -72,6 +72,25 @@ async fn a_pods_fields() {
         .await
         .body;
     assert_eq!(names(&list), ["free"]);
+
+    // The index follows changes, and other selectors apply to its result.
+    let binding = json!({"metadata": {"name": "free"}, "target": {"name": "n1"}});
+    api.create(&format!("{PODS}/free/binding"), binding).await;
+    let on_n1 = "/api/v1/pods?fieldSelector=spec.nodeName%3Dn1";
+    assert_eq!(names(&api.get(on_n1).await.body), ["bound", "free"]);
+    let list = api.get(&format!("{on_n1},metadata.name!%3Dbound")).await;
+    assert_eq!(names(&list.body), ["free"]);
+    let mut watch = api.watch(&format!("{on_n1}&watch=1")).await;
+    assert_eq!(watch.summary().await, "ADDED bound");
+    assert_eq!(watch.summary().await, "ADDED free");
+
+    let first = api.get(&format!("{on_n1}&limit=1")).await.body;
+    api.delete(&format!("{PODS}/free?gracePeriodSeconds=0"))
+        .await;
+    assert_eq!(names(&api.get(on_n1).await.body), ["bound"]);
+    let token = first["metadata"]["continue"].as_str().unwrap();
+    let second = api.get(&format!("{on_n1}&limit=1&continue={token}")).await;
+    assert_eq!(names(&second.body), ["free"]);
 }
 
 #[tokio::test]
@@ -93,6 +112,15 @@ async fn pages_show_one_revision() {
         second["metadata"]["resourceVersion"],
         first["metadata"]["resourceVersion"]
     );
+    // A server whose watch cache is younger than the token reads the store.
+    let restarted = Api {
+        server: Api::serve(&api.store).await,
+        ..api.as_user("admin")
+    };
+    let again = restarted
+        .get(&format!("{CONFIG_MAPS}?limit=2&continue={token}"))
+        .await;
+    assert_eq!(again.body, second);
     let token = second["metadata"]["continue"].as_str().unwrap();
     let third = api
         .get(&format!("{CONFIG_MAPS}?limit=2&continue={token}"))
@@ -115,6 +143,10 @@ async fn a_token_whose_revision_is_gone_has_expired() {
         .await;
     assert_eq!(answer.code, 410);
     assert_eq!(answer.body["reason"], "Expired");
+    // The failure has a token for the rest, at the latest revision.
+    let token = answer.body["metadata"]["continue"].as_str().unwrap();
+    let rest = api.get(&format!("{CONFIG_MAPS}?continue={token}")).await;
+    assert_eq!(names(&rest.body), ["c", "d", "e", "f"]);
     let answer = api.get(&format!("{CONFIG_MAPS}?continue=nonsense")).await;
     assert_eq!(answer.code, 400);
 }

@@ -80,6 +80,29 @@ async fn a_kind_is_served_while_it_is_registered() {
 }
 
 #[tokio::test]
+async fn a_kind_without_field_numbers_has_protobuf_metadata_only() {
+    const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
+    let api = Api::start().await;
+    api.server.registry().register(widgets());
+    api.create(WIDGETS, widget()).await;
+    for (rest, code, content_type) in [
+        (", */*", 200, "application/json"),
+        (
+            ";as=PartialObjectMetadataList;g=meta.k8s.io;v=v1",
+            200,
+            PROTOBUF,
+        ),
+        ("", 406, PROTOBUF),
+    ] {
+        let accept = format!("{PROTOBUF}{rest}");
+        let headers = [("accept", accept.as_str())];
+        let answer = api.call(Method::GET, WIDGETS, &headers, "").await;
+        assert_eq!(answer.code, code, "{accept}");
+        assert_eq!(answer.headers["content-type"], content_type, "{accept}");
+    }
+}
+
+#[tokio::test]
 async fn caches_follow_a_replaced_descriptor() {
     let api = Api::start().await;
     api.server.registry().register(widgets());

@@ -39,6 +39,30 @@ pub(super) static TABLE: Printer = Printer {
     conditions,
 };
 
+/// Every field that the functions below read.
+pub(super) const READS: &[&str] = &[
+    "metadata.creationTimestamp",
+    "metadata.deletionTimestamp",
+    "metadata.name",
+    "spec.containers.name",
+    "spec.initContainers.name",
+    "spec.initContainers.restartPolicy",
+    "spec.nodeName",
+    "spec.readinessGates",
+    "status.conditions.reason",
+    "status.conditions.status",
+    "status.conditions.type",
+    "status.containerStatuses.lastState.terminated.finishedAt",
+    "status.containerStatuses.ready",
+    "status.containerStatuses.restartCount",
+    "status.containerStatuses.state",
+    "status.initContainerStatuses",
+    "status.nominatedNodeName",
+    "status.phase",
+    "status.podIP",
+    "status.reason",
+];
+
 fn cells(pod: &Object, now: Timestamp) -> Vec<Value> {
     let summary = summarise(pod);
     let mut restarts = summary.restarts.to_string();
@@ -232,6 +256,7 @@ fn number(value: &Value, field: &str) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::projection::Projection;
 
     fn shown(spec: &Value, status: &Value, deleted: bool) -> String {
         let mut pod = Object::from_value(json!({
@@ -244,6 +269,8 @@ mod tests {
             pod.set_deletion_timestamp(Some("2026-01-01T00:01:00Z"));
         }
         let now = "2026-01-01T00:05:00Z".parse().unwrap();
+        let projected = Projection::new(READS).decode(&pod.to_vec()).unwrap();
+        assert_eq!(cells(&projected, now), cells(&pod, now));
         let cells = cells(&pod, now);
         let cells: Vec<&str> = cells.iter().map(|c| c.as_str().unwrap()).collect();
         cells[1..4].join(" ")

@@ -1,0 +1,130 @@
+//! Responses in protobuf: envelopes around objects, lists and failures, and the frames of a watch.
+
+use std::sync::Arc;
+
+use ::http::header::CONTENT_TYPE;
+use ::http::{HeaderValue, Response};
+use axum::body::Body;
+use bytes::Bytes;
+use pintle_kube_types::schema::KindSchema;
+use pintle_kube_types::{GroupVersionKind, Status};
+use serde_json::Value;
+
+use crate::request::negotiate::{Form, PROTOBUF};
+use crate::request::protobuf::encode::{self, Message};
+use crate::storage::hub::Entry;
+
+pub(super) const WATCH: &str = "application/vnd.kubernetes.protobuf;stream=watch";
+
+/// Encodes the objects of one kind, or their metadata.
+pub(super) struct Encoder {
+    api_version: String,
+    kind: String,
+    /// `None` for `PartialObjectMetadata`.
+    message: Option<Arc<Message>>,
+}
+
+impl Encoder {
+    /// The encoder for a kind in a form, if that form is protobuf.
+    pub(super) fn of(schema: &KindSchema, form: Form) -> Option<Self> {
+        let partial = GroupVersionKind::of("meta.k8s.io", "v1", "PartialObjectMetadata");
+        let (gvk, message) = match form {
+            Form::Protobuf => (&schema.gvk, Some(Message::of(schema.get()))),
+            Form::PartialProtobuf => (&partial, None),
+            _ => return None,
+        };
+        Some(Self {
+            api_version: gvk.api_version(),
+            kind: gvk.kind.to_string(),
+            message,
+        })
+    }
+
+    /// The encoder of `Status`.
+    pub(super) fn status() -> Self {
+        Self {
+            api_version: "v1".to_owned(),
+            kind: "Status".to_owned(),
+            message: Some(Message::status()),
+        }
+    }
+
+    /// An object's message.
+    pub(super) fn encode(&self, json: &[u8]) -> Result<Vec<u8>, Status> {
+        let message = self.message.as_deref();
+        message.unwrap_or_else(|| Message::partial()).encode(json)
+    }
+
+    /// The message of an entry of the watch cache, which keeps it for other clients.
+    pub(super) fn entry(&self, entry: &Entry) -> Result<Bytes, Status> {
+        if self.message.is_some() {
+            return entry.protobuf(|json| self.encode(json));
+        }
+        let mut json = Vec::new();
+        entry.stored().write_partial(&mut json);
+        self.encode(&json).map(Bytes::from)
+    }
+
+    /// An object in its envelope.
+    pub(super) fn object(&self, json: &[u8]) -> Result<Vec<u8>, Status> {
+        let message = self.encode(json)?;
+        let mut out = encode::envelope(&self.api_version, &self.kind, message.len());
+        out.extend_from_slice(&message);
+        Ok(out)
+    }
+
+    /// The start of a list of these messages; each follows as [`write_item`] writes it.
+    pub(super) fn list_head(
+        &self,
+        list_kind: &str,
+        metadata: &Value,
+        items: &[Bytes],
+    ) -> Result<Vec<u8>, Status> {
+        let metadata = Message::list_metadata().encode(metadata.to_string().as_bytes())?;
+        let lengths = items.iter().map(Bytes::len).chain([metadata.len()]);
+        let kind = match self.message {
+            Some(_) => list_kind,
+            None => "PartialObjectMetadataList",
+        };
+        let length = lengths.map(encode::field_size).sum();
+        let mut out = encode::envelope(&self.api_version, kind, length);
+        encode::write_bytes(1, &metadata, &mut out);
+        Ok(out)
+    }
+
+    /// Appends a `WatchEvent` with this message, after its length in four bytes.
+    pub(super) fn write_event(&self, type_: &str, message: &[u8], out: &mut Vec<u8>) {
+        let envelope = encode::envelope(&self.api_version, &self.kind, message.len());
+        let object = envelope.len() + message.len();
+        let extension = encode::field_size(object);
+        let length = encode::field_size(type_.len()) + encode::field_size(extension);
+        // Objects are limited to a few MiB.
+        out.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
+        encode::write_bytes(1, type_.as_bytes(), out);
+        encode::write_header(2, extension, out);
+        encode::write_header(1, object, out);
+        out.extend_from_slice(&envelope);
+        out.extend_from_slice(message);
+    }
+}
+
+/// Appends an item of a list.
+pub(super) fn write_item(message: &[u8], out: &mut Vec<u8>) {
+    encode::write_bytes(2, message, out);
+}
+
+/// A response extension: the JSON of the `Status` that is the body.
+#[derive(Debug, Clone)]
+pub(super) struct Failure(pub(super) Bytes);
+
+/// Re-encodes the response as protobuf if it is a failure of ours.
+pub(super) fn failure(mut response: Response<Body>) -> Response<Body> {
+    if let Some(Failure(json)) = response.extensions_mut().remove::<Failure>()
+        && let Ok(body) = Encoder::status().object(&json)
+    {
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(PROTOBUF));
+        *response.body_mut() = body.into();
+    }
+    response
+}

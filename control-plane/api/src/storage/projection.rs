@@ -1,0 +1,130 @@
+//! Decodes only some fields of a JSON object; skipping the others allocates nothing.
+
+use std::fmt;
+
+use pintle_kube_types::{Object, Status};
+use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
+
+/// The fields to keep. Without children, a value is kept whole.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Projection {
+    children: Vec<(String, Projection)>,
+}
+
+impl Projection {
+    /// Keeps the values at these dotted paths, none of which may be a prefix of another. A path that reaches a
+    /// list continues in each of its items.
+    pub fn new(paths: &[&str]) -> Self {
+        let mut root = Self::default();
+        for path in paths {
+            let mut node = &mut root;
+            for name in path.split('.') {
+                let known = node.children.iter().position(|(known, _)| known == name);
+                let index = known.unwrap_or_else(|| {
+                    node.children.push((name.to_owned(), Self::default()));
+                    node.children.len() - 1
+                });
+                node = &mut node.children[index].1;
+            }
+        }
+        root
+    }
+
+    /// Decodes the fields of an object.
+    pub fn decode(&self, json: &[u8]) -> Result<Object, Status> {
+        let value =
+            DeserializeSeed::deserialize(self, &mut serde_json::Deserializer::from_slice(json))
+                .map_err(Status::internal_error)?;
+        Object::from_value(value).ok_or_else(|| Status::internal_error("expected a JSON object"))
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for &Projection {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Value, D::Error> {
+        if self.children.is_empty() {
+            Value::deserialize(json)
+        } else {
+            json.deserialize_any(self)
+        }
+    }
+}
+
+impl<'de> Visitor<'de> for &Projection {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object or an array")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        let mut list = Vec::new();
+        while let Some(item) = items.next_element_seed(self)? {
+            list.push(item);
+        }
+        Ok(Value::Array(list))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        let mut object = Map::new();
+        let find = |name: &str| self.children.iter().find(|(known, _)| known == name);
+        while let Some(child) = map.next_key_seed(Key(find))? {
+            if let Some((name, projection)) = child {
+                object.insert(name.clone(), map.next_value_seed(projection)?);
+            } else {
+                map.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(Value::Object(object))
+    }
+}
+
+/// Passes the key of a JSON member to a function without copying it.
+pub(crate) struct Key<F>(pub(crate) F);
+
+impl<'de, T, F: FnOnce(&str) -> T> DeserializeSeed<'de> for Key<F> {
+    type Value = T;
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<T, D::Error> {
+        json.deserialize_str(self)
+    }
+}
+
+impl<T, F: FnOnce(&str) -> T> Visitor<'_> for Key<F> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: de::Error>(self, key: &str) -> Result<T, E> {
+        Ok((self.0)(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_named_paths_are_kept() {
+        let object = json!({
+            "a": {"b": {"c": 1}, "d": 2}, "e": [{"f": 3, "g": 4}, {"g": 5}], "h": null, "i\"": 6,
+        });
+        let projection = Projection::new(&["a.b", "e.f", "h.x", "missing.y"]);
+        let decoded = projection.decode(object.to_string().as_bytes()).unwrap();
+        assert_eq!(
+            decoded.into_value(),
+            json!({"a": {"b": {"c": 1}}, "e": [{"f": 3}, {}], "h": null})
+        );
+    }
+}
