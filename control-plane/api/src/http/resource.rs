@@ -157,7 +157,7 @@ async fn serve_resource(
             core.authorize(&attributes).await?;
             let options = delete_options(&registry, &query, content_type, request_body).await?;
             let deletion = core.delete(&attributes, &options).await?;
-            match deletion {
+            let response = match deletion {
                 Deletion::Removed(stored) if !attributes.resource.returns_deleted => {
                     one(StatusCode::OK, &deleted(&attributes, &stored)?)
                 }
@@ -167,14 +167,16 @@ async fn serve_resource(
                 Deletion::Removed(stored) | Deletion::Pending(stored) => {
                     one(StatusCode::OK, &stored)
                 }
-            }
+            };
+            Ok(warn_of_propagation(&attributes, &options, response?))
         }
         Verb::DeleteCollection => {
             core.authorize(&attributes).await?;
             let list = ListOptions::from_query(&query)?;
             let options = delete_options(&registry, &query, content_type, request_body).await?;
             let stored = core.delete_collection(&attributes, &list, &options).await?;
-            list::respond_deleted(core, &attributes.resource, wanted, &stored).await
+            let response = list::respond_deleted(core, &attributes.resource, wanted, &stored).await;
+            Ok(warn_of_propagation(&attributes, &options, response?))
         }
     }
 }
@@ -287,6 +289,20 @@ async fn delete_options(
     options = DeleteOptions::from_body(&value)?;
     options.dry_run |= dry_run;
     Ok(options)
+}
+
+fn warn_of_propagation(
+    attributes: &Attributes,
+    options: &DeleteOptions,
+    mut response: Response<Body>,
+) -> Response<Body> {
+    if options.propagation_policy.is_none()
+        && options.orphan_dependents.is_none()
+        && let Some(warning) = attributes.resource.strategy.default_propagation_warning()
+    {
+        respond::warn(&mut response, warning);
+    }
+    response
 }
 
 /// The Status of a completed delete.

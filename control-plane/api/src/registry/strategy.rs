@@ -111,6 +111,11 @@ pub trait Strategy: Send + Sync {
     fn orphans_by_default(&self) -> bool {
         false
     }
+
+    /// The warning for a delete without a propagation policy.
+    fn default_propagation_warning(&self) -> Option<&'static str> {
+        None
+    }
 }
 
 /// The strategy of a kind without defaults or rules of its own.

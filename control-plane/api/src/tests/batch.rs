@@ -79,6 +79,16 @@ async fn a_job_gets_defaults_and_a_selector() {
     assert_eq!(row(&api, JOBS, 4).await, json!(["a", "Running", "0/1", ""]));
     let deleted = api.delete(&format!("{JOBS}/a")).await;
     assert_eq!(deleted.body["metadata"]["finalizers"], json!(["orphan"]));
+    let warning = deleted.headers["warning"].to_str().unwrap();
+    assert!(warning.starts_with("299 - \"child pods are preserved by default"));
+    assert_eq!(api.delete(JOBS).await.headers["warning"], warning);
+    let explicit = api
+        .delete(&format!("{JOBS}?propagationPolicy=Orphan"))
+        .await;
+    assert_eq!(
+        (explicit.code, explicit.headers.get("warning")),
+        (200, None)
+    );
 }
 
 #[tokio::test]

@@ -99,6 +99,13 @@ impl Strategy for JobStrategy {
     fn orphans_by_default(&self) -> bool {
         true
     }
+
+    fn default_propagation_warning(&self) -> Option<&'static str> {
+        Some(
+            "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background \
+             to remove them or set propagationPolicy=Orphan to suppress this warning",
+        )
+    }
 }
 
 fn is_true(object: &Object, pointer: &str) -> bool {
