@@ -6,6 +6,7 @@
 
 mod cidr_text;
 mod datastore;
+mod images;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pintle_agent::config::{PodPlugins, SysctlAllowlist};
+use pintle_agent::image::GcPolicy;
 use pintle_agent::node::Thresholds;
 use pintle_agent::node::object::may_label;
 use pintle_agent::session::membership::Membership;
@@ -86,6 +88,16 @@ pub(crate) struct ConfigFile {
     cni_bin_dirs: Vec<PathBuf>,
     #[serde(default)]
     registries: BTreeMap<String, Registry>,
+    #[serde(rename = "imageGCHighThresholdPercent")]
+    image_gc_high_threshold: Option<i64>,
+    #[serde(rename = "imageGCLowThresholdPercent")]
+    image_gc_low_threshold: Option<i64>,
+    #[serde(default, rename = "imageMinimumGCAge")]
+    #[serde(deserialize_with = "duration_text")]
+    image_minimum_gc_age: Option<Duration>,
+    #[serde(default, rename = "imageMaximumGCAge")]
+    #[serde(deserialize_with = "duration_text")]
+    image_maximum_gc_age: Option<Duration>,
     #[serde(default)]
     dns: Dns,
 }
@@ -240,6 +252,8 @@ pub(crate) struct Settings {
     /// Where pods' cgroups go and the Service programs attach; `None`: the root of cgroup v2.
     pub(crate) cgroup_parent: Option<PathBuf>,
     pub(crate) registries: BTreeMap<String, Vec<String>>,
+    #[serde(skip)]
+    pub(crate) image_gc: GcPolicy,
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     /// CNI plugins that connect pods, in place of Pintle; pods know who has connected them.
     #[serde(skip)]
@@ -312,6 +326,7 @@ impl Settings {
         let (node_life, default_tolerations) = (file.node_life(), file.default_tolerations());
         let datastore = datastore(up, &file)?;
         let pod_plugins = file.pod_plugins()?;
+        let image_gc = file.image_gc()?;
         let node_name = match up.node_name.clone().or(file.node_name) {
             Some(name) => name,
             None => host_name()?,
@@ -375,6 +390,7 @@ impl Settings {
                 .into_iter()
                 .map(|(host, it)| (host, it.mirrors))
                 .collect(),
+            image_gc,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
             load_balancer_ranges: file.load_balancer_ranges,
@@ -405,6 +421,7 @@ impl Settings {
         };
         let defaults = ControlPlaneConfig::default();
         let pod_plugins = file.pod_plugins()?;
+        let image_gc = file.image_gc()?;
         let settings = Self {
             role: Role::Agent,
             data_dir: absolute("data-dir", &instance.data_dir)?,
@@ -442,6 +459,7 @@ impl Settings {
                 .into_iter()
                 .map(|(host, it)| (host, it.mirrors))
                 .collect(),
+            image_gc,
             dns_upstreams: file.dns.upstreams,
         };
         settings.control_plane().check()?;

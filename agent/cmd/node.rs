@@ -250,6 +250,7 @@ pub(crate) fn offline_agent_config(
         run_dir: settings.run_dir.clone(),
         cgroup_root,
         registries: settings.registries.clone(),
+        image_gc: settings.image_gc,
         pod_plugins: settings.pod_plugins.clone(),
         dns_upstreams: settings.dns_upstreams.clone(),
         shim_command: vec!["/proc/self/exe".into(), "shim".into()],

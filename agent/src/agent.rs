@@ -4,6 +4,7 @@
 //! room, on the state it watches.
 
 mod balancers;
+mod images;
 mod network;
 mod observe;
 mod removal;
@@ -263,6 +264,7 @@ impl Agent {
                 "cannot collect unused images"
             );
         }
+        self.start_image_gc(supervisor);
         inner.health.set("runtime", String::new());
         supervisor.spawn("session", Kind::Essential, parts.link.run(shutdown.clone()));
         supervisor.spawn(
@@ -608,6 +610,7 @@ fn image_config(config: &AgentConfig) -> ImageConfig {
     ImageConfig {
         root: config.images_dir(),
         mirrors,
+        gc: config.image_gc,
     }
 }
 

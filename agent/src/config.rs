@@ -12,6 +12,7 @@ pub use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 use serde::{Deserialize, Serialize};
 
 use crate::dns::KeeperConfig;
+use crate::image::GcPolicy;
 use crate::network::PluginsConfig;
 use crate::node::Thresholds;
 
@@ -57,6 +58,8 @@ pub struct AgentConfig {
     pub data_path_memory: Option<u64>,
     /// Mirrors to ask first, by registry host (`docker.io` → `http://127.0.0.1:5000`).
     pub registries: BTreeMap<String, Vec<String>>,
+    /// When unused images are removed.
+    pub image_gc: GcPolicy,
     /// Command line that becomes a pod's shim, normally `[/proc/self/exe, "shim"]`.
     pub shim_command: Vec<OsString>,
     /// Command line that becomes the process that keeps sockets for the next agent, normally

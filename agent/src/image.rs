@@ -12,7 +12,9 @@
 
 mod archive;
 mod digest;
+mod gc;
 mod layer;
+mod lease;
 mod login;
 mod manifest;
 mod reference;
@@ -26,9 +28,10 @@ use std::sync::Arc;
 
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{Notify, watch};
 
 pub use digest::Digest;
+pub use gc::GcPolicy;
 pub use pintle_shim::spec::RootfsSpec;
 pub use reference::Reference;
 pub use types::{
@@ -36,6 +39,8 @@ pub use types::{
 };
 
 use archive::Found;
+use gc::{Origin, Usage, Wanted};
+use lease::Lease;
 use store::{Disk, Stored};
 
 /// Handle to the node's images; cheap to clone.
@@ -47,10 +52,10 @@ pub struct ImageStore {
 #[derive(Debug)]
 struct Inner {
     config: ImageConfig,
-    disk: Disk,
-    /// Pulls and imports share it; garbage collection has it alone, since it
-    /// cannot tell an unfinished image's blobs from garbage.
-    writers: RwLock<()>,
+    disk: Arc<Disk>,
+    wanted: Mutex<Option<Wanted>>,
+    /// Wakes garbage collection.
+    pulled: Notify,
     /// Layers are unpacked one at a time: the disk is the limit.
     unpacking: tokio::sync::Mutex<()>,
     pulls: Mutex<HashMap<String, watch::Receiver<Option<Outcome>>>>,
@@ -80,8 +85,9 @@ impl ImageStore {
         Ok(Self {
             inner: Arc::new(Inner {
                 config,
-                disk,
-                writers: RwLock::new(()),
+                disk: Arc::new(disk),
+                wanted: Mutex::new(None),
+                pulled: Notify::new(),
                 unpacking: tokio::sync::Mutex::new(()),
                 pulls: Mutex::new(HashMap::new()),
             }),
@@ -123,6 +129,7 @@ impl ImageStore {
                         Err(error) => Err(error.to_string()),
                     };
                     pulling.done.send_replace(Some(outcome));
+                    self.inner.pulled.notify_one();
                     return result;
                 }
                 Err(pull) => pull,
@@ -146,7 +153,7 @@ impl ImageStore {
         logins: &[RegistryLogin],
         progress: &ProgressFn,
     ) -> Result<ImageRecord, ImageError> {
-        let _writing = self.inner.writers.read().await;
+        let lease = Lease::new(&self.inner.disk);
         let key = registry::mirror_key(&reference.registry);
         let mirrors = self
             .inner
@@ -157,7 +164,7 @@ impl ImageStore {
             .unwrap_or_default();
         let mut first_error = None;
         for source in registry::sources(reference, mirrors, logins) {
-            match self.pull_from(&source, reference, progress).await {
+            match self.pull_from(&lease, &source, reference, progress).await {
                 Ok(record) => return Ok(record),
                 Err(error) if registry::may_try_next(&error) => {
                     tracing::debug!(%reference, %error, "a registry could not serve an image");
@@ -178,15 +185,15 @@ impl ImageStore {
 
     async fn pull_from(
         &self,
+        lease: &Arc<Lease>,
         source: &registry::Source,
         reference: &Reference,
         progress: &ProgressFn,
     ) -> Result<ImageRecord, ImageError> {
-        let disk = &self.inner.disk;
-        let (digest, manifest) = source.resolve(disk).await?;
-        let mut found = source.fetch(disk, digest, &manifest, progress).await?;
+        let (digest, manifest) = source.resolve(lease).await?;
+        let mut found = source.fetch(lease, digest, &manifest, progress).await?;
         found.names = vec![reference.clone()];
-        self.install(found, progress).await
+        self.install(lease, found, Origin::Pulled, progress).await
     }
 
     /// The image behind a reference (`nginx:1.27`, `name@sha256:…`, or an id).
@@ -209,17 +216,19 @@ impl ImageStore {
         path: &Path,
         progress: ProgressFn,
     ) -> Result<Vec<ImageRecord>, ImageError> {
-        let _writing = self.inner.writers.read().await;
-        let inner = Arc::clone(&self.inner);
-        let source = path.to_owned();
-        let images = blocking(move || archive::read(&inner.disk, &source)).await?;
+        let lease = Lease::new(&self.inner.disk);
+        let (disk, source) = (Arc::clone(&lease), path.to_owned());
+        let images = blocking(move || archive::read(&disk, &source)).await?;
         progress(Progress::Resolved {
             layers: images.iter().map(|image| image.layers.len()).sum(),
             bytes: 0,
         });
         let mut records = Vec::with_capacity(images.len());
         for image in images {
-            records.push(self.install(image, &progress).await?);
+            records.push(
+                self.install(&lease, image, Origin::Imported, &progress)
+                    .await?,
+            );
         }
         Ok(records)
     }
@@ -227,7 +236,9 @@ impl ImageStore {
     /// Unpacks an image whose blobs are there, and makes it visible.
     async fn install(
         &self,
+        lease: &Arc<Lease>,
         found: Found,
+        origin: Origin,
         progress: &ProgressFn,
     ) -> Result<ImageRecord, ImageError> {
         let config: ImageConfiguration =
@@ -248,11 +259,11 @@ impl ImageStore {
         let mut chains: Vec<Digest> = Vec::with_capacity(diffs.len());
         for (position, (layer, diff)) in found.layers.iter().zip(&diffs).enumerate() {
             let chain = digest::chain(chains.last(), diff);
-            if !self.inner.disk.has_snapshot(&chain) {
+            if !lease.has_snapshot(&chain) {
                 let _turn = self.inner.unpacking.lock().await;
-                let inner = Arc::clone(&self.inner);
+                let lease = Arc::clone(lease);
                 let (layer, diff, key) = (layer.clone(), diff.clone(), chain.clone());
-                blocking(move || inner.disk.unpack(&layer, &diff, &key)).await?;
+                blocking(move || lease.unpack(&layer, &diff, &key)).await?;
             }
             progress(Progress::Unpacked { layer: position });
             chains.push(chain);
@@ -275,8 +286,13 @@ impl ImageStore {
             layers: chains.iter().map(Digest::to_string).collect(),
             config,
         };
-        let inner = Arc::clone(&self.inner);
-        blocking(move || inner.disk.add(Stored { record, blobs })).await
+        let stored = Stored {
+            record,
+            blobs,
+            usage: Usage::new(origin),
+        };
+        let lease = Arc::clone(lease);
+        blocking(move || lease.add(stored)).await
     }
 
     /// Every image, by id.
@@ -297,11 +313,8 @@ impl ImageStore {
                 reference: reference.to_owned(),
             });
         }
-        // While images arrive the content stays until the next collection.
-        if let Ok(_alone) = self.inner.writers.try_write() {
-            let inner = Arc::clone(&self.inner);
-            blocking(move || inner.disk.sweep()).await?;
-        }
+        let inner = Arc::clone(&self.inner);
+        blocking(move || inner.disk.sweep()).await?;
         Ok(())
     }
 
@@ -328,10 +341,8 @@ impl ImageStore {
     }
 
     /// Removes writable directories of containers not in `live`, and blobs and
-    /// layers that no image uses. Returns the bytes of blobs freed. Waits for
-    /// pulls under way.
+    /// layers that no image uses. Returns the bytes freed.
     pub async fn gc(&self, live: &[String]) -> Result<u64, ImageError> {
-        let _alone = self.inner.writers.write().await;
         let inner = Arc::clone(&self.inner);
         let live = live.to_vec();
         blocking(move || inner.disk.collect(&live)).await

@@ -1,6 +1,9 @@
 //! The image store end to end: import in every form, pull, names, collection.
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+#[path = "image/gc.rs"]
+mod gc;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
@@ -113,6 +116,7 @@ async fn store(root: &Path, mirrors: BTreeMap<String, Vec<Mirror>>) -> ImageStor
     ImageStore::open(ImageConfig {
         root: root.to_owned(),
         mirrors,
+        ..ImageConfig::default()
     })
     .await
     .unwrap()
@@ -274,7 +278,15 @@ struct Registry {
 }
 
 impl Registry {
-    async fn serve(image: &Image, corrupt: bool) -> Self {
+    async fn serve(image: &Image) -> Self {
+        Self::start(image, false).await
+    }
+
+    fn request(&self) -> PullRequest {
+        request(format!("{}/library/demo:1", self.address))
+    }
+
+    async fn start(image: &Image, corrupt: bool) -> Self {
         let index = serde_json::json!({ "schemaVersion": 2, "manifests": [
             { "digest": Digest::of(b"other"), "size": 1,
               "platform": { "os": "linux", "architecture": "s390x" } },
@@ -359,7 +371,7 @@ async fn pulls_share_their_work_and_report_progress() {
     }
     let dir = tempfile::tempdir().unwrap();
     let image = image("pulled");
-    let registry = Registry::serve(&image, false).await;
+    let registry = Registry::serve(&image).await;
     let store = store(&dir.path().join("store"), registry.mirrors()).await;
     let seen = Arc::new(AtomicUsize::new(0));
     let progress: ProgressFn = {
@@ -401,7 +413,7 @@ async fn failures_carry_the_registrys_words() {
     }
     let dir = tempfile::tempdir().unwrap();
     let image = image("x");
-    let registry = Registry::serve(&image, true).await;
+    let registry = Registry::start(&image, true).await;
     let store = store(&dir.path().join("store"), BTreeMap::new()).await;
     let missing = format!("{}/library/demo:nonesuch", registry.address);
     let error = store.pull(request(&missing), quiet()).await.unwrap_err();

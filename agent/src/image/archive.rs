@@ -13,9 +13,10 @@ use tar::EntryType;
 
 use super::digest::{Digest, HashingReader};
 use super::layer;
+use super::lease::Lease;
 use super::manifest::{self, Descriptor, DockerImage, Document, Index, Manifest};
 use super::reference::Reference;
-use super::store::{Disk, failed, remove};
+use super::store::{Temporary, failed};
 use super::types::ImageError;
 
 /// An image whose blobs are all in the store.
@@ -30,14 +31,13 @@ pub(super) struct Found {
 }
 
 /// Brings the blobs of every image in `path` into the store.
-pub(super) fn read(disk: &Disk, path: &Path) -> Result<Vec<Found>, ImageError> {
+pub(super) fn read(disk: &Lease, path: &Path) -> Result<Vec<Found>, ImageError> {
     if path.is_dir() {
         return read_layout(disk, path, path);
     }
     let staging = disk.temporary();
-    let result = stage(path, &staging).and_then(|()| read_layout(disk, &staging, path));
-    remove(&staging)?;
-    result
+    stage(path, &staging)?;
+    read_layout(disk, &staging, path)
 }
 
 fn bad(path: &Path, reason: impl Into<String>) -> ImageError {
@@ -119,7 +119,7 @@ fn inside(base: &Path, path: &Path) -> Option<PathBuf> {
     Some(result)
 }
 
-fn read_layout(disk: &Disk, dir: &Path, shown: &Path) -> Result<Vec<Found>, ImageError> {
+fn read_layout(disk: &Lease, dir: &Path, shown: &Path) -> Result<Vec<Found>, ImageError> {
     let index = dir.join("index.json");
     let docker = dir.join("manifest.json");
     let mut found = if index.is_file() {
@@ -151,7 +151,12 @@ fn read_layout(disk: &Disk, dir: &Path, shown: &Path) -> Result<Vec<Found>, Imag
     Ok(found)
 }
 
-fn read_oci(disk: &Disk, dir: &Path, index: &Path, shown: &Path) -> Result<Vec<Found>, ImageError> {
+fn read_oci(
+    disk: &Lease,
+    dir: &Path,
+    index: &Path,
+    shown: &Path,
+) -> Result<Vec<Found>, ImageError> {
     let bytes = fs::read(index).map_err(failed("read", index))?;
     let index: Index = manifest::parse("index.json", &bytes)?;
     let mut found: Vec<Found> = Vec::new();
@@ -237,19 +242,18 @@ fn mismatch(what: &str, expected: &Digest, actual: &Digest) -> ImageError {
 }
 
 /// Copies a blob of a layout into the store, verifying it on the way.
-fn take_blob(disk: &Disk, dir: &Path, digest: &Digest) -> Result<(), ImageError> {
+fn take_blob(disk: &Lease, dir: &Path, digest: &Digest) -> Result<(), ImageError> {
     if disk.has_blob(digest) {
         return Ok(());
     }
     let (actual, copy) = copy_in(disk, &layout_blob(dir, digest))?;
     if actual != *digest {
-        remove(&copy)?;
         return Err(mismatch("blob", digest, &actual));
     }
     disk.keep(&copy, digest)
 }
 
-fn copy_in(disk: &Disk, source: &Path) -> Result<(Digest, PathBuf), ImageError> {
+fn copy_in(disk: &Lease, source: &Path) -> Result<(Digest, Temporary), ImageError> {
     let copy = disk.temporary();
     let file = File::open(source).map_err(failed("open", source))?;
     let mut reader = HashingReader::new(file);
@@ -260,7 +264,7 @@ fn copy_in(disk: &Disk, source: &Path) -> Result<(Digest, PathBuf), ImageError> 
 }
 
 fn read_docker(
-    disk: &Disk,
+    disk: &Lease,
     dir: &Path,
     file: &Path,
     shown: &Path,

@@ -18,10 +18,11 @@ use tokio::io::AsyncWriteExt;
 
 use super::archive::Found;
 use super::digest::{Digest, Hasher};
+use super::lease::Lease;
 use super::login;
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::reference::{DEFAULT_REGISTRY, Reference};
-use super::store::{Disk, failed, remove};
+use super::store::failed;
 use super::types::{ImageError, Mirror, Progress, ProgressFn, RegistryLogin};
 
 /// Layers that are downloaded at a time.
@@ -96,7 +97,7 @@ fn source(reference: &Reference, mirror: &Mirror, auth: RegistryAuth) -> Source 
 
 impl Source {
     /// Finds the manifest for this machine, keeping it and its config.
-    pub(super) async fn resolve(&self, disk: &Disk) -> Result<(Digest, Manifest), ImageError> {
+    pub(super) async fn resolve(&self, disk: &Lease) -> Result<(Digest, Manifest), ImageError> {
         let mut remote = self.remote.clone();
         // An index, and the manifest it names.
         for _ in 0..2 {
@@ -139,7 +140,7 @@ impl Source {
     /// Brings config and layers into the store.
     pub(super) async fn fetch(
         &self,
-        disk: &Disk,
+        disk: &Lease,
         digest: Digest,
         manifest: &Manifest,
         progress: &ProgressFn,
@@ -185,7 +186,7 @@ impl Source {
 
     async fn download(
         &self,
-        disk: &Disk,
+        disk: &Lease,
         descriptor: &Descriptor,
         count: &(dyn Fn(u64) + Sync),
     ) -> Result<(), ImageError> {
@@ -194,14 +195,8 @@ impl Source {
             return Ok(());
         }
         let path = disk.temporary();
-        let result = self.download_to(&path, descriptor, count).await;
-        match result {
-            Ok(()) => disk.keep(&path, &descriptor.digest),
-            Err(error) => {
-                remove(&path)?;
-                Err(error)
-            }
-        }
+        self.download_to(&path, descriptor, count).await?;
+        disk.keep(&path, &descriptor.digest)
     }
 
     async fn download_to(

@@ -14,15 +14,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::PermissionsExt;
+use std::ops::Deref;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use pintle_shim::spec::RootfsSpec;
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
+use super::gc::{Origin, Usage};
 use super::layer;
 use super::reference::Reference;
 use super::types::{ImageError, ImageRecord};
@@ -33,6 +36,8 @@ pub(super) struct Stored {
     pub(super) record: ImageRecord,
     /// Manifest, config and layers.
     pub(super) blobs: Vec<Digest>,
+    #[serde(default)]
+    pub(super) usage: Usage,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -42,6 +47,39 @@ struct Index {
     snapshots: BTreeMap<Digest, u64>,
     /// By image id.
     images: BTreeMap<String, Stored>,
+    /// Number of leases on each blob and chain ID.
+    #[serde(skip)]
+    leased: BTreeMap<Digest, usize>,
+    /// Whether `index.json` still lists an image or snapshot that was removed here.
+    #[serde(skip)]
+    is_dirty: bool,
+}
+
+/// A path under `ingest`. Whatever is still there when this is dropped is removed.
+#[derive(Debug)]
+pub(super) struct Temporary(PathBuf);
+
+impl Deref for Temporary {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl AsRef<Path> for Temporary {
+    fn as_ref(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if let Err(error) = remove(&self.0) {
+            let error = crate::describe::chain(&error);
+            tracing::warn!(error, "failed to remove a temporary file");
+        }
+    }
 }
 
 /// The store's directories and index.
@@ -118,17 +156,13 @@ impl Disk {
     }
 
     /// A path under `ingest` that nobody else uses.
-    pub(super) fn temporary(&self) -> PathBuf {
+    pub(super) fn temporary(&self) -> Temporary {
         let n = self.next_temporary.fetch_add(1, Ordering::Relaxed);
-        self.root.join("ingest").join(n.to_string())
+        Temporary(self.root.join("ingest").join(n.to_string()))
     }
 
     pub(super) fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.root.join("blobs/sha256").join(digest.hex())
-    }
-
-    pub(super) fn has_blob(&self, digest: &Digest) -> bool {
-        self.blob_path(digest).exists()
     }
 
     pub(super) fn read_blob(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
@@ -136,26 +170,24 @@ impl Disk {
         fs::read(&path).map_err(failed("read", &path))
     }
 
-    /// Keeps a small blob. The caller has verified it.
-    pub(super) fn write_blob(&self, digest: &Digest, bytes: &[u8]) -> Result<(), ImageError> {
-        if self.has_blob(digest) {
-            return Ok(());
+    pub(super) fn snapshot_path(&self, chain: &Digest) -> Option<PathBuf> {
+        let number = *self.index.lock().snapshots.get(chain)?;
+        Some(self.root.join("snapshots").join(number.to_string()))
+    }
+
+    /// Counts a lease on a blob or chain ID.
+    pub(super) fn hold(&self, digest: &Digest) {
+        *self.index.lock().leased.entry(digest.clone()).or_default() += 1;
+    }
+
+    pub(super) fn unhold(&self, digests: &[Digest]) {
+        let mut index = self.index.lock();
+        for digest in digests {
+            if let Some(count) = index.leased.get_mut(digest) {
+                *count -= 1;
+            }
         }
-        let path = self.temporary();
-        fs::write(&path, bytes).map_err(failed("write", &path))?;
-        self.keep(&path, digest)
-    }
-
-    /// Moves a verified file to its place among the blobs.
-    pub(super) fn keep(&self, file: &Path, digest: &Digest) -> Result<(), ImageError> {
-        File::open(file)
-            .and_then(|file| file.sync_all())
-            .map_err(failed("sync", file))?;
-        fs::rename(file, self.blob_path(digest)).map_err(failed("keep", file))
-    }
-
-    pub(super) fn has_snapshot(&self, chain: &Digest) -> bool {
-        self.index.lock().snapshots.contains_key(chain)
+        index.leased.retain(|_, count| *count > 0);
     }
 
     /// Unpacks a layer's blob, unless that was done. One at a time (the caller
@@ -166,17 +198,14 @@ impl Disk {
         diff: &Digest,
         chain: &Digest,
     ) -> Result<(), ImageError> {
-        if self.has_snapshot(chain) {
+        if self.snapshot_path(chain).is_some() {
             return Ok(());
         }
         let temporary = self.temporary();
         make_dir(&temporary, 0o755)?;
         let path = self.blob_path(blob);
         let file = File::open(&path).map_err(failed("open", &path))?;
-        if let Err(error) = layer::unpack(file, blob, diff, &temporary) {
-            remove(&temporary)?;
-            return Err(error);
-        }
+        layer::unpack(file, blob, diff, &temporary)?;
         let mut index = self.index.lock();
         index.next_snapshot += 1;
         let number = index.next_snapshot;
@@ -196,6 +225,10 @@ impl Disk {
         let id = stored.record.id.clone();
         for (other, image) in &mut index.images {
             if *other == id {
+                stored.usage.added = image.usage.added;
+                if image.usage.origin == Origin::Imported {
+                    stored.usage.origin = Origin::Imported;
+                }
                 merge(&mut stored.record.repo_tags, &image.record.repo_tags);
                 merge(&mut stored.record.repo_digests, &image.record.repo_digests);
                 image.blobs.iter().for_each(|blob| {
@@ -299,7 +332,11 @@ impl Disk {
         let missing = || ImageError::NotFound {
             reference: image_id.to_owned(),
         };
-        let chains = self.by_id(image_id).ok_or_else(missing)?.layers;
+        // Held until `layers` is written, which keeps the image and its snapshots.
+        let mut index = self.index.lock();
+        let stored = index.images.get_mut(image_id).ok_or_else(missing)?;
+        stored.usage.last_used = Timestamp::now();
+        let chains = stored.record.layers.clone();
         let dir = self.container_dir(container)?;
         self.prepared.lock().insert(container.to_owned());
         let spec = |lowers| RootfsSpec {
@@ -309,7 +346,6 @@ impl Disk {
             merged: dir.join("merged"),
         };
         let mut lowers = {
-            let index = self.index.lock();
             let path = |chain: &String| {
                 let number = index.snapshots.get(&chain.parse().ok()?)?;
                 Some(self.root.join("snapshots").join(number.to_string()))
@@ -330,6 +366,7 @@ impl Disk {
         make_dir(&dir, 0o700)?;
         let layers = dir.join("layers");
         fs::write(&layers, chains.join("\n")).map_err(failed("write", &layers))?;
+        drop(index);
         let spec = spec(lowers);
         for path in [&spec.upper, &spec.work, &spec.merged] {
             make_dir(path, 0o755)?;
@@ -345,6 +382,13 @@ impl Disk {
     pub(super) fn release(&self, container: &str) -> Result<(), ImageError> {
         let dir = self.container_dir(container)?;
         self.prepared.lock().remove(container);
+        if let Some(layers) = container_layers(&dir) {
+            let mut index = self.index.lock();
+            let images = index.images.values_mut();
+            for stored in images.filter(|stored| stored.record.layers == layers) {
+                stored.usage.last_used = Timestamp::now();
+            }
+        }
         remove(&dir)
     }
 
@@ -377,62 +421,127 @@ impl Disk {
         self.sweep()
     }
 
-    /// Removes blobs and snapshots that no image and no container uses.
-    pub(super) fn sweep(&self) -> Result<u64, ImageError> {
-        let mut chains: BTreeSet<Digest> = BTreeSet::new();
-        for dir in entries(&self.root.join("containers"))? {
-            let text = fs::read_to_string(dir.join("layers")).unwrap_or_default();
-            chains.extend(text.lines().filter_map(|line| line.parse().ok()));
-        }
-        let (orphans, blobs) = {
-            let mut index = self.index.lock();
-            for stored in index.images.values() {
-                chains.extend(
-                    stored
-                        .record
-                        .layers
-                        .iter()
-                        .filter_map(|chain| chain.parse().ok()),
-                );
-            }
-            let orphans: Vec<u64> = index
-                .snapshots
-                .iter()
-                .filter(|(chain, _)| !chains.contains(chain))
-                .map(|(_, number)| *number)
-                .collect();
-            index.snapshots.retain(|chain, _| chains.contains(chain));
-            let blobs: BTreeSet<String> = index
-                .images
-                .values()
-                .flat_map(|stored| stored.blobs.iter().map(|blob| blob.hex().to_owned()))
-                .collect();
-            // Out of the index first: a directory without an entry is removed
-            // at the next start, an entry without a directory would be wrong.
-            if !orphans.is_empty() {
-                self.save(&index)?;
-            }
-            (orphans, blobs)
-        };
-        for number in orphans {
-            remove(&self.root.join("snapshots").join(number.to_string()))?;
-        }
-        let mut freed = 0;
-        for path in entries(&self.root.join("blobs/sha256"))? {
-            let name = path
-                .file_name()
-                .and_then(|name| name.to_str())
-                .unwrap_or_default();
-            if !blobs.contains(name) {
-                freed += path
-                    .metadata()
-                    .map(|metadata| metadata.len())
-                    .unwrap_or_default();
-                remove(&path)?;
-            }
-        }
-        Ok(freed)
+    /// The chain IDs of each container. The caller holds the index, so no container is added.
+    fn containers(&self) -> Result<Vec<Vec<String>>, ImageError> {
+        let dirs = entries(&self.root.join("containers"))?;
+        Ok(dirs
+            .iter()
+            .filter_map(|dir| container_layers(dir))
+            .collect())
     }
+
+    /// Marks the `wanted` images and those of containers as used now. Of the others that
+    /// `may_remove` accepts, drops the least recently used; [`Self::sweep`] makes that durable.
+    pub(super) fn forget_least_recently_used(
+        &self,
+        wanted: &BTreeSet<String>,
+        may_remove: impl Fn(&Usage) -> bool,
+    ) -> Result<Option<ImageRecord>, ImageError> {
+        let mut index = self.index.lock();
+        let containers = self.containers()?;
+        let Index { images, leased, .. } = &mut *index;
+        let mut candidates = Vec::new();
+        for (id, stored) in images {
+            let is_pulling = id.parse().is_ok_and(|id: Digest| leased.contains_key(&id));
+            if is_pulling || wanted.contains(id) || containers.contains(&stored.record.layers) {
+                stored.usage.last_used = Timestamp::now();
+            } else if may_remove(&stored.usage) {
+                candidates.push((stored.usage.last_used, id.clone()));
+            }
+        }
+        let oldest = candidates.into_iter().min();
+        let removed = oldest.and_then(|(_, id)| index.images.remove(&id));
+        index.is_dirty |= removed.is_some();
+        Ok(removed.map(|stored| stored.record))
+    }
+
+    /// Removes blobs and snapshots that no image, container or lease uses. Returns the disk space
+    /// freed.
+    pub(super) fn sweep(&self) -> Result<u64, ImageError> {
+        // Blobs first: an unpacked image works without them, and on a full disk they make space
+        // for the new index.
+        let blobs = self.unused_blobs()?;
+        let freed = discard(blobs);
+        Ok(freed + discard(self.unused_snapshots()?))
+    }
+
+    fn unused_blobs(&self) -> Result<Vec<Temporary>, ImageError> {
+        let index = self.index.lock();
+        let used = index.images.values().flat_map(|stored| &stored.blobs);
+        let used = used.chain(index.leased.keys());
+        let used = used.map(|blob| self.blob_path(blob)).collect();
+        self.move_to_ingest("blobs/sha256", &used)
+    }
+
+    fn unused_snapshots(&self) -> Result<Vec<Temporary>, ImageError> {
+        let mut index = self.index.lock();
+        let containers = self.containers()?;
+        let images = index.images.values().map(|stored| &stored.record.layers);
+        let chains: BTreeSet<Digest> = images
+            .chain(&containers)
+            .flatten()
+            .filter_map(|chain| chain.parse().ok())
+            .chain(index.leased.keys().cloned())
+            .collect();
+        let before = index.snapshots.len();
+        index.snapshots.retain(|chain, _| chains.contains(chain));
+        index.is_dirty |= index.snapshots.len() < before;
+        // Out of the index first: a directory without an entry is removed
+        // at the next start, an entry without a directory would be wrong.
+        if index.is_dirty {
+            self.save(&index)?;
+            index.is_dirty = false;
+        }
+        let snapshots = self.root.join("snapshots");
+        let numbers = index.snapshots.values();
+        let used = numbers.map(|n| snapshots.join(n.to_string())).collect();
+        self.move_to_ingest("snapshots", &used)
+    }
+
+    /// Moves all but `used` out of a directory, so that they are deleted without the index held.
+    fn move_to_ingest(
+        &self,
+        dir: &str,
+        used: &BTreeSet<PathBuf>,
+    ) -> Result<Vec<Temporary>, ImageError> {
+        let mut moved = Vec::new();
+        for path in entries(&self.root.join(dir))? {
+            if !used.contains(&path) {
+                let temporary = self.temporary();
+                // Even a rename can fail on a full disk.
+                if fs::rename(&path, &temporary).is_err() {
+                    remove(&path)?;
+                }
+                moved.push(temporary);
+            }
+        }
+        Ok(moved)
+    }
+}
+
+fn container_layers(dir: &Path) -> Option<Vec<String>> {
+    let text = fs::read_to_string(dir.join("layers")).ok()?;
+    Some(text.lines().map(str::to_owned).collect())
+}
+
+/// Deletes files and trees, and returns the disk space that they took.
+fn discard(garbage: Vec<Temporary>) -> u64 {
+    let mut bytes = 0;
+    for tree in garbage {
+        let mut pending = vec![tree.to_path_buf()];
+        while let Some(path) = pending.pop() {
+            let Ok(metadata) = path.symlink_metadata() else {
+                continue;
+            };
+            let mut links = metadata.nlink().max(1);
+            if metadata.is_dir() {
+                links = 1;
+                pending.extend(entries(&path).unwrap_or_default());
+            }
+            bytes += metadata.blocks() * 512 / links;
+        }
+    }
+    bytes
 }
 
 fn merge(into: &mut Vec<String>, from: &[String]) {
@@ -458,7 +567,7 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, ImageError> {
 }
 
 /// Removes a file or tree; what is not there is removed already.
-pub(super) fn remove(path: &Path) -> Result<(), ImageError> {
+fn remove(path: &Path) -> Result<(), ImageError> {
     let removed = match path.symlink_metadata() {
         Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),

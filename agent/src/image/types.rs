@@ -8,6 +8,8 @@ use std::sync::Arc;
 use oci_spec::image::ImageConfiguration;
 use serde::{Deserialize, Serialize};
 
+use super::gc::GcPolicy;
+
 /// What [`super::ImageStore`] needs.
 #[derive(Debug, Clone, Default)]
 pub struct ImageConfig {
@@ -15,6 +17,8 @@ pub struct ImageConfig {
     pub root: PathBuf,
     /// Mirrors by registry name (`docker.io`), tried in order before it.
     pub mirrors: BTreeMap<String, Vec<Mirror>>,
+    /// When unused images are removed.
+    pub gc: GcPolicy,
 }
 
 /// Where to ask instead of a registry.
