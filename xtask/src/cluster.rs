@@ -56,6 +56,13 @@ impl Role {
     }
 }
 
+/// Extra lines for the machines' config files.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Settings<'a> {
+    pub(crate) servers: &'a str,
+    pub(crate) all: &'a str,
+}
+
 /// Where a cluster's things are on this host.
 struct Place {
     dir: PathBuf,
@@ -120,7 +127,7 @@ impl Machine {
         role: Role,
         number: u8,
         first: Option<&Self>,
-        config: &str,
+        config: Settings,
     ) -> Result<Self> {
         let name = format!("{}-{number}", role.word());
         let address = Ipv4Addr::new(198, 19, 0, role.base() + number);
@@ -134,14 +141,16 @@ impl Machine {
         let config_file = dir.join("config.yaml");
         let of_server = match role {
             Role::Server => format!(
-                "bind: {address}\nkubeconfig: {}\n{config}",
-                dir.join("kubeconfig").display()
+                "bind: {address}\nkubeconfig: {}\n{}",
+                dir.join("kubeconfig").display(),
+                config.servers
             ),
             Role::Agent => String::new(),
         };
         let lines = format!(
-            "cgroupParent: {}\nnodeName: {name}\n{of_server}",
-            cgroup.display()
+            "cgroupParent: {}\nnodeName: {name}\n{}{of_server}",
+            cgroup.display(),
+            config.all
         );
         fs::write(&config_file, lines)
             .with_context(|| format!("writing {}", config_file.display()))?;
@@ -218,19 +227,17 @@ impl Machine {
     }
 }
 
-/// Builds the cluster, with these lines in the servers' config files, and prints its kubeconfig.
+/// Builds the cluster, with these settings, and prints its kubeconfig.
 pub(crate) fn up(
     workspace: &Path,
     pintle: &Path,
     servers: u8,
     agents: u8,
-    config: &str,
+    config: Settings,
 ) -> Result<()> {
     need_root()?;
+    ensure_absent(workspace)?;
     let place = Place::new(workspace)?;
-    if place.dir.exists() || !network::machines()?.is_empty() {
-        bail!("a cluster is there already; remove it with `cargo xtask cluster down`");
-    }
     fs::create_dir_all(&place.dir).with_context(|| format!("creating {}", place.dir.display()))?;
     build(workspace, &place, pintle, (servers, agents), config)
         .context("the cluster is not whole; remove it with `cargo xtask cluster down`")
@@ -241,7 +248,7 @@ fn build(
     place: &Place,
     pintle: &Path,
     (servers, agents): (u8, u8),
-    config: &str,
+    config: Settings,
 ) -> Result<()> {
     let started = Instant::now();
     fs::copy(pintle, place.pintle()).with_context(|| format!("copying {}", pintle.display()))?;
@@ -270,7 +277,7 @@ fn build(
         machine.wait_ready(place, &kubectl)?;
     }
     let all: Vec<_> = std::iter::once(&first).chain(&others).collect();
-    let has_images = import_images(workspace, place, &all)?;
+    let has_images = import_images(workspace)?;
     println!("{}", kubectl.output("get nodes -o wide")?);
     println!(
         "{}",
@@ -318,8 +325,35 @@ pub(crate) fn kill_machine(workspace: &Path, name: &str) -> Result<()> {
     fs::write(&kill, "1").with_context(|| format!("writing {}", kill.display()))
 }
 
+/// Imports image archives on every machine.
+pub(crate) fn import(workspace: &Path, archives: &[PathBuf]) -> Result<()> {
+    let place = Place::new(workspace)?;
+    network::machines()?
+        .iter()
+        .try_for_each(|name| quiet(place.on(name, &["image", "import"]).args(archives)))
+}
+
+/// Copies each machine's log into `dir`.
+pub(crate) fn save_logs(workspace: &Path, dir: &Path) -> Result<()> {
+    let place = Place::new(workspace)?;
+    for name in network::machines()? {
+        let log = place.machine_dir(&name).join("log");
+        fs::copy(&log, dir.join(format!("{name}.log")))
+            .with_context(|| format!("failed to copy {}", log.display()))?;
+    }
+    Ok(())
+}
+
+/// Fails if a cluster is up, or a part of one is left.
+pub(crate) fn ensure_absent(workspace: &Path) -> Result<()> {
+    if Place::new(workspace)?.dir.exists() || !network::machines()?.is_empty() {
+        bail!("a cluster is there already; remove it with `cargo xtask cluster down`");
+    }
+    Ok(())
+}
+
 /// Imports the demo's images everywhere: the machines reach no registry. False without images.
-fn import_images(workspace: &Path, place: &Place, machines: &[&Machine]) -> Result<bool> {
+fn import_images(workspace: &Path) -> Result<bool> {
     let dir = crate::target_dir(workspace).join("images");
     let mut images: Vec<_> = fs::read_dir(&dir)
         .into_iter()
@@ -331,9 +365,7 @@ fn import_images(workspace: &Path, place: &Place, machines: &[&Machine]) -> Resu
     if images.is_empty() {
         return Ok(false);
     }
-    for machine in machines {
-        quiet(place.on(&machine.name, &["image", "import"]).args(&images))?;
-    }
+    import(workspace, &images)?;
     Ok(true)
 }
 

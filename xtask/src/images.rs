@@ -4,20 +4,19 @@
 //! programs are Debian's real nginx and busybox. Two tags of nginx differ in the page they
 //! serve, so that a rolling update can be seen.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::Write;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+pub(crate) mod archive;
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use flate2::{Compression, write::GzEncoder};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use crate::command::output;
 use crate::setup;
+use archive::Layer;
 
 /// One image to build.
 struct Recipe {
@@ -70,9 +69,6 @@ const RECIPES: [Recipe; 3] = [
     },
 ];
 
-/// Every file of an image carries this time, so that the same packages give the same digest.
-const FILE_TIME: u64 = 1_735_689_600;
-
 /// Builds the archives that are missing and returns the paths of all.
 pub(crate) fn run(workspace: &Path) -> Result<Vec<PathBuf>> {
     let target = crate::target_dir(workspace);
@@ -116,106 +112,12 @@ fn build(recipe: &Recipe, debs: &Path, archive: &Path) -> Result<()> {
         prepare(&root, tag)?;
     }
 
-    let mut tarball = tar::Builder::new(Vec::new());
-    append_tree(&mut tarball, &root, Path::new(""))?;
-    let tarball = tarball.into_inner()?;
-    let diff_id = digest(&tarball);
-    let mut gzip = GzEncoder::new(Vec::new(), Compression::new(6));
-    gzip.write_all(&tarball)?;
-    let layer = gzip.finish()?;
-
-    let config = serde_json::to_vec(&json!({
-        "created": "2025-01-01T00:00:00Z",
-        "architecture": "amd64",
-        "os": "linux",
-        "config": (recipe.config)(),
-        "rootfs": {"type": "layers", "diff_ids": [diff_id]},
-        "history": [{"created": "2025-01-01T00:00:00Z", "created_by": "cargo xtask images"}],
-    }))?;
-    let manifest = serde_json::to_vec(&json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.manifest.v1+json",
-        "config": descriptor("application/vnd.oci.image.config.v1+json", &config),
-        "layers": [descriptor("application/vnd.oci.image.layer.v1.tar+gzip", &layer)],
-    }))?;
-    let mut entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
-    entry["annotations"] = json!({
-        "org.opencontainers.image.ref.name": tag,
-        "io.containerd.image.name": recipe.reference,
-    });
-    let index = serde_json::to_vec(&json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": [entry],
-    }))?;
-
-    let mut files = BTreeMap::new();
-    files.insert(
-        "oci-layout".to_owned(),
-        br#"{"imageLayoutVersion":"1.0.0"}"#.to_vec(),
-    );
-    files.insert("index.json".to_owned(), index);
-    for blob in [layer, config, manifest] {
-        files.insert(
-            format!("blobs/sha256/{}", &digest(&blob)["sha256:".len()..]),
-            blob,
-        );
-    }
-    let partial = work.path().join("archive.tar");
-    let mut tar = tar::Builder::new(File::create(&partial)?);
-    for (name, bytes) in &files {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(bytes.len() as u64);
-        header.set_mode(0o644);
-        header.set_mtime(FILE_TIME);
-        tar.append_data(&mut header, name, bytes.as_slice())?;
-    }
-    tar.into_inner()?.sync_all()?;
-    fs::rename(&partial, archive).with_context(|| format!("writing {}", archive.display()))
-}
-
-fn descriptor(media_type: &str, bytes: &[u8]) -> Value {
-    json!({"mediaType": media_type, "digest": digest(bytes), "size": bytes.len()})
-}
-
-fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
-}
-
-/// Adds a folder's entries in name order, with owners and modes as they are.
-fn append_tree(tar: &mut tar::Builder<Vec<u8>>, root: &Path, relative: &Path) -> Result<()> {
-    let mut names: Vec<_> = fs::read_dir(root.join(relative))?
-        .map(|entry| Ok(entry?.file_name()))
-        .collect::<Result<_>>()?;
-    names.sort();
-    for name in names {
-        let inner = relative.join(&name);
-        let path = root.join(&inner);
-        let meta = fs::symlink_metadata(&path)?;
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(meta.permissions().mode() & 0o7777);
-        header.set_uid(u64::from(meta.uid()));
-        header.set_gid(u64::from(meta.gid()));
-        header.set_mtime(FILE_TIME);
-        if meta.is_dir() {
-            header.set_entry_type(tar::EntryType::Directory);
-            header.set_size(0);
-            tar.append_data(&mut header, &inner, std::io::empty())?;
-            append_tree(tar, root, &inner)?;
-        } else if meta.is_symlink() {
-            header.set_entry_type(tar::EntryType::Symlink);
-            header.set_size(0);
-            tar.append_link(&mut header, &inner, fs::read_link(&path)?)?;
-        } else {
-            header.set_size(meta.len());
-            tar.append_data(&mut header, &inner, File::open(&path)?)?;
-        }
-    }
-    Ok(())
+    let layer = Layer::of(&root)?;
+    archive::write(archive, recipe.reference, &(recipe.config)(), &[&layer])
 }
 
 /// Gives every applet of busybox a link, where no real program has the name.
-fn link_busybox(root: &Path) -> Result<()> {
+pub(crate) fn link_busybox(root: &Path) -> Result<()> {
     let busybox = root.join("bin/busybox");
     let applets = output(Command::new(&busybox).arg("--list"))?;
     for applet in applets.lines() {

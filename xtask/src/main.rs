@@ -15,6 +15,7 @@ mod build_ebpf;
 mod cluster;
 mod codegen;
 mod command;
+mod conformance;
 mod demo;
 mod dist;
 mod fuzz;
@@ -62,6 +63,8 @@ enum Task {
     Demo,
     /// Install what is missing, lint, and run the tests
     Test(test::Options),
+    /// Build Kubernetes' conformance suite from Debian's packages and run it on two nodes
+    Conformance(conformance::Options),
     /// Boot Debian's kernels in a VM and check limits and the data path there
     Vm {
         /// Only this one
@@ -218,6 +221,7 @@ fn run(task: Task) -> Result<()> {
         Task::Build => build::run_build(&workspace).map(drop),
         Task::Demo => demo::run_demo(&workspace),
         Task::Test(options) => test::run_tests(&workspace, &options),
+        Task::Conformance(options) => conformance::run(&workspace, &options),
         Task::Dist { pintle } => dist::run(&workspace, &binary(&workspace, pintle)?),
         Task::Vm {
             systemd: true,
@@ -275,7 +279,7 @@ fn run(task: Task) -> Result<()> {
             &binary(&workspace, pintle)?,
             servers,
             agents,
-            "",
+            cluster::Settings::default(),
         ),
         Task::Cluster {
             cluster: Cluster::Down,

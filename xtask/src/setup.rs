@@ -133,13 +133,21 @@ pub(crate) fn mirror() -> Result<String> {
 /// Reads another Debian suite into package lists under target/, and returns the options that make apt use them.
 /// The machine's own sources stay as they are.
 pub(crate) fn suite(workspace: &Path, name: &str) -> Result<Vec<String>> {
+    suite_with(workspace, name, &["deb"])
+}
+
+/// The same for these archive types, `deb` or `deb-src`.
+pub(crate) fn suite_with(workspace: &Path, name: &str, types: &[&str]) -> Result<Vec<String>> {
     let mirror = mirror()?;
     let dir = crate::target_dir(workspace).join("apt").join(name);
     for sub in ["lists/partial", "cache/archives/partial"] {
         std::fs::create_dir_all(dir.join(sub))?;
     }
     let sources = dir.join("sources.list");
-    std::fs::write(&sources, format!("deb {mirror} {name} main\n"))?;
+    let lines = types
+        .iter()
+        .map(|kind| format!("{kind} {mirror} {name} main"));
+    std::fs::write(&sources, lines.collect::<Vec<_>>().join("\n") + "\n")?;
     let settings = [
         ("Dir::Etc::sourcelist", sources),
         ("Dir::Etc::sourceparts", PathBuf::from("/dev/null")),

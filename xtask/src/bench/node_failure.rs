@@ -56,8 +56,17 @@ struct Loss {
 /// Measures and reports.
 pub(crate) fn run_node_failure(workspace: &Path, pintle: &Path) -> Result<()> {
     let config = format!("nodeMonitorGracePeriod: {}s\n", GRACE.as_secs());
-    let result =
-        cluster::up(workspace, pintle, 1, AGENTS, &config).and_then(|()| losses(workspace));
+    let result = cluster::up(
+        workspace,
+        pintle,
+        1,
+        AGENTS,
+        cluster::Settings {
+            servers: &config,
+            all: "",
+        },
+    )
+    .and_then(|()| losses(workspace));
     let down = cluster::down(workspace);
     let losses = result?;
     down?;
