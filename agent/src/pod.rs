@@ -7,10 +7,12 @@
 //! - [`machine`]: one pod's life, pure.
 //! - [`worker`]: one task per pod, which performs what the machine asks for.
 //! - [`manager`]: starts workers, adopts what an earlier agent left, removes orphans.
+//! - [`admission`]: whether a pod fits on this node (pure).
 //! - [`record`]: the machine's facts on disk.
 //! - [`seams`]: the rooms a worker needs, as traits.
 //! - [`build`], [`environment`], [`resources`]: from a Pod to what the runtime starts (pure).
 
+pub mod admission;
 pub mod backoff;
 pub mod build;
 pub mod environment;

@@ -16,6 +16,7 @@
 )]
 #![allow(dead_code, reason = "the harness serves other tests too")]
 
+mod admission;
 mod bad_input;
 mod bandwidth;
 mod cni;

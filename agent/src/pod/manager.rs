@@ -8,6 +8,8 @@
 //! node meanwhile: it has no worker before the control plane has said that it is still there. Pods that
 //! run are looked after at once, with or without a control plane.
 
+mod admit;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -16,8 +18,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::admit::{Held, Verdict};
+use super::admission::Share;
 use super::record;
 use super::worker::{Message, Rooms, Worker};
 use crate::describe;
@@ -32,11 +37,15 @@ pub struct Manager {
     synced: bool,
     /// Pods that ran when this agent started, by uid.
     adopted: BTreeSet<String>,
+    /// Pods that wait for admission.
+    held: Vec<Held>,
 }
 
 struct Handle {
     key: String,
     inbox: mpsc::UnboundedSender<Message>,
+    /// What the pod occupies, if it was admitted.
+    share: Option<Share>,
 }
 
 /// What a manager watches.
@@ -60,6 +69,7 @@ impl Manager {
             tasks: JoinSet::new(),
             synced: false,
             adopted: BTreeSet::new(),
+            held: Vec::new(),
         }
     }
 
@@ -68,6 +78,7 @@ impl Manager {
         let running = (inputs.list)().into_iter().filter(|sandbox| sandbox.alive);
         self.adopted = running.map(|sandbox| sandbox.spec.pod_uid).collect();
         loop {
+            let due = self.next_verdict();
             tokio::select! {
                 () = shutdown.cancelled() => break,
                 change = inputs.changes.recv() => match change {
@@ -83,6 +94,9 @@ impl Manager {
                     for handle in self.workers.values() {
                         tell(handle, message.clone());
                     }
+                }
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    self.admit_held(&shutdown);
                 }
                 Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     self.ended(ended, &shutdown);
@@ -108,7 +122,7 @@ impl Manager {
                 tracing::error!(%error, "a pod worker died");
                 // Its pod is taken up again from the record.
                 self.workers.retain(|_, handle| !handle.inbox.is_closed());
-                for pod in self.rooms.state.pods() {
+                for pod in self.admission_order() {
                     self.pod(&pod, shutdown);
                 }
             }
@@ -133,13 +147,13 @@ impl Manager {
             PodChange::Synced => {
                 if !self.synced {
                     self.synced = true;
-                    for pod in self.rooms.state.pods() {
+                    for pod in self.admission_order() {
                         self.pod(&pod, shutdown);
                     }
                     self.orphans(list, shutdown);
                 }
             }
-            PodChange::Node(_) => {}
+            PodChange::Node(_) => self.admit_held(shutdown),
         }
     }
 
@@ -164,10 +178,21 @@ impl Manager {
         for handle in self.workers.values().filter(|handle| handle.key == key) {
             tell(handle, Message::Gone);
         }
-        self.start(uid, key, pod, shutdown);
+        match self.admit(&uid, pod) {
+            Verdict::Admit(share) => self.start(uid, key, pod, Some(share), shutdown),
+            Verdict::Reject => self.start(uid, key, pod, None, shutdown),
+            Verdict::Hold => {}
+        }
     }
 
-    fn start(&mut self, uid: String, key: String, pod: &Arc<Pod>, shutdown: &CancellationToken) {
+    fn start(
+        &mut self,
+        uid: String,
+        key: String,
+        pod: &Arc<Pod>,
+        share: Option<Share>,
+        shutdown: &CancellationToken,
+    ) {
         let (inbox, messages) = mpsc::unbounded_channel();
         let worker = match Worker::build(self.rooms.clone(), pod, messages) {
             Ok(worker) => worker,
@@ -185,7 +210,7 @@ impl Manager {
             Box::pin(worker.run(shutdown)).await;
             name
         });
-        self.workers.insert(uid, Handle { key, inbox });
+        self.workers.insert(uid, Handle { key, inbox, share });
     }
 
     /// Pods that are no more, but of which something is left: a record or a sandbox.
@@ -212,7 +237,7 @@ impl Manager {
             let pod = Arc::new(pod.unwrap_or_else(|| remains(&uid, sandbox)));
             let key = key(&pod.metadata);
             tracing::info!(pod = key, uid, "removing what is left of a deleted pod");
-            self.start(uid.clone(), key, &pod, shutdown);
+            self.start(uid.clone(), key, &pod, None, shutdown);
             if let Some(handle) = self.workers.get(&uid) {
                 tell(handle, Message::Gone);
             }

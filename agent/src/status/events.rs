@@ -48,22 +48,18 @@ impl EventSink {
 
     /// Records an Event about a pod.
     pub fn pod(&self, pod: &Pod, announcement: Announcement) {
-        let meta = &pod.metadata;
-        let about = ObjectReference {
-            api_version: Some("v1".to_owned()),
-            kind: Some("Pod".to_owned()),
-            namespace: meta.namespace.clone(),
-            name: meta.name.clone(),
-            uid: meta.uid.clone(),
-            resource_version: meta.resource_version.clone(),
-            field_path: announcement.field_path,
-        };
+        let about = pod_reference(pod, announcement.field_path);
         self.record(
             about,
             announcement.warning,
             announcement.reason,
             announcement.message,
         );
+    }
+
+    /// Records a warning about a pod, with a reason that is computed at run time.
+    pub fn pod_warning(&self, pod: &Pod, reason: &str, message: String) {
+        self.record(pod_reference(pod, None), true, reason, message);
     }
 
     /// Records an Event about this node.
@@ -113,6 +109,19 @@ impl EventSink {
         if self.sender.try_send(event).is_err() {
             tracing::debug!("too many events wait for the control plane; one is dropped");
         }
+    }
+}
+
+fn pod_reference(pod: &Pod, field_path: Option<String>) -> ObjectReference {
+    let meta = &pod.metadata;
+    ObjectReference {
+        api_version: Some("v1".to_owned()),
+        kind: Some("Pod".to_owned()),
+        namespace: meta.namespace.clone(),
+        name: meta.name.clone(),
+        uid: meta.uid.clone(),
+        resource_version: meta.resource_version.clone(),
+        field_path,
     }
 }
 

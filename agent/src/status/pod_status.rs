@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
+use crate::pod::admission::REJECTED;
 use crate::pod::backoff;
 use crate::pod::machine::{
     ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, Role, Step, Termination,
@@ -83,7 +84,8 @@ pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> Po
     }
     status.conditions = Some(conditions(machine, &status, phase, now));
     // The kubelet reports no containers for a pod that it rejects, so kubectl shows the reason.
-    if facts.never_ran() && status.reason.as_deref() == Some("SysctlForbidden") {
+    let message = status.message.as_deref().unwrap_or_default();
+    if facts.never_ran() && message.starts_with(REJECTED) {
         status.init_container_statuses = None;
         status.container_statuses = None;
     }

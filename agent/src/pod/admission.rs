@@ -1,0 +1,195 @@
+//! The node's own admission of a pod, with the kubelet's reasons and messages. Pure.
+//!
+//! The scheduler checks the same, but a pod with `nodeName` bypasses it. See the kubelet's
+//! `lifecycle/predicate.go`.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
+use pintle_kube_codec::Codec;
+use pintle_kube_types::{Quantity, placement, resource_list};
+
+/// Resources that are checked first, in the kubelet's order. The others follow by name.
+const FIRST: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
+/// Start of the `status.message` of a rejected pod.
+pub const REJECTED: &str = "Pod was rejected: ";
+
+/// Why a node does not run a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    /// Reason of the pod's status and of the Event.
+    pub reason: String,
+    /// Message of the Event.
+    pub message: String,
+}
+
+impl Rejection {
+    pub(super) fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
+        Self {
+            reason: reason.into(),
+            message: message.into(),
+        }
+    }
+
+    fn predicate(name: &str, why: &str) -> Self {
+        Self::new(name, format!("Predicate {name} failed: {why}"))
+    }
+}
+
+/// What a pod occupies on its node.
+#[derive(Clone, Debug, Default)]
+pub struct Share {
+    /// CPU in millicores, all else in units.
+    requests: BTreeMap<String, i64>,
+    ports: Vec<HostPort>,
+}
+
+#[derive(Clone, Debug)]
+struct HostPort {
+    /// `None`: all addresses.
+    address: Option<String>,
+    protocol: String,
+    number: i32,
+}
+
+impl HostPort {
+    fn conflicts_with(&self, other: &Self) -> bool {
+        self.number == other.number
+            && self.protocol == other.protocol
+            && (self.address.is_none() || other.address.is_none() || self.address == other.address)
+    }
+}
+
+impl Share {
+    /// The share of a pod: its effective requests, its overhead and its host ports.
+    pub fn of(pod: &Pod) -> Self {
+        let Some(spec) = &pod.spec else {
+            return Self::default();
+        };
+        let json = spec.to_json_value().unwrap_or_default();
+        let mut total = resource_list::pod_total(&json, "requests");
+        resource_list::add(&mut total, &resource_list::parse(&json["overhead"]));
+        let requests = total
+            .iter()
+            .map(|(name, quantity)| (name.clone(), amount(name, quantity)))
+            .chain([("pods".to_owned(), 1)]);
+        Self {
+            requests: requests.collect(),
+            ports: host_ports(spec),
+        }
+    }
+
+    fn request(&self, name: &str) -> i64 {
+        self.requests.get(name).copied().unwrap_or(0)
+    }
+}
+
+fn amount(name: &str, quantity: &Quantity) -> i64 {
+    if name == "cpu" {
+        quantity.milli_value()
+    } else {
+        quantity.value()
+    }
+}
+
+fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
+    let init = spec.init_containers.iter().flatten();
+    let sidecars = init.filter(|container| container.restart_policy.as_deref() == Some("Always"));
+    let ports = sidecars
+        .chain(&spec.containers)
+        .flat_map(|container| container.ports.iter().flatten());
+    ports
+        .filter_map(|port| {
+            let address = port.host_ip.clone();
+            Some(HostPort {
+                number: port.host_port.filter(|number| *number > 0)?,
+                address: address.filter(|ip| !matches!(ip.as_str(), "" | "0.0.0.0" | "::")),
+                protocol: port.protocol.as_deref().unwrap_or("TCP").to_owned(),
+            })
+        })
+        .collect()
+}
+
+/// Checks what depends neither on the Node object nor on other pods.
+pub fn check_os(pod: &Pod) -> Result<(), Rejection> {
+    let labels = pod.metadata.labels.as_ref();
+    let label = labels.and_then(|labels| labels.get("kubernetes.io/os"));
+    if label.is_some_and(|os| os != "linux") {
+        return Err(Rejection::new(
+            "PodOSSelectorNodeLabelDoesNotMatch",
+            "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label",
+        ));
+    }
+    let os = pod.spec.as_ref().and_then(|spec| spec.os.as_ref());
+    if os.is_some_and(|os| os.name != "linux") {
+        return Err(Rejection::new(
+            "PodOSNotSupported",
+            "Failed to admit pod as the OS field doesn't match node OS",
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that a pod fits on the node beside the `others` that are admitted and not terminated.
+pub fn check_fit(
+    pod: &Pod,
+    share: &Share,
+    node: &Node,
+    others: &[&Share],
+) -> Result<(), Rejection> {
+    check_resources(share, node, others)?;
+    let name = node.metadata.name.as_deref().unwrap_or_default();
+    if !placement::allows(pod, name, node.metadata.labels.as_ref()) {
+        return Err(Rejection::predicate(
+            "NodeAffinity",
+            "node(s) didn't match Pod's node affinity/selector",
+        ));
+    }
+    let mut taken = others.iter().flat_map(|other| &other.ports);
+    if taken.any(|taken| share.ports.iter().any(|port| port.conflicts_with(taken))) {
+        return Err(Rejection::predicate(
+            "NodePorts",
+            "node(s) didn't have free ports for the requested pod ports",
+        ));
+    }
+    let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+    if taints.any(|taint| taint.effect == "NoExecute" && !placement::tolerates(pod, taint)) {
+        return Err(Rejection::predicate(
+            "TaintToleration",
+            "node(s) had taints that the pod didn't tolerate",
+        ));
+    }
+    Ok(())
+}
+
+fn check_resources(share: &Share, node: &Node, others: &[&Share]) -> Result<(), Rejection> {
+    let status = node.status.as_ref();
+    let allocatable = status.and_then(|status| status.allocatable.as_ref());
+    let rest = share.requests.keys().map(String::as_str);
+    for name in FIRST
+        .into_iter()
+        .chain(rest.filter(|name| !FIRST.contains(name)))
+    {
+        let requested = share.request(name);
+        let offered = allocatable
+            .and_then(|list| list.get(name))
+            .and_then(|quantity| Quantity::parse(&quantity.0).ok());
+        // An extended resource that the node does not list may be a cluster-level one.
+        if requested == 0 || (offered.is_none() && !resource_list::is_native(name)) {
+            continue;
+        }
+        let capacity = offered.map_or(0, |quantity| amount(name, &quantity));
+        let requests = others.iter().map(|other| other.request(name));
+        let used = requests.fold(0, i64::saturating_add);
+        if requested > capacity.saturating_sub(used) {
+            return Err(Rejection::new(
+                format!("OutOf{name}"),
+                format!(
+                    "Node didn't have enough resource: {name}, requested: {requested}, \
+                     used: {used}, capacity: {capacity}"
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
