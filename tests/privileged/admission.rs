@@ -58,10 +58,27 @@ fn the_node_rejects_pods_that_do_not_fit_and_keeps_those_that_run() {
 
     // A running pod is not checked again, and still holds its port after a restart.
     node.kubectl(&format!("label node {name} disk-"));
+    let path = format!("/api/v1/nodes/{name}");
+    let mut object: Value =
+        serde_json::from_str(&node.kubectl(&format!("get --raw {path}"))).unwrap();
+    object["metadata"]["resourceVersion"] = Value::Null;
+    object["status"]["capacity"]["example.com/gpu"] = "1".into();
+    let out = node.kubectl_stdin(
+        &format!("replace --raw {path}/status -f -"),
+        &object.to_string(),
+    );
+    assert!(out.status.success(), "{}", text(&out.stderr));
     node.signal(Signal::SIGKILL);
     node.up();
     create(&node, "label", selector, json!({}));
     create(&node, "again", json!({}), port.clone());
+    node.wait("the extended resource is allocatable", |node| {
+        node.field(&format!("node/{name}"), "{.status.allocatable}")
+            .contains("example.com/gpu")
+    });
+    let gpus = json!({"resources": {"limits": {"example.com/gpu": "2"}}});
+    create(&node, "gpus", json!({}), gpus);
+    wait_for(&node, "gpus", "Failed/OutOfexample.com/gpu");
     wait_for(&node, "label", "Failed/NodeAffinity");
     wait_for(&node, "again", "Failed/NodePorts");
     wait_for(&node, "first", "Running/");

@@ -236,7 +236,8 @@ impl Heartbeat {
             .sent
             .as_ref()
             .is_none_or(|sent| !object::same_news(sent, &status));
-        if !news && !due {
+        let node = self.state.node();
+        if !news && !due && !node.is_some_and(|node| object::has_stale_allocatable(&node)) {
             return Ok(false);
         }
         match self.control_plane.update_node_status(&status).await {

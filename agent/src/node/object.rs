@@ -281,6 +281,18 @@ fn conditions(
     list
 }
 
+/// Whether an extended resource's capacity was changed. The next status update makes it allocatable.
+pub fn has_stale_allocatable(node: &Node) -> bool {
+    let Some(status) = &node.status else {
+        return false;
+    };
+    let [capacity, allocatable] = [&status.capacity, &status.allocatable].map(|list| {
+        let all = list.iter().flatten();
+        all.filter(|(name, _)| !pintle_kube_types::resource_list::is_native(name))
+    });
+    !capacity.eq(allocatable)
+}
+
 /// Whether somebody else wrote that nothing is known of the node.
 pub fn is_thought_lost(status: &NodeStatus) -> bool {
     status

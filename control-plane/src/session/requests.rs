@@ -378,6 +378,15 @@ pub(super) fn merge_node_status(stored: NodeStatus, mut reported: NodeStatus) ->
         .collect();
     conditions.extend(theirs);
     reported.conditions = Some(conditions).filter(|c| !c.is_empty());
+    // Extended resources are advertised by patching `capacity`, and all of it is allocatable.
+    for (name, amount) in stored.capacity.into_iter().flatten() {
+        if !pintle_kube_types::resource_list::is_native(&name) {
+            for list in [&mut reported.capacity, &mut reported.allocatable] {
+                let list = list.get_or_insert_default();
+                list.insert(name.clone(), amount.clone());
+            }
+        }
+    }
     reported.volumes_attached = reported.volumes_attached.or(stored.volumes_attached);
     reported
 }
