@@ -49,10 +49,14 @@ fn pick(client: u64, connection: u64, frontend: &Frontend) -> Option<Backend> {
     };
     // SAFETY: the helper has no preconditions.
     let now = unsafe { bpf_ktime_get_ns() };
-    if let Some(backend) = last(&key, frontend, now) {
-        return Some(backend);
-    }
-    let (slot, backend) = draw(client, frontend)?;
+    // A new client is hashed by its address, so that all nodes pick the same backend. After the timeout that
+    // hash would lead to the old backend again, so the connection is hashed.
+    let hashed = match last(&key, frontend, now) {
+        Last::Backend(backend) => return Some(backend),
+        Last::Expired => connection,
+        Last::Unknown => client,
+    };
+    let (slot, backend) = draw(hashed, frontend)?;
     let affinity = Affinity {
         seen: now,
         address: backend.address,
@@ -134,11 +138,22 @@ pub extern "C" fn less_used(service: u32, places: u32, count: u32, place: u32) -
     }
 }
 
+/// What AFFINITIES holds for a client.
+enum Last {
+    Backend(Backend),
+    /// The client was idle for longer than the timeout.
+    Expired,
+    /// The client is new, or its backend was removed.
+    Unknown,
+}
+
 /// Where the client's last connection went, if that is not too long ago and the backend is still
 /// one of the service's.
 #[inline(always)]
-fn last(key: &AffinityKey, frontend: &Frontend, now: u64) -> Option<Backend> {
-    let affinity = maps::affinity(key)?;
+fn last(key: &AffinityKey, frontend: &Frontend, now: u64) -> Last {
+    let Some(affinity) = maps::affinity(key) else {
+        return Last::Unknown;
+    };
     // SAFETY: elements of a map stay readable until the program ends; see `maps::affinity` for
     // what happens to one that is reused.
     let Affinity {
@@ -148,8 +163,9 @@ fn last(key: &AffinityKey, frontend: &Frontend, now: u64) -> Option<Backend> {
         port,
         ..
     } = unsafe { affinity.read() };
-    if now.wrapping_sub(seen) > u64::from(frontend.affinity) * 1_000_000_000 {
-        return None;
+    // Another CPU may have written a later time since `now` was read.
+    if now.saturating_sub(seen) > u64::from(frontend.affinity) * 1_000_000_000 {
+        return Last::Expired;
     }
     let backend = Backend {
         address,
@@ -158,15 +174,17 @@ fn last(key: &AffinityKey, frontend: &Frontend, now: u64) -> Option<Backend> {
     };
     let slot = if maps::backend(frontend.service, slot) == Some(backend) {
         slot
+    } else if let Some(slot) = find(frontend, &backend) {
+        slot
     } else {
-        find(frontend, &backend)?
+        return Last::Unknown;
     };
     // SAFETY: as above, for writing.
     unsafe {
         (&raw mut (*affinity).seen).write(now);
         (&raw mut (*affinity).slot).write(slot);
     }
-    Some(backend)
+    Last::Backend(backend)
 }
 
 /// The slot a backend has now: the last one moves into the place of one that is gone.

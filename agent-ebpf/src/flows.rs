@@ -163,7 +163,8 @@ fn backend_of(flow: &Flow, key: &FlowKey, scope: u8) -> Option<Backend> {
 ///
 /// `known` is of a SYN of a known connection. That is the client's, which uses the port of an earlier one
 /// again, whose backend may be gone; or anybody's in its name, who must not move the connection there is. So such
-/// a flow stays as it is as long as its backend is there.
+/// a flow stays as it is as long as its backend is there, unless it was closed: then the SYN opens a new connection,
+/// which is load-balanced like any other.
 #[inline(always)]
 pub(crate) fn choose(
     client: u64,
@@ -174,8 +175,10 @@ pub(crate) fn choose(
     asker: Asker,
 ) -> Option<(Backend, u16)> {
     let kept = match known {
-        Some(flow) => backend_of(flow, key, scope).map(|backend| (backend, flow.source_port)),
-        None => None,
+        Some(flow) if !is_closed(flow, key.protocol) => {
+            backend_of(flow, key, scope).map(|backend| (backend, flow.source_port))
+        }
+        _ => None,
     };
     match kept {
         Some(kept) => Some(kept),
@@ -185,12 +188,34 @@ pub(crate) fn choose(
             frontend,
             asker,
         ) {
-            Some(backend) => Some((backend, ANY_PORT)),
+            Some(backend) => Some((backend, port_at(&backend, known))),
             None => {
                 events::tell_of_lack(key, frontend);
                 Some((closed(key.destination)?, ANY_PORT))
             }
         },
+    }
+}
+
+/// Whether a flow is of a TCP connection on which the client has sent a FIN, or either side a RST.
+#[inline(always)]
+fn is_closed(flow: &Flow, protocol: u32) -> bool {
+    protocol == u32::from(IPPROTO_TCP)
+        && flow.flags >> LAST != 0
+        && flow.flags & (OPENING | DOUBTED) == 0
+}
+
+/// The source port that a known flow has at this backend. Reusing it takes no second port, and a forged FIN and SYN
+/// that lead to the same backend change nothing.
+#[inline(always)]
+fn port_at(backend: &Backend, known: Option<&Flow>) -> u16 {
+    match known {
+        Some(flow)
+            if flow.destination == backend.address && flow.destination_port == backend.port =>
+        {
+            flow.source_port
+        }
+        _ => ANY_PORT,
     }
 }
 

@@ -232,11 +232,8 @@ fn check_direct(server: &Node, client: &Node) {
 }
 
 /// Who answers clients of the Service that keeps them for a while: one outside, and a pod of each node.
-///
-/// Each call needs source ports of its own: a connection that reuses a tracked one's port keeps its backend.
-fn kept(server: &Node, client: &Node, source_ports: &str) -> [BTreeSet<String>; 3] {
+fn kept(server: &Node, client: &Node) -> [BTreeSet<String>; 3] {
     client.enter();
-    std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", source_ports).unwrap();
     let outside = pages("2001:db8::1", 30_082);
     server.enter();
     let [near, far] = ["friend", "web"].map(|pod| answers(server, pod, "brief"));
@@ -385,12 +382,12 @@ fn pods_and_services_have_both_families() {
             shares(&turns_of_pod(server, pod, "turns"), PODS) == SHARES
         });
     }
-    let before = kept(&server, &client, "40000 49999");
+    let before = kept(&server, &client);
     let asked = Instant::now();
     check_balanced(&client, [&server, &other]);
     server.wait("the clients are forgotten", |_| asked.elapsed() > BRIEF);
     // Who comes back late has the next turn.
-    let next = kept(&server, &client, "50000 59999");
+    let next = kept(&server, &client);
     let mut both = next.iter().zip(&before);
     assert!(
         both.all(|(next, before)| next != before),

@@ -150,7 +150,7 @@ fn check(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPathError>
     let chosen = outside.ask_from(4_001, port);
     for _ in 0..16 {
         let again = outside.ask_from(4_001, port);
-        assert_eq!(again, chosen, "a SYN does not move a flow");
+        assert_eq!(again, chosen, "the same port hashes to the same backend");
     }
 
     assert_eq!(services.apply(changes(&[FAR])).problem, None);

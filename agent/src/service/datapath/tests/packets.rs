@@ -1,6 +1,7 @@
 //! Packets that no honest machine sends, and those that they do: run by the programs themselves, without
 //! an interface that they come from (`BPF_PROG_TEST_RUN`).
 
+mod affinity;
 mod damaged;
 mod direct;
 mod pods;

@@ -1,0 +1,135 @@
+//! When an external client gets another backend: after the affinity timeout, and on a reused source port.
+
+use std::collections::BTreeSet;
+
+use pintle_ebpf_abi::{Affinity, AffinityKey, IN_TURNS};
+
+use super::*;
+
+const FIN: u8 = 0x01;
+const RST: u8 = 0x04;
+/// Backends are at 10.244.8.2 and the following addresses.
+const BACKENDS: u8 = 3;
+
+/// Serves [`EXTERNAL`] with [`BACKENDS`] backends on the other node.
+fn serve(programs: &Programs, flags: u32, affinity: u32) {
+    let key = FrontendKey {
+        address: wire(EXTERNAL),
+        port: SERVICE_PORT.to_be(),
+        protocol: TCP,
+        scope: OUTSIDE,
+    };
+    let frontend = Frontend {
+        service: 1,
+        count: BACKENDS.into(),
+        flags,
+        affinity,
+        ..Frontend::default()
+    };
+    programs.serve_by(key, frontend);
+    let mut loaded = programs.data_path.inner.loaded.lock();
+    for slot in 1..BACKENDS {
+        let key = BackendKey {
+            service: 1,
+            slot: slot.into(),
+        };
+        let backend = Backend {
+            address: wire(Ipv4Addr::new(10, 244, 8, 2 + slot)),
+            port: BACKEND_PORT.to_be(),
+            flags: 0,
+        };
+        let backends = &mut loaded.maps.backends;
+        backends
+            .insert(key.to_bytes(), backend.to_bytes(), 0)
+            .unwrap();
+    }
+}
+
+/// Sends a segment from the client. Returns the last byte of its backend's address, and its source port there.
+fn send(programs: &Programs, port: u16, flags: u8) -> (u8, u16) {
+    let packet = Packet {
+        flags,
+        ..first_packet(CLIENT, EXTERNAL, port)
+    };
+    let (verdict, out) = programs.in_kernel(program::UPLINK_INGRESS, &packet.frame());
+    assert_eq!(verdict, REDIRECT);
+    (out[33], u16::from_be_bytes([out[34], out[35]]))
+}
+
+type Affinities = aya::maps::HashMap<MapData, [u8; 16], [u8; 24]>;
+
+/// The pinned map, and the key of the client's entry in it.
+fn affinities(programs: &Programs) -> (Affinities, [u8; 16]) {
+    let pin = pins::of(&programs.data_path.inner.bpffs_dir, map::AFFINITIES);
+    let map = Map::from_map_data(MapData::from_pin(pin).unwrap()).unwrap();
+    let key = AffinityKey {
+        client: 1 << 63 | u64::from(wire(CLIENT)),
+        service: 1,
+        flags: 0,
+    };
+    (map.try_into().unwrap(), key.to_bytes())
+}
+
+/// Backdates the client's last connection to the boot of the machine.
+fn expire(programs: &Programs) {
+    let (mut map, key) = affinities(programs);
+    let affinity = Affinity {
+        seen: 0,
+        ..Affinity::from_bytes(map.get(&key, 0).unwrap())
+    };
+    map.insert(key, affinity.to_bytes(), 0).unwrap();
+}
+
+#[test]
+fn a_hashed_client_gets_other_backends_only_after_the_affinity_timeout() {
+    with_programs("packets-affinity", |programs| {
+        serve(programs, HASHED, 3_600);
+        let backend = |port| send(programs, port, SYN).0;
+        let first = backend(1);
+        assert!((2..40).all(|port| backend(port) == first));
+        // Another node, which has no entry for the client, agrees.
+        for port in 40..60 {
+            let (mut map, key) = affinities(programs);
+            map.remove(&key).unwrap();
+            assert_eq!(backend(port), first);
+        }
+
+        serve(programs, HASHED, 1);
+        let mut seen = BTreeSet::new();
+        for port in 100..140 {
+            expire(programs);
+            seen.insert(backend(port));
+        }
+        assert_eq!(seen.len(), usize::from(BACKENDS));
+        serve(programs, HASHED, 3_600);
+        let last = backend(140);
+        assert!((141..180).all(|port| backend(port) == last));
+    });
+}
+
+#[test]
+fn a_reused_source_port_is_load_balanced_once_its_connection_is_closed() {
+    with_programs("packets-reused", |programs| {
+        serve(programs, IN_TURNS, 0);
+        for (port, end) in [(1, FIN | ACK), (2, RST)] {
+            let first = send(programs, port, SYN);
+            assert_eq!(send(programs, port, SYN), first, "a retransmission");
+            assert_eq!(send(programs, port, ACK), first);
+            assert_eq!(send(programs, port, SYN), first, "the connection is open");
+            assert_eq!(send(programs, port, end), first);
+            let second = send(programs, port, SYN);
+            assert_ne!(second.0, first.0);
+            assert_eq!(send(programs, port, SYN), second);
+            assert_eq!(send(programs, port, ACK), second);
+        }
+
+        serve(programs, IN_TURNS, 3_600);
+        let first = send(programs, 3, SYN);
+        send(programs, 3, FIN | ACK);
+        assert_eq!(send(programs, 3, SYN), first, "same backend, same port");
+        send(programs, 3, FIN | ACK);
+        serve(programs, IN_TURNS, 1);
+        expire(programs);
+        assert_ne!(send(programs, 3, SYN).0, first.0);
+    });
+}
