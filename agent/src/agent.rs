@@ -8,6 +8,7 @@ mod images;
 mod network;
 mod observe;
 mod removal;
+mod repair;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -10,6 +10,7 @@
 mod arp;
 mod bandwidth;
 mod cidr;
+mod drift;
 mod driver;
 mod exchange;
 mod ipam;
@@ -24,6 +25,7 @@ mod peers;
 mod plugins;
 mod pod;
 pub(crate) mod policy;
+mod raw;
 mod request;
 mod reserved;
 mod way;
@@ -37,6 +39,7 @@ use std::time::Duration;
 
 pub use bandwidth::{Bandwidth, BandwidthError};
 pub use cidr::{Address, Cidr, Cidr6, CidrError, ClusterCidr, IpRange};
+pub use drift::{Drift, DriftMonitor};
 pub(crate) use driver::Driver;
 pub(crate) use exchange::Exchange;
 pub use ipam::IpamError;
@@ -51,7 +54,7 @@ pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping};
 pub use way::{Way, way_to};
 
-pub use node::Release;
+pub use node::{Release, Repair};
 
 use netlink::Netlink;
 use node::Node;
@@ -424,6 +427,16 @@ impl Network {
     ) -> Result<bool, NetworkError> {
         let node = self.node.clone();
         blocking(move || node.answers(&addresses, uplink.as_ref())).await
+    }
+
+    /// Restores what is missing of this node's state in the kernel.
+    pub async fn repair(&self, drift: Drift) -> Repair {
+        let node = self.node.clone();
+        let repair = blocking(move || Ok(node.repair(&drift))).await;
+        repair.unwrap_or_else(|error| Repair {
+            errors: vec![error],
+            ..Repair::default()
+        })
     }
 
     /// Removes whatever belongs to pods other than `live`.

@@ -14,12 +14,13 @@ use crate::command::{find, is_root, output, quiet, run};
 pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
 
 /// What tests and benchmarks need besides.
-const TEST_NEEDS: [(&str, &str); 6] = [
+const TEST_NEEDS: [(&str, &str); 7] = [
     ("ip", "iproute2"),
     ("ethtool", "ethtool"),
     ("busybox", "busybox-static"),
     ("etcdctl", "etcd-client"),
     ("iptables", "iptables"),
+    ("nft", "nftables"),
     ("kubectl", KUBECTL_PACKAGE),
 ];
 

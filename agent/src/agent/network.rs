@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::{Agent, AgentError, Inner, balancers};
+use super::{Agent, AgentError, Inner, balancers, repair};
 use crate::describe;
 use crate::dns::{Dns, DnsConfig, DnsHandle};
 use crate::network::{
@@ -67,7 +67,8 @@ impl Agent {
             if let Some(network) = inner.network.get() {
                 let peers = follow_peers(&inner, &network);
                 let balancers = balancers::follow(&inner, &network, uplinks);
-                let peers = async { tokio::join!(peers, balancers) };
+                let repair = repair::follow(&inner, &network);
+                let peers = async { tokio::join!(peers, balancers, repair) };
                 shutdown.run_until_cancelled(Box::pin(peers)).await;
             }
             // The manager takes the end of this channel for nothing more than silence.
@@ -268,7 +269,7 @@ async fn follow_peers(inner: &Inner, network: &Network) {
 }
 
 /// By which interfaces the world and nodes behind routers reach this one now.
-fn uplink(inner: &Inner) -> Option<Uplink> {
+pub(super) fn uplink(inner: &Inner) -> Option<Uplink> {
     let mut uplink = Uplink::of(inner.address.look())?;
     let peers = peer_routes(&inner.state.peers());
     let second = |peer: &PeerRoute| Some(IpAddr::V6(peer.ipv6?.address?));

@@ -85,6 +85,7 @@ pub(super) struct Link {
     pub(super) peer_namespace: Option<i32>,
     /// What leaves by it has a limit, see `bandwidth`.
     pub(super) is_limited: bool,
+    pub(super) is_up: bool,
 }
 
 /// A pair of interfaces to be made.
@@ -676,6 +677,7 @@ fn links(answers: Vec<RouteNetlinkMessage>) -> impl Iterator<Item = Link> {
         };
         let mut link = Link {
             index: message.header.index,
+            is_up: message.header.flags.contains(LinkFlags::Up),
             ..Link::default()
         };
         for attribute in message.attributes {

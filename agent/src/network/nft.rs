@@ -26,6 +26,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use pintle_ebpf_abi::FIRST_PORT;
 
 use super::cidr::{Address, Cidr};
+use super::raw;
 
 const NLM_F_REQUEST: u16 = 0x1;
 const NLM_F_ACK: u16 = 0x4;
@@ -41,6 +42,11 @@ const NEW_TABLE: u16 = SUBSYSTEM << 8;
 const DELETE_TABLE: u16 = (SUBSYSTEM << 8) | 2;
 const NEW_CHAIN: u16 = (SUBSYSTEM << 8) | 3;
 const NEW_RULE: u16 = (SUBSYSTEM << 8) | 6;
+const GET_TABLE: u16 = (SUBSYSTEM << 8) | 1;
+const GET_CHAIN: u16 = (SUBSYSTEM << 8) | 4;
+const GET_RULE: u16 = (SUBSYSTEM << 8) | 7;
+/// Bytes of `struct nfgenmsg`, which holds the ruleset's generation.
+const GENERIC_HEADER: usize = 4;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 const UNSPECIFIED: u8 = 0;
@@ -111,6 +117,31 @@ pub(super) fn remove<A: Address>(name: &str) -> io::Result<()> {
     batch.table(NEW_TABLE, name);
     batch.table(DELETE_TABLE, name);
     batch.commit()
+}
+
+/// The table, its chain and its rules as the kernel lists them, to be compared with a later listing.
+/// `None` if they are not as many as [`install`] makes, or cannot be listed.
+pub(super) fn listing<A: Address>(name: &str) -> Option<Vec<u8>> {
+    let mut request = Attributes(vec![Layout::of::<A>().family, 0, 0, 0]);
+    // Only the dump of rules is filtered by it.
+    request.string(1, name);
+    let mut listing = Vec::new();
+    for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, 1), (GET_RULE, 2)] {
+        let mut objects = raw::dump(NETLINK_NETFILTER, kind, &request.0).ok()?;
+        objects.retain(|object| table_of(object) == Some(name));
+        if objects.len() != count {
+            return None;
+        }
+        for object in objects {
+            listing.extend_from_slice(object.get(GENERIC_HEADER..)?);
+        }
+    }
+    Some(listing)
+}
+
+/// The table that a message about a table, chain or rule names.
+pub(super) fn table_of(payload: &[u8]) -> Option<&str> {
+    raw::string(payload, GENERIC_HEADER, 1)
 }
 
 /// What differs between the families.

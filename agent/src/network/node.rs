@@ -16,9 +16,11 @@
 //! ```
 
 mod containers;
+mod repair;
 
 pub use containers::Release;
 pub(super) use containers::release;
+pub use repair::Repair;
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -38,9 +40,12 @@ use super::pod::{
     pod_mac, remove_link, set_ipv6,
 };
 use super::reserved::ReservedPorts;
-use super::{NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, arp, ndp, nft};
+use super::{
+    Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, arp, ndp, nft,
+};
 use crate::describe;
 use crate::service::{DataPath, PodLink, Uplink};
+use repair::{Desired, Sandbox};
 
 /// MTU where no default route tells one.
 const USUAL_MTU: u32 = 1_500;
@@ -74,11 +79,15 @@ pub(super) struct Node {
     gateway_6: Option<Ipv6Addr>,
     mtu: u32,
     has_netkit: bool,
+    /// False if CNI plugins have connected every pod.
+    has_pods: bool,
     problem: Option<String>,
     /// Of routes to other nodes.
     peer_problems: Mutex<Vec<String>>,
     reserved: ReservedPorts,
     state: Mutex<State>,
+    /// Locked after `state`.
+    desired: Mutex<Desired>,
 }
 
 #[derive(Debug)]
@@ -126,6 +135,10 @@ impl Node {
             remove_masquerade(&config.instance_id);
             None
         };
+        let desired = Desired {
+            tables: repair::tables(&config),
+            ..Desired::default()
+        };
         let node = Self {
             reserved: ReservedPorts::open(&config.state_dir, sysctl_path(IPV4)),
             config,
@@ -134,9 +147,11 @@ impl Node {
             gateway_6,
             mtu,
             has_netkit,
+            has_pods,
             problem,
             peer_problems: Mutex::default(),
             state: Mutex::new(State { netlink, ipam }),
+            desired: Mutex::new(desired),
         };
         node.adopt_pods()?;
         Ok(node)
@@ -210,33 +225,48 @@ impl Node {
         let State { netlink, ipam } = &mut *state;
         let is_new = ipam.get(uid).is_none();
         let address = ipam.lease(uid)?;
-        let name = link_name(&self.config.instance_id, uid);
+        let connected = Inside::open(netns).and_then(|mut inside| {
+            self.connect_pod(netlink, &mut inside, uid, address, pod.bandwidth)
+        });
+        if connected.is_err() && is_new {
+            ipam.release(uid)?;
+        }
+        let sandbox = Sandbox {
+            netns: netns.to_owned(),
+            cookie: connected?.namespace,
+            bandwidth: pod.bandwidth,
+        };
+        self.desired.lock().sandboxes.insert(uid.clone(), sandbox);
+        let second = self.ipv6_of(address).map(|(second, _)| second.into());
+        Ok(PodNetwork {
+            ips: [address.into()].into_iter().chain(second).collect(),
+            warning: None,
+        })
+    }
+
+    fn connect_pod(
+        &self,
+        netlink: &mut Netlink,
+        inside: &mut Inside,
+        uid: &str,
+        address: Ipv4Addr,
+        bandwidth: Bandwidth,
+    ) -> Result<Connected, NetworkError> {
         let plan = PodPlan {
             by_netkit: self.has_netkit,
-            name: &name,
+            name: &link_name(&self.config.instance_id, uid),
             inside: INSIDE,
             alias: &link_alias(&self.config.instance_id, uid),
             address,
             gateway: self.gateway,
             ipv6: self.ipv6_of(address),
             mtu: self.mtu,
-            bandwidth: pod.bandwidth,
+            bandwidth,
             near: &[],
         };
-        let connected = Inside::open(netns)
-            .and_then(|mut pod| plan.connect(netlink, &mut pod))
-            .and_then(|connected| self.attach_data_path(uid, &connected, address));
-        if let Err(error) = connected {
-            if is_new {
-                ipam.release(uid)?;
-            }
-            return Err(error);
-        }
-        let second = self.ipv6_of(address).map(|(second, _)| second.into());
-        Ok(PodNetwork {
-            ips: [address.into()].into_iter().chain(second).collect(),
-            warning: None,
-        })
+        let connected = plan.connect(netlink, inside)?;
+        self.attach_data_path(uid, &connected, address)?;
+        Ok(connected)
     }
 
     /// Keeps the pod's ports of the node from the node's own sockets.
@@ -329,6 +359,7 @@ impl Node {
         let mut state = self.state.lock();
         let State { netlink, ipam } = &mut *state;
         let name = link_name(&self.config.instance_id, uid);
+        self.desired.lock().sandboxes.remove(uid);
         let link = netlink.link(&name)?;
         if let Some(address) = ipam.get(uid) {
             if let Some(data_path) = &self.data_path {
@@ -361,14 +392,18 @@ impl Node {
     /// Brings the routes to other nodes' pods to `peers`.
     pub(super) fn set_peers(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
         let mut state = self.state.lock();
+        self.desired.lock().peers = Some(peers.to_vec());
+        self.route_peers(&mut state.netlink, peers)
+    }
+
+    fn route_peers(&self, netlink: &mut Netlink, peers: &[PeerRoute]) -> Result<(), NetworkError> {
         let problems = Peers {
             config: &self.config,
             gateway: self.gateway,
             gateway_6: self.gateway_6,
             mtu: self.mtu,
         }
-        .set(&mut state.netlink, peers)?;
-        drop(state);
+        .set(netlink, peers)?;
         let mut known = self.peer_problems.lock();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
             tracing::warn!("{problem}");
@@ -416,18 +451,29 @@ impl Node {
         result
     }
 
-    /// Whether the uplink still has what [`announce`](Self::announce) gave it. The kernel takes addresses
+    /// Whether the interfaces still have what [`announce`](Self::announce) gave them. The kernel takes addresses
     /// of IPv6 from a link that goes down, and others may do so when they set one up.
     pub(super) fn answers(
         &self,
         addresses: &BTreeSet<IpAddr>,
         uplink: Option<&Uplink>,
     ) -> Result<bool, NetworkError> {
+        let mut state = self.state.lock();
+        let Some(gateway) = state
+            .netlink
+            .link(&gateway_name(&self.config.instance_id))?
+        else {
+            return Ok(false);
+        };
+        let present = state.netlink.addresses::<Ipv4Addr>(gateway.index)?;
+        if !ipv4(addresses).all(|address| present.contains(&address)) {
+            return Ok(false);
+        }
         let wanted = self.balanced_6(addresses, uplink);
         if wanted.is_empty() {
             return Ok(true);
         }
-        let present = self.state.lock().netlink.balanced_addresses()?;
+        let present = state.netlink.balanced_addresses()?;
         Ok(wanted.iter().all(|address| present.contains(address)))
     }
 
@@ -513,6 +559,7 @@ impl Node {
                 continue;
             }
             tracing::info!(uid, "giving back the address of a pod that is gone");
+            self.desired.lock().sandboxes.remove(&uid);
             ipam.release(&uid)?;
         }
         let kept: Vec<(String, Ipv4Addr)> = ipam
@@ -585,7 +632,7 @@ fn gateway_name(instance: &str) -> String {
     format!("{}gw", link_prefix(instance))
 }
 
-fn table_name(instance: &str) -> String {
+pub(super) fn table_name(instance: &str) -> String {
     format!("pintle-{instance}")
 }
 
@@ -727,20 +774,21 @@ pub(super) fn gateway_of<A: Address>(route: &RouteMessage) -> Option<A> {
 /// Returns what is wrong when the kernel has no nf_tables; pods then reach only what has a
 /// route back to them.
 fn masquerade(config: &NetworkConfig) -> Option<String> {
-    let name = table_name(&config.instance_id);
-    let install = || {
-        nft::install(&name, config.pod_cidr, config.cluster_cidr)?;
-        match config.ipv6 {
-            Some(ipv6) => nft::install(&name, ipv6.pod_cidr, ipv6.cluster_cidr),
-            None => Ok(()),
-        }
-    };
-    let error = install().err()?;
+    let error = install_masquerade(config).err()?;
     let problem = format!(
         "pods cannot reach addresses outside the cluster: the kernel refused the nf_tables masquerade rule ({error}); hint: it needs nf_tables and nft_masq"
     );
     tracing::warn!("{problem}");
     Some(problem)
+}
+
+fn install_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
+    let name = table_name(&config.instance_id);
+    nft::install(&name, config.pod_cidr, config.cluster_cidr)?;
+    match config.ipv6 {
+        Some(ipv6) => nft::install(&name, ipv6.pod_cidr, ipv6.cluster_cidr),
+        None => Ok(()),
+    }
 }
 
 /// MTU of the interface of the best default route.

@@ -7,6 +7,7 @@ mod driver;
 mod ipv6;
 mod overlay;
 mod policy;
+mod repair;
 mod uplink;
 
 use std::fs::File;

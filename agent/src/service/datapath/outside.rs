@@ -188,6 +188,21 @@ impl DataPath {
         Ok(())
     }
 
+    /// Attaches the clsact filters of an uplink again. False if the interface is not one.
+    pub(crate) fn reattach_outside(
+        &self,
+        index: u32,
+        interface: &str,
+    ) -> Result<bool, DataPathError> {
+        let mut loaded = self.inner.loaded.lock();
+        let links = self.inner.bpffs_dir.join("links");
+        if !clsact_mark(&links, index).exists() {
+            return Ok(false);
+        }
+        self.attach_outside(&mut loaded, &links, index, interface)?;
+        Ok(true)
+    }
+
     fn attach_outside(
         &self,
         loaded: &mut Loaded,
