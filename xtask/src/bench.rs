@@ -1,10 +1,12 @@
 //! `cargo xtask bench NAME`: measures, prints a table, writes target/bench/NAME.json, ends with
 //! one summary line, and fails when a figure misses what it must be.
 
+pub(crate) mod api;
 pub(crate) mod fleet;
 mod memory;
 pub(crate) mod net;
 pub(crate) mod node_failure;
+mod place;
 pub(crate) mod store;
 pub(crate) mod up;
 

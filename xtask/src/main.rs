@@ -140,6 +140,15 @@ enum Cluster {
 
 #[derive(Subcommand)]
 enum Bench {
+    /// The API beside kube-apiserver with etcd 3.5: CPU per write, list and watch event; the idle node
+    Api {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+        /// 600 pods instead of 10 000, and fewer requests
+        #[arg(long)]
+        quick: bool,
+    },
     /// The store beside etcd 3.5 under the same load: puts, reads, watches, memory, and three
     /// members of each: puts, fail-over
     Store {
@@ -231,6 +240,9 @@ fn run(task: Task) -> Result<()> {
         Task::Vm { kernel, pintle, .. } => {
             vm::run_vm(&workspace, &binary(&workspace, pintle)?, kernel)
         }
+        Task::Bench {
+            bench: Bench::Api { pintle, quick },
+        } => bench::api::run(&workspace, &binary(&workspace, pintle)?, quick),
         Task::Bench {
             bench: Bench::Up { pintle },
         } => bench::up::run(&workspace, &binary(&workspace, pintle)?),

@@ -28,6 +28,17 @@ pub(crate) fn etcd(workspace: &Path) -> Result<PathBuf> {
     Ok(etcd)
 }
 
+/// The path of kube-apiserver, which is installed on first use.
+pub(crate) fn kube_apiserver(workspace: &Path) -> Result<PathBuf> {
+    let (package, version) = (setup::KUBERNETES_PACKAGE, setup::KUBERNETES_VERSION);
+    let dir = target_dir(workspace).join("tools").join(package);
+    let program = dir.join("bin/kube-apiserver");
+    if !program.exists() {
+        setup::conda(&dir, &format!("{package}={version}"))?;
+    }
+    Ok(program)
+}
+
 /// The version that an etcd binary reports, such as `3.5.16`.
 pub(crate) fn etcd_version(etcd: &Path) -> Result<String> {
     let text = output(Command::new(etcd).arg("--version"))?;

@@ -46,8 +46,8 @@ const ETCD_PACKAGE: &str = "etcd-server";
 /// The Debian package that holds CNI plugins.
 const CNI_PACKAGE: &str = "containernetworking-plugins";
 /// The package of conda-forge that holds kube-apiserver, which Debian has none for.
-const KUBERNETES_PACKAGE: &str = "kubernetes-server";
-const KUBERNETES_VERSION: &str = "1.34";
+pub(crate) const KUBERNETES_PACKAGE: &str = "kubernetes-server";
+pub(crate) const KUBERNETES_VERSION: &str = "1.34";
 
 /// Installs every missing program.
 pub(crate) fn run_setup(workspace: &Path) -> Result<()> {

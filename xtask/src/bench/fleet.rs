@@ -8,8 +8,6 @@
 //! Nodes of the fleet send a whole status every minute, five times as often as real ones, so that
 //! a minute's measurement has its share of them.
 
-mod place;
-
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Stdio};
@@ -19,10 +17,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use super::memory::{cpu_ticks, peak_rss_mib, rss_mib};
+use super::place::{API, Place};
 use super::{Figure, report};
 use crate::command::find;
 use crate::setup;
-use place::{API, Place};
 
 /// What a fleet may take to join, or its pods to run.
 const PATIENCE: Duration = Duration::from_mins(5);
@@ -66,7 +64,7 @@ pub(crate) fn build_fleet(workspace: &Path) -> Result<PathBuf> {
 /// Measures everything and reports.
 pub(crate) fn run_fleet(workspace: &Path, pintle: &Path, fleet: &Path, nodes: u32) -> Result<()> {
     let kubectl = find("kubectl").map_or_else(|| setup::debian_kubectl(workspace), Ok)?;
-    let place = Place::make(workspace, pintle, &kubectl)?;
+    let place = Place::make(workspace, "fleet", pintle, &kubectl)?;
     let mut figures = Vec::new();
     let mut server = place.start_server()?;
     let result = measure(&place, server.id(), fleet, nodes, &mut figures);

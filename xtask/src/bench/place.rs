@@ -10,13 +10,13 @@ use anyhow::{Context, Result, bail};
 use crate::cluster::{cgroup_root, need_root, remove_cgroup};
 use crate::command::{output, quiet};
 
-/// Network namespace and cgroup.
-const NAME: &str = "pintle-fleet";
 /// The server, for those in the namespace. The nodes' addresses are on the same link.
 pub(super) const API: &str = "198.18.0.1:6443";
 const CONFIG: &str = "bind: 198.18.0.1\nnodeName: server\nnodeIp: 198.18.0.1\npodCidr: 10.128.0.0/9\nserviceCidr: 10.96.0.0/16\n";
 
 pub(super) struct Place {
+    /// Network namespace and cgroup.
+    name: String,
     /// Everything on the disk, that of the workspace.
     pub(super) dir: PathBuf,
     cgroup: PathBuf,
@@ -25,11 +25,18 @@ pub(super) struct Place {
 }
 
 impl Place {
-    pub(super) fn make(workspace: &Path, pintle: &Path, kubectl: &Path) -> Result<Self> {
+    pub(super) fn make(
+        workspace: &Path,
+        bench: &str,
+        pintle: &Path,
+        kubectl: &Path,
+    ) -> Result<Self> {
         need_root()?;
+        let name = format!("pintle-{bench}");
         let place = Self {
-            dir: crate::target_dir(workspace).join("bench/fleet"),
-            cgroup: cgroup_root()?.join(NAME),
+            name: name.clone(),
+            dir: crate::target_dir(workspace).join("bench").join(bench),
+            cgroup: cgroup_root()?.join(&name),
             pintle: pintle.to_owned(),
             kubectl: kubectl.to_owned(),
         };
@@ -39,7 +46,7 @@ impl Place {
         }
         fs::create_dir_all(&place.dir).context("the bench's folder")?;
         fs::create_dir_all(place.cgroup.join("host")).context("the bench's cgroup")?;
-        ip(&format!("netns add {NAME}"))?;
+        ip(&format!("netns add {name}"))?;
         for words in [
             "link set lo up",
             "link add up0 type bridge",
@@ -47,7 +54,7 @@ impl Place {
             "link set up0 up",
             "route add default via 198.19.255.254 dev up0",
         ] {
-            ip(&format!("-n {NAME} {words}"))?;
+            ip(&format!("-n {name} {words}"))?;
         }
         let config = format!("cgroupParent: {}\n{CONFIG}", place.cgroup.display());
         fs::write(place.dir.join("config.yaml"), config).context("the server's config")?;
@@ -56,11 +63,21 @@ impl Place {
 
     /// A program in the namespace and the cgroup.
     pub(super) fn inside(&self, program: &Path) -> Command {
+        self.inside_cgroup("host", program)
+    }
+
+    /// A cgroup beside the server's `host`, which is removed with it.
+    pub(super) fn cgroup(&self, name: &str) -> PathBuf {
+        self.cgroup.join(name)
+    }
+
+    /// A program in the namespace and in a [`cgroup`](Self::cgroup) that exists.
+    pub(super) fn inside_cgroup(&self, cgroup: &str, program: &Path) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]);
-        command.arg(self.cgroup.join("host/cgroup.procs"));
+        command.arg(self.cgroup(cgroup).join("cgroup.procs"));
         command.arg("nsenter");
-        command.arg(format!("--net=/run/netns/{NAME}"));
+        command.arg(format!("--net=/run/netns/{}", self.name));
         command.arg("--").arg(program);
         command
     }
@@ -134,7 +151,7 @@ impl Place {
 
     /// Removes what is left of an instance whose process has ended, or runs yet.
     fn down(&self) -> Result<()> {
-        let has_place = self.cgroup.join("host").exists() && has_namespace();
+        let has_place = self.cgroup.join("host").exists() && self.has_namespace();
         if has_place {
             quiet(&mut self.instance(&["down"]))?;
         }
@@ -143,15 +160,15 @@ impl Place {
 
     fn clear(&self) -> Result<()> {
         remove_cgroup(&self.cgroup)?;
-        if has_namespace() {
-            ip(&format!("netns delete {NAME}"))?;
+        if self.has_namespace() {
+            ip(&format!("netns delete {}", self.name))?;
         }
         fs::remove_dir_all(&self.dir).context("removing the bench's folder")
     }
-}
 
-fn has_namespace() -> bool {
-    Path::new("/run/netns").join(NAME).exists()
+    fn has_namespace(&self) -> bool {
+        Path::new("/run/netns").join(&self.name).exists()
+    }
 }
 
 fn ip(words: &str) -> Result<()> {

@@ -1,0 +1,233 @@
+//! A server under load: how it starts, the load's identity in it, and its CPU time, which is that of its cgroup.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use serde_json::{Value, json};
+
+use super::http::Connection;
+use crate::bench::place::{API, Place};
+use crate::command::{output, quiet};
+
+const PEER_API: &str = "127.0.0.1:6444";
+const ETCD_URL: &str = "http://127.0.0.1:2379";
+/// The cgroup of the clients.
+const LOAD: &str = "load";
+const TIMEOUT: Duration = Duration::from_mins(2);
+/// A server has settled when, for this long, it uses less than [`SETTLED_CORES`] more than when idle.
+const SETTLED_FOR: Duration = Duration::from_millis(200);
+const SETTLED_CORES: f64 = 0.03;
+
+const IDENTITY: &str = r#"
+apiVersion: v1
+kind: Namespace
+metadata: {name: bench, labels: {pod-security.kubernetes.io/enforce: baseline}}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: load, namespace: bench}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: load}
+rules:
+  - apiGroups: [""]
+    resources: [configmaps, nodes, pods, pods/status]
+    verbs: [create, get, list, patch, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: load}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: load}
+subjects: [{kind: ServiceAccount, name: load, namespace: bench}]
+"#;
+
+pub(super) struct Server<'a> {
+    pub(super) name: &'static str,
+    /// The cores that it uses without load.
+    pub(super) idle: f64,
+    place: &'a Place,
+    address: &'static str,
+    cgroup: PathBuf,
+    token: String,
+    processes: Vec<Child>,
+}
+
+impl<'a> Server<'a> {
+    fn new(
+        name: &'static str,
+        place: &'a Place,
+        address: &'static str,
+        cgroup: &str,
+    ) -> Result<Self> {
+        for cgroup in [cgroup, LOAD] {
+            fs::create_dir_all(place.cgroup(cgroup)).context("failed to create a cgroup")?;
+        }
+        Ok(Self {
+            name,
+            idle: 0.0,
+            place,
+            address,
+            cgroup: place.cgroup(cgroup),
+            token: String::new(),
+            processes: Vec::new(),
+        })
+    }
+
+    /// The Pintle that runs in `place`.
+    pub(super) fn pintle(place: &'a Place, kubectl: &Path) -> Result<Self> {
+        let mut server = Self::new("Pintle", place, API, "host")?;
+        server.log_in(kubectl, &place.dir)?;
+        Ok(server)
+    }
+
+    /// Starts etcd and kube-apiserver, with the default admission plugins.
+    pub(super) fn peer(
+        place: &'a Place,
+        kubectl: &Path,
+        etcd: &Path,
+        apiserver: &Path,
+    ) -> Result<Self> {
+        let mut server = Self::new("peer", place, PEER_API, "peer")?;
+        let dir = place.dir.join("peer");
+        fs::create_dir_all(&dir)?;
+        quiet(
+            Command::new("openssl")
+                .args(["genrsa", "-out", "sa.key", "2048"])
+                .current_dir(&dir),
+        )?;
+        // Reachable only in the bench's network namespace.
+        fs::write(dir.join("tokens"), "admin,admin,1,system:masters\n")?;
+        let kubeconfig = json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "peer",
+            "contexts": [{"name": "peer", "context": {"cluster": "peer", "user": "admin"}}],
+            "clusters": [{"name": "peer", "cluster": {"server": format!("https://{PEER_API}"), "insecure-skip-tls-verify": true}}],
+            "users": [{"name": "admin", "user": {"token": "admin"}}],
+        });
+        fs::write(dir.join("kubeconfig"), kubeconfig.to_string())?;
+        let etcd_flags = format!(
+            "--data-dir etcd --listen-client-urls {ETCD_URL} --advertise-client-urls {ETCD_URL}"
+        );
+        let apiserver_flags = format!(
+            "--etcd-servers {ETCD_URL} --bind-address 127.0.0.1 --secure-port 6444 --cert-dir certs \
+             --token-auth-file tokens --authorization-mode Node,RBAC --service-cluster-ip-range 10.96.0.0/16 \
+             --service-account-issuer https://kubernetes.default.svc --service-account-key-file sa.key \
+             --service-account-signing-key-file sa.key"
+        );
+        for (program, flags) in [(etcd, etcd_flags), (apiserver, apiserver_flags)] {
+            let log = fs::File::options()
+                .create(true)
+                .append(true)
+                .open(dir.join("log"))?;
+            let mut command = place.inside_cgroup("peer", program);
+            command.args(flags.split(' ')).current_dir(&dir);
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(log);
+            let child = command
+                .spawn()
+                .with_context(|| format!("failed to start {}", program.display()))?;
+            server.processes.push(child);
+        }
+        server.log_in(kubectl, &dir)?;
+        Ok(server)
+    }
+
+    /// Waits until the server is ready, and obtains the load's token with the kubeconfig in `dir`.
+    fn log_in(&mut self, program: &Path, dir: &Path) -> Result<()> {
+        let kubectl = |words: &str| {
+            let mut command = self.place.inside_cgroup(LOAD, program);
+            command.args(["--kubeconfig", "kubeconfig", "--cache-dir", "kube-cache"]);
+            output(command.args(words.split(' ')).current_dir(dir))
+        };
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(error) = kubectl("get --raw /readyz") {
+            if Instant::now() > deadline {
+                let log = fs::read_to_string(dir.join("log")).unwrap_or_default();
+                bail!("{} is not ready: {error:#}\n{log}", self.name);
+            }
+            sleep(Duration::from_millis(500));
+        }
+        fs::write(dir.join("identity.yaml"), IDENTITY)?;
+        kubectl("create --validate=false -f identity.yaml")?;
+        let request =
+            json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
+        fs::write(dir.join("token.json"), request.to_string())?;
+        let response = kubectl(
+            "create --raw /api/v1/namespaces/bench/serviceaccounts/load/token -f token.json",
+        )?;
+        let response: Value = serde_json::from_str(&response)?;
+        let token = response["status"]["token"].as_str();
+        token
+            .context("the TokenRequest has no token")?
+            .clone_into(&mut self.token);
+        Ok(())
+    }
+
+    pub(super) fn connect(&self) -> Result<Connection> {
+        let openssl = self.place.inside_cgroup(LOAD, Path::new("openssl"));
+        Connection::open(openssl, self.address, &self.token)
+    }
+
+    /// CPU seconds used so far.
+    fn cpu(&self) -> Result<f64> {
+        let stat = fs::read_to_string(self.cgroup.join("cpu.stat"))?;
+        let usage = stat
+            .lines()
+            .find_map(|line| line.strip_prefix("usage_usec "));
+        Ok(usage
+            .context("cpu.stat has no usage_usec")?
+            .parse::<f64>()?
+            / 1e6)
+    }
+
+    /// Sets each server's [`idle`](Self::idle) from a window that starts a third of its length from now.
+    pub(super) fn measure_idle(servers: &mut [Self], window: Duration) -> Result<()> {
+        sleep(window / 3);
+        let before = servers.iter().map(Self::cpu).collect::<Result<Vec<_>>>()?;
+        sleep(window);
+        for (server, before) in servers.iter_mut().zip(before) {
+            server.idle = (server.cpu()? - before) / window.as_secs_f64();
+        }
+        Ok(())
+    }
+
+    /// Waits until background work, such as garbage collection and controllers, has ended.
+    fn settle(&self) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
+            let before = self.cpu()?;
+            sleep(SETTLED_FOR);
+            if (self.cpu()? - before) / SETTLED_FOR.as_secs_f64() < self.idle + SETTLED_CORES {
+                return Ok(());
+            }
+        }
+        bail!("{} is still busy after {TIMEOUT:?}", self.name)
+    }
+
+    /// The CPU milliseconds for each of the `count` operations of `work`, until the server has settled and less
+    /// its idle use.
+    pub(super) fn cost(&self, count: usize, work: impl FnOnce() -> Result<()>) -> Result<f64> {
+        self.settle()?;
+        let (before, started) = (self.cpu()?, Instant::now());
+        work()?;
+        self.settle()?;
+        let used = self.cpu()? - before - self.idle * started.elapsed().as_secs_f64();
+        Ok(used.max(0.0) * 1000.0 / count as f64)
+    }
+}
+
+impl Drop for Server<'_> {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            // It may have exited already.
+            drop(process.kill());
+            drop(process.wait());
+        }
+    }
+}
