@@ -297,6 +297,7 @@ impl ResourceCache {
         Cursor {
             cache: self.clone(),
             changed: self.changed.subscribe(),
+            subscription: None,
             position,
         }
     }
@@ -307,6 +308,7 @@ impl ResourceCache {
         (revision >= cached.floor).then(|| Cursor {
             cache: self.clone(),
             changed: self.changed.subscribe(),
+            subscription: None,
             position: revision,
         })
     }
@@ -366,6 +368,7 @@ impl Cached {
 pub struct Cursor {
     cache: Arc<ResourceCache>,
     changed: watch::Receiver<u64>,
+    subscription: Option<select::Subscription>,
     position: u64,
 }
 
@@ -384,6 +387,11 @@ impl Cursor {
         snapshot
     }
 
+    /// Lets the cursor skip the changes that the query's index excludes.
+    pub(crate) fn narrow(&mut self, query: &Query<'_>) {
+        self.subscription = self.cache.subscribe(query);
+    }
+
     /// Revision up to which the hub has seen everything; a bookmark may name it once the
     /// cursor has delivered what it holds.
     pub fn hub_revision(&self) -> u64 {
@@ -394,7 +402,15 @@ impl Cursor {
     pub fn take(&mut self) -> Option<Change> {
         self.changed.borrow_and_update();
         let cached = self.cache.inner.read();
+        let signal = self.subscription.as_ref().map(|known| &known.signal);
+        if let Some(signal) = signal {
+            self.position = self.position.max(signal.take(cached.last));
+        }
         if self.position < cached.floor {
+            if let Some(signal) = signal {
+                // It stays lost.
+                signal.raise(0);
+            }
             return Some(Change::Lost);
         }
         let start = cached
@@ -407,6 +423,9 @@ impl Cursor {
         let last = cached.history[end - 1].entry.revision;
         while end < cached.history.len() && cached.history[end].entry.revision == last {
             end += 1;
+        }
+        if let Some(signal) = signal.filter(|_| end < cached.history.len()) {
+            signal.raise(last + 1);
         }
         self.position = last;
         Some(Change::Events {
@@ -421,7 +440,9 @@ impl Cursor {
             if let Some(change) = self.take() {
                 return change;
             }
-            if self.changed.changed().await.is_err() {
+            if let Some(subscription) = &self.subscription {
+                subscription.signal.wake.notified().await;
+            } else if self.changed.changed().await.is_err() {
                 return Change::Closed;
             }
         }

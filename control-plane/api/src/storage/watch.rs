@@ -123,7 +123,8 @@ pub struct ObjectWatch {
 }
 
 impl ObjectWatch {
-    pub(crate) fn from_hub(filter: Filter, cursor: Cursor) -> Self {
+    pub(crate) fn from_hub(filter: Filter, mut cursor: Cursor) -> Self {
+        cursor.narrow(&filter.query(""));
         Self {
             filter,
             source: Source::Hub(cursor),

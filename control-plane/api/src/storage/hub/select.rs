@@ -1,13 +1,16 @@
 //! Range queries on a resource's cache: by key or through an index, at the present or a recent revision.
 //!
 //! A past state is the present one with the newer events of the history undone. An index is built by the first
-//! query that names it, so writes pay only for indexes that a client uses.
+//! query that names it, so writes pay only for indexes that a client uses. A watch of one indexed value subscribes
+//! to it, and is not woken by changes of other objects.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use tokio::sync::Notify;
 
 use super::{Cached, Entry, Event, ResourceCache, Snapshot};
 use crate::storage::fields::SelectableField;
@@ -34,6 +37,58 @@ pub(super) struct Index {
     field: SelectableField,
     projection: Projection,
     by_value: HashMap<String, Objects>,
+    subscribers: HashMap<String, Vec<Arc<Signal>>>,
+}
+
+/// Tells one watcher of changes. Raised and taken under the cache's lock.
+#[derive(Debug)]
+pub(super) struct Signal {
+    /// No undelivered event of the watcher's value is older; `u64::MAX` if there is none.
+    pending: AtomicU64,
+    pub(super) wake: Notify,
+}
+
+impl Signal {
+    pub(super) fn raise(&self, revision: u64) {
+        self.pending.fetch_min(revision, Ordering::Relaxed);
+        self.wake.notify_one();
+    }
+
+    /// The revision up to which the watcher can skip a history that ends at `last`.
+    pub(super) fn take(&self, last: u64) -> u64 {
+        let pending = self.pending.swap(u64::MAX, Ordering::Relaxed);
+        pending.saturating_sub(1).min(last)
+    }
+}
+
+/// A watcher's interest in one value of an index, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Subscription {
+    cache: Arc<ResourceCache>,
+    value: String,
+    pub(super) signal: Arc<Signal>,
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        for index in &mut self.cache.inner.write().indexes {
+            if let Some(signals) = index.subscribers.get_mut(&self.value) {
+                signals.retain(|signal| !Arc::ptr_eq(signal, &self.signal));
+                if signals.is_empty() {
+                    index.subscribers.remove(&self.value);
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Index {
+    /// An index is dropped together with the history, so its subscribers must find that they lost it.
+    fn drop(&mut self) {
+        for signal in self.subscribers.values().flatten() {
+            signal.raise(0);
+        }
+    }
 }
 
 impl Index {
@@ -43,6 +98,7 @@ impl Index {
             field: field.clone(),
             projection: Projection::new(&[&path]),
             by_value: HashMap::new(),
+            subscribers: HashMap::new(),
         };
         for entry in entries {
             index.insert(entry);
@@ -55,9 +111,16 @@ impl Index {
         object.map_or_else(|_| String::new(), |object| self.field.value(&object))
     }
 
+    fn notify(&self, value: &str, revision: u64) {
+        for signal in self.subscribers.get(value).into_iter().flatten() {
+            signal.raise(revision);
+        }
+    }
+
     /// Returns whether the object was already indexed under the same value.
     fn insert(&mut self, entry: &Arc<Entry>) -> bool {
         let value = self.value(entry);
+        self.notify(&value, entry.revision);
         let objects = self.by_value.entry(value).or_default();
         objects.insert(entry.key.clone(), entry.clone()).is_some()
     }
@@ -68,6 +131,7 @@ impl Index {
         }
         let Some(prev) = &event.prev else { return };
         let value = self.value(prev);
+        self.notify(&value, event.entry.revision);
         if let Some(objects) = self.by_value.get_mut(&value) {
             objects.remove(&prev.key);
             if objects.is_empty() {
@@ -146,6 +210,29 @@ impl ResourceCache {
             .then(|| cached.select(query, revision))
     }
 
+    /// Subscribes to the query's indexed value, if it has one.
+    pub(super) fn subscribe(self: &Arc<Self>, query: &Query<'_>) -> Option<Subscription> {
+        let (field, value) = query.index?;
+        self.ensure_index(query);
+        // Any earlier event may be of interest.
+        let signal = Arc::new(Signal {
+            pending: AtomicU64::new(0),
+            wake: Notify::new(),
+        });
+        let mut cached = self.inner.write();
+        let index = cached
+            .indexes
+            .iter_mut()
+            .find(|index| index.field == *field)?;
+        let signals = index.subscribers.entry(value.to_owned()).or_default();
+        signals.push(signal.clone());
+        Some(Subscription {
+            cache: self.clone(),
+            value: value.to_owned(),
+            signal,
+        })
+    }
+
     fn ensure_index(&self, query: &Query<'_>) {
         let Some((field, _)) = query.index else {
             return;
@@ -173,6 +260,7 @@ impl ResourceCache {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use pintle_kube_types::Object;
     use pintle_store::{EventKind, KeyValue, WatchEvent};
     use rand::rngs::StdRng;
@@ -181,6 +269,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::storage::hub::{BATCH, Change, HISTORY_EVENTS};
     use crate::storage::value::Encoded;
 
     fn change(key: &str, node: Option<&str>, revision: u64) -> WatchEvent {
@@ -199,14 +288,65 @@ mod tests {
         }
     }
 
-    #[test]
-    fn queries_agree_with_a_scan_of_every_past_state() {
-        let field = SelectableField {
+    fn node_name() -> SelectableField {
+        SelectableField {
             name: "spec.nodeName".to_owned(),
             pointer: "/spec/nodeName".to_owned(),
             missing: "",
             indexed: true,
+        }
+    }
+
+    #[test]
+    fn a_subscriber_sleeps_through_other_changes_and_misses_none_of_its_own() {
+        let cache = Arc::new(ResourceCache::new(0, watch::channel(0).1));
+        let mut revision = 0;
+        let mut write = |name: &str, node, times| {
+            for _ in 0..times {
+                revision += 1;
+                cache.apply(vec![change(
+                    &format!("/registry/pods/a/{name}"),
+                    node,
+                    revision,
+                )]);
+            }
+            revision
         };
+        let first = write("ours", Some("n1"), 1);
+        let mut cursor = cache.cursor_at(0).unwrap();
+        cursor.narrow(&Query {
+            scope: "/registry/pods/",
+            start: "",
+            index: Some((&node_name(), "n1")),
+            limit: usize::MAX,
+        });
+        let mut next = || match cursor.next_batch().now_or_never()? {
+            Change::Events { events, .. } => Some(Ok(events[0].entry.revision)),
+            _ => Some(Err("lost")),
+        };
+        assert_eq!((next(), next()), (Some(Ok(first)), None));
+        write("other", Some("n2"), HISTORY_EVENTS + 1);
+        let last = write("ours", Some("n1"), BATCH + 1);
+        assert_eq!(next(), Some(Ok(last - BATCH as u64)));
+        assert_eq!((next(), next()), (Some(Ok(last)), None));
+        for leaves in [Some("n2"), None] {
+            let entered = write("new", Some("n1"), 1);
+            assert_eq!(next(), Some(Ok(entered)));
+            write("other", Some("n2"), 1);
+            assert_eq!(next(), None);
+            let left = write("new", leaves, 1);
+            assert_eq!(next(), Some(Ok(left)));
+        }
+        write("ours", Some("n1"), 1);
+        write("other", Some("n2"), HISTORY_EVENTS);
+        assert_eq!((next(), next()), (Some(Err("lost")), Some(Err("lost"))));
+        drop(cursor);
+        assert!(cache.inner.read().indexes[0].subscribers.is_empty());
+    }
+
+    #[test]
+    fn queries_agree_with_a_scan_of_every_past_state() {
+        let field = node_name();
         let nodes = ["", "n1", "n2"];
         for seed in 0..20 {
             let mut rng = StdRng::seed_from_u64(seed);
