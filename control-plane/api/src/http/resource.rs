@@ -92,7 +92,9 @@ async fn serve_resource(
     };
     let (parts, request_body) = request.into_parts();
     let schema = response_schema(&attributes);
-    let wanted = Wanted::of(&parts, &query, schema)?;
+    let is_computed =
+        verb == Verb::Create && matches!(attributes.action(), Ok(Some(Action::Handler(_))));
+    let wanted = Wanted::of(&parts, &query, schema, !is_computed)?;
     let content_type = parts
         .headers
         .get(CONTENT_TYPE)

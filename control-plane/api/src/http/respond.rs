@@ -32,6 +32,7 @@ impl Wanted {
         parts: &::http::request::Parts,
         query: &Query,
         kind: &KindSchema,
+        has_table: bool,
     ) -> Result<Self, Status> {
         let header = |name: ::http::HeaderName| {
             parts
@@ -58,7 +59,7 @@ impl Wanted {
                 .any(|by_hand| agent.starts_with(by_hand))
         });
         Ok(Self {
-            form: negotiate::negotiate(&parts.headers, protobuf::supports(kind))?,
+            form: negotiate::negotiate(&parts.headers, protobuf::supports(kind), has_table)?,
             include,
             pretty,
         })

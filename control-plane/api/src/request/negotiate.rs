@@ -29,13 +29,17 @@ pub const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const MEDIA_TYPES: [&str; 3] = ["application/json", "application/yaml", PROTOBUF];
 
 /// The first acceptable form, in the order of preference. Every kind has protobuf metadata, but only some
-/// have a protobuf encoding of their own.
-pub fn negotiate(headers: &HeaderMap, has_protobuf: bool) -> Result<Form, Status> {
+/// have a protobuf encoding of their own. Reviews and other objects that are not stored have no table.
+pub fn negotiate(headers: &HeaderMap, has_protobuf: bool, has_table: bool) -> Result<Form, Status> {
     if headers.get_all(ACCEPT).iter().all(HeaderValue::is_empty) {
         return Ok(Form::Object);
     }
     forms(headers)
-        .find(|form| has_protobuf || *form != Form::Protobuf)
+        .find(|form| match form {
+            Form::Protobuf => has_protobuf,
+            Form::Table => has_table,
+            _ => true,
+        })
         .ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES[..2 + usize::from(has_protobuf)]))
 }
 
@@ -123,7 +127,7 @@ mod tests {
     fn form(accept: &str) -> Option<Form> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, accept.parse().expect("a header value"));
-        negotiate(&headers, true).ok()
+        negotiate(&headers, true, true).ok()
     }
 
     #[test]

@@ -142,3 +142,22 @@ async fn a_component_is_healthy_while_a_live_server_holds_its_fence() {
         assert_eq!(row(&api, SCHEDULER, 2).await[1], expected);
     }
 }
+
+#[tokio::test]
+async fn a_review_has_no_table() {
+    const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
+    let api = Api::start().await;
+    for (accept, code, kind) in [
+        (TABLE.to_owned(), 406, "Status"),
+        (
+            format!("{TABLE},application/json"),
+            201,
+            "SelfSubjectReview",
+        ),
+    ] {
+        let headers = [("content-type", "application/json"), ("accept", &accept)];
+        let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
+        let answer = api.call(Method::POST, path, &headers, "{}").await;
+        assert_eq!((answer.code, &answer.body["kind"]), (code, &json!(kind)));
+    }
+}
