@@ -44,6 +44,12 @@ const MISSING: [(&str, &[&str]); 4] = [
     ),
 ];
 
+/// Tests that Kubernetes v1.36 fails too, with the reason. They also run only with `--all`.
+const OBSOLETE: [(&str, &str); 1] = [(
+    "Events API should ensure that an event can be fetched, patched",
+    "obsolete: patches an Event's immutable note, which 1.20 allowed by mistake",
+)];
+
 /// Nothing listens there, so queries for external names fail at once.
 const NODE_SETTINGS: &str = "dns: {upstreams: [\"198.19.0.1:53\"]}\n";
 
@@ -51,7 +57,7 @@ const NODE_SETTINGS: &str = "dns: {upstreams: [\"198.19.0.1:53\"]}\n";
 pub(crate) struct Options {
     /// Only the tests whose names match this regular expression
     focus: Option<String>,
-    /// Also run the tests of features that Pintle lacks
+    /// Also run the tests that are obsolete or need a feature that Pintle lacks
     #[arg(long)]
     all: bool,
     /// Tests to run at a time; those marked [Serial] run alone afterwards
@@ -82,8 +88,8 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     fs::create_dir_all(&results)?;
     let (mut outcomes, mut selected) = (Vec::new(), Vec::new());
     for name in tests {
-        match missing_feature(&name).filter(|_| !options.all) {
-            Some(feature) => outcomes.push(Outcome::not_run(name, feature)),
+        match reason_not_to_run(&name).filter(|_| !options.all) {
+            Some(reason) => outcomes.push(Outcome::not_run(name, reason)),
             None => selected.push(name),
         }
     }
@@ -114,10 +120,13 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     report(&mut outcomes, &results)
 }
 
-fn missing_feature(test: &str) -> Option<&'static str> {
+fn reason_not_to_run(test: &str) -> Option<String> {
+    if let Some((_, reason)) = OBSOLETE.iter().find(|(part, _)| test.contains(part)) {
+        return Some((*reason).to_owned());
+    }
     let needed = |parts: &[&str]| parts.iter().any(|part| test.contains(part));
     let found = MISSING.iter().find(|(_, parts)| needed(parts));
-    found.map(|(feature, _)| *feature)
+    found.map(|(feature, _)| format!("needs {feature}"))
 }
 
 /// Runs `work` on a thread in a new network namespace, which its threads and children inherit.

@@ -21,24 +21,24 @@ const TIMED_OUT: [i32; 2] = [124, 137];
 pub(super) enum Verdict {
     Passed,
     Failed,
-    /// Needs a feature that Pintle lacks.
+    /// Is obsolete, or needs a feature that Pintle lacks.
     NotRun,
 }
 
 pub(super) struct Outcome {
     pub(super) name: String,
     pub(super) verdict: Verdict,
-    /// The log file and the first failure, or the missing feature.
+    /// The log file and the first failure, or the reason why it was not run.
     pub(super) detail: String,
     took: Duration,
 }
 
 impl Outcome {
-    pub(super) fn not_run(name: String, feature: &str) -> Self {
+    pub(super) fn not_run(name: String, reason: String) -> Self {
         Self {
             name,
             verdict: Verdict::NotRun,
-            detail: format!("needs {feature}"),
+            detail: reason,
             took: Duration::ZERO,
         }
     }
