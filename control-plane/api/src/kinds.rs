@@ -37,6 +37,8 @@ pub(crate) mod core {
     pub(crate) mod limit_range;
     pub(crate) mod namespace;
     pub(crate) mod node;
+    pub(crate) mod persistent_volume;
+    pub(crate) mod persistent_volume_claim;
     pub(crate) mod pod;
     pub(crate) mod pod_template;
     mod proxy;
@@ -87,6 +89,8 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         core::limit_range::resource(),
         core::namespace::resource(),
         core::node::resource(),
+        core::persistent_volume_claim::resource(),
+        core::persistent_volume::resource(),
         core::pod::resource(),
         core::pod_template::resource(),
         core::replication_controller::resource(),

@@ -55,8 +55,8 @@ codecs!(batch: CronJob, Job);
 codecs!(certificates: CertificateSigningRequest);
 codecs!(coordination: Lease);
 codecs!(core: Binding, ComponentStatus, ConfigMap, Endpoints, Event, LimitRange, Namespace, Node,
-    PersistentVolumeClaim, Pod, PodTemplate, ReplicationController, ResourceQuota, Secret, Service,
-    ServiceAccount);
+    PersistentVolume, PersistentVolumeClaim, Pod, PodTemplate, ReplicationController, ResourceQuota,
+    Secret, Service, ServiceAccount);
 codecs!(discovery: EndpointSlice);
 codecs!(events: Event);
 codecs!(networking: IPAddress, Ingress, IngressClass, NetworkPolicy, ServiceCIDR);

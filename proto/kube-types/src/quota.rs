@@ -11,6 +11,10 @@ use crate::resource_list::{self, ResourceList, is_native, pod_total};
 use crate::time::parse_time;
 use crate::{Object, Quantity};
 
+const CLAIMS: &str = "persistentvolumeclaims";
+/// Joins a storage class and the resource that is limited for that class.
+const BY_CLASS: &str = ".storageclass.storage.k8s.io/";
+
 /// The API resource whose objects consume `name`, a key of `spec.hard`.
 pub fn consumer(name: &str) -> Option<&str> {
     let request = name.strip_prefix("requests.").unwrap_or(name);
@@ -26,6 +30,7 @@ pub fn consumer(name: &str) -> Option<&str> {
         | "secrets"
         | "services" => Some(name),
         "services.loadbalancers" | "services.nodeports" => Some("services"),
+        _ if name == "requests.storage" || name.contains(BY_CLASS) => Some(CLAIMS),
         _ if matches!(compute, "cpu" | "memory" | "ephemeral-storage")
             || request.starts_with("hugepages-")
             || (request != name && !is_native(request)) =>
@@ -69,6 +74,7 @@ fn usage(resource: &str, object: &Object, now: Timestamp) -> ResourceList {
             return usage;
         }
         "pods" => compute_usage(spec, &mut usage),
+        CLAIMS => claim_usage(object, count(1), &mut usage),
         "services" if matches!(text(&spec["type"]), "NodePort" | "LoadBalancer") => {
             let is_balancer = spec["type"] == "LoadBalancer";
             let allocates = !is_balancer || spec["allocateLoadBalancerNodePorts"] != false;
@@ -84,6 +90,26 @@ fn usage(resource: &str, object: &Object, now: Timestamp) -> ResourceList {
     }
     usage.insert(resource.to_owned(), count(1));
     usage
+}
+
+fn claim_usage(claim: &Object, one: Quantity, usage: &mut ResourceList) {
+    let size = |list: &str| resource_list::parse(at(claim, list)).remove("storage");
+    let size = size("/spec/resources/requests").max(size("/status/allocatedResources"));
+    let size = size.unwrap_or_default();
+    usage.insert("requests.storage".to_owned(), size);
+    let class = storage_class(claim);
+    if !class.is_empty() {
+        usage.insert(format!("{class}{BY_CLASS}requests.storage"), size);
+        usage.insert(format!("{class}{BY_CLASS}{CLAIMS}"), one);
+    }
+}
+
+/// The storage class of a claim or a volume. The old annotation takes precedence.
+pub fn storage_class(object: &Object) -> &str {
+    let annotation =
+        &at(object, "/metadata/annotations")["volume.beta.kubernetes.io/storage-class"];
+    let field = || text(at(object, "/spec/storageClassName"));
+    annotation.as_str().unwrap_or_else(field)
 }
 
 fn compute_usage(spec: &Value, usage: &mut ResourceList) {
@@ -124,23 +150,32 @@ pub fn in_scope(quota: &Object, resource: &str, object: &Object) -> bool {
     scopes
         .map(|scope| (scope, &Value::Null))
         .chain(terms.map(|term| (&term["scopeName"], term)))
-        .all(|(scope, term)| resource == "pods" && pod_in_scope(object, text(scope), term))
+        .all(|(scope, term)| match (resource, text(scope)) {
+            ("pods", scope) => pod_in_scope(object, scope, term),
+            (CLAIMS, "VolumeAttributesClass") => {
+                class_matches(at(object, "/spec/volumeAttributesClassName"), term)
+            }
+            _ => false,
+        })
+}
+
+fn class_matches(class: &Value, term: &Value) -> bool {
+    match text(&term["operator"]) {
+        "In" => items(&term["values"]).contains(class),
+        "NotIn" => !items(&term["values"]).contains(class),
+        "DoesNotExist" => text(class).is_empty(),
+        _ => !text(class).is_empty(),
+    }
 }
 
 fn pod_in_scope(pod: &Object, scope: &str, term: &Value) -> bool {
     let spec = at(pod, "/spec");
-    let class = &spec["priorityClassName"];
     match scope {
         "Terminating" => !spec["activeDeadlineSeconds"].is_null(),
         "NotTerminating" => spec["activeDeadlineSeconds"].is_null(),
         "BestEffort" => text(at(pod, "/status/qosClass")) == "BestEffort",
         "NotBestEffort" => text(at(pod, "/status/qosClass")) != "BestEffort",
-        "PriorityClass" => match text(&term["operator"]) {
-            "In" => items(&term["values"]).contains(class),
-            "NotIn" => !items(&term["values"]).contains(class),
-            "DoesNotExist" => text(class).is_empty(),
-            _ => !text(class).is_empty(),
-        },
+        "PriorityClass" => class_matches(&spec["priorityClassName"], term),
         "CrossNamespacePodAffinity" => ["podAffinity", "podAntiAffinity"]
             .into_iter()
             .flat_map(|kind| entries(&spec["affinity"][kind]))

@@ -218,6 +218,20 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
             "volumeAttributesClassName",
         ],
     ),
+    (
+        "core.v1.PersistentVolumeSpec",
+        &["volumeMode", "volumeAttributesClassName"],
+    ),
+    (
+        "core.v1.AzureFilePersistentVolumeSource",
+        &["secretNamespace"],
+    ),
+    (
+        "core.v1.GlusterfsPersistentVolumeSource",
+        &["endpointsNamespace"],
+    ),
+    ("core.v1.ISCSIPersistentVolumeSource", &["initiatorName"]),
+    ("core.v1.LocalVolumeSource", &["fsType"]),
     ("core.v1.TypedLocalObjectReference", &["apiGroup"]),
     ("core.v1.TypedObjectReference", &["apiGroup", "namespace"]),
     // --- configuration and identities

@@ -1,5 +1,7 @@
-//! `LimitRanger`: applies the defaults and bounds of a namespace's LimitRanges to new pods.
+//! `LimitRanger`: applies the defaults and bounds of a namespace's LimitRanges to new pods, and the
+//! bounds to claims.
 
+use std::cmp::Ordering;
 use std::collections::HashSet;
 
 use async_trait::async_trait;
@@ -10,7 +12,7 @@ use pintle_kube_types::resource_list::{ResourceList, parse, pod_total};
 use pintle_kube_types::{Object, Quantity, Status};
 use serde_json::Value;
 
-use crate::admission::{Plugin, Review};
+use crate::admission::{Operation, Plugin, Review};
 use crate::storage::lister::Lister;
 
 const CONTAINERS: [(&str, &str); 2] = [
@@ -23,11 +25,14 @@ pub(crate) struct LimitRanger(pub(crate) Lister);
 #[async_trait]
 impl Plugin for LimitRanger {
     fn handles(&self, review: &Review<'_>) -> bool {
-        review.creates("", "pods")
+        review.creates("", "pods") || writes_claim(review)
     }
 
-    async fn mutate(&self, _: &mut Review<'_>, pod: &mut Object) -> Result<(), Status> {
+    async fn mutate(&self, review: &mut Review<'_>, pod: &mut Object) -> Result<(), Status> {
         self.0.catch_up_locally().await?;
+        if writes_claim(review) {
+            return Ok(());
+        }
         for range in self.0.list_decoded("", "limitranges", pod.namespace())? {
             for item in items(at(&range, "/spec/limits")) {
                 if item["type"] == "Container" {
@@ -41,7 +46,13 @@ impl Plugin for LimitRanger {
     async fn validate(&self, review: &mut Review<'_>, pod: Option<&Object>) -> Result<(), Status> {
         let Some(pod) = pod else { return Ok(()) };
         for range in self.0.list_decoded("", "limitranges", pod.namespace())? {
-            match violations(&range, at(pod, "/spec")).as_slice() {
+            let spec = at(pod, "/spec");
+            let found = if writes_claim(review) {
+                claim_violations(&range, spec)
+            } else {
+                violations(&range, spec)
+            };
+            match found.as_slice() {
                 [] => {}
                 [one] => return Err(review.refuse(pod, one)),
                 all => return Err(review.refuse(pod, &format!("[{}]", all.join(", ")))),
@@ -49,6 +60,44 @@ impl Plugin for LimitRanger {
         }
         Ok(())
     }
+}
+
+/// A claim that is being deleted is exempt, so that its finalizers can be removed.
+fn writes_claim(review: &Review<'_>) -> bool {
+    matches!(review.operation, Operation::Create | Operation::Update)
+        && review.attributes.target() == ("", "persistentvolumeclaims", None)
+        && review
+            .old
+            .is_none_or(|old| old.deletion_timestamp().is_none())
+}
+
+/// Both bounds apply to a claim's request.
+fn claim_violations(range: &Object, spec: &Value) -> Vec<String> {
+    let requests = parse(&spec["resources"]["requests"]);
+    let mut found = Vec::new();
+    for item in items(at(range, "/spec/limits")) {
+        if item["type"] != "PersistentVolumeClaim" {
+            continue;
+        }
+        for (field, bound, beyond) in [
+            ("min", "minimum", Ordering::Less),
+            ("max", "maximum", Ordering::Greater),
+        ] {
+            for (name, limit) in parse(&item[field]) {
+                let fault = match requests.get(&name) {
+                    None => ".  No request is specified".to_owned(),
+                    Some(request) if request.cmp(&limit) == beyond => {
+                        format!(", but request is {request}")
+                    }
+                    Some(_) => continue,
+                };
+                found.push(format!(
+                    "{bound} {name} usage per PersistentVolumeClaim is {limit}{fault}"
+                ));
+            }
+        }
+    }
+    found
 }
 
 fn apply_defaults(item: &Value, pod: &mut Object) {

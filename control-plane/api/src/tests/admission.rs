@@ -6,6 +6,7 @@ use pintle_kube_types::patch::merge::merge_patch;
 use super::*;
 use crate::storage::value::Encoded;
 
+mod claims;
 mod quota;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";

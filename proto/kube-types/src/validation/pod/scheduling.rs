@@ -124,7 +124,8 @@ fn weight(weight: i32, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-fn node_term(term: &NodeSelectorTerm, path: &Path, errors: &mut ErrorList) {
+/// Rules of one term of a node selector.
+pub fn node_term(term: &NodeSelectorTerm, path: &Path, errors: &mut ErrorList) {
     for (i, requirement) in term.match_expressions.iter().flatten().enumerate() {
         let path = path.child("matchExpressions").index(i);
         let values = requirement.values.as_deref().unwrap_or_default();
