@@ -174,9 +174,11 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
     ("core.v1.SecretEnvSource", &["optional"]),
     ("core.v1.SecretKeySelector", &["optional"]),
     ("core.v1.FileKeySelector", &["optional"]),
+    ("core.v1.PodSchedulingGroup", &["podGroupName"]),
     // --- pods: what nodes report
     ("core.v1.ContainerStatus", &["started", "stopSignal"]),
     ("core.v1.VolumeMountStatus", &["recursiveReadOnly"]),
+    ("core.v1.ResourceHealth", &["message"]),
     ("core.v1.PodResourceClaimStatus", &["resourceClaimName"]),
     // --- volumes
     (
@@ -301,6 +303,7 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
         "meta.v1.OwnerReference",
         &["controller", "blockOwnerDeletion"],
     ),
+    ("meta.v1.ListMeta", &["remainingItemCount"]),
     ("meta.v1.Preconditions", &["uid", "resourceVersion"]),
     (
         "meta.v1.DeleteOptions",

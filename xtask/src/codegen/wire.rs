@@ -1,4 +1,4 @@
-//! The table of field numbers by which the API reads Kubernetes' protobuf bodies.
+//! The table of field numbers by which the API reads and writes Kubernetes' protobuf bodies.
 //!
 //! Numbers are read from the source of the crate `k8s-pb`, whose `prost` structs carry them; names as
 //! JSON has them from the source of `k8s-openapi`, the crate our schemas are made of. `cargo metadata`
@@ -77,19 +77,31 @@ const ROOTS: &[&str] = &[
     "io.k8s.api.rbac.v1.RoleBinding",
     "io.k8s.api.scheduling.v1.PriorityClass",
     "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions",
+    "io.k8s.apimachinery.pkg.apis.meta.v1.Status",
 ];
 
 /// Fields of `k8s-pb`, which models an earlier version, that the served version has no more.
 const GONE: &[(&str, &str)] = &[("core.v1.PodSpec", "workload_ref")];
 
-/// Properties of the served version, later than `k8s-pb`, whose numbers we do not know: a body in
-/// protobuf cannot set them. All but the first are written by nodes only.
-const LATER: &[(&str, &str)] = &[
-    ("core.v1.PodSpec", "schedulingGroup"),
-    ("core.v1.PodStatus", "nodeAllocatableResourceClaimStatuses"),
-    ("core.v1.ResourceHealth", "message"),
-    ("core.v1.VolumeMountStatus", "volumeStatus"),
+/// Fields of the served version that are newer than `k8s-pb`, numbered as in its `generated.proto` files: the
+/// package, the message, the number, the field, and the message of the same package that the field holds, if any.
+#[rustfmt::skip]
+const LATER: &[(&str, &str, u32, &str, Option<&str>)] = &[
+    (CORE, "ImageVolumeStatus", 1, "imageRef", None),
+    (CORE, "NodeAllocatableResourceClaimStatus", 1, "resourceClaimName", None),
+    (CORE, "NodeAllocatableResourceClaimStatus", 2, "containers", None),
+    (CORE, "NodeAllocatableResourceClaimStatus", 3, "resources", None),
+    (CORE, "PodSchedulingGroup", 1, "podGroupName", None),
+    (CORE, "PodSpec", 43, "schedulingGroup", Some("PodSchedulingGroup")),
+    (CORE, "PodStatus", 21, "nodeAllocatableResourceClaimStatuses", Some("NodeAllocatableResourceClaimStatus")),
+    (CORE, "ResourceHealth", 6, "message", None),
+    (CORE, "VolumeMountStatus", 5, "volumeStatus", Some("VolumeStatus")),
+    (CORE, "VolumeStatus", 1, "image", Some("ImageVolumeStatus")),
+    (META, "ListMeta", 5, "shardInfo", Some("ShardInfo")),
+    (META, "ShardInfo", 1, "selector", None),
 ];
+const CORE: &str = "io.k8s.api.core.v1";
+const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
 /// A message of `k8s-pb`.
 #[derive(Debug, PartialEq, Eq)]
@@ -130,7 +142,8 @@ pub(super) fn generate(workspace: &Path) -> Result<(PathBuf, String)> {
     let numbers = package(&metadata, "k8s-pb")?;
     let names = package(&metadata, "k8s-openapi")?;
     let version = served_version(&metadata, names)?;
-    let messages = messages(&source(numbers)?)?;
+    let mut messages = messages(&source(numbers)?)?;
+    add_later(&mut messages)?;
     let definitions = definitions(&source(names)?.join(&version))?;
     let lines = Table {
         messages: &messages,
@@ -142,6 +155,27 @@ pub(super) fn generate(workspace: &Path) -> Result<(PathBuf, String)> {
         writeln!(text, "{message}{fields}")?;
     }
     Ok((workspace.join(TABLE), text))
+}
+
+/// Adds the fields of [`LATER`].
+fn add_later(messages: &mut BTreeMap<String, Message>) -> Result<()> {
+    for &(package, message, number, field, inner) in LATER {
+        let name = format!("{package}.{message}");
+        let fields = Vec::new();
+        let known = messages
+            .entry(folded(&name))
+            .or_insert(Message { name, fields });
+        ensure!(
+            known.fields.iter().all(|known| known.number != number),
+            "k8s-pb now has field {number} of {message}: remove it from LATER"
+        );
+        known.fields.push(Field {
+            number,
+            name: field.to_owned(),
+            message: inner.map(|inner| folded(&format!("{package}.{inner}"))),
+        });
+    }
+    Ok(())
 }
 
 fn header(numbers: &Package, names: &Package) -> String {
@@ -418,10 +452,7 @@ impl Table<'_> {
                 ROOTS.contains(&name.as_str()) && ["apiVersion", "kind"].contains(&property)
             };
             for property in definition.iter().flat_map(|d| d.properties.values()) {
-                let is_known = has(short(name), property)
-                    || LATER.contains(&(short(name), property))
-                    || is_root(property);
-                if !is_known {
+                if !has(short(name), property) && !is_root(property) {
                     faults.push(format!("{name}.{property} has no number"));
                 }
             }
@@ -430,9 +461,6 @@ impl Table<'_> {
             for field in fields.iter().filter(|field| !has(message, field)) {
                 faults.push(format!("{message}.{field}, a pointer, has no number"));
             }
-        }
-        for (message, field) in LATER.iter().filter(|(m, f)| has(m, f)) {
-            faults.push(format!("{message}.{field} has a number by now"));
         }
         ensure!(faults.is_empty(), "{}", faults.join("\n"));
         Ok(lines)
