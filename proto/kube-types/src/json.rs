@@ -134,7 +134,13 @@ impl<'de> Visitor<'de> for Seed<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         let length = self.0.path.len();
-        while let Some(name) = access.next_key::<String>()? {
+        while let Some(key) = access.next_key_seed(Seed(self.0))? {
+            // YAML 1.1 reads keys such as `on` and `010` as it reads values, and Kubernetes prints the result.
+            let name = match key {
+                Value::String(name) => name,
+                Value::Bool(_) | Value::Number(_) => key.to_string(),
+                _ => return Err(serde::de::Error::custom("unsupported map key")),
+            };
             if length > 0 {
                 self.0.path.push('.');
             }

@@ -187,6 +187,16 @@ mod tests {
         let (value, _) = decode(b"a: 1\n", Encoding::Yaml, &|_| None).expect("yaml");
         assert_eq!(value, serde_json::json!({"a": 1}));
     }
+
+    #[test]
+    fn yaml_keys_are_resolved_like_values() {
+        let yaml = b"{on: a, 'on': b, 010: c, 1.5: d, name: e}";
+        let (value, _) = decode(yaml, Encoding::Yaml, &|_| None).expect("decodes");
+        let expected =
+            serde_json::json!({"true": "a", "on": "b", "8": "c", "1.5": "d", "name": "e"});
+        assert_eq!(value, expected);
+    }
+
     #[test]
     fn yaml_tells_of_fields_given_twice() {
         let yaml = b"metadata: {name: a}\ndata: {a: b, a: c, n: ~, i: 1, t: 'y', m: [{x: 1}]}\n";
@@ -195,7 +205,7 @@ mod tests {
             value,
             serde_json::json!({
                 "metadata": {"name": "a"},
-                "data": {"a": "c", "n": null, "i": 1, "t": "y", "m": [{"x": 1}]},
+                "data": {"a": "c", "false": null, "i": 1, "t": "y", "m": [{"x": 1}]},
             })
         );
         assert_eq!(duplicates, [r#"duplicate field "data.a""#]);
