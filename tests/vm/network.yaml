@@ -29,6 +29,7 @@ metadata: {name: server}
 spec:
   type: LoadBalancer
   ipFamilyPolicy: RequireDualStack
+  clusterIP: 10.96.0.80
   clusterIPs: [10.96.0.80, "fd00:96::80"]
   selector: {app: server}
   ports: [{port: 80, nodePort: 30080}]

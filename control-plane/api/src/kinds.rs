@@ -1,5 +1,7 @@
 //! The built-in kinds: one module per kind under its API group, each with a `resource()` descriptor.
 
+use pintle_kube_types::validation::resource_names;
+
 use self::core::service::allocation::Pools;
 use crate::registry::Registry;
 
@@ -75,7 +77,6 @@ pub(crate) mod rbac {
 pub(crate) mod scheduling {
     pub(crate) mod priority_class;
 }
-mod resource_names;
 mod warnings;
 
 /// The built-in resources, in the order that discovery lists them.

@@ -50,6 +50,33 @@ pub fn default(map: &mut Map<String, Value>, name: &str, value: impl Into<Value>
     }
 }
 
+/// Sets an absent field in which empty text is a value: a pointer or an int-or-string in Go.
+pub fn default_absent(map: &mut Map<String, Value>, name: &str, value: impl Into<Value>) {
+    if map.get(name).is_none_or(Value::is_null) {
+        map.insert(name.to_owned(), value.into());
+    }
+}
+
+/// Makes a single-valued field and its dual-stack list agree. The single value wins, because an old
+/// client may know only that one. `entry` wraps a value as an entry of the list, and `pointer` finds it there.
+pub fn align_list(
+    map: &mut Map<String, Value>,
+    [single, list]: [&str; 2],
+    pointer: &str,
+    entry: fn(&str) -> Value,
+) {
+    let first = map
+        .get(list)
+        .and_then(|it| it.get(0)?.pointer(pointer)?.as_str());
+    let (first, value) = (first.unwrap_or("").to_owned(), str_of(map, single));
+    if value.is_empty() && !first.is_empty() {
+        map.insert(single.to_owned(), first.into());
+    } else if value != first {
+        let entries = Value::Array(vec![entry(value)]);
+        map.insert(list.to_owned(), entries);
+    }
+}
+
 /// Sets a number that is not set, where zero counts as not set.
 pub fn default_nonzero(map: &mut Map<String, Value>, name: &str, value: i64) {
     if is_zero(map, name) {

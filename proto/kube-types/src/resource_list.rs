@@ -75,6 +75,11 @@ pub fn pod_total(spec: &Value, field: &str) -> ResourceList {
 /// The pod-level `requests` or `limits`, which replace the containers' total.
 pub fn pod_level(spec: &Value, field: &str) -> ResourceList {
     let mut list = parse(&spec["resources"][field]);
-    list.retain(|name, _| name == "cpu" || name == "memory" || name.starts_with("hugepages-"));
+    list.retain(|name, _| is_pod_level(name));
     list
+}
+
+/// Whether a pod's own `resources` may name the resource.
+pub fn is_pod_level(name: &str) -> bool {
+    name == "cpu" || name == "memory" || name.starts_with("hugepages-")
 }

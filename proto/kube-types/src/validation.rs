@@ -3,14 +3,17 @@
 //! Runs after decoding and defaults, before anything is stored. Field paths and messages are those a
 //! user of Kubernetes knows; the API turns the list into a 422.
 
+use std::net::IpAddr;
+
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Serialize;
 
-use crate::field::{ErrorList, FieldError, Path};
+use crate::field::{ErrorList, ErrorType, FieldError, Path};
 use crate::names;
 
 pub mod meta;
 pub mod pod;
+pub mod resource_names;
 pub mod sysctl;
 pub mod workload;
 
@@ -29,6 +32,32 @@ pub fn invalid_each(
     let value = serde_json::to_value(value).unwrap_or_default();
     for message in messages {
         errors.push(FieldError::invalid(path, &value, message));
+    }
+}
+
+/// The name is required and must pass `rule`.
+pub fn required_name(
+    errors: &mut ErrorList,
+    path: &Path,
+    name: &str,
+    rule: fn(&str) -> Vec<String>,
+) {
+    if name.is_empty() {
+        errors.push(FieldError::required(path, ""));
+    } else {
+        invalid_each(errors, path, name, rule(name));
+    }
+}
+
+/// Drops the errors of an update that the stored object has too. An object stored before a rule existed can
+/// then still be scaled, relabelled and finalized, as long as the offending value does not change.
+pub fn ratchet(errors: &mut ErrorList, stored_errors: impl FnOnce() -> ErrorList) {
+    if !errors.is_empty() {
+        let stored = stored_errors();
+        // An internal error stands for rules that did not run.
+        errors
+            .0
+            .retain(|it| it.kind == ErrorType::Internal || !stored.0.contains(it));
     }
 }
 
@@ -62,6 +91,13 @@ pub fn one_of_or_none(
     }
 }
 
+/// For an optional field in which empty text is a value, and not a supported one.
+pub fn one_of_if_set(errors: &mut ErrorList, path: &Path, value: Option<&str>, supported: &[&str]) {
+    if let Some(value) = value.filter(|value| !supported.contains(value)) {
+        errors.push(FieldError::not_supported(path, value, supported));
+    }
+}
+
 /// The field may not change.
 pub fn immutable<T: PartialEq + Serialize>(errors: &mut ErrorList, path: &Path, new: &T, old: &T) {
     if new != old {
@@ -69,30 +105,73 @@ pub fn immutable<T: PartialEq + Serialize>(errors: &mut ErrorList, path: &Path, 
     }
 }
 
-/// An IP address in the canonical or any accepted form.
+const IPV4_MAPPED: &str = "must not be an IPv4-mapped IPv6 address";
+
+/// An unambiguous IP address (KEP-4858).
 pub fn ip_address(text: &str) -> Vec<String> {
-    if text.parse::<std::net::IpAddr>().is_ok() {
-        Vec::new()
-    } else {
-        vec!["must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)".to_owned()]
-    }
+    let fault = match text.parse::<IpAddr>() {
+        Ok(ip) if ip.to_canonical() == ip => return Vec::new(),
+        Ok(_) => IPV4_MAPPED,
+        Err(_) => "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
+    };
+    vec![fault.to_owned()]
 }
 
-/// An address and the length of a prefix; bits after the prefix may be set.
-pub fn cidr(text: &str) -> Vec<String> {
-    let is_valid = text.split_once('/').is_some_and(|(address, length)| {
-        let longest = match address.parse::<std::net::IpAddr>() {
-            Ok(std::net::IpAddr::V4(_)) => 32,
-            Ok(std::net::IpAddr::V6(_)) => 128,
-            Err(_) => return false,
-        };
-        length.bytes().all(|byte| byte.is_ascii_digit())
-            && length.parse::<u8>().is_ok_and(|length| length <= longest)
-    });
-    if is_valid {
-        Vec::new()
+/// An IP address to which a Service may send traffic. Others would reach the node's own services.
+pub fn endpoint_ip(text: &str) -> Vec<String> {
+    let (is_link_local, is_local_multicast, ip) = match text.parse::<IpAddr>() {
+        Ok(ip @ IpAddr::V4(v4)) => (v4.is_link_local(), v4.octets()[..3] == [224, 0, 0], ip),
+        Ok(ip @ IpAddr::V6(v6)) => (
+            v6.is_unicast_link_local(),
+            v6.segments()[0] & 0xff0f == 0xff02,
+            ip,
+        ),
+        Err(_) => return ip_address(text),
+    };
+    let fault = if ip.is_unspecified() {
+        format!("may not be unspecified ({text})")
+    } else if ip.is_loopback() {
+        "may not be in the loopback range (127.0.0.0/8, ::1/128)".to_owned()
+    } else if is_link_local {
+        "may not be in the link-local range (169.254.0.0/16, fe80::/10)".to_owned()
+    } else if is_local_multicast {
+        "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)".to_owned()
     } else {
-        vec!["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)".to_owned()]
+        return ip_address(text);
+    };
+    vec![fault]
+}
+
+/// An unambiguous CIDR (KEP-4858).
+pub fn cidr(text: &str) -> Vec<String> {
+    let parsed = text.split_once('/').and_then(|(address, length)| {
+        // Refuses a sign and leading zeros.
+        let length = length
+            .parse::<u32>()
+            .ok()
+            .filter(|it| it.to_string() == length)?;
+        let address = address.parse::<IpAddr>().ok()?;
+        let (bits, zeros): (u32, _) = match address {
+            IpAddr::V4(v4) => (32, v4.to_bits().trailing_zeros()),
+            IpAddr::V6(v6) => (128, v6.to_bits().trailing_zeros()),
+        };
+        Some((address, bits.checked_sub(length)? > zeros))
+    });
+    let fault = match parsed {
+        None => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
+        Some((address, _)) if address.to_canonical() != address => IPV4_MAPPED,
+        Some((_, true)) => "must not have bits set beyond the prefix length",
+        Some(_) => return Vec::new(),
+    };
+    vec![fault.to_owned()]
+}
+
+/// Whether a list of addresses or CIDRs has at most one of each IP family.
+pub fn is_one_per_family(list: &[impl AsRef<str>]) -> bool {
+    match list {
+        [] | [_] => true,
+        [first, second] => first.as_ref().contains(':') != second.as_ref().contains(':'),
+        _ => false,
     }
 }
 

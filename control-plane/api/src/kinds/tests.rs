@@ -8,6 +8,7 @@ use crate::registry::Resource;
 use crate::registry::strategy::Change;
 
 mod defaults;
+mod ratchet;
 mod validation;
 
 fn resource(gvk: &GroupVersionKind) -> Arc<Resource> {

@@ -1,6 +1,8 @@
 //! From a decoded body to an object of the resource's kind: the strict and lenient checks of
 //! `fieldValidation`, the kind, the name and the namespace.
 
+use std::collections::HashSet;
+
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{Object, patch, schema};
 use serde_json::Value;
@@ -84,10 +86,17 @@ pub(crate) fn conform_patched(
 }
 
 /// What decoding into Go's types and encoding again does to an object: unknown fields and
-/// zero values go, quantities become canonical.
+/// zero values go, quantities become canonical. Repeated owner references go too.
 pub(crate) fn normalise(resource: &Resource, object: Object) -> Object {
     let mut value = object.into_value();
     schema::normalise(resource.schema.get(), &mut value);
+    let metadata = value.get_mut("metadata");
+    if let Some(Value::Array(owners)) = metadata.and_then(|it| it.get_mut("ownerReferences"))
+        && owners.len() > 1
+    {
+        let mut seen = HashSet::new();
+        owners.retain(|owner| seen.insert(owner.to_string()));
+    }
     Object::from_value(value).unwrap_or_default()
 }
 

@@ -11,8 +11,6 @@ pub(super) fn create(resource: &Resource, object: &mut Object, caller: Caller<'_
     resource.strategy.prepare_create(object, caller);
     if resource.generation {
         object.set_generation(1);
-    } else {
-        object.metadata_mut().remove("generation");
     }
 }
 

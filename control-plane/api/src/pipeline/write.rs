@@ -424,22 +424,19 @@ fn carry_metadata(
     let before = old.metadata();
     let metadata = new.metadata_mut();
     metadata.remove("selfLink");
+    metadata.remove("generation");
+    // Validation refuses a deletion time or grace period that the stored object lacks.
     for field in [
         "uid",
         "resourceVersion",
         "generation",
+        "creationTimestamp",
         "deletionTimestamp",
         "deletionGracePeriodSeconds",
     ] {
-        match before.and_then(|before| before.get(field)) {
-            Some(value) => drop(metadata.insert(field.to_owned(), value.clone())),
-            None => drop(metadata.remove(field)),
+        if let Some(value) = before.and_then(|before| before.get(field)) {
+            metadata.insert(field.to_owned(), value.clone());
         }
-    }
-    if metadata.get("creationTimestamp").is_none_or(Value::is_null)
-        && let Some(created) = before.and_then(|before| before.get("creationTimestamp"))
-    {
-        metadata.insert("creationTimestamp".to_owned(), created.clone());
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_kube_types::schema::{JsonSchema, KindSchema};
-use pintle_kube_types::validation::{meta, sysctl};
+use pintle_kube_types::validation::{meta, ratchet, sysctl};
 use pintle_kube_types::{
     ErrorList, GroupKind, GroupResource, GroupVersionKind, GroupVersionResource, Object,
 };
@@ -281,20 +281,29 @@ impl Resource {
 
     /// Validates the metadata and applies the kind's own rules.
     pub fn validate(&self, new: &Object, change: Change<'_>) -> ErrorList {
+        let mut errors = self.check(new, change);
+        if let Change::Update(old) = change {
+            sysctl::ratchet(&mut errors, || self.check(old, Change::Create));
+        }
+        if let Change::Update(old) | Change::Status(old) = change {
+            ratchet(&mut errors, || self.check(old, change));
+        }
+        errors
+    }
+
+    fn check(&self, new: &Object, change: Change<'_>) -> ErrorList {
         let mut errors = ErrorList::new();
+        let check_name = |name: &str, prefix| self.strategy.validate_name(name, prefix);
         match change {
             Change::Create => {
-                let check_name = |name: &str, prefix| self.strategy.validate_name(name, prefix);
                 meta::validate_metadata(new, self.namespaced, &check_name, &mut errors);
             }
             Change::Update(old) | Change::Status(old) => {
                 meta::validate_metadata_update(new, old, &mut errors);
+                meta::generate_name(new, &check_name, &mut errors);
             }
         }
         self.strategy.validate(new, change, &mut errors);
-        if let Change::Update(old) = change {
-            sysctl::ratchet(&mut errors, || self.validate(old, Change::Create));
-        }
         errors
     }
 

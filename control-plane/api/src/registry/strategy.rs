@@ -2,6 +2,8 @@
 
 use jiff::Timestamp;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::defaults::each;
+use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::meta;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status, hash, names};
 use serde_json::{Map, Value};
@@ -158,8 +160,24 @@ impl<T: Codec> Rules<T> {
 /// The typed form of an object; a failure is added to `errors`.
 pub fn decode<T: Codec>(object: &Object, errors: &mut ErrorList) -> Option<T> {
     T::from_json(&object.to_vec())
+        .or_else(|_| T::from_json(&with_transition_times(object, errors).to_vec()))
         .map_err(|error| errors.push(FieldError::internal(&Path::root(), error.to_string())))
         .ok()
+}
+
+/// A `metav1.Condition` does not decode without `lastTransitionTime`. Reports those, and fills them in so
+/// that the other rules can run.
+fn with_transition_times(object: &Object, errors: &mut ErrorList) -> Object {
+    const FIELD: &str = "lastTransitionTime";
+    let mut object = object.clone();
+    for (i, condition) in each(object_entry(&mut object.0, "status"), "conditions").enumerate() {
+        if !condition.contains_key(FIELD) {
+            let path = Path::new("status.conditions").index(i).child(FIELD);
+            errors.push(FieldError::required(&path, ""));
+            condition.insert(FIELD.to_owned(), "1970-01-01T00:00:00Z".into());
+        }
+    }
+    object
 }
 
 /// A five-letter suffix for generated names.

@@ -118,3 +118,22 @@ async fn a_load_balancer_that_stays_local_has_a_port_to_ask() {
     chosen["spec"]["healthCheckNodePort"] = json!(port);
     assert_eq!(put(chosen).await, port);
 }
+
+#[tokio::test]
+async fn a_load_balancer_without_allocation_owns_the_node_ports_that_it_names() {
+    let api = Api::start().await;
+    let balancer = |name: &str| {
+        json!({"metadata": {"name": name}, "spec": {
+            "type": "LoadBalancer", "allocateLoadBalancerNodePorts": false,
+            "ports": [{"name": "a", "port": 80, "nodePort": 30080}, {"name": "b", "port": 81}],
+        }})
+    };
+    let created = api.create(SERVICES, balancer("a")).await;
+    assert_eq!(created["spec"]["ports"][0]["nodePort"], 30080);
+    assert_eq!(created["spec"]["ports"][1].get("nodePort"), None);
+    let second = api.post(SERVICES, balancer("b")).await;
+    assert_eq!(
+        second.body["details"]["causes"][0]["message"],
+        "Invalid value: 30080: provided port is already allocated"
+    );
+}

@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::{default, default_nonzero, each, is_unset, object_at, str_of};
 use crate::object::object_entry;
+use crate::resource_list;
 
 /// `0644`, as the numbers of the API are decimal.
 const FILE_MODE: i64 = 0o644;
@@ -29,6 +30,11 @@ pub fn spec(spec: &mut Map<String, Value>, is_pod: bool) {
     object_entry(spec, "securityContext");
     if is_pod {
         default(spec, "enableServiceLinks", true);
+        if let Some(seconds) = spec.get_mut("terminationGracePeriodSeconds")
+            && seconds.as_i64().is_some_and(i64::is_negative)
+        {
+            *seconds = 1.into();
+        }
         requests_from_limits(spec, "containers");
         requests_from_limits(spec, "initContainers");
         pod_level_resources(spec);
@@ -47,6 +53,12 @@ pub fn spec(spec: &mut Map<String, Value>, is_pod: bool) {
             container(item, is_pod && host_network);
         }
     }
+    if let Some(resources) = object_at(spec, "resources") {
+        round_up(resources);
+    }
+    if let Some(overhead) = spec.get_mut("overhead") {
+        resource_list::round_up(overhead);
+    }
     for item in each(spec, "volumes") {
         volume(item);
     }
@@ -59,7 +71,7 @@ fn container(container: &mut Map<String, Value>, host_network: bool) {
     }
     default(container, "terminationMessagePath", "/dev/termination-log");
     default(container, "terminationMessagePolicy", "File");
-    object_entry(container, "resources");
+    round_up(object_entry(container, "resources"));
     for port in each(container, "ports") {
         default(port, "protocol", "TCP");
         if host_network
@@ -106,6 +118,12 @@ fn container(container: &mut Map<String, Value>, host_network: bool) {
     }
 }
 
+fn round_up(resources: &mut Map<String, Value>) {
+    for list in resources.values_mut().filter(|it| it.is_object()) {
+        resource_list::round_up(list);
+    }
+}
+
 fn handler(handler: &mut Map<String, Value>) {
     if let Some(get) = object_at(handler, "httpGet") {
         default(get, "path", "/");
@@ -113,14 +131,23 @@ fn handler(handler: &mut Map<String, Value>) {
     }
 }
 
-/// `Always` for the tag `latest` or none, `IfNotPresent` for any other tag or a digest.
+/// `Always` for the tag `latest` or none, `IfNotPresent` for any other tag or a digest, and for a malformed
+/// reference.
 fn pull_policy(image: &str) -> &'static str {
     let (name, digest) = image
         .split_once('@')
         .map_or((image, None), |(n, d)| (n, Some(d)));
     let last = name.rsplit('/').next().unwrap_or(name);
     let tag = last.split_once(':').map(|(_, tag)| tag);
+    let repository = last
+        .split_once(':')
+        .map_or(last, |(repository, _)| repository);
+    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b);
+    let is_valid = repository.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && repository.len() <= 255
+        && repository.bytes().all(is_allowed);
     match (tag, digest) {
+        _ if !is_valid => "IfNotPresent",
         (Some("latest") | None, None) | (Some("latest"), Some(_)) => "Always",
         _ => "IfNotPresent",
     }
@@ -154,18 +181,30 @@ fn fill_requests(resources: &mut Map<String, Value>, wanted: impl Fn(&str) -> bo
     }
 }
 
-/// Pod-level limits imply pod-level requests for the resources no container requests.
+/// Pod-level limits imply pod-level requests: the containers' total, or else the limit.
 fn pod_level_resources(spec: &mut Map<String, Value>) {
-    let requested: Vec<String> = ["containers", "initContainers"]
-        .into_iter()
-        .filter_map(|list| spec.get(list)?.as_array())
-        .flatten()
-        .filter_map(|c| c.pointer("/resources/requests")?.as_object())
-        .flat_map(|requests| requests.keys().cloned())
-        .collect();
-    if let Some(resources) = object_at(spec, "resources") {
-        fill_requests(resources, |name| !requested.iter().any(|r| r == name));
+    if spec
+        .get("resources")
+        .and_then(|it| it.get("limits"))
+        .is_none()
+    {
+        return;
     }
+    let containers = json!({
+        "containers": spec.get("containers"),
+        "initContainers": spec.get("initContainers"),
+    });
+    let resources = object_entry(spec, "resources");
+    for (name, total) in resource_list::pod_total(&containers, "requests") {
+        if matches!(name.as_str(), "cpu" | "memory") {
+            default(
+                object_entry(resources, "requests"),
+                &name,
+                total.to_string(),
+            );
+        }
+    }
+    fill_requests(resources, resource_list::is_pod_level);
 }
 
 fn volume(volume: &mut Map<String, Value>) {

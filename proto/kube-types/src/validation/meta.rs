@@ -27,14 +27,7 @@ pub fn validate_metadata(
     errors: &mut ErrorList,
 ) {
     let path = Path::new("metadata");
-    if let Some(prefix) = object.generate_name() {
-        invalid_each(
-            errors,
-            &path.child("generateName"),
-            prefix,
-            check_name(prefix, true),
-        );
-    }
+    generate_name(object, check_name, errors);
     match object.name() {
         Some(name) => invalid_each(errors, &path.child("name"), name, check_name(name, false)),
         None => errors.push(FieldError::required(
@@ -58,6 +51,22 @@ pub fn validate_metadata(
         _ => {}
     }
     common(object, &path, errors);
+}
+
+/// Rules of `generateName`, which an update may change.
+pub fn generate_name(
+    object: &Object,
+    check_name: &dyn Fn(&str, bool) -> Vec<String>,
+    errors: &mut ErrorList,
+) {
+    if let Some(prefix) = object.generate_name() {
+        invalid_each(
+            errors,
+            &Path::new("metadata.generateName"),
+            prefix,
+            check_name(prefix, true),
+        );
+    }
 }
 
 fn string_map(object: &Object, field: &str) -> BTreeMap<String, String> {
@@ -118,7 +127,7 @@ fn common(object: &Object, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// Rules of a template's metadata: labels, annotations and finalizers only.
+/// Rules of the metadata of the template at `path`. Kubernetes reports them without the `metadata` step.
 pub fn template_metadata(metadata: Option<&ObjectMeta>, path: &Path, errors: &mut ErrorList) {
     let Some(metadata) = metadata else { return };
     if let Some(labels) = &metadata.labels {
@@ -126,10 +135,6 @@ pub fn template_metadata(metadata: Option<&ObjectMeta>, path: &Path, errors: &mu
     }
     if let Some(map) = &metadata.annotations {
         annotations(map, &path.child("annotations"), errors);
-    }
-    for finalizer in metadata.finalizers.iter().flatten() {
-        let messages = names::qualified_name(finalizer);
-        invalid_each(errors, &path.child("finalizers"), finalizer, messages);
     }
 }
 
@@ -159,8 +164,7 @@ pub fn annotations(map: &BTreeMap<String, String>, path: &Path, errors: &mut Err
 
 fn owners(owners: &[OwnerReference], path: &Path, errors: &mut ErrorList) {
     let mut controller: Option<&OwnerReference> = None;
-    for (i, owner) in owners.iter().enumerate() {
-        let path = path.index(i);
+    for owner in owners {
         if owner.api_version.is_empty() {
             errors.push(FieldError::invalid(
                 &path.child("apiVersion"),
@@ -183,7 +187,7 @@ fn owners(owners: &[OwnerReference], path: &Path, errors: &mut ErrorList) {
         }
         if owner.api_version == "v1" && owner.kind == "Event" {
             errors.push(FieldError::invalid(
-                &path,
+                path,
                 owner,
                 "/v1, Kind=Event is disallowed from being an owner",
             ));

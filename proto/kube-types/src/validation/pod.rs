@@ -2,16 +2,21 @@
 //!
 //! The agent runs what passes here without asking again: names are unique, references lead somewhere.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::PodSpec;
+use k8s_openapi::api::core::v1::{PodSpec, Volume};
 
-use super::{invalid_each, ip_address, meta, not_negative, one_of};
+use super::{invalid_each, ip_address, meta, one_of};
 use crate::field::{ErrorList, FieldError, Path};
 use crate::names;
 
-pub mod container;
+pub mod annotations;
+mod container;
+mod env;
+mod mount;
+mod os;
 mod probe;
+mod resources;
 pub mod scheduling;
 mod security;
 
@@ -21,6 +26,7 @@ mod volume;
 pub fn spec(spec: &PodSpec, path: &Path, template: bool, errors: &mut ErrorList) {
     let volumes = volume::volumes(
         spec.volumes.as_deref().unwrap_or_default(),
+        template,
         &path.child("volumes"),
         errors,
     );
@@ -42,14 +48,8 @@ pub fn spec(spec: &PodSpec, path: &Path, template: bool, errors: &mut ErrorList)
         meta::validate_labels(selector, &path.child("nodeSelector"), errors);
     }
     security::pod(spec, path, errors);
-    for (i, secret) in spec.image_pull_secrets.iter().flatten().enumerate() {
-        if secret.name.is_empty() {
-            errors.push(FieldError::required(
-                &path.child("imagePullSecrets").index(i).child("name"),
-                "",
-            ));
-        }
-    }
+    resources::pod(spec, path, errors);
+    os::rules(spec, path, errors);
     scheduling::rules(spec, path, errors);
     identity(spec, path, errors);
     if let Some(seconds) = spec.active_deadline_seconds
@@ -60,13 +60,6 @@ pub fn spec(spec: &PodSpec, path: &Path, template: bool, errors: &mut ErrorList)
             seconds,
             format!("must be between 1 and {}, inclusive", i32::MAX),
         ));
-    }
-    if let Some(seconds) = spec.termination_grace_period_seconds {
-        not_negative(
-            errors,
-            &path.child("terminationGracePeriodSeconds"),
-            seconds,
-        );
     }
     if template
         && spec
@@ -117,16 +110,30 @@ fn identity(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
         spec.priority_class_name.as_deref(),
         names::dns1123_subdomain,
     );
-    check(
-        "runtimeClassName",
-        spec.runtime_class_name.as_deref(),
-        names::dns1123_subdomain,
-    );
-    check(
-        "schedulerName",
-        spec.scheduler_name.as_deref(),
-        names::qualified_name,
-    );
+    if let Some(name) = &spec.runtime_class_name {
+        invalid_each(
+            errors,
+            &path.child("runtimeClassName"),
+            name,
+            names::dns1123_subdomain(name),
+        );
+    }
+    if let Some(name) = &spec.hostname_override {
+        let path = path.child("hostnameOverride");
+        for (field, is_set) in [
+            ("setHostnameAsFQDN", spec.set_hostname_as_fqdn),
+            ("hostNetwork", spec.host_network),
+        ] {
+            if is_set == Some(true) {
+                let detail = format!("may not be specified when {field} is true");
+                errors.push(FieldError::forbidden(&path, detail));
+            }
+        }
+        if name.len() > 64 {
+            errors.push(FieldError::too_long(&path, 64));
+        }
+        invalid_each(errors, &path, name, names::dns1123_subdomain(name));
+    }
 }
 
 fn dns_config(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
@@ -173,11 +180,22 @@ fn dns_config(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
             "must not have more than 32 search paths",
         ));
     }
+    if searches.join(" ").len() > 2048 {
+        errors.push(FieldError::invalid(
+            &path.child("searches"),
+            searches,
+            "must not have more than 2048 characters (including spaces) in the search list",
+        ));
+    }
     for (i, search) in searches.iter().enumerate() {
         let domain = search.strip_suffix('.').unwrap_or(search);
-        let domain = domain.replace('_', "-");
+        // A label may also start with an underscore.
+        let labels = domain
+            .split('.')
+            .map(|it| it.strip_prefix('_').unwrap_or(it));
+        let domain = labels.collect::<Vec<_>>().join(".").replace('_', "-");
         let path = path.child("searches").index(i);
-        if !domain.is_empty() {
+        if search != "." {
             invalid_each(errors, &path, search, names::dns1123_subdomain(&domain));
         }
     }
@@ -195,5 +213,5 @@ fn dns_config(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// The names of a pod's volumes, as mounts refer to them.
-type VolumeNames = BTreeSet<String>;
+/// A pod's valid volumes, by name.
+type Volumes<'a> = BTreeMap<&'a str, &'a Volume>;

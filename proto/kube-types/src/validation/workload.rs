@@ -2,13 +2,16 @@
 //!
 //! The controllers rely on what passes here: selectors match templates and never change.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde::Deserialize;
 
 use super::{meta, not_negative, pod};
 use crate::field::{ErrorList, FieldError, Path};
-use crate::selector;
+use crate::{Object, selector};
 
 /// An optional count must be at least 0.
 pub fn optional(errors: &mut ErrorList, path: &Path, field: &str, value: Option<i32>) {
@@ -17,56 +20,50 @@ pub fn optional(errors: &mut ErrorList, path: &Path, field: &str, value: Option<
     }
 }
 
-/// Whether a selector has no requirements.
-pub fn is_empty(selector: &LabelSelector) -> bool {
-    selector
-        .match_labels
-        .as_ref()
-        .is_none_or(std::collections::BTreeMap::is_empty)
-        && selector
-            .match_expressions
-            .as_ref()
-            .is_none_or(std::vec::Vec::is_empty)
-}
-
-/// A workload's selector is required and not empty. Messages name `kind`.
-pub fn check_selector(kind: &str, selector: &LabelSelector, path: &Path, errors: &mut ErrorList) {
-    // The typed form cannot tell a missing selector from an empty one; Kubernetes refuses both.
-    if is_empty(selector) {
-        if selector.match_labels.is_none() && selector.match_expressions.is_none() {
-            errors.push(FieldError::required(path, ""));
-        } else {
-            errors.push(FieldError::invalid(
-                path,
-                selector,
-                format!("empty selector is invalid for {kind}"),
-            ));
+/// `spec.selector` is present, not empty, and matches the template. Messages name `kind`.
+///
+/// Reads the object, because the typed form cannot tell an absent selector from an empty one.
+pub fn check_selector(kind: &str, workload: &Object, errors: &mut ErrorList) {
+    let (path, before) = (Path::new("spec.selector"), errors.len());
+    // Kubernetes reports fewer errors for this kind, and refuses the same objects.
+    let is_terse = kind == "daemonset";
+    let given = workload.pointer("/spec/selector");
+    let given = given.and_then(|it| LabelSelector::deserialize(it).ok());
+    match &given {
+        None if is_terse => {}
+        None => errors.push(FieldError::required(&path, "")),
+        Some(given) => {
+            meta::label_selector(given, &path, errors);
+            if errors.len() > before {
+                if !is_terse {
+                    errors.push(FieldError::invalid(&path, given, "invalid label selector"));
+                }
+                return;
+            }
+            if given.match_labels.iter().flatten().count()
+                + given.match_expressions.iter().flatten().count()
+                == 0
+            {
+                let detail = format!("empty selector is invalid for {kind}");
+                errors.push(FieldError::invalid(&path, given, detail));
+            }
         }
-        return;
     }
-    meta::label_selector(selector, path, errors);
-}
-
-/// A template of long-running pods that match `selector`. Messages name `kind`.
-pub fn template(
-    kind: &str,
-    template: &PodTemplateSpec,
-    selector: &LabelSelector,
-    path: &Path,
-    errors: &mut ErrorList,
-) {
-    if !is_empty(selector)
-        && let Ok(selector) = selector::LabelSelector::from_typed(Some(selector))
+    let labels = workload.pointer("/spec/template/metadata/labels");
+    let labels = labels.and_then(|it| BTreeMap::<String, String>::deserialize(it).ok());
+    if selector::LabelSelector::from_typed(given.as_ref())
+        .is_ok_and(|it| !it.matches_labels(labels.as_ref()))
     {
-        let labels = template.metadata.as_ref().and_then(|m| m.labels.as_ref());
-        if !selector.matches_labels(labels) {
-            errors.push(FieldError::invalid(
-                &path.child("metadata.labels"),
-                labels.cloned().unwrap_or_default(),
-                "`selector` does not match template `labels`",
-            ));
-        }
+        errors.push(FieldError::invalid(
+            &Path::new("spec.template.metadata.labels"),
+            labels,
+            "`selector` does not match template `labels`",
+        ));
     }
+}
+
+/// A template of long-running pods. Messages name `kind`.
+pub fn template(kind: &str, template: &PodTemplateSpec, path: &Path, errors: &mut ErrorList) {
     pod_template(template, path, errors);
     let path = path.child("spec");
     let Some(spec) = &template.spec else { return };
@@ -148,10 +145,12 @@ pub fn at_most(errors: &mut ErrorList, path: &Path, value: Option<i32>, limit: i
 
 /// Rules of any pod template.
 pub fn pod_template(template: &PodTemplateSpec, path: &Path, errors: &mut ErrorList) {
-    meta::template_metadata(template.metadata.as_ref(), &path.child("metadata"), errors);
-    let path = path.child("spec");
-    match &template.spec {
-        Some(spec) => pod::spec(spec, &path, true, errors),
-        None => errors.push(FieldError::required(&path.child("containers"), "")),
-    }
+    let metadata = template.metadata.as_ref();
+    meta::template_metadata(metadata, path, errors);
+    let Some(spec) = &template.spec else {
+        return errors.push(FieldError::required(&path.child("spec.containers"), ""));
+    };
+    let annotations = metadata.and_then(|it| it.annotations.as_ref());
+    pod::annotations::rules(annotations, spec, &path.child("annotations"), errors);
+    pod::spec(spec, &path.child("spec"), true, errors);
 }

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, RollingUpdateDaemonSet};
-use pintle_kube_types::defaults::{default, spec_with_template, str_of};
+use pintle_kube_types::defaults::{default, default_absent, spec_with_template, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::immutable;
 use pintle_kube_types::validation::workload::{
@@ -41,8 +41,8 @@ impl Strategy for DaemonSets {
         default(strategy, "type", "RollingUpdate");
         if str_of(strategy, "type") == "RollingUpdate" {
             let rolling = object_entry(strategy, "rollingUpdate");
-            default(rolling, "maxUnavailable", 1);
-            default(rolling, "maxSurge", 0);
+            default_absent(rolling, "maxUnavailable", 1);
+            default_absent(rolling, "maxSurge", 0);
         }
     }
 
@@ -55,6 +55,7 @@ impl Strategy for DaemonSets {
             }
             Change::Create => {}
         }
+        check_selector("daemonset", new, errors);
         if let Some(spec) = decode::<DaemonSet>(new, errors).and_then(|set| set.spec) {
             validate_spec(spec, errors);
         }
@@ -94,14 +95,7 @@ fn template_generation(set: &Object) -> i64 {
 
 fn validate_spec(spec: DaemonSetSpec, errors: &mut ErrorList) {
     let path = Path::new("spec");
-    check_selector("daemonset", &spec.selector, &path.child("selector"), errors);
-    template(
-        "DaemonSet",
-        &spec.template,
-        &spec.selector,
-        &path.child("template"),
-        errors,
-    );
+    template("DaemonSet", &spec.template, &path.child("template"), errors);
     optional(errors, &path, "minReadySeconds", spec.min_ready_seconds);
     let strategy = spec.update_strategy.unwrap_or_default();
     match strategy.type_.as_deref() {

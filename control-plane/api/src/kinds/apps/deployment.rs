@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::{
     Deployment, DeploymentSpec, DeploymentStatus, DeploymentStrategy,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pintle_kube_types::defaults::{default, spec_with_template, str_of};
+use pintle_kube_types::defaults::{default, default_absent, spec_with_template, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::workload::{
     at_most, at_most_all, check_selector, int_or_percent, is_nothing, optional, template,
@@ -39,14 +39,17 @@ impl Strategy for Deployments {
         default(strategy, "type", "RollingUpdate");
         if str_of(strategy, "type") == "RollingUpdate" {
             let rolling = object_entry(strategy, "rollingUpdate");
-            default(rolling, "maxUnavailable", "25%");
-            default(rolling, "maxSurge", "25%");
+            default_absent(rolling, "maxUnavailable", "25%");
+            default_absent(rolling, "maxSurge", "25%");
         }
         default(spec, "revisionHistoryLimit", 10);
         default(spec, "progressDeadlineSeconds", 600);
     }
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        if !matches!(change, Change::Status(_)) {
+            check_selector("deployment", new, errors);
+        }
         RULES.validate(new, change, errors);
     }
 
@@ -100,16 +103,9 @@ const RULES: Rules<Deployment> = Rules {
 fn deployment_spec(spec: &DeploymentSpec, errors: &mut ErrorList) {
     let path = Path::new("spec");
     optional(errors, &path, "replicas", spec.replicas);
-    check_selector(
-        "deployment",
-        &spec.selector,
-        &path.child("selector"),
-        errors,
-    );
     template(
         "ReplicaSet",
         &spec.template,
-        &spec.selector,
         &path.child("template"),
         errors,
     );
@@ -194,6 +190,7 @@ fn deployment_status(
         ("readyReplicas", status.ready_replicas),
         ("availableReplicas", status.available_replicas),
         ("unavailableReplicas", status.unavailable_replicas),
+        ("terminatingReplicas", status.terminating_replicas),
         ("collisionCount", status.collision_count),
     ] {
         optional(errors, &path, field, value);

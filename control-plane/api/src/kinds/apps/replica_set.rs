@@ -32,6 +32,9 @@ impl Strategy for ReplicaSetStrategy {
     }
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        if !matches!(change, Change::Status(_)) {
+            check_selector("deployment", new, errors);
+        }
         RULES.validate(new, change, errors);
     }
 
@@ -65,30 +68,12 @@ const RULES: Rules<ReplicaSet> = Rules {
 };
 
 fn replica_set(set: &ReplicaSet, errors: &mut ErrorList) {
-    let Some(spec) = &set.spec else {
-        errors.push(FieldError::required(
-            &Path::new("spec").child("selector"),
-            "",
-        ));
-        return;
-    };
+    let Some(spec) = &set.spec else { return };
     let path = Path::new("spec");
     optional(errors, &path, "replicas", spec.replicas);
     optional(errors, &path, "minReadySeconds", spec.min_ready_seconds);
-    check_selector(
-        "deployment",
-        &spec.selector,
-        &path.child("selector"),
-        errors,
-    );
     match &spec.template {
-        Some(pods) => template(
-            "ReplicaSet",
-            pods,
-            &spec.selector,
-            &path.child("template"),
-            errors,
-        ),
+        Some(pods) => template("ReplicaSet", pods, &path.child("template"), errors),
         None => errors.push(FieldError::required(&path.child("template"), "")),
     }
 }
@@ -99,6 +84,12 @@ fn replica_set_status(status: &ReplicaSetStatus, errors: &mut ErrorList) {
         not_negative(errors, &path.child("observedGeneration"), generation);
     }
     not_negative(errors, &path.child("replicas"), status.replicas.into());
+    optional(
+        errors,
+        &path,
+        "terminatingReplicas",
+        status.terminating_replicas,
+    );
     for (field, value) in [
         ("fullyLabeledReplicas", status.fully_labeled_replicas),
         ("readyReplicas", status.ready_replicas),

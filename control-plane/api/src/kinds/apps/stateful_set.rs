@@ -62,6 +62,7 @@ impl Strategy for StatefulSets {
         if let Change::Status(old) = change {
             return counts::validate(new, old, BOUNDS, errors);
         }
+        check_selector("statefulset", new, errors);
         if let Some(spec) = decode::<StatefulSet>(new, errors).and_then(|set| set.spec) {
             validate_spec(spec, errors);
         }
@@ -159,12 +160,6 @@ fn validate_spec(mut spec: StatefulSetSpec, errors: &mut ErrorList) {
             names::dns1123_label(service),
         );
     }
-    check_selector(
-        "statefulset",
-        &spec.selector,
-        &path.child("selector"),
-        errors,
-    );
     if let Some(pod) = &mut spec.template.spec {
         // The controller overwrites both.
         (pod.hostname, pod.subdomain) = (None, None);
@@ -172,7 +167,6 @@ fn validate_spec(mut spec: StatefulSetSpec, errors: &mut ErrorList) {
     template(
         "StatefulSet",
         &spec.template,
-        &spec.selector,
         &path.child("template"),
         errors,
     );

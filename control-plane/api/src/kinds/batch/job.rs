@@ -177,6 +177,7 @@ fn selector(spec: &JobSpec, generated: [(String, String); 4], errors: &mut Error
         .as_ref()
         .and_then(|meta| meta.labels.as_ref());
     let parsed = LabelSelector::from_typed(spec.selector.as_ref());
+    let mut is_valid = true;
     if let Some(selector) = &spec.selector {
         if spec.manual_selector != Some(true) {
             for (key, expected) in &generated {
@@ -201,11 +202,13 @@ fn selector(spec: &JobSpec, generated: [(String, String); 4], errors: &mut Error
                 ));
             }
         }
+        let before = errors.len();
         meta::label_selector(selector, &path, errors);
+        is_valid = errors.len() == before;
     } else {
         errors.push(FieldError::required(&path, ""));
     }
-    if parsed.is_ok_and(|parsed| !parsed.matches_labels(labels)) {
+    if is_valid && parsed.is_ok_and(|parsed| !parsed.matches_labels(labels)) {
         errors.push(FieldError::invalid(
             &labels_path,
             labels,

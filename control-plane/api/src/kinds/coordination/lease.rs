@@ -1,6 +1,7 @@
 //! The Lease kind.
 
 use k8s_openapi::api::coordination::v1::Lease;
+use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::validation::not_negative;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
 use serde_json::{Map, Value};
@@ -19,7 +20,13 @@ pub(crate) fn resource() -> Resource {
 struct LeaseStrategy;
 
 impl Strategy for LeaseStrategy {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        // Dropped as in Kubernetes, where coordinated leader election is off by default.
+        if let Some(spec) = object_at(root, "spec") {
+            spec.remove("strategy");
+            spec.remove("preferredHolder");
+        }
+    }
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         RULES.validate(new, change, errors);

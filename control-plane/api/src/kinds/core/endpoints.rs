@@ -2,8 +2,9 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Endpoints;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_types::defaults::{default, each};
-use pintle_kube_types::validation::{invalid_each, ip_address, one_of};
+use pintle_kube_types::validation::{endpoint_ip, invalid_each, ip_address, one_of};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
@@ -42,7 +43,17 @@ const RULES: Rules<Endpoints> = Rules {
     status: |_, _, _| {},
 };
 
+/// The rule for the addresses of an Endpoints or EndpointSlice. Only the API server's own may be loopback
+/// addresses, because it listens there by default.
+pub(crate) fn address_rule(metadata: &ObjectMeta) -> fn(&str) -> Vec<String> {
+    match (metadata.namespace.as_deref(), metadata.name.as_deref()) {
+        (Some("default"), Some("kubernetes")) => ip_address,
+        _ => endpoint_ip,
+    }
+}
+
 fn endpoints(endpoints: &Endpoints, errors: &mut ErrorList) {
+    let address_rule = address_rule(&endpoints.metadata);
     for (i, subset) in endpoints.subsets.iter().flatten().enumerate() {
         let path = Path::new("subsets").index(i);
         let ready = subset.addresses.as_deref().unwrap_or_default();
@@ -60,8 +71,12 @@ fn endpoints(endpoints: &Endpoints, errors: &mut ErrorList) {
                     errors,
                     &path.child("ip"),
                     &address.ip,
-                    ip_address(&address.ip),
+                    address_rule(&address.ip),
                 );
+                if let Some(node) = &address.node_name {
+                    let messages = names::dns1123_subdomain(node);
+                    invalid_each(errors, &path.child("nodeName"), node, messages);
+                }
                 if let Some(host) = address.hostname.as_deref().filter(|h| !h.is_empty()) {
                     let messages = names::dns1123_label(host);
                     invalid_each(errors, &path.child("hostname"), host, messages);
@@ -93,6 +108,10 @@ fn endpoints(endpoints: &Endpoints, errors: &mut ErrorList) {
                 port.protocol.as_deref(),
                 PROTOCOLS,
             );
+            if let Some(protocol) = &port.app_protocol {
+                let messages = names::qualified_name(protocol);
+                invalid_each(errors, &path.child("appProtocol"), protocol, messages);
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The Namespace kind.
 
 use k8s_openapi::api::core::v1::Namespace;
-use pintle_kube_types::defaults::{object_at, str_of};
+use pintle_kube_types::defaults::{default, object_at, str_of};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::validation::{invalid_each, meta};
@@ -32,6 +32,7 @@ struct NamespaceStrategy;
 
 impl Strategy for NamespaceStrategy {
     fn defaults(&self, root: &mut Map<String, Value>) {
+        default(object_entry(root, "status"), "phase", "Active");
         let Some(metadata) = object_at(root, "metadata") else {
             return;
         };
@@ -111,7 +112,7 @@ const RULES: Rules<Namespace> = Rules {
             .and_then(|s| s.phase.as_deref())
             .unwrap_or("");
         let path = Path::new("status").child("Phase");
-        if !deleting && phase == "Terminating" {
+        if !deleting && phase != "Active" {
             errors.push(FieldError::invalid(
                 &path,
                 phase,

@@ -5,9 +5,13 @@ use async_trait::async_trait;
 use axum::body::Body;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
-use pintle_kube_types::defaults::object_at;
-use pintle_kube_types::validation::{NOT_NEGATIVE, cidr, invalid_each, one_of_or_none};
-use pintle_kube_types::{ErrorList, FieldError, Object, Path, Quantity, Status, names};
+use pintle_kube_types::defaults::{align_list, object_at};
+use pintle_kube_types::validation::{
+    cidr, invalid_each, is_one_per_family, one_of_or_none, resource_names,
+};
+use pintle_kube_types::{
+    ErrorList, FieldError, Object, Path, Quantity, Status, names, resource_list,
+};
 use serde_json::{Map, Value};
 
 use crate::registry::strategy::{Change, Rules, Strategy};
@@ -33,11 +37,24 @@ struct NodeStrategy;
 
 impl Strategy for NodeStrategy {
     fn defaults(&self, root: &mut Map<String, Value>) {
-        if let Some(status) = object_at(root, "status")
-            && status.get("allocatable").is_none_or(Value::is_null)
+        if let Some(spec) = object_at(root, "spec") {
+            align_list(spec, ["podCIDR", "podCIDRs"], "", |cidr| cidr.into());
+            // Dynamic kubelet configuration is gone from Kubernetes.
+            spec.remove("configSource");
+        }
+        let Some(status) = object_at(root, "status") else {
+            return;
+        };
+        status.remove("config");
+        if status.get("allocatable").is_none_or(Value::is_null)
             && let Some(capacity) = status.get("capacity").filter(|c| !c.is_null()).cloned()
         {
             status.insert("allocatable".to_owned(), capacity);
+        }
+        for field in ["capacity", "allocatable"] {
+            if let Some(list) = status.get_mut(field) {
+                resource_list::round_up(list);
+            }
         }
     }
 
@@ -75,35 +92,57 @@ const RULES: Rules<Node> = Rules {
         node_update(new, old, errors);
     },
     status: |new, _, errors| {
-        let capacity = new
-            .status
-            .iter()
-            .flat_map(|s| [("capacity", &s.capacity), ("allocatable", &s.allocatable)]);
-        for (field, list) in capacity {
-            for (name, quantity) in list.iter().flatten() {
-                let path = Path::new("status").child(field).key(name);
-                invalid_each(errors, &path, name, names::qualified_name(name));
-                if Quantity::try_from(quantity).is_ok_and(|q| q.is_negative()) {
-                    errors.push(FieldError::invalid(&path, quantity, NOT_NEGATIVE));
-                }
+        node_resources(new, errors);
+        let addresses = new.status.as_ref().and_then(|it| it.addresses.as_deref());
+        let addresses = addresses.unwrap_or_default();
+        for (i, address) in addresses.iter().enumerate() {
+            if addresses[..i].contains(address) {
+                let path = Path::new("status.addresses").index(i);
+                errors.push(FieldError::duplicate(&path, &address.address));
             }
         }
     },
 };
 
+fn node_resources(node: &Node, errors: &mut ErrorList) {
+    let Some(status) = &node.status else { return };
+    for (field, list) in [
+        ("capacity", &status.capacity),
+        ("allocatable", &status.allocatable),
+    ] {
+        for (name, text) in list.iter().flatten() {
+            let path = Path::new("status").child(field).child(name);
+            resource_names::quantity(
+                name,
+                Quantity::try_from(text).unwrap_or_default(),
+                &path,
+                errors,
+            );
+        }
+    }
+}
+
 fn node(node: &Node, errors: &mut ErrorList) {
+    node_resources(node, errors);
     let Some(spec) = &node.spec else { return };
     let path = Path::new("spec");
     taints(
         spec.taints.as_deref().unwrap_or_default(),
-        &path.child("taints"),
+        // Kubernetes reports them under this path.
+        &Path::new("metadata.taints"),
         errors,
     );
     let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
     for (i, range) in cidrs.iter().enumerate() {
         invalid_each(errors, &path.child("podCIDRs").index(i), range, cidr(range));
+        if cidrs[..i].contains(range) {
+            errors.push(FieldError::duplicate(
+                &path.child("podCIDRs").index(i),
+                range,
+            ));
+        }
     }
-    if cidrs.len() > 2 {
+    if !is_one_per_family(cidrs) {
         errors.push(FieldError::invalid(
             &path.child("podCIDRs"),
             cidrs,
@@ -163,6 +202,12 @@ fn node_update(new: &Node, old: &Node, errors: &mut ErrorList) {
         errors.push(FieldError::forbidden(
             &path.child("podCIDRs"),
             "node updates may not change podCIDR except from \"\" to valid",
+        ));
+    }
+    if new.external_id != old.external_id {
+        errors.push(FieldError::forbidden(
+            &path.child("externalID"),
+            "may not be updated",
         ));
     }
     if set(&old.provider_id) && new.provider_id != old.provider_id {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Binding, Pod};
 use k8s_openapi::api::policy::v1::Eviction;
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::schema::KindSchema;
-use pintle_kube_types::validation::pod::spec;
+use pintle_kube_types::validation::pod::{annotations, spec};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
 use serde_json::{Map, Value, json};
 
@@ -19,7 +19,9 @@ use crate::stream;
 pub(crate) mod binding;
 mod budget;
 mod eviction;
+mod prepare;
 pub(crate) mod status;
+mod status_rules;
 mod table;
 mod update;
 
@@ -88,8 +90,9 @@ impl Strategy for PodStrategy {
         warnings::pod("spec", object.get_path(&["spec"]))
     }
 
-    fn prepare_create(&self, object: &mut Object, _: Caller<'_>) {
-        status::prepare_create(object);
+    fn prepare_create(&self, object: &mut Object, caller: Caller<'_>) {
+        prepare::create(object);
+        status::prepare_create(object, caller.now);
     }
 
     fn reset_by_subresources(&self) -> &'static [&'static [&'static str]] {
@@ -142,6 +145,7 @@ const RULES: Rules<Pod> = Rules {
         let path = Path::new("spec");
         match &new.spec {
             Some(pod) => {
+                annotation_rules(new, errors);
                 spec(pod, &path, false, errors);
                 if pod
                     .ephemeral_containers
@@ -166,9 +170,18 @@ const RULES: Rules<Pod> = Rules {
         }
     },
     update: |new, old, errors| {
+        annotation_rules(new, errors);
+        update::app_armor_annotations(&new.metadata, &old.metadata, errors);
         if let (Some(new), Some(old)) = (&new.spec, &old.spec) {
             update::pod_update(new, old, errors);
         }
     },
-    status: |new, old, errors| update::status_update(new, old, errors),
+    status: status_rules::validate,
 };
+
+fn annotation_rules(pod: &Pod, errors: &mut ErrorList) {
+    if let Some(spec) = &pod.spec {
+        let path = Path::new("metadata.annotations");
+        annotations::rules(pod.metadata.annotations.as_ref(), spec, &path, errors);
+    }
+}

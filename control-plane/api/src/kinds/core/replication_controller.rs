@@ -2,7 +2,6 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ReplicationController;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_kube_types::defaults::{default, object_at, pod};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::workload::{optional, template};
@@ -93,13 +92,7 @@ impl Strategy for ReplicationControllers {
                 "`selector` does not match template `labels`",
             ));
         }
-        template(
-            "ReplicationController",
-            pods,
-            &LabelSelector::default(),
-            &path,
-            errors,
-        );
+        template("ReplicationController", pods, &path, errors);
     }
 
     fn warnings(&self, object: &Object) -> Vec<String> {

@@ -2,7 +2,9 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
-use pintle_kube_types::defaults::{default, each, is_unset, is_zero, object_at, str_of};
+use pintle_kube_types::defaults::{
+    default, default_absent, each, is_unset, is_zero, object_at, str_of,
+};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::meta;
 use pintle_kube_types::{ErrorList, Object, Status, names};
@@ -55,11 +57,11 @@ impl Strategy for ServiceStrategy {
             }
         }
         let kind = str_of(spec, "type").to_owned();
-        if kind == "NodePort" || kind == "LoadBalancer" {
+        if is_external(spec) {
             default(spec, "externalTrafficPolicy", "Cluster");
         }
         if kind == "NodePort" || kind == "LoadBalancer" || kind == "ClusterIP" {
-            default(spec, "internalTrafficPolicy", "Cluster");
+            default_absent(spec, "internalTrafficPolicy", "Cluster");
         }
         if kind == "LoadBalancer" {
             default(spec, "allocateLoadBalancerNodePorts", true);
@@ -68,7 +70,7 @@ impl Strategy for ServiceStrategy {
             {
                 for ingress in each(balancer, "ingress") {
                     if !is_unset(ingress, "ip") {
-                        default(ingress, "ipMode", "VIP");
+                        default_absent(ingress, "ipMode", "VIP");
                     }
                 }
             }
@@ -80,7 +82,7 @@ impl Strategy for ServiceStrategy {
     }
 
     fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
-        meta::name_or_prefix(names::dns1035_label, name, prefix)
+        meta::name_or_prefix(names::dns1123_label, name, prefix)
     }
 
     fn warnings(&self, object: &Object) -> Vec<String> {
@@ -107,6 +109,14 @@ impl Strategy for ServiceStrategy {
 
     fn release(&self, object: &Object) -> Effects {
         allocation::release(object)
+    }
+}
+
+/// Whether clients outside the cluster can reach a Service with this spec.
+fn is_external(spec: &Map<String, Value>) -> bool {
+    match str_of(spec, "type") {
+        "NodePort" | "LoadBalancer" => true,
+        kind => kind == "ClusterIP" && spec.contains_key("externalIPs"),
     }
 }
 

@@ -2,9 +2,12 @@
 
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::ServiceAccount;
+use pintle_kube_types::defaults::each;
 use pintle_kube_types::schema::KindSchema;
+use pintle_kube_types::{ErrorList, Object};
+use serde_json::{Map, Value};
 
-use crate::registry::strategy::Plain;
+use crate::registry::strategy::{Change, Strategy};
 use crate::registry::{Resource, Subresource};
 use crate::table::format::{age, name, object_list};
 use crate::table::{AGE, NAME, Printer, column, no_conditions};
@@ -12,7 +15,7 @@ use crate::table::{AGE, NAME, Printer, column, no_conditions};
 mod token;
 
 pub(crate) fn resource() -> Resource {
-    Resource::of::<ServiceAccount>(Plain, &TABLE)
+    Resource::of::<ServiceAccount>(ServiceAccounts, &TABLE)
         .short_name("sa")
         .returns_deleted()
         .with(Subresource::create(
@@ -20,6 +23,19 @@ pub(crate) fn resource() -> Resource {
             KindSchema::of::<TokenRequest>(),
             token::Token,
         ))
+}
+
+struct ServiceAccounts;
+
+impl Strategy for ServiceAccounts {
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        // A reference cannot leave the account's namespace.
+        for secret in each(root, "secrets") {
+            secret.retain(|field, _| field == "name");
+        }
+    }
+
+    fn validate(&self, _: &Object, _: Change<'_>, _: &mut ErrorList) {}
 }
 
 static TABLE: Printer = Printer {

@@ -1,12 +1,13 @@
 //! The EndpointSlice kind.
 
 use jiff::Timestamp;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use pintle_kube_types::defaults::{default, each};
-use pintle_kube_types::validation::{immutable, invalid_each, one_of};
+use k8s_openapi::api::discovery::v1::{EndpointHints, EndpointSlice};
+use pintle_kube_types::defaults::{default_absent, each};
+use pintle_kube_types::validation::{immutable, invalid_each, one_of, one_of_if_set};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
+use crate::kinds::core::endpoints::address_rule;
 use crate::kinds::core::service::validation::PROTOCOLS;
 use crate::registry::Resource;
 use crate::registry::strategy::{Change, Rules, Strategy};
@@ -22,10 +23,12 @@ struct EndpointSliceStrategy;
 impl Strategy for EndpointSliceStrategy {
     fn defaults(&self, root: &mut Map<String, Value>) {
         for port in each(root, "ports") {
-            if port.get("name").is_none_or(Value::is_null) {
-                port.insert("name".to_owned(), "".into());
-            }
-            default(port, "protocol", "TCP");
+            default_absent(port, "name", "");
+            default_absent(port, "protocol", "TCP");
+        }
+        // Only v1beta1 could write it.
+        for endpoint in each(root, "endpoints") {
+            endpoint.remove("deprecatedTopology");
         }
     }
 
@@ -85,8 +88,23 @@ fn endpoint_slice(slice: &EndpointSlice, errors: &mut ErrorList) {
             ));
         }
         for (j, address) in endpoint.addresses.iter().enumerate() {
-            let messages = slice_address(&slice.address_type, address);
+            let family = slice.address_type.as_str();
+            let messages = match family {
+                "IPv4" | "IPv6" => address_rule(&slice.metadata)(address),
+                "FQDN" => names::dns1123_subdomain(address),
+                _ => continue,
+            };
+            if messages.is_empty()
+                && family != "FQDN"
+                && address.contains(':') != (family == "IPv6")
+            {
+                let detail = format!("must be an {family} address");
+                errors.push(FieldError::invalid(&addresses, address, detail));
+            }
             invalid_each(errors, &addresses.index(j), address, messages);
+        }
+        if let Some(given) = &endpoint.hints {
+            hints(given, &path.child("hints"), errors);
         }
         if let Some(node) = &endpoint.node_name {
             let messages = names::dns1123_subdomain(node);
@@ -120,7 +138,11 @@ fn endpoint_slice(slice: &EndpointSlice, errors: &mut ErrorList) {
         {
             errors.push(FieldError::duplicate(&path.child("name"), name));
         }
-        one_of(
+        if let Some(protocol) = &port.app_protocol {
+            let messages = names::qualified_name(protocol);
+            invalid_each(errors, &path.child("appProtocol"), protocol, messages);
+        }
+        one_of_if_set(
             errors,
             &path.child("protocol"),
             port.protocol.as_deref(),
@@ -137,17 +159,24 @@ fn endpoint_slice(slice: &EndpointSlice, errors: &mut ErrorList) {
     }
 }
 
-fn slice_address(family: &str, address: &str) -> Vec<String> {
-    match family {
-        "IPv4" if address.parse::<std::net::Ipv4Addr>().is_err() => {
-            vec!["must be a valid IPv4 address".to_owned()]
+fn hints(hints: &EndpointHints, path: &Path, errors: &mut ErrorList) {
+    let mut check = |field: &str, list: Vec<&String>, rule: fn(&str) -> Vec<String>| {
+        let path = path.child(field);
+        if list.len() > 8 {
+            return errors.push(FieldError::too_many(&path, list.len(), 8));
         }
-        "IPv6" if address.parse::<std::net::Ipv6Addr>().is_err() => {
-            vec!["must be a valid IPv6 address".to_owned()]
+        for (i, name) in list.iter().enumerate() {
+            let path = path.index(i).child("name");
+            if list[..i].contains(name) {
+                errors.push(FieldError::duplicate(&path, name));
+            }
+            invalid_each(errors, &path, name, rule(name));
         }
-        "FQDN" => names::dns1123_subdomain(address),
-        _ => Vec::new(),
-    }
+    };
+    let zones = hints.for_zones.iter().flatten().map(|it| &it.name);
+    check("forZones", zones.collect(), names::label_value);
+    let nodes = hints.for_nodes.iter().flatten().map(|it| &it.name);
+    check("forNodes", nodes.collect(), names::dns1123_subdomain);
 }
 
 static TABLE: Printer = Printer {

@@ -89,7 +89,7 @@ impl Strategy for IpAddressStrategy {
         let path = Path::new("spec.parentRef");
         let parent = new.pointer("/spec/parentRef");
         if let Change::Update(old) = change {
-            return immutable(errors, &path, &parent, &old.pointer("/spec/parentRef"));
+            immutable(errors, &path, &parent, &old.pointer("/spec/parentRef"));
         }
         let Some(parent) = parent else {
             return errors.push(FieldError::required(&path, ""));

@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pintle_kube_types::defaults::{default, each};
+use pintle_kube_types::defaults::{default_absent, each};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{invalid_each, meta, port_number_or_name};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
@@ -34,7 +34,7 @@ impl Strategy for NetworkPolicyStrategy {
         for direction in ["ingress", "egress"] {
             for rule in each(spec, direction) {
                 for port in each(rule, "ports") {
-                    default(port, "protocol", "TCP");
+                    default_absent(port, "protocol", "TCP");
                 }
             }
         }

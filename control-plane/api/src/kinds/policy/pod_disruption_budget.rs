@@ -5,7 +5,7 @@ use k8s_openapi::api::policy::v1::{
     PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus,
 };
 use pintle_kube_types::validation::{meta, not_negative, workload};
-use pintle_kube_types::{ErrorList, FieldError, Object, Path};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
 use crate::registry::Resource;
@@ -28,6 +28,10 @@ impl Strategy for PodDisruptionBudgetStrategy {
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         RULES.validate(new, change, errors);
+    }
+
+    fn validate_name(&self, name: &str, _: bool) -> Vec<String> {
+        names::path_segment(name)
     }
 
     fn prepare_create(&self, object: &mut Object, _: Caller<'_>) {

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, Role};
 use pintle_kube_types::validation::meta;
-use pintle_kube_types::{ErrorList, FieldError, LabelSelector, Object, Path, names};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
 use crate::auth::rbac::rule::Rule;
@@ -44,9 +44,9 @@ impl Strategy for RoleStrategy {
                 errors.push(FieldError::required(&path, why));
             }
             for (index, selector) in selectors.iter().enumerate() {
-                let path = path.index(index);
+                let (path, before) = (path.index(index), errors.len());
                 meta::label_selector(selector, &path, errors);
-                if LabelSelector::from_typed(Some(selector)).is_err() {
+                if errors.len() > before {
                     errors.push(FieldError::invalid(
                         &path,
                         Value::Null,

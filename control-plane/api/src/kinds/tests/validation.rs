@@ -154,7 +154,10 @@ fn deployments() {
     );
     assert_eq!(
         deployment_with(&json!({"spec": {"selector": null}})),
-        ["spec.selector: Required value"]
+        [
+            "spec.selector: Required value",
+            "spec.template.metadata.labels: Invalid value: {\"app\":\"web\"}: `selector` does not match template `labels`"
+        ]
     );
     assert_eq!(
         deployment_with(&json!({"spec": {"progressDeadlineSeconds": 5, "minReadySeconds": 5}})),
@@ -326,7 +329,7 @@ fn services() {
             "spec.type: Unsupported value: \"Nonsense\": supported values: \"ClusterIP\", \"ExternalName\", \"LoadBalancer\", \"NodePort\""
         ]
     );
-    let ranges = json!(["10.0.0.0/8", " 192.0.2.9/24 ", "192.0.2.1", "192.0.2.0/33"]);
+    let ranges = json!(["10.0.0.0/8", " 192.0.2.0/24 ", "192.0.2.1", "192.0.2.0/33"]);
     assert_eq!(
         service_with(
             json!({"type": "LoadBalancer", "ports": [{"port": 80}], "loadBalancerSourceRanges": ranges})
@@ -411,7 +414,7 @@ fn slices_leases_and_events() {
     assert_eq!(
         texts(&validate_create(&slice, &value)),
         [
-            "endpoints[0].addresses[0]: Invalid value: \"x\": must be a valid IPv4 address",
+            "endpoints[0].addresses[0]: Invalid value: \"x\": must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
             "endpoints[1].addresses: Required value: must contain at least 1 address",
         ]
     );

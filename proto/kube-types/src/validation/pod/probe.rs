@@ -64,7 +64,8 @@ pub(super) fn probe(
                 seconds,
                 "must not be set for readinessProbes",
             ));
-        } else if seconds <= 0 {
+        }
+        if seconds <= 0 {
             errors.push(FieldError::invalid(
                 &path,
                 seconds,
@@ -152,7 +153,7 @@ fn handler(handler: &Handler<'_>, grace: Option<i64>, path: &Path, errors: &mut 
                 &path.child("sleep"),
                 sleep.seconds,
                 format!(
-                    "must be non-negative and less than terminationGracePeriodSeconds ({most}). Enable AllowPodLifecycleSleepActionZeroValue feature gate for zero sleep."
+                    "must be non-negative and less than terminationGracePeriodSeconds ({most})"
                 ),
             ));
         }
@@ -174,7 +175,7 @@ fn http_get(get: &HTTPGetAction, path: &Path, errors: &mut ErrorList) {
         &["HTTP", "HTTPS"],
     );
     for header in get.http_headers.iter().flatten() {
-        let token = |b: u8| b.is_ascii_alphanumeric() || b"-_".contains(&b);
+        let token = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
         if header.name.is_empty() || !header.name.bytes().all(token) {
             errors.push(FieldError::invalid(
                 &path.child("httpHeaders"),

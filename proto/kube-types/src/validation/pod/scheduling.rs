@@ -5,10 +5,11 @@
 use k8s_openapi::api::core::v1::{
     Affinity, NodeSelectorTerm, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use crate::field::{ErrorList, FieldError, Path};
 use crate::names;
-use crate::validation::{invalid_each, meta, one_of_or_none};
+use crate::validation::{invalid_each, meta, one_of, one_of_if_set, one_of_or_none};
 
 /// All rules of scheduling.
 pub(super) fn rules(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
@@ -41,12 +42,14 @@ pub(super) fn rules(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::duplicate(&path, &gate.name));
         }
     }
-    one_of_or_none(
-        errors,
-        &path.child("preemptionPolicy"),
-        spec.preemption_policy.as_deref(),
-        &["Never", "PreemptLowerPriority"],
-    );
+    if let Some(policy) = &spec.preemption_policy {
+        one_of(
+            errors,
+            &path.child("preemptionPolicy"),
+            Some(policy),
+            &["PreemptLowerPriority", "Never"],
+        );
+    }
 }
 
 fn affinity(affinity: &Affinity, path: &Path, errors: &mut ErrorList) {
@@ -63,7 +66,15 @@ fn affinity(affinity: &Affinity, path: &Path, errors: &mut ErrorList) {
                 ));
             }
             for (i, term) in required.node_selector_terms.iter().enumerate() {
-                node_term(term, &path.index(i), errors);
+                let path = path.index(i);
+                node_term(term, &path, errors);
+                // Only a required term is limited to valid label values.
+                for (j, requirement) in term.match_expressions.iter().flatten().enumerate() {
+                    let path = path.child("matchExpressions").index(j).child("values");
+                    for (k, value) in requirement.values.iter().flatten().enumerate() {
+                        invalid_each(errors, &path.index(k), value, names::label_value(value));
+                    }
+                }
             }
         }
         let preferred = node
@@ -169,7 +180,16 @@ pub fn node_term(term: &NodeSelectorTerm, path: &Path, errors: &mut ErrorList) {
     }
     for (i, requirement) in term.match_fields.iter().flatten().enumerate() {
         let path = path.child("matchFields").index(i);
-        if requirement.key != "metadata.name" {
+        if requirement.key == "metadata.name" {
+            for (j, name) in requirement.values.iter().flatten().enumerate() {
+                invalid_each(
+                    errors,
+                    &path.child("values").index(j),
+                    name,
+                    names::dns1123_subdomain(name),
+                );
+            }
+        } else {
             errors.push(FieldError::invalid(
                 &path.child("key"),
                 &requirement.key,
@@ -202,12 +222,65 @@ fn pod_term(term: &PodAffinityTerm, path: &Path, errors: &mut ErrorList) {
         let messages = names::dns1123_label(namespace);
         invalid_each(errors, &path.child("namespace"), namespace, messages);
     }
-    let path = path.child("topologyKey");
-    if term.topology_key.is_empty() {
+    let selector = term.label_selector.as_ref();
+    let matching = term.match_label_keys.as_deref().unwrap_or_default();
+    let mismatching = term.mismatch_label_keys.as_deref().unwrap_or_default();
+    match_label_keys(matching, selector, path, errors);
+    label_keys(
+        mismatching,
+        selector,
+        &path.child("mismatchLabelKeys"),
+        errors,
+    );
+    for (i, key) in matching.iter().enumerate() {
+        if mismatching.contains(key) {
+            let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
+            errors.push(FieldError::invalid(
+                &path.child("matchLabelKeys").index(i),
+                key,
+                detail,
+            ));
+        }
+    }
+    let (key, path) = (&term.topology_key, path.child("topologyKey"));
+    if key.is_empty() {
         errors.push(FieldError::required(&path, "can not be empty"));
-    } else {
-        let messages = names::qualified_name(&term.topology_key);
-        invalid_each(errors, &path, &term.topology_key, messages);
+    }
+    invalid_each(errors, &path, key, names::qualified_name(key));
+}
+
+fn label_keys(
+    keys: &[String],
+    selector: Option<&LabelSelector>,
+    path: &Path,
+    errors: &mut ErrorList,
+) {
+    if selector.is_none() && !keys.is_empty() {
+        let detail = "must not be specified when labelSelector is not set";
+        return errors.push(FieldError::forbidden(path, detail));
+    }
+    for (i, key) in keys.iter().enumerate() {
+        invalid_each(errors, &path.index(i), key, names::qualified_name(key));
+    }
+}
+
+/// A pod's keys have been merged into its selector by now, so a key may occur there once.
+fn match_label_keys(
+    keys: &[String],
+    selector: Option<&LabelSelector>,
+    path: &Path,
+    errors: &mut ErrorList,
+) {
+    label_keys(keys, selector, &path.child("matchLabelKeys"), errors);
+    let Some(selector) = selector else { return };
+    let labels = selector.match_labels.iter().flatten().map(|(key, _)| key);
+    let expressions = selector.match_expressions.iter().flatten();
+    let used: Vec<&String> = labels.chain(expressions.map(|it| &it.key)).collect();
+    for (i, key) in keys.iter().enumerate() {
+        if used.iter().filter(|it| **it == key).count() > 1 && !keys[i + 1..].contains(key) {
+            let detail = "exists in both matchLabelKeys and labelSelector";
+            errors.push(FieldError::invalid(&path.index(i), key, detail));
+        }
     }
 }
 
@@ -311,14 +384,14 @@ fn spread(constraints: &[TopologySpreadConstraint], path: &Path, errors: &mut Er
             ("nodeAffinityPolicy", &constraint.node_affinity_policy),
             ("nodeTaintsPolicy", &constraint.node_taints_policy),
         ] {
-            one_of_or_none(
+            one_of_if_set(
                 errors,
                 &path.child(field),
                 policy.as_deref(),
                 &["Honor", "Ignore"],
             );
         }
-        let duplicate = constraints.iter().take(i).any(|c| {
+        let duplicate = constraints.iter().skip(i + 1).any(|c| {
             c.topology_key == constraint.topology_key
                 && c.when_unsatisfiable == constraint.when_unsatisfiable
         });
@@ -331,6 +404,8 @@ fn spread(constraints: &[TopologySpreadConstraint], path: &Path, errors: &mut Er
                 ),
             ));
         }
+        let keys = constraint.match_label_keys.as_deref().unwrap_or_default();
+        match_label_keys(keys, constraint.label_selector.as_ref(), &path, errors);
         if let Some(selector) = &constraint.label_selector {
             meta::label_selector(selector, &path.child("labelSelector"), errors);
         }

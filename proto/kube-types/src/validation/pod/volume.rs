@@ -1,40 +1,50 @@
 //! Rules of a pod's volumes.
 
-use k8s_openapi::api::core::v1::{KeyToPath, Volume};
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{
+    CSIVolumeSource, DownwardAPIVolumeFile, KeyToPath, ProjectedVolumeSource, Volume,
+};
 use serde_json::Value;
 
-use super::VolumeNames;
+use super::{Volumes, env};
 use crate::field::{ErrorList, FieldError, Path};
 use crate::names;
 use crate::quantity::Quantity;
-use crate::validation::{invalid_each, one_of_or_none};
+use crate::validation::{invalid_each, one_of, one_of_or_none, required_name};
 
 const FILE_MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-/// Checks all volumes and gives their names.
-pub(super) fn volumes(volumes: &[Volume], path: &Path, errors: &mut ErrorList) -> VolumeNames {
-    let mut known = VolumeNames::new();
+/// Checks all volumes and returns the valid ones.
+pub(super) fn volumes<'a>(
+    volumes: &'a [Volume],
+    template: bool,
+    path: &Path,
+    errors: &mut ErrorList,
+) -> Volumes<'a> {
+    let mut valid = Volumes::new();
     for (i, volume) in volumes.iter().enumerate() {
-        let path = path.index(i);
-        let name_path = path.child("name");
-        if volume.name.is_empty() {
-            errors.push(FieldError::required(&name_path, ""));
-        } else {
-            let messages = names::dns1123_label(&volume.name);
-            let valid = messages.is_empty();
-            invalid_each(errors, &name_path, &volume.name, messages);
-            if valid && !known.insert(volume.name.clone()) {
-                errors.push(FieldError::duplicate(&name_path, &volume.name));
-            }
+        let (path, before) = (path.index(i), errors.len());
+        source(volume, template, &path, errors);
+        required_name(
+            errors,
+            &path.child("name"),
+            &volume.name,
+            names::dns1123_label,
+        );
+        if valid.contains_key(volume.name.as_str()) {
+            errors.push(FieldError::duplicate(&path.child("name"), &volume.name));
         }
-        source(volume, &path, errors);
+        if errors.len() == before {
+            valid.insert(&volume.name, volume);
+        }
     }
-    known
+    valid
 }
 
-fn source(volume: &Volume, path: &Path, errors: &mut ErrorList) {
+fn source(volume: &Volume, template: bool, path: &Path, errors: &mut ErrorList) {
     // The sources are fields beside the name; there must be exactly one.
-    let sources: Vec<String> = match serde_json::to_value(volume) {
+    let mut sources: Vec<String> = match serde_json::to_value(volume) {
         Ok(Value::Object(map)) => map
             .into_iter()
             .map(|(k, _)| k)
@@ -42,6 +52,8 @@ fn source(volume: &Volume, path: &Path, errors: &mut ErrorList) {
             .collect(),
         _ => Vec::new(),
     };
+    // Kubernetes looks at these first.
+    sources.sort_by_key(|name| (name != "emptyDir", name != "hostPath"));
     match sources.as_slice() {
         [] => errors.push(FieldError::required(path, "must specify a volume type")),
         [_] => {}
@@ -52,6 +64,7 @@ fn source(volume: &Volume, path: &Path, errors: &mut ErrorList) {
                     "may not specify more than 1 volume type",
                 ));
             }
+            return;
         }
     }
     if let Some(empty) = &volume.empty_dir
@@ -111,20 +124,8 @@ fn source(volume: &Volume, path: &Path, errors: &mut ErrorList) {
             &path.child("downwardAPI.defaultMode"),
             errors,
         );
-        for (i, file) in downward.items.iter().flatten().enumerate() {
-            let path = path.child("downwardAPI").index(i);
-            if file.path.is_empty() {
-                errors.push(FieldError::required(&path.child("path"), ""));
-            } else {
-                local_path(&file.path, &path.child("path"), errors);
-            }
-            mode(file.mode, &path.child("mode"), errors);
-            if file.field_ref.is_none() && file.resource_field_ref.is_none() {
-                errors.push(FieldError::required(
-                    &path,
-                    "one of fieldRef and resourceFieldRef is required",
-                ));
-            }
+        for file in downward.items.iter().flatten() {
+            downward_file(file, &path.child("downwardAPI"), errors);
         }
     }
     if let Some(claim) = &volume.persistent_volume_claim
@@ -142,7 +143,8 @@ fn source(volume: &Volume, path: &Path, errors: &mut ErrorList) {
         }
         if nfs.path.is_empty() {
             errors.push(FieldError::required(&path.child("path"), ""));
-        } else if !nfs.path.starts_with('/') {
+        }
+        if !nfs.path.starts_with('/') {
             errors.push(FieldError::invalid(
                 &path.child("path"),
                 &nfs.path,
@@ -150,41 +152,150 @@ fn source(volume: &Volume, path: &Path, errors: &mut ErrorList) {
             ));
         }
     }
-    if let Some(projected) = &volume.projected {
-        mode(
-            projected.default_mode,
-            &path.child("projected.defaultMode"),
+    if let Some(source) = &volume.projected {
+        projected(source, &path.child("projected"), errors);
+    }
+    if let Some(source) = &volume.csi {
+        csi(source, &path.child("csi"), errors);
+    }
+    if let Some(image) = &volume.image {
+        if !template && image.reference.is_none() {
+            errors.push(FieldError::required(&path.child("image.reference"), ""));
+        }
+        let policy = image.pull_policy.as_deref();
+        one_of(
+            errors,
+            &path.child("image.pullPolicy"),
+            policy,
+            &["Always", "IfNotPresent", "Never"],
+        );
+    }
+    let ephemeral = volume.ephemeral.as_ref();
+    if ephemeral.is_some_and(|it| it.volume_claim_template.is_none()) {
+        errors.push(FieldError::required(
+            &path.child("ephemeral.volumeClaimTemplate"),
+            "",
+        ));
+    }
+}
+
+fn csi(source: &CSIVolumeSource, path: &Path, errors: &mut ErrorList) {
+    let (driver, messages) = (
+        &source.driver,
+        names::dns1123_subdomain(&source.driver.to_lowercase()),
+    );
+    if driver.is_empty() {
+        errors.push(FieldError::required(&path.child("driver"), ""));
+    }
+    invalid_each(errors, &path.child("driver"), driver, messages);
+    if source.driver.len() > 63 {
+        errors.push(FieldError::too_long(&path.child("driver"), 63));
+    }
+    match source
+        .node_publish_secret_ref
+        .as_ref()
+        .map(|it| it.name.as_str())
+    {
+        None => {}
+        Some("") => errors.push(FieldError::required(
+            &path.child("nodePublishSecretRef.name"),
+            "",
+        )),
+        Some(name) => invalid_each(
+            errors,
+            &path.child("name"),
+            name,
+            names::dns1123_subdomain(name),
+        ),
+    }
+}
+
+fn downward_file(file: &DownwardAPIVolumeFile, path: &Path, errors: &mut ErrorList) {
+    file_path(&file.path, &path.child("path"), errors);
+    if let Some(selector) = &file.field_ref {
+        env::field_ref(
+            selector,
+            env::VOLUME_FIELDS,
+            &path.child("fieldRef"),
             errors,
         );
-        for (i, source) in projected.sources.iter().flatten().enumerate() {
-            let path = path.child("projected.sources").index(i);
-            if let Some(map) = &source.config_map {
-                let path = path.child("configMap");
-                if map.name.is_empty() {
-                    errors.push(FieldError::required(&path.child("name"), ""));
-                }
-                items(map.items.as_deref(), &path, errors);
+        if file.resource_field_ref.is_some() {
+            let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
+            errors.push(FieldError::invalid(path, "resource", detail));
+        }
+    } else if let Some(selector) = &file.resource_field_ref {
+        env::resource_field_ref(selector, true, &path.child("resourceFieldRef"), errors);
+    } else {
+        errors.push(FieldError::required(
+            path,
+            "one of fieldRef and resourceFieldRef is required",
+        ));
+    }
+    mode(file.mode, &path.child("mode"), errors);
+}
+
+fn projected(volume: &ProjectedVolumeSource, path: &Path, errors: &mut ErrorList) {
+    mode(volume.default_mode, &path.child("defaultMode"), errors);
+    let mut files = Vec::new();
+    for (i, source) in volume.sources.iter().flatten().enumerate() {
+        let own = path.child("sources").index(i);
+        let secret = source
+            .secret
+            .as_ref()
+            .map(|it| ("secret", &it.name, &it.items));
+        let map = source
+            .config_map
+            .as_ref()
+            .map(|it| ("configMap", &it.name, &it.items));
+        let mut count = 0;
+        for (field, name, keys) in secret.into_iter().chain(map) {
+            count += 1;
+            let path = own.child(field);
+            if name.is_empty() {
+                errors.push(FieldError::required(&path.child("name"), ""));
             }
-            if let Some(secret) = &source.secret {
-                let path = path.child("secret");
-                if secret.name.is_empty() {
-                    errors.push(FieldError::required(&path.child("name"), ""));
-                }
-                items(secret.items.as_deref(), &path, errors);
+            items(keys.as_deref(), &path, errors);
+            files.extend(keys.iter().flatten().map(|it| &it.path));
+        }
+        if let Some(downward) = &source.downward_api {
+            count += 1;
+            for file in downward.items.iter().flatten() {
+                downward_file(file, &own.child("downwardAPI"), errors);
+                files.push(&file.path);
             }
-            if let Some(token) = &source.service_account_token {
-                let path = path.child("serviceAccountToken");
-                if token.expiration_seconds.is_some_and(|s| s < 600) {
-                    errors.push(FieldError::invalid(
-                        &path.child("expirationSeconds"),
-                        token.expiration_seconds,
-                        "may not specify a duration less than 10 minutes",
-                    ));
-                }
-                if token.path.is_empty() {
-                    errors.push(FieldError::required(&path.child("path"), ""));
-                }
+        }
+        if let Some(token) = &source.service_account_token {
+            count += 1;
+            let seconds = token.expiration_seconds.unwrap_or(3600);
+            if !(600..=1 << 32).contains(&seconds) {
+                let bound = if seconds < 600 {
+                    "less than 10 minutes"
+                } else {
+                    "larger than 2^32 seconds"
+                };
+                errors.push(FieldError::invalid(
+                    &own.child("serviceAccountToken.expirationSeconds"),
+                    seconds,
+                    format!("may not specify a duration {bound}"),
+                ));
             }
+            file_path(&token.path, &path.child("path"), errors);
+        }
+        if count > 1 {
+            errors.push(FieldError::forbidden(
+                &own,
+                "may not specify more than 1 volume type per source",
+            ));
+        }
+    }
+    let mut seen = BTreeSet::new();
+    for file in files {
+        if !file.is_empty() && !seen.insert(file) {
+            errors.push(FieldError::invalid(
+                path,
+                file,
+                "conflicting duplicate paths",
+            ));
         }
     }
 }
@@ -195,11 +306,7 @@ fn items(items: Option<&[KeyToPath]>, path: &Path, errors: &mut ErrorList) {
         if item.key.is_empty() {
             errors.push(FieldError::required(&path.child("key"), ""));
         }
-        if item.path.is_empty() {
-            errors.push(FieldError::required(&path.child("path"), ""));
-        } else {
-            local_path(&item.path, &path.child("path"), errors);
-        }
+        file_path(&item.path, &path.child("path"), errors);
         mode(item.mode, &path.child("mode"), errors);
     }
 }
@@ -212,18 +319,26 @@ fn mode(mode: Option<i32>, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// A path inside a volume.
-pub(super) fn local_path(text: &str, path: &Path, errors: &mut ErrorList) {
+/// A path that stays inside a directory.
+pub(super) fn descending_path(text: &str, path: &Path, errors: &mut ErrorList) {
     if text.starts_with('/') {
         errors.push(FieldError::invalid(path, text, "must be a relative path"));
     }
     no_backsteps(text, path, errors);
+}
+
+/// The path of a file that the agent writes. Names that start with `..` are the agent's own.
+fn file_path(text: &str, path: &Path, errors: &mut ErrorList) {
+    if text.is_empty() {
+        errors.push(FieldError::required(path, ""));
+    }
+    descending_path(text, path, errors);
     if text.starts_with("..") && !text.starts_with("../") && text != ".." {
         errors.push(FieldError::invalid(path, text, "must not start with '..'"));
     }
 }
 
-fn no_backsteps(text: &str, path: &Path, errors: &mut ErrorList) {
+pub(super) fn no_backsteps(text: &str, path: &Path, errors: &mut ErrorList) {
     if text.split('/').any(|part| part == "..") {
         errors.push(FieldError::invalid(path, text, "must not contain '..'"));
     }

@@ -1,13 +1,17 @@
 //! Pods: their first status, their quality of service, and how long they may take to end.
 
+use jiff::Timestamp;
+use pintle_kube_types::defaults::{align_list, object_at};
 use pintle_kube_types::{Object, Quantity};
 use serde_json::{Map, Value, json};
+
+use crate::clock::rfc3339;
 
 /// Resources that decide the quality of service.
 const QOS_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 /// The status a new pod starts with.
-pub(super) fn prepare_create(pod: &mut Object) {
+pub(super) fn prepare_create(pod: &mut Object, now: Timestamp) {
     let mut status = json!({"phase": "Pending", "qosClass": qos_class(pod)});
     let gated = pod
         .get_path(&["spec", "schedulingGates"])
@@ -18,7 +22,7 @@ pub(super) fn prepare_create(pod: &mut Object) {
             "type": "PodScheduled",
             "status": "False",
             "lastProbeTime": null,
-            "lastTransitionTime": null,
+            "lastTransitionTime": rfc3339(now),
             "reason": "SchedulingGated",
             "message": "Scheduling is blocked due to non-empty scheduling gates",
         }]);
@@ -29,6 +33,9 @@ pub(super) fn prepare_create(pod: &mut Object) {
 /// What a write of the status may not touch.
 pub(super) fn prepare_status(new: &mut Object, old: &Object) {
     new.set_owner_references(&old.owner_references());
+    if let Some(status) = object_at(&mut new.0, "status") {
+        align_list(status, ["podIP", "podIPs"], "/ip", |ip| json!({"ip": ip}));
+    }
     if let Some(class) = old.get_path(&["status", "qosClass"]) {
         new.set_path(&["status", "qosClass"], class.clone());
     }

@@ -1,8 +1,11 @@
 //! What may change in a pod once it exists: images, deadlines, tolerations, and little else.
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Toleration};
+use k8s_openapi::api::core::v1::{
+    Affinity, Container, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Toleration,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
-use pintle_kube_types::validation::{immutable, invalid_each};
+use pintle_kube_types::validation::pod::annotations::APP_ARMOR_PREFIX;
 use pintle_kube_types::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
@@ -27,7 +30,11 @@ pub(super) fn pod_update(new: &PodSpec, old: &PodSpec, errors: &mut ErrorList) {
         ));
         return;
     }
+    let before = errors.len();
     deadline(new, old, &path, errors);
+    if errors.len() > before && new.active_deadline_seconds.is_some() {
+        return;
+    }
     gates(new, old, &path, errors);
     tolerations(new, old, &path, errors);
 
@@ -59,14 +66,20 @@ pub(super) fn pod_update(new: &PodSpec, old: &PodSpec, errors: &mut ErrorList) {
             .iter()
             .flatten()
             .all(|(k, v)| new.node_selector.as_ref().and_then(|s| s.get(k)) == Some(v));
-        if kept {
-            allowed.node_selector.clone_from(&old.node_selector);
-        } else {
+        allowed.node_selector.clone_from(&old.node_selector);
+        if !kept {
             errors.push(FieldError::invalid(
                 &path.child("nodeSelector"),
                 &new.node_selector,
                 "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
             ));
+        }
+        narrowed_node_affinity(new, old, errors);
+        let mut affinity = new.affinity.clone().unwrap_or_default();
+        let before = old.affinity.clone().unwrap_or_default();
+        affinity.node_affinity.clone_from(&before.node_affinity);
+        if affinity == before {
+            allowed.affinity.clone_from(&old.affinity);
         }
     }
     if allowed != *old {
@@ -80,6 +93,60 @@ pub(super) fn pod_update(new: &PodSpec, old: &PodSpec, errors: &mut ErrorList) {
             &path,
             format!("pod updates may not change fields other than {UPDATABLE}\n{difference}"),
         ));
+    }
+}
+
+/// A gated pod's required node affinity may only gain requirements (KEP-3838).
+fn narrowed_node_affinity(new: &PodSpec, old: &PodSpec, errors: &mut ErrorList) {
+    fn terms(affinity: Option<&Affinity>) -> &[NodeSelectorTerm] {
+        let node = affinity.and_then(|it| it.node_affinity.as_ref());
+        let required = node.and_then(|it| {
+            it.required_during_scheduling_ignored_during_execution
+                .as_ref()
+        });
+        required.map_or(&[], |it| &it.node_selector_terms)
+    }
+    fn requirements(term: &NodeSelectorTerm) -> [&[NodeSelectorRequirement]; 2] {
+        [&term.match_expressions, &term.match_fields].map(|it| it.as_deref().unwrap_or_default())
+    }
+    let (new, old) = (terms(new.affinity.as_ref()), terms(old.affinity.as_ref()));
+    let path = Path::new(
+        "spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms",
+    );
+    if !old.is_empty() && new.len() != old.len() {
+        let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
+        return errors.push(FieldError::invalid_omitted(&path, detail));
+    }
+    for (i, (new, old)) in new.iter().zip(old).enumerate() {
+        let mut lists = requirements(new).into_iter().zip(requirements(old));
+        // An empty term matches no node, so an addition to it would widen the affinity.
+        let widens = *old == NodeSelectorTerm::default() && new != old;
+        if widens || !lists.all(|(new, old)| new.starts_with(old)) {
+            let detail = "only additions are allowed (no mutations or deletions)";
+            errors.push(FieldError::invalid_omitted(&path.index(i), detail));
+        }
+    }
+}
+
+/// The AppArmor annotations took effect when the pod was created.
+pub(super) fn app_armor_annotations(new: &ObjectMeta, old: &ObjectMeta, errors: &mut ErrorList) {
+    let value = |metadata: &ObjectMeta, key: &str| metadata.annotations.as_ref()?.get(key).cloned();
+    let mut forbid = |key: &str, change: &str| {
+        let path = Path::new("metadata.annotations").key(key);
+        errors.push(FieldError::forbidden(
+            &path,
+            format!("may not {change} AppArmor annotations"),
+        ));
+    };
+    for (key, before) in old.annotations.iter().flatten() {
+        if key.starts_with(APP_ARMOR_PREFIX) && value(new, key).as_ref() != Some(before) {
+            forbid(key, "remove or update");
+        }
+    }
+    for (key, _) in new.annotations.iter().flatten() {
+        if key.starts_with(APP_ARMOR_PREFIX) && value(old, key).is_none() {
+            forbid(key, "add");
+        }
     }
 }
 
@@ -135,8 +202,11 @@ fn gates(new: &PodSpec, old: &PodSpec, path: &Path, errors: &mut ErrorList) {
     for (i, gate) in new.scheduling_gates.iter().flatten().enumerate() {
         if !known.iter().any(|g| g.name == gate.name) {
             errors.push(FieldError::forbidden(
-                &path.child("schedulingGates").index(i),
-                "only deletion is allowed, but found new scheduling gate",
+                &path.child("schedulingGates").index(i).child("name"),
+                format!(
+                    "only deletion is allowed, but found new scheduling gate '{}'",
+                    gate.name
+                ),
             ));
         }
     }
@@ -157,54 +227,5 @@ fn tolerations(new: &PodSpec, old: &PodSpec, path: &Path, errors: &mut ErrorList
             &path.child("tolerations"),
             "existing toleration can not be modified except its tolerationSeconds",
         ));
-    }
-}
-
-/// Rules of a changed pod status.
-pub(super) fn status_update(new: &Pod, old: &Pod, errors: &mut ErrorList) {
-    let path = Path::new("status");
-    let (Some(new_status), Some(old_status)) = (&new.status, &old.status) else {
-        return;
-    };
-    if let Some(name) = new_status
-        .nominated_node_name
-        .as_deref()
-        .filter(|n| !n.is_empty())
-    {
-        let messages = pintle_kube_types::names::dns1123_subdomain(name);
-        invalid_each(errors, &path.child("nominatedNodeName"), name, messages);
-    }
-    if old_status.qos_class.is_some() {
-        immutable(
-            errors,
-            &path.child("qosClass"),
-            &new_status.qos_class,
-            &old_status.qos_class,
-        );
-    }
-    // A container of a pod that never restarts stays what it ended as.
-    let never = old.spec.as_ref().and_then(|s| s.restart_policy.as_deref()) == Some("Never");
-    if never {
-        for old in old_status.container_statuses.iter().flatten() {
-            let was_terminated = old.state.as_ref().is_some_and(|s| s.terminated.is_some());
-            if !was_terminated {
-                continue;
-            }
-            let runs = new_status
-                .container_statuses
-                .iter()
-                .flatten()
-                .find(|c| c.name == old.name)
-                .is_some_and(|c| c.state.as_ref().is_some_and(|s| s.terminated.is_none()));
-            if runs {
-                errors.push(FieldError::forbidden(
-                    &path.child("containerStatuses"),
-                    format!(
-                        "may not be transitioned to non-terminated state for container {:?}",
-                        old.name
-                    ),
-                ));
-            }
-        }
     }
 }

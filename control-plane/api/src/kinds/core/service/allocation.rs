@@ -188,10 +188,12 @@ pub(super) fn prepare_create(service: &mut Object) {
 pub(super) fn prepare_update(new: &mut Object, old: &Object) {
     let (now, before) = (service_type(new).to_owned(), service_type(old).to_owned());
     if now == "ExternalName" {
-        if before != "ExternalName" && cluster_ips(new) == cluster_ips(old) {
-            for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-                new.remove_path(&["spec", field]);
+        if before != "ExternalName" {
+            if cluster_ips(new) == cluster_ips(old) {
+                new.remove_path(&["spec", "clusterIP"]);
+                new.remove_path(&["spec", "clusterIPs"]);
             }
+            drop_unchanged(new, old, &["ipFamilies", "ipFamilyPolicy"]);
         }
     } else if before != "ExternalName" {
         let unset = new
@@ -218,7 +220,7 @@ pub(super) fn prepare_update(new: &mut Object, old: &Object) {
     normalise_cluster_ips(new);
     if wants_node_ports(&now, new) {
         keep_node_ports(new, old);
-    } else if wants_node_ports(&before, old) {
+    } else if has_node_ports(&before) && !has_node_ports(&now) {
         drop_node_ports(new, old);
     }
     let health = ["spec", "healthCheckNodePort"];
@@ -232,8 +234,11 @@ pub(super) fn prepare_update(new: &mut Object, old: &Object) {
         }
     }
     // What only the old type takes goes with it, unless the client set it anew.
-    let external = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
-    if external(&before) && !external(&now) {
+    let external = |service: &Object| {
+        let spec = service.0.get("spec").and_then(Value::as_object);
+        spec.is_some_and(super::is_external)
+    };
+    if external(old) && !external(new) {
         drop_unchanged(new, old, &["externalTrafficPolicy", "healthCheckNodePort"]);
     }
     if before == "LoadBalancer" && now != "LoadBalancer" {
@@ -250,6 +255,11 @@ fn drop_unchanged(new: &mut Object, old: &Object, fields: &[&str]) {
     }
 }
 
+fn has_node_ports(kind: &str) -> bool {
+    matches!(kind, "NodePort" | "LoadBalancer")
+}
+
+/// Whether ports without a node port are given one.
 fn wants_node_ports(kind: &str, service: &Object) -> bool {
     match kind {
         "NodePort" => true,
@@ -420,8 +430,7 @@ pub(crate) fn allocate(
         new.set_path(&["spec", "clusterIP"], json!(ips.first()));
         new.set_path(&["spec", "clusterIPs"], json!(ips));
     }
-    let kind = service_type(new).to_owned();
-    if wants_node_ports(&kind, new) {
+    if has_node_ports(service_type(new)) {
         node_ports(store, pools, new, &old_ports, &owner, &mut effects).map_err(
             |error| match error {
                 PortError::Field(error) => invalid(new, *error),
@@ -477,6 +486,7 @@ fn node_ports(
     effects: &mut Effects,
 ) -> Result<(), PortError> {
     let mut claimed: BTreeSet<u16> = BTreeSet::new();
+    let allocates = wants_node_ports(service_type(service), service);
     let mut list = ports(service);
     for (index, port) in list.iter_mut().enumerate() {
         let number = match node_port_of(port) {
@@ -496,6 +506,7 @@ fn node_ports(
                     &path, number, why,
                 ))));
             }
+            None if !allocates => continue,
             None => free_port(store, pools.ports, &claimed).map_err(PortError::Status)?,
         };
         claimed.insert(number);

@@ -4,7 +4,8 @@
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use pintle_kube_types::validation::{
-    cidr, invalid_each, ip_address, meta, one_of, port_number_or_name,
+    cidr, endpoint_ip, invalid_each, ip_address, is_one_per_family, meta, one_of, one_of_if_set,
+    port_number_or_name,
 };
 use pintle_kube_types::{ErrorList, FieldError, Path, names};
 use serde_json::json;
@@ -27,9 +28,10 @@ pub(super) const SERVICE: Rules<Service> = Rules {
     create: |new, errors| service(new, errors),
     update: |new, old, errors| {
         cluster_ip_update(new, old, errors);
+        load_balancer_update(new, old, errors);
         service(new, errors);
     },
-    status: |_, _, _| {},
+    status: |new, _, errors| load_balancer_status(new, errors),
 };
 
 fn kind(spec: &ServiceSpec) -> &str {
@@ -114,7 +116,7 @@ fn service(service: &Service, errors: &mut ErrorList) {
             errors,
             &path.child("externalIPs").index(i),
             ip,
-            ip_address(ip),
+            endpoint_ip(ip),
         );
     }
     source_ranges(service, spec, &path, errors);
@@ -124,6 +126,16 @@ fn service(service: &Service, errors: &mut ErrorList) {
             &path.child("loadBalancerClass"),
             "may only be used when `type` is 'LoadBalancer'",
         ));
+    }
+    if let Some(class) = &spec.load_balancer_class
+        && kind(spec) == "LoadBalancer"
+    {
+        invalid_each(
+            errors,
+            &path.child("loadBalancerClass"),
+            class,
+            names::qualified_name(class),
+        );
     }
     if spec.allocate_load_balancer_node_ports.is_some() && kind(spec) != "LoadBalancer" {
         errors.push(FieldError::forbidden(
@@ -192,17 +204,17 @@ fn source_ranges(service: &Service, spec: &ServiceSpec, path: &Path, errors: &mu
 }
 
 fn external_name_rules(spec: &ServiceSpec, path: &Path, errors: &mut ErrorList) {
-    if spec.cluster_ip.as_ref().is_some_and(|ip| !ip.is_empty()) {
-        errors.push(FieldError::forbidden(
-            &path.child("clusterIP"),
-            "may not be set for ExternalName services",
-        ));
-    }
-    if spec.cluster_ips.as_ref().is_some_and(|ips| !ips.is_empty()) {
-        errors.push(FieldError::forbidden(
-            &path.child("clusterIPs"),
-            "may not be set for ExternalName services",
-        ));
+    for (field, is_set) in [
+        ("clusterIPs", !all_cluster_ips(spec).is_empty()),
+        ("ipFamilies", spec.ip_families.is_some()),
+        ("ipFamilyPolicy", spec.ip_family_policy.is_some()),
+    ] {
+        if is_set {
+            errors.push(FieldError::forbidden(
+                &path.child(field),
+                "may not be set for ExternalName services",
+            ));
+        }
     }
     let path = path.child("externalName");
     match spec
@@ -252,11 +264,18 @@ fn service_port(
         invalid_each(errors, &path.child("appProtocol"), protocol, messages);
     }
     let node_port = port.node_port.unwrap_or(0);
-    if node_port != 0 && !matches!(kind(spec), "NodePort" | "LoadBalancer") {
-        errors.push(FieldError::forbidden(
+    match kind(spec) {
+        _ if node_port == 0 => {}
+        "ClusterIP" | "ExternalName" => errors.push(FieldError::forbidden(
             &path.child("nodePort"),
             format!("may not be used when `type` is '{}'", kind(spec)),
-        ));
+        )),
+        _ => invalid_each(
+            errors,
+            &path.child("nodePort"),
+            node_port,
+            names::port_number(node_port.into()),
+        ),
     }
 }
 
@@ -307,13 +326,18 @@ fn cluster_ips(spec: &ServiceSpec, path: &Path, errors: &mut ErrorList) {
     if ips.is_empty() && !single.is_empty() && single != "None" {
         invalid_each(errors, &path.child("clusterIP"), single, ip_address(single));
     }
-    if ips.len() > 2 {
-        errors.push(FieldError::too_many(
-            &path.child("clusterIPs"),
-            ips.len(),
-            2,
-        ));
-    }
+    let mismatch = match ips.first() {
+        Some(_) if single.is_empty() => Some("must be empty when `clusterIP` is not specified"),
+        Some(first) if first != single => Some("first value must match `clusterIP`"),
+        _ if ips.len() > 2 => Some("may only hold up to 2 values"),
+        _ if ips.iter().all(|ip| ip_address(ip).is_empty()) && !is_one_per_family(ips) => {
+            Some("may specify no more than one IP for each IP family")
+        }
+        _ => None,
+    };
+    errors
+        .0
+        .extend(mismatch.map(|detail| FieldError::invalid(&path.child("clusterIPs"), ips, detail)));
     for (i, ip) in ips.iter().enumerate() {
         let path = path.child("clusterIPs").index(i);
         if ip == "None" {
@@ -328,17 +352,14 @@ fn cluster_ips(spec: &ServiceSpec, path: &Path, errors: &mut ErrorList) {
         }
         invalid_each(errors, &path, ip, ip_address(ip));
     }
-    if let Some(first) = ips.first()
-        && first != single
-        && !single.is_empty()
-    {
-        errors.push(FieldError::invalid(
-            &path.child("clusterIP"),
-            single,
-            "first value in `clusterIPs` must match `clusterIP`",
-        ));
-    }
-    for (i, family) in spec.ip_families.iter().flatten().enumerate() {
+    let families = spec.ip_families.as_deref().unwrap_or_default();
+    for (i, family) in families.iter().enumerate() {
+        if families[..i].contains(family) {
+            errors.push(FieldError::duplicate(
+                &path.child("ipFamilies").index(i),
+                family,
+            ));
+        }
         if !matches!(family.as_str(), "IPv4" | "IPv6") {
             errors.push(FieldError::not_supported(
                 &path.child("ipFamilies").index(i),
@@ -383,23 +404,86 @@ fn traffic_policies(spec: &ServiceSpec, path: &Path, errors: &mut ErrorList) {
             &["Cluster", "Local"],
         )),
     }
-    if spec.health_check_node_port.unwrap_or(0) != 0
-        && !(kind(spec) == "LoadBalancer"
-            && spec.external_traffic_policy.as_deref() == Some("Local"))
+    if let Some(port) = spec.health_check_node_port.filter(|port| *port != 0) {
+        let messages = if has_health_check(spec) {
+            names::port_number(port.into())
+        } else {
+            vec!["may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'".to_owned()]
+        };
+        invalid_each(errors, &path.child("healthCheckNodePort"), port, messages);
+    }
+    one_of_if_set(
+        errors,
+        &path.child("internalTrafficPolicy"),
+        spec.internal_traffic_policy.as_deref(),
+        &["Cluster", "Local"],
+    );
+}
+
+fn has_health_check(spec: &ServiceSpec) -> bool {
+    kind(spec) == "LoadBalancer" && spec.external_traffic_policy.as_deref() == Some("Local")
+}
+
+/// A load balancer that exists keeps its class and its health check port.
+fn load_balancer_update(new: &Service, old: &Service, errors: &mut ErrorList) {
+    let (Some(new), Some(old)) = (&new.spec, &old.spec) else {
+        return;
+    };
+    if has_health_check(new)
+        && has_health_check(old)
+        && new.health_check_node_port != old.health_check_node_port
     {
-        errors.push(FieldError::invalid(
-            &path.child("healthCheckNodePort"),
-            spec.health_check_node_port,
-            "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'",
+        errors.push(FieldError::forbidden(
+            &Path::new("spec.healthCheckNodePort"),
+            "field is immutable",
         ));
     }
-    if matches!(kind(spec), "ClusterIP" | "NodePort" | "LoadBalancer") {
-        one_of(
-            errors,
-            &path.child("internalTrafficPolicy"),
-            spec.internal_traffic_policy.as_deref(),
-            &["Cluster", "Local"],
-        );
+    let class = &new.load_balancer_class;
+    if kind(new) == "LoadBalancer"
+        && kind(old) == "LoadBalancer"
+        && *class != old.load_balancer_class
+    {
+        errors.push(FieldError::invalid(
+            &Path::new("spec.loadBalancerClass"),
+            class,
+            "may not change once set",
+        ));
+    }
+}
+
+fn load_balancer_status(service: &Service, errors: &mut ErrorList) {
+    let balancer = service
+        .status
+        .as_ref()
+        .and_then(|it| it.load_balancer.as_ref());
+    let Some(list) = balancer.and_then(|it| it.ingress.as_ref()) else {
+        return;
+    };
+    let path = Path::new("status.loadBalancer.ingress");
+    if service.spec.as_ref().map(kind) != Some("LoadBalancer") {
+        return errors.push(FieldError::forbidden(
+            &path,
+            "may only be used when `spec.type` is 'LoadBalancer'",
+        ));
+    }
+    for (i, ingress) in list.iter().enumerate() {
+        let (path, mode) = (path.index(i), ingress.ip_mode.as_deref());
+        if let Some(ip) = &ingress.ip {
+            invalid_each(errors, &path.child("ip"), ip, ip_address(ip));
+            one_of_if_set(errors, &path.child("ipMode"), mode, &["Proxy", "VIP"]);
+        } else if mode.is_some() {
+            errors.push(FieldError::forbidden(
+                &path.child("ipMode"),
+                "may not be specified when `ip` is not set",
+            ));
+        }
+        if let Some(name) = &ingress.hostname {
+            let mut messages = names::dns1123_subdomain(name);
+            if ip_address(name).is_empty() {
+                messages.push("must be a DNS name, not an IP address".to_owned());
+            }
+            invalid_each(errors, &path.child("hostname"), name, messages);
+        }
     }
 }
 

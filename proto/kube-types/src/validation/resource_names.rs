@@ -1,11 +1,11 @@
-//! Validation of the resource names and quantities in LimitRanges, ResourceQuotas and RuntimeClasses.
+//! Validation of resource names and of the quantities in resource lists.
 
-use pintle_kube_types::resource_list::is_native;
-use pintle_kube_types::validation::{NOT_NEGATIVE, invalid_each};
-use pintle_kube_types::{ErrorList, FieldError, Path, Quantity, names, quota};
+use super::{NOT_NEGATIVE, invalid_each};
+use crate::resource_list::is_native;
+use crate::{ErrorList, FieldError, Path, Quantity, names, quota};
 
 /// Whether a quota may use the name without a domain.
-pub(super) fn is_standard_for_quota(name: &str) -> bool {
+pub fn is_standard_for_quota(name: &str) -> bool {
     !name.contains('/') && (name == "requests.storage" || quota::consumer(name).is_some())
 }
 
@@ -16,7 +16,7 @@ fn is_extended(name: &str) -> bool {
 }
 
 /// The faults of any resource name.
-pub(super) fn general(name: &str) -> Vec<String> {
+pub fn general(name: &str) -> Vec<String> {
     let mut faults = names::qualified_name(name);
     if faults.is_empty() && !name.contains('/') && name != "storage" && !is_standard_for_quota(name)
     {
@@ -26,7 +26,7 @@ pub(super) fn general(name: &str) -> Vec<String> {
 }
 
 /// The faults of a resource name that applies to containers.
-pub(super) fn for_container(name: &str) -> Vec<String> {
+pub fn for_container(name: &str) -> Vec<String> {
     let mut faults = general(name);
     let is_standard =
         matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with("hugepages-");
@@ -39,7 +39,7 @@ pub(super) fn for_container(name: &str) -> Vec<String> {
 }
 
 /// The faults of a resource name in a quota.
-pub(super) fn for_quota(name: &str) -> Vec<String> {
+pub fn for_quota(name: &str) -> Vec<String> {
     let mut faults = general(name);
     if !name.contains('/') && !is_standard_for_quota(name) {
         faults.push("must be a standard resource for quota".to_owned());
@@ -48,7 +48,7 @@ pub(super) fn for_quota(name: &str) -> Vec<String> {
 }
 
 /// Validates one entry of the resource list at `path`.
-pub(super) fn entry(
+pub fn entry(
     name: &str,
     amount: Quantity,
     rule: fn(&str) -> Vec<String>,
@@ -57,11 +57,16 @@ pub(super) fn entry(
 ) {
     let path = path.key(name);
     invalid_each(errors, &path, name, rule(name));
+    quantity(name, amount, &path, errors);
+}
+
+/// Validates the amount of a resource, which is at `path`.
+pub fn quantity(name: &str, amount: Quantity, path: &Path, errors: &mut ErrorList) {
     if amount.is_negative() {
-        errors.push(FieldError::invalid(&path, amount, NOT_NEGATIVE));
+        errors.push(FieldError::invalid(path, amount, NOT_NEGATIVE));
     }
     let counts_objects = quota::consumer(name).is_some_and(|resource| name.starts_with(resource));
     if (counts_objects || is_extended(name)) && !amount.is_integer() {
-        errors.push(FieldError::invalid(&path, amount, "must be an integer"));
+        errors.push(FieldError::invalid(path, amount, "must be an integer"));
     }
 }

@@ -1,0 +1,83 @@
+//! What the server writes into the spec of a new pod, from the pod's own labels and annotations.
+
+use pintle_kube_types::Object;
+use pintle_kube_types::defaults::{each, object_at, str_of};
+use pintle_kube_types::lookup::{items, text};
+use pintle_kube_types::object::object_entry;
+use pintle_kube_types::validation::pod::annotations::APP_ARMOR_PREFIX;
+use serde_json::{Map, Value, json};
+
+pub(super) fn create(pod: &mut Object) {
+    let mut spec = pod.0.remove("spec").unwrap_or_default();
+    if let Value::Object(spec) = &mut spec {
+        label_keys(spec, pod);
+        app_armor(spec, pod);
+    }
+    pod.0.insert("spec".to_owned(), spec);
+}
+
+/// Turns `matchLabelKeys` and `mismatchLabelKeys` into requirements on the pod's current label values.
+fn label_keys(spec: &mut Map<String, Value>, pod: &Object) {
+    for constraint in each(spec, "topologySpreadConstraints") {
+        merge_keys(constraint, pod);
+    }
+    for field in ["podAffinity", "podAntiAffinity"] {
+        let Some(affinity) = object_at(spec, "affinity").and_then(|it| object_at(it, field)) else {
+            continue;
+        };
+        for term in each(affinity, "requiredDuringSchedulingIgnoredDuringExecution") {
+            merge_keys(term, pod);
+        }
+        for weighted in each(affinity, "preferredDuringSchedulingIgnoredDuringExecution") {
+            merge_keys(object_entry(weighted, "podAffinityTerm"), pod);
+        }
+    }
+}
+
+fn merge_keys(term: &mut Map<String, Value>, pod: &Object) {
+    let mut added = Vec::new();
+    for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
+        for key in term.get(field).map(items).unwrap_or_default() {
+            if let Some(value) = pod.label(text(key)) {
+                added.push(json!({"key": key, "operator": operator, "values": [value]}));
+            }
+        }
+    }
+    if let Some(selector) = object_at(term, "labelSelector")
+        && !added.is_empty()
+        && let Value::Array(list) = selector.entry("matchExpressions").or_insert(json!([]))
+    {
+        list.extend(added);
+    }
+}
+
+/// Copies the deprecated AppArmor annotations into the containers that have no profile of their own.
+fn app_armor(spec: &mut Map<String, Value>, pod: &Object) {
+    if !pod
+        .annotations()
+        .keys()
+        .any(|key| key.starts_with(APP_ARMOR_PREFIX))
+    {
+        return;
+    }
+    let context = spec.get("securityContext");
+    let inherited = context.and_then(|it| it.get("appArmorProfile")).cloned();
+    for list in ["initContainers", "containers"] {
+        for container in each(spec, list) {
+            let key = format!("{APP_ARMOR_PREFIX}{}", str_of(container, "name"));
+            let annotation = pod.annotation(&key).unwrap_or_default();
+            let profile = match (annotation, annotation.strip_prefix("localhost/")) {
+                ("runtime/default", _) => json!({"type": "RuntimeDefault"}),
+                ("unconfined", _) => json!({"type": "Unconfined"}),
+                (_, Some(name)) if !name.is_empty() && name.trim() == name => {
+                    json!({"type": "Localhost", "localhostProfile": name})
+                }
+                _ => continue,
+            };
+            if inherited.as_ref() != Some(&profile) {
+                let context = object_entry(container, "securityContext");
+                context.entry("appArmorProfile").or_insert(profile);
+            }
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Validation of a pod's status.
+
+use k8s_openapi::api::core::v1::{Pod, PodSpec, PodStatus};
+use pintle_kube_types::validation::{invalid_each, ip_address, is_one_per_family};
+use pintle_kube_types::{ErrorList, FieldError, Path, names};
+
+pub(super) fn validate(new: &Pod, old: &Pod, errors: &mut ErrorList) {
+    let path = Path::new("status");
+    let Some(status) = &new.status else { return };
+    if let Some(name) = &status.nominated_node_name {
+        let messages = names::dns1123_subdomain(name);
+        invalid_each(errors, &path.child("nominatedNodeName"), name, messages);
+    }
+    generation(status.observed_generation, &path, errors);
+    for (i, condition) in status.conditions.iter().flatten().enumerate() {
+        let (path, type_) = (path.child("conditions").index(i), &condition.type_);
+        invalid_each(
+            errors,
+            &path.child("Type"),
+            type_,
+            names::qualified_name(type_),
+        );
+        generation(condition.observed_generation, &path, errors);
+    }
+    let pod_ips: Vec<&str> = status.pod_ips.iter().flatten().map(|it| &*it.ip).collect();
+    addresses(&pod_ips, &path.child("podIPs"), errors);
+    let host_ips: Vec<&str> = status.host_ips.iter().flatten().map(|it| &*it.ip).collect();
+    addresses(&host_ips, &path.child("hostIPs"), errors);
+    if let Some(&first) = host_ips.first()
+        && status.host_ip.as_deref() != Some(first)
+    {
+        let path = path.child("hostIPs[0].ip");
+        errors.push(FieldError::invalid(
+            &path,
+            first,
+            "must be equal to `hostIP`",
+        ));
+    }
+    if let (Some(spec), Some(old)) = (&old.spec, &old.status) {
+        transitions(spec, status, old, &path.child("containerStatuses"), errors);
+    }
+}
+
+fn generation(observed: Option<i64>, parent: &Path, errors: &mut ErrorList) {
+    if observed.is_some_and(i64::is_negative) {
+        let path = parent.child("observedGeneration");
+        errors.push(FieldError::invalid(
+            &path,
+            observed,
+            "must be a non-negative integer",
+        ));
+    }
+}
+
+fn addresses(list: &[&str], path: &Path, errors: &mut ErrorList) {
+    for (i, ip) in list.iter().enumerate() {
+        invalid_each(errors, &path.index(i), ip, ip_address(ip));
+        if list[..i].contains(ip) {
+            errors.push(FieldError::duplicate(&path.index(i), ip));
+        }
+    }
+    if !is_one_per_family(list) {
+        let detail = "may specify no more than one IP for each IP family";
+        errors.push(FieldError::invalid(path, list, detail));
+    }
+}
+
+/// A container that no policy or rule restarts stays terminated.
+fn transitions(
+    spec: &PodSpec,
+    new: &PodStatus,
+    old: &PodStatus,
+    path: &Path,
+    errors: &mut ErrorList,
+) {
+    let all = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten());
+    let mut rules = all.flat_map(|it| it.restart_policy_rules.iter().flatten());
+    if rules.any(|rule| rule.action == "RestartAllContainers") {
+        return;
+    }
+    for (i, old) in old.container_statuses.iter().flatten().enumerate() {
+        let is_final = spec.containers.iter().any(|it| {
+            let policy = it.restart_policy.as_ref().or(spec.restart_policy.as_ref());
+            it.name == old.name
+                && it.restart_policy_rules.is_none()
+                && policy.is_some_and(|policy| policy == "Never")
+        });
+        let was_terminated = old.state.as_ref().is_some_and(|it| it.terminated.is_some());
+        let runs = new.container_statuses.iter().flatten().any(|new| {
+            new.name == old.name && new.state.as_ref().is_none_or(|it| it.terminated.is_none())
+        });
+        if is_final && was_terminated && runs {
+            let detail = "may not be transitioned to non-terminated state";
+            errors.push(FieldError::forbidden(&path.index(i).child("state"), detail));
+        }
+    }
+}
