@@ -235,8 +235,8 @@ fn cni_plugins(workspace: &Path) -> Result<()> {
     unpack(&download(&target.join("debs"), CNI_PACKAGE)?, &dir)
 }
 
-/// A kube-apiserver to run on Pintle's store, under target/tools. Only one test needs it, and is
-/// skipped without, so it is no error where it cannot be had.
+/// A kube-apiserver to compare with and to run on Pintle's store, under target/tools. Two tests need it,
+/// and are skipped without, so it is no error where it cannot be had.
 fn kube_apiserver(workspace: &Path) {
     let dir = crate::target_dir(workspace)
         .join("tools")
@@ -245,7 +245,7 @@ fn kube_apiserver(workspace: &Path) {
         return;
     }
     if let Err(error) = conda(&dir, &format!("{KUBERNETES_PACKAGE}={KUBERNETES_VERSION}")) {
-        println!("setup: {error:#}; the test that needs it is skipped");
+        println!("setup: {error:#}; the tests that need it are skipped");
     }
 }
 

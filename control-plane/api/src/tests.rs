@@ -30,6 +30,7 @@ mod certificates;
 mod crud;
 mod deletion;
 mod depth;
+mod differential;
 mod evictions;
 mod fencing;
 mod impersonation;

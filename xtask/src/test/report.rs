@@ -8,9 +8,10 @@ use std::fmt;
 use anyhow::{Context, Result, ensure};
 
 /// The skips that CI tolerates: a part of the test's name, and the start of the reason.
-const DECLARED: [(&str, &str); 1] = [
+const DECLARED: [(&str, &str); 2] = [
     // Debian has no kube-apiserver, so a machine without micromamba cannot get one.
     ("kube_apiserver::", "no kube-apiserver"),
+    ("differential::", "no kube-apiserver"),
 ];
 
 #[derive(Default)]

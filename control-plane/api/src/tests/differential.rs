@@ -1,0 +1,417 @@
+//! Sends the same requests to Pintle and to a real kube-apiserver, and compares the HTTP status, the field
+//! errors and the resulting object.
+//!
+//! The requests are the base objects in `testdata/differential/objects` and one-field mutations of them, as
+//! creates, updates and status updates. Neither server runs controllers. CONTRIBUTING.md lists the
+//! environment variables.
+
+#![allow(clippy::print_stdout, reason = "the test reports a skip and a summary")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{env, fs};
+
+use ::http::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use self::kube_apiserver::KubeApiserver;
+use self::mutation::{Generator, Mutation, Tier};
+use super::{Answer, Api};
+
+mod compare;
+mod kube_apiserver;
+mod mutation;
+
+/// The percentage of [`Tier::Sampled`] mutations that a run sends by default.
+const SAMPLE_PERCENT: u64 = 5;
+
+/// An entry of a file in `objects`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Base {
+    object: Value,
+    /// JSON pointers of the parts to mutate; by default the whole object.
+    only: Option<Vec<String>>,
+    /// JSON pointers of the parts that another base object covers.
+    #[serde(default)]
+    skip: Vec<String>,
+    /// The subresource that writes the status, if not `status`.
+    subresource: Option<String>,
+    /// kube-apiserver refuses the object, so it is sent once and not mutated.
+    #[serde(default)]
+    refused: bool,
+}
+
+impl Base {
+    fn covers(&self, pointer: &str) -> bool {
+        let is_under = |parts: &[String]| parts.iter().any(|part| is_within(pointer, part));
+        self.only.as_deref().is_none_or(is_under) && !is_under(&self.skip)
+    }
+}
+
+fn is_within(pointer: &str, part: &str) -> bool {
+    let rest = pointer.strip_prefix(part);
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// `differences.yaml`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Expected {
+    /// Flags that bring kube-apiserver closer to the version that Pintle targets.
+    flags: Vec<String>,
+    differences: Vec<Reasoned>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Reasoned {
+    reason: String,
+    /// Lines of the report, in which `*` stands for any text.
+    lines: Vec<String>,
+}
+
+/// A resource as Pintle's discovery lists it.
+struct Served {
+    /// `/api/v1` or `/apis/GROUP/VERSION`.
+    root: String,
+    plural: String,
+    namespaced: bool,
+    stored: bool,
+    has_status: bool,
+}
+
+impl Served {
+    fn collection(&self, object: &Value) -> String {
+        let Self { root, plural, .. } = self;
+        if self.namespaced {
+            let namespace = object["metadata"]["namespace"].as_str();
+            let namespace = namespace.unwrap_or("default");
+            format!("{root}/namespaces/{namespace}/{plural}")
+        } else {
+            format!("{root}/{plural}")
+        }
+    }
+}
+
+/// `apiVersion` and `kind`.
+type TypeMeta = (String, String);
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn type_meta(object: &Value) -> TypeMeta {
+    let field = |name: &str| text(&object[name]).to_owned();
+    (field("apiVersion"), field("kind"))
+}
+
+/// Every kind that can be created.
+async fn discover(api: &Api) -> BTreeMap<TypeMeta, Served> {
+    let mut kinds = BTreeMap::new();
+    for (group, version) in api.server.registry().snapshot().group_versions() {
+        let root = if group.is_empty() {
+            format!("/api/{version}")
+        } else {
+            format!("/apis/{group}/{version}")
+        };
+        let list = api.get(&root).await.body;
+        let resources = list["resources"].as_array().unwrap();
+        for resource in resources {
+            let plural = text(&resource["name"]);
+            let verbs = resource["verbs"].as_array().unwrap();
+            let allows = |verb: &str| verbs.iter().any(|it| text(it) == verb);
+            if plural.contains('/') || !allows("create") {
+                continue;
+            }
+            let status = format!("{plural}/status");
+            let served = Served {
+                root: root.clone(),
+                plural: plural.to_owned(),
+                namespaced: resource["namespaced"] == true,
+                stored: allows("update"),
+                has_status: resources.iter().any(|it| text(&it["name"]) == status),
+            };
+            let (api_version, kind) = (text(&list["groupVersion"]), text(&resource["kind"]));
+            kinds.insert((api_version.to_owned(), kind.to_owned()), served);
+        }
+    }
+    kinds
+}
+
+fn load<T: DeserializeOwned>(path: &Path) -> T {
+    let yaml = fs::read_to_string(path).unwrap();
+    serde_saphyr::from_str(&yaml).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn number_from_env(name: &str) -> Option<u64> {
+    let value = env::var(name).ok()?;
+    Some(value.parse().expect("a number in the environment variable"))
+}
+
+/// Both servers, and the differences between them so far.
+struct Run {
+    pintle: Api,
+    reference: KubeApiserver,
+    seed: u64,
+    percent: u64,
+    requests: usize,
+    report: Vec<String>,
+}
+
+impl Run {
+    /// Sends one request to both servers. Bodies and responses are Pintle's first.
+    async fn send(
+        &mut self,
+        case: &str,
+        method: Method,
+        path: &str,
+        bodies: [&Value; 2],
+    ) -> [Answer; 2] {
+        let json = [("content-type", "application/json")];
+        let (ours, theirs) = tokio::join!(
+            self.pintle
+                .call(method.clone(), path, &json, bodies[0].to_string()),
+            self.reference.call(method, path, bodies[1]),
+        );
+        self.requests += 1;
+        let differences = compare::differences(&ours, &theirs, bodies[1]);
+        let codes = format!("{}/{}", ours.code, theirs.code);
+        for difference in differences {
+            self.report.push(format!("{case} => {codes} {difference}"));
+        }
+        [ours, theirs]
+    }
+
+    /// Sends each selected mutation of `objects` as a dry run.
+    async fn send_mutations(
+        &mut self,
+        case: &str,
+        method: Method,
+        path: &str,
+        objects: [&Value; 2],
+        mutations: &[Mutation],
+        always: Tier,
+    ) {
+        let path = format!("{path}?dryRun=All");
+        for mutation in mutations {
+            let case = format!("{case} {mutation}");
+            if mutation.tier > always && mutation::draw(self.seed, &case) >= self.percent {
+                continue;
+            }
+            if let [Some(ours), Some(theirs)] = objects.map(|object| mutation.apply(object)) {
+                self.send(&case, method.clone(), &path, [&ours, &theirs])
+                    .await;
+            }
+        }
+    }
+
+    /// Sends a write that must succeed on both servers, and returns what each stored.
+    async fn write(
+        &mut self,
+        case: &str,
+        method: Method,
+        path: &str,
+        bodies: [&Value; 2],
+    ) -> Option<[Value; 2]> {
+        let [ours, theirs] = self.send(case, method, path, bodies).await;
+        if theirs.code >= 300 {
+            let message = &theirs.body["message"];
+            self.report
+                .push(format!("{case} => invalid base object: {message}"));
+        }
+        (ours.code < 300 && theirs.code < 300).then_some([ours.body, theirs.body])
+    }
+
+    /// Waits until kube-apiserver's admission plugins see the fixtures that the object refers to.
+    async fn await_admission(&mut self, dry_run: &str, object: &Value) {
+        for _ in 0..50 {
+            let answer = self.reference.call(Method::POST, dry_run, object).await;
+            if answer.code != 403 {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// Takes one base object through its life: create, update, status update, delete.
+    async fn exercise(&mut self, base: &Base, served: &Served, mutations: Vec<Mutation>) {
+        let object = &base.object;
+        let name = text(&object["metadata"]["name"]);
+        let case = |verb: &str| format!("{}/{name} {verb}", text(&object["kind"]));
+        let (create, update) = (case("create"), case("update"));
+        let collection = served.collection(object);
+        let dry_run = format!("{collection}?dryRun=All");
+        if base.refused {
+            let [_, theirs] = self
+                .send(&create, Method::POST, &dry_run, [object; 2])
+                .await;
+            if theirs.code < 300 {
+                self.report
+                    .push(format!("{create} => invalid base object: not refused"));
+            }
+            return;
+        }
+        let (of_status, of_rest): (Vec<_>, Vec<_>) = mutations
+            .into_iter()
+            .partition(|it| served.has_status && is_within(&it.pointer, "/status"));
+
+        self.await_admission(&dry_run, object).await;
+        let both = [object; 2];
+        self.send_mutations(
+            &create,
+            Method::POST,
+            &collection,
+            both,
+            &of_rest,
+            Tier::Validity,
+        )
+        .await;
+        let target = if served.stored { &collection } else { &dry_run };
+        let created = self.write(&create, Method::POST, target, both).await;
+        let Some(mut stored) = created.filter(|_| served.stored) else {
+            return;
+        };
+
+        let path = format!("{collection}/{name}");
+        let both = stored.each_ref();
+        self.send_mutations(&update, Method::PUT, &path, both, &of_rest, Tier::Change)
+            .await;
+
+        if let Some(status) = object.get("status").filter(|_| served.has_status) {
+            let subresource = base.subresource.as_deref().unwrap_or("status");
+            let (case, path) = (case(subresource), format!("{path}/{subresource}"));
+            for object in &mut stored {
+                object["status"] = status.clone();
+            }
+            // Against the initial status, so that no rule is ratcheted; then against the full one.
+            let both = stored.each_ref();
+            self.send_mutations(&case, Method::PUT, &path, both, &of_status, Tier::Validity)
+                .await;
+            if let Some(stored) = self.write(&case, Method::PUT, &path, both).await {
+                let (case, both) = (format!("{case}-again"), stored.each_ref());
+                self.send_mutations(&case, Method::PUT, &path, both, &of_status, Tier::Change)
+                    .await;
+            }
+        }
+        let options = serde_json::json!({"propagationPolicy": "Background"});
+        self.write(&case("delete"), Method::DELETE, &path, [&options; 2])
+            .await;
+    }
+}
+
+/// The base objects, in the order of their files' names.
+fn base_objects(directory: &Path) -> Vec<Base> {
+    let entries = fs::read_dir(directory).unwrap();
+    let files: BTreeSet<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    files.iter().flat_map(|it| load::<Vec<Base>>(it)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full: sends thousands of requests to a real kube-apiserver"]
+async fn responses_match_kube_apiserver() {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/differential");
+    let expected: Expected = load(&data.join("differences.yaml"));
+    let bases = base_objects(&data.join("objects"));
+    let Some(reference) = KubeApiserver::start(&expected.flags).await else {
+        println!("skipped: no kube-apiserver");
+        return;
+    };
+    let kinds = env::var("PINTLE_DIFF_KINDS").ok();
+    let seed = number_from_env("PINTLE_DIFF_SEED");
+    let percent = number_from_env("PINTLE_DIFF_PERCENT");
+    let mut run = Run {
+        pintle: Api::start().await,
+        reference,
+        seed: seed.unwrap_or(0),
+        percent: percent.unwrap_or(SAMPLE_PERCENT),
+        requests: 0,
+        report: Vec::new(),
+    };
+    let served = discover(&run.pintle).await;
+    for fixture in load::<Vec<Value>>(&data.join("fixtures.yaml")) {
+        let path = served[&type_meta(&fixture)].collection(&fixture);
+        // `Api::start` has created some of them.
+        let ours = run.pintle.post(&path, fixture.clone()).await;
+        assert!(matches!(ours.code, 201 | 409), "{}", ours.body);
+        let theirs = run.reference.call(Method::POST, &path, &fixture).await;
+        assert_eq!(theirs.code, 201, "{}", theirs.body);
+    }
+
+    let registry = run.pintle.server.registry().snapshot();
+    for (meta, resource) in &served {
+        let (api_version, kind) = meta;
+        let is_selected = |list: &str| list.split(',').any(|it| it == kind.as_str());
+        if !kinds.as_deref().is_none_or(is_selected) {
+            continue;
+        }
+        let (group, version) = api_version
+            .split_once('/')
+            .unwrap_or(("", api_version.as_str()));
+        let descriptor = registry.lookup_kind(group, version, kind).unwrap();
+        let openapi = format!("/openapi/v3{}", resource.root);
+        let openapi = run.reference.call(Method::GET, &openapi, &Value::Null);
+        let openapi = openapi.await.body;
+        let mut generator = Generator::new(&openapi["components"]["schemas"]);
+        let before = run.requests;
+        for base in bases.iter().filter(|it| type_meta(&it.object) == *meta) {
+            let covers = |pointer: &str| !base.refused && base.covers(pointer);
+            let mutations = generator.mutations(descriptor.schema.get(), &base.object, &covers);
+            run.exercise(base, resource, mutations).await;
+        }
+        if run.requests == before {
+            run.report
+                .push(format!("{kind} of {api_version} has no base object"));
+        }
+        println!("{kind}: {} requests", run.requests - before);
+    }
+
+    let is_default_run = kinds.is_none() && seed.is_none() && percent.is_none();
+    let failures = unexplained(&run.report, &expected.differences, is_default_run);
+    if let Some(file) = env::var_os("PINTLE_DIFF_REPORT") {
+        fs::write(file, failures.join("\n")).unwrap();
+    }
+    let (requests, differences) = (run.requests, run.report.len());
+    println!("{requests} requests, {differences} differences");
+    assert!(
+        failures.is_empty(),
+        "{} unexplained, as `request => Pintle's/kube-apiserver's status difference`:\n{}",
+        failures.len(),
+        failures[..failures.len().min(40)].join("\n")
+    );
+}
+
+/// The lines of the report that no reason covers and, if `complete`, the patterns that cover no line.
+fn unexplained(report: &[String], reasons: &[Reasoned], complete: bool) -> Vec<String> {
+    let patterns = || reasons.iter().flat_map(|it| &it.lines);
+    let mut failures: Vec<String> = report
+        .iter()
+        .filter(|line| !patterns().any(|pattern| compare::glob(pattern, line)))
+        .cloned()
+        .collect();
+    for Reasoned { reason, lines } in reasons.iter().filter(|_| complete) {
+        for pattern in lines {
+            if !report.iter().any(|line| compare::glob(pattern, line)) {
+                failures.push(format!("stale pattern {pattern:?} of: {reason}"));
+            }
+        }
+    }
+    failures
+}
+
+#[test]
+fn unlisted_differences_and_stale_patterns_fail() {
+    let report = ["Pod/a create => 201/422", "Job/a create => 201/422"].map(str::to_owned);
+    let reasons = [Reasoned {
+        reason: "why".to_owned(),
+        lines: vec!["Pod/* => *422".to_owned(), "Pod/*201".to_owned()],
+    }];
+    assert_eq!(unexplained(&report, &reasons, false), report[1..]);
+    assert_eq!(
+        unexplained(&report, &reasons, true)[1..],
+        [r#"stale pattern "Pod/*201" of: why"#]
+    );
+}

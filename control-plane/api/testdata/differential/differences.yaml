@@ -1,0 +1,93 @@
+# Gates that 1.34 has off and that 1.36 has on, or whose fields Pintle serves.
+flags:
+  - --feature-gates=ContainerRestartRules=true,EnvFiles=true,HostnameOverride=true,ImageVolume=true
+  - --feature-gates=StrictIPCIDRValidation=true,RelaxedServiceNameValidation=true,SELinuxMount=true
+  - --feature-gates=DeploymentReplicaSetTerminatingReplicas=true,MaxUnavailableStatefulSet=true,ResourceHealthStatus=true
+
+# A line reads `KIND/NAME VERB MUTATION => PINTLE'S/KUBE-APISERVER'S STATUS DIFFERENCE`.
+differences:
+  - reason: Bad input makes kube-apiserver fail with a server error, or add one. Pintle reports the field.
+    lines:
+      - "* => 422/500 *"
+      - "* => 403/500 *"
+      - "* => 422/422 missing * InternalError: *"
+
+  - reason: Both refuse the request, and one of them lists a further error or spells a field in Go's way.
+    lines:
+      - "ControllerRevision/* update /data* => 422/422 extra data Required: *"
+      - "Job/* update /spec/manualSelector* => 422/422 extra *"
+      - "EndpointSlice/* => 422/422 * endpoints[0].addresses Invalid: *"
+      - "* => 422/422 extra *IPs[*] Duplicate: *"
+      - "Node/* => 422/422 extra spec.podCIDRs[*] Duplicate: *"
+      - "Pod/* => 422/422 * spec.volumes[0].ceph* Forbidden: *"
+      - "Pod/* => 422/422 * spec.volumes[0].downwar*API Forbidden: *"
+
+  - reason: Since 1.35 a suspended Job may change its resources and its start time, which changed these errors.
+    lines:
+      - "Job/* => 422/422 * status.startTime *"
+      - "Job/suspended update /spec/template/spec/* => 422/422 * spec.template* Invalid: *"
+
+  - reason: >-
+      Pintle refuses a value that it could not serve: a port out of range (kube-apiserver checks node ports only
+      outside a dry run), a malformed restart rule, a condition that typed clients cannot decode.
+    lines:
+      - "EndpointSlice/* => 422/20* extra ports[0].port Invalid: *"
+      - "Service/* => 422/* extra spec.ports[0].nodePort *"
+      - "Pod/init *restartPolicyRules=* => 422/* extra *"
+      - "Service/* => 422/200 extra status.conditions[*].lastTransitionTime Required: *"
+
+  - reason: Pintle applies one set of metadata rules to all kinds, where kube-apiserver has exceptions.
+    lines:
+      - "Lease/* /metadata/finalizers=* => 422/* extra metadata.finalizers[0] Invalid: *"
+      - "LimitRange/* create /metadata/name* => 422/201 extra metadata.name Required: *"
+      - "* create /metadata/resourceVersion=* => 500/201 *"
+      - "* update /metadata/selfLink=* => 200/200 object /metadata/selfLink: *"
+
+  - reason: Pintle removes a pod that needs no grace period in one write, so it never has a deletion time.
+    lines:
+      - "Pod/* delete => 200/200 object /metadata/*"
+
+  - reason: Pintle stores fields whose feature gates are off by default, and kube-apiserver drops them.
+    lines:
+      - "Pod/probes * /spec/containers/0/lifecycle/stopSignal=*"
+      - "Pod/projected create */clusterTrustBundle={} => 201/201 object *"
+      - "Pod/projected create */podCertificate={} => 201/201 object *"
+      - "Pod/status * /status/extendedResourceClaimStatus={} => 200/200 object *"
+
+  - reason: >-
+      Pintle drops empty and deprecated fields before it compares or admits an object. kube-apiserver still sees
+      them.
+    lines:
+      - "Pod/* create /spec/overhead={} => 201/403 *"
+      - "Pod/* create /spec/resources={} => 201/201 object /status/qosClass: *"
+      - "EndpointSlice/* update */deprecatedTopology=* => 200/200 object /metadata/generation: *"
+
+  - reason: A default for `maxUnavailable` exists only behind its feature gate, and an absent one means 1.
+    lines:
+      - "StatefulSet/* object /spec/updateStrategy/rollingUpdate/maxUnavailable: null, expected 1"
+      - "StatefulSet/* update */maxUnavailable removed => 200/200 object /metadata/generation: *"
+
+  - reason: >-
+      A refused status would stop all reports about a pod. So Pintle restores `qosClass`, lets init containers
+      run again, and accepts any user ID.
+    lines:
+      - "Pod/status * => 200/422 missing status.qosClass Invalid: *"
+      - "Pod/status * => 200/422 missing status.initContainerStatuses[0].state Forbidden: *"
+      - "Pod/status * => 200/422 missing status.containerStatuses[0].user.linux.*"
+
+  - reason: Pintle has no claim provisioning, Windows nodes or device allocation, and does not validate their settings.
+    lines:
+      - "StatefulSet/* /spec/volumeClaimTemplates=* => 422/422 *"
+      - "Pod/storage create */volumeClaimTemplate={} => 201/422 *"
+      - "Pod/windows * /spec/securityContext/windowsOptions/* => */422 missing *"
+      - "Pod/status * /status/resourceClaimStatuses=* => 200/422 *"
+      - "Pod/status * */allocatedResourcesStatus=* => 200/422 *"
+
+  - reason: The API server itself makes a ServiceCIDR ready. In Kubernetes a controller does.
+    lines:
+      - "ServiceCIDR/* object /status/conditions/0/*"
+
+  - reason: The authorizers list their rules in another order, and Pintle's evaluate no label selector.
+    lines:
+      - "SelfSubjectRulesReview/* => 201/201 object /status/*Rules*"
+      - "SubjectAccessReview/* => 201/201 object /status/evaluationError: *"
