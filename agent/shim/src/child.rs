@@ -119,11 +119,7 @@ pub(crate) fn create(context: &Create<'_>) -> ! {
 fn prepare_container(context: &Create<'_>) -> Result<Identity, SetupError> {
     let spec = context.spec;
     begin()?;
-    if let Some(score) = spec.oom_score_adj {
-        // Lowering it needs SYS_RESOURCE, which hosts may withhold; the pod is
-        // no worse off than with the default.
-        let _refused = std::fs::write("/proc/self/oom_score_adj", score.to_string());
-    }
+    set_oom_score(spec);
     let shm = context
         .shm
         .map(|(holder, host)| {
@@ -169,6 +165,7 @@ pub(crate) fn exec(context: &Exec<'_>) -> ! {
 
 fn prepare_exec(context: &Exec<'_>) -> Result<Identity, SetupError> {
     begin()?;
+    set_oom_score(context.container);
     setns(
         context.target,
         CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP,
@@ -193,6 +190,15 @@ fn prepare_exec(context: &Exec<'_>) -> Result<Identity, SetupError> {
             .map_err(step("set the terminal's size"))?;
     }
     Ok(identity)
+}
+
+/// Replaces the shim's score, which would protect the process from the OOM killer.
+fn set_oom_score(spec: &ContainerSpec) {
+    if let Some(score) = spec.oom_score_adj {
+        // Lowering it needs SYS_RESOURCE, which hosts may withhold; the pod is
+        // no worse off than with the default.
+        let _refused = std::fs::write("/proc/self/oom_score_adj", score.to_string());
+    }
 }
 
 fn begin() -> Result<(), SetupError> {
