@@ -45,6 +45,8 @@ pub(crate) struct Server {
     created_at: i64,
     start_time: u64,
     shutdown: Option<Caller>,
+    /// The machine is shutting down: when the remaining containers are killed.
+    kill_at: Option<Instant>,
 }
 
 /// Namespaces that children go through.
@@ -119,7 +121,7 @@ impl Server {
         };
         let mut mask = SigSet::empty();
         mask.add(Signal::SIGCHLD);
-        // The shim ends with its sandbox and on nobody's signal but SIGKILL.
+        // The shim ends with its sandbox, on SIGKILL, and on init's SIGTERM.
         for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM] {
             mask.add(signal);
         }
@@ -141,6 +143,7 @@ impl Server {
             created_at: clock::now_nanos(),
             start_time: container::start_time(own_pid),
             shutdown: None,
+            kill_at: None,
         };
         server.save().map_err(step("write state.json"))?;
         Ok(server)
@@ -156,11 +159,14 @@ impl Server {
         let _gone_already = fs::remove_file(self.dir.join(SOCKET));
         if let Some(caller) = self.shutdown {
             self.reply(caller, Ok(Answer::Done), Vec::new());
+        } else if let Err(error) = fs::write(self.sandbox.cgroup.join("cgroup.kill"), "1") {
+            // No agent removes the cgroup, and the init of a shared PID namespace ignores SIGTERM.
+            complain(&format!("failed to kill the pod's cgroup: {error}"));
         }
     }
 
     fn finished(&self) -> bool {
-        self.shutdown.is_some()
+        (self.shutdown.is_some() || self.kill_at.is_some())
             && self.setups.is_empty()
             && self
                 .containers
@@ -186,6 +192,9 @@ impl Server {
         }
         let now = Instant::now();
         for container in self.containers.values_mut() {
+            if let Some(deadline) = self.kill_at {
+                container.kill_by(deadline);
+            }
             container.kill_when_due(now);
         }
         Ok(())

@@ -156,6 +156,16 @@ impl Container {
         }
     }
 
+    /// Sets a deadline without sending a signal. One that the agent set stays.
+    pub(super) fn kill_by(&mut self, deadline: Instant) {
+        if self.state.exit.is_none() {
+            self.stop.get_or_insert(Stop {
+                deadline: Some(deadline),
+                waiting: Vec::new(),
+            });
+        }
+    }
+
     /// Asks the container to end; the first signal is sent once.
     pub(super) fn begin_stop(&mut self, signal: i32, grace: Duration, caller: Caller) {
         /// Longer than any host is up, and far from what the clock can hold.

@@ -1,6 +1,7 @@
 //! Processes that got somewhere: setups that executed or failed, and exits.
 
 use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
 
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 
@@ -11,6 +12,9 @@ use crate::clock;
 use crate::log::Source;
 use crate::protocol::{Answer, CallError, Event, Exit, FdRole};
 use std::os::fd::AsFd;
+
+/// The default `terminationGracePeriodSeconds`.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
 impl Server {
     /// Reads what a process being set up says.
@@ -103,7 +107,13 @@ impl Server {
 
     /// Takes in every child that ended, orphans of containers included.
     pub(super) fn reap(&mut self) {
-        while let Ok(Some(_)) = self.signals.read_signal() {}
+        while let Ok(Some(signal)) = self.signals.read_signal() {
+            // At the end of a shutdown init signals every process, the containers too, and waits for
+            // them. Any other sender, such as `pkill pintle`, must not stop the pods.
+            if signal.ssi_signo == libc::SIGTERM.unsigned_abs() && signal.ssi_pid == 1 {
+                self.kill_at.get_or_insert(Instant::now() + SHUTDOWN_GRACE);
+            }
+        }
         loop {
             let (pid, code, signal) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
                 Ok(WaitStatus::Exited(pid, code)) => (pid, code, None),
