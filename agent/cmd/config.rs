@@ -7,6 +7,7 @@
 mod cidr_text;
 mod datastore;
 mod images;
+mod resources;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,9 +16,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pintle_agent::config::{PodPlugins, SysctlAllowlist};
+use pintle_agent::config::{PodPlugins, ResourceConfig, SysctlAllowlist};
 use pintle_agent::image::GcPolicy;
-use pintle_agent::node::Thresholds;
 use pintle_agent::node::object::may_label;
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::joined::Joined;
@@ -69,6 +69,26 @@ pub(crate) struct ConfigFile {
     allowed_unsafe_sysctls: SysctlAllowlist,
     #[serde(default)]
     eviction_hard: BTreeMap<String, String>,
+    #[serde(default)]
+    eviction_soft: BTreeMap<String, String>,
+    #[serde(default)]
+    eviction_soft_grace_period: BTreeMap<String, String>,
+    #[serde(default)]
+    eviction_minimum_reclaim: BTreeMap<String, String>,
+    #[serde(default)]
+    eviction_max_pod_grace_period: u32,
+    #[serde(default, deserialize_with = "duration_text")]
+    eviction_pressure_transition_period: Option<Duration>,
+    #[serde(default)]
+    kube_reserved: BTreeMap<String, String>,
+    #[serde(default)]
+    system_reserved: BTreeMap<String, String>,
+    #[serde(default, deserialize_with = "duration_text")]
+    shutdown_grace_period: Option<Duration>,
+    #[serde(default, deserialize_with = "duration_text")]
+    shutdown_grace_period_critical_pods: Option<Duration>,
+    #[serde(default)]
+    shutdown_grace_period_by_pod_priority: Vec<resources::ShutdownGroup>,
     cgroup_parent: Option<PathBuf>,
     data_path_memory: Option<String>,
     #[serde(default, deserialize_with = "duration_text")]
@@ -258,9 +278,9 @@ pub(crate) struct Settings {
     /// CNI plugins that connect pods, in place of Pintle; pods know who has connected them.
     #[serde(skip)]
     pub(crate) pod_plugins: Option<PodPlugins>,
-    /// What the machine must have left for new pods.
+    /// Eviction, reserved resources and node shutdown.
     #[serde(skip)]
-    pub(crate) eviction_hard: Thresholds,
+    pub(crate) resources: ResourceConfig,
     /// Bytes that the BPF maps may take when they are full.
     #[serde(skip)]
     pub(crate) data_path_memory: Option<u64>,
@@ -327,6 +347,7 @@ impl Settings {
         let datastore = datastore(up, &file)?;
         let pod_plugins = file.pod_plugins()?;
         let image_gc = file.image_gc()?;
+        let resources = file.resources()?;
         let node_name = match up.node_name.clone().or(file.node_name) {
             Some(name) => name,
             None => host_name()?,
@@ -382,7 +403,7 @@ impl Settings {
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
             allowed_sysctls: file.allowed_unsafe_sysctls,
-            eviction_hard: thresholds(&file.eviction_hard)?,
+            resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
             registries: file
@@ -422,6 +443,7 @@ impl Settings {
         let defaults = ControlPlaneConfig::default();
         let pod_plugins = file.pod_plugins()?;
         let image_gc = file.image_gc()?;
+        let resources = file.resources()?;
         let settings = Self {
             role: Role::Agent,
             data_dir: absolute("data-dir", &instance.data_dir)?,
@@ -451,7 +473,7 @@ impl Settings {
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
             allowed_sysctls: file.allowed_unsafe_sysctls,
-            eviction_hard: thresholds(&file.eviction_hard)?,
+            resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
             registries: file
@@ -628,13 +650,6 @@ fn of_cluster<T: PartialEq + ToString>(
         (Some(given), None) => Ok(given),
         (None, None) => Ok(default),
     }
-}
-
-fn thresholds(given: &BTreeMap<String, String>) -> Result<Thresholds, ConfigError> {
-    Thresholds::parse(given).map_err(|error| ConfigError::Field {
-        field: "evictionHard",
-        reason: error.to_string(),
-    })
 }
 
 fn data_path_memory(given: Option<&str>) -> Result<Option<u64>, ConfigError> {

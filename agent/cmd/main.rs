@@ -22,6 +22,7 @@ mod net;
 mod node;
 mod notify;
 mod ranges;
+mod shutdown;
 mod snapshot;
 mod status;
 mod table;

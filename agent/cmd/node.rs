@@ -168,7 +168,7 @@ pub(crate) async fn serve(
     }
     let mut node_ready = agent.ready();
     node.spawn({
-        let stop = shutdown.clone();
+        let (agent, stop) = (agent.clone(), shutdown.clone());
         async move { agent.run(stop).await.context("the agent ended") }
     });
     node.spawn({
@@ -190,7 +190,10 @@ pub(crate) async fn serve(
                     announce(&settings, ready)?;
                 }
             }
-            _ = terminate.recv() => break Ok(()),
+            _ = terminate.recv() => {
+                crate::shutdown::on_sigterm(&agent, DRAIN).await;
+                break Ok(());
+            }
             _ = interrupt.recv() => break Ok(()),
             () = shutdown.cancelled() => break Ok(()),
         }
@@ -261,7 +264,7 @@ pub(crate) fn offline_agent_config(
         max_pods: settings.max_pods,
         pod_pids_limit: settings.pod_pids_limit,
         allowed_sysctls: settings.allowed_sysctls.clone(),
-        eviction_hard: settings.eviction_hard,
+        resources: settings.resources.clone(),
     }
 }
 

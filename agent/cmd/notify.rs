@@ -28,30 +28,31 @@ impl Ready {
     /// Tells systemd (sd_notify(3)), with the kubeconfig where there is one; the detaching parent reads standard output itself.
     pub(crate) fn tell(self, kubeconfig: &str) -> Result<()> {
         tracing::info!(kubeconfig, detached = self.detached, "node is Ready");
-        let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else {
-            return Ok(());
-        };
-        let sender =
-            std::os::unix::net::UnixDatagram::unbound().context("making a datagram socket")?;
         let mut message = "READY=1\nSTATUS=node is Ready".to_owned();
         if !kubeconfig.is_empty() {
             message.push_str(", kubeconfig ");
             message.push_str(kubeconfig);
         }
-        let bytes = socket.to_string_lossy().into_owned();
-        if let Some(name) = bytes.strip_prefix('@') {
-            use std::os::linux::net::SocketAddrExt;
-            let address = std::os::unix::net::SocketAddr::from_abstract_name(name.as_bytes())?;
-            sender
-                .send_to_addr(message.as_bytes(), &address)
-                .context("telling systemd")?;
-        } else {
-            sender
-                .send_to(message.as_bytes(), &socket)
-                .context("telling systemd")?;
-        }
-        Ok(())
+        send(&message)
     }
+}
+
+/// Sends a message of sd_notify(3), if systemd listens.
+pub(crate) fn send(message: &str) -> Result<()> {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else {
+        return Ok(());
+    };
+    let address = match socket.as_encoded_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(&socket)?,
+    };
+    let sender = UnixDatagram::unbound().context("making a datagram socket")?;
+    sender
+        .send_to_addr(message.as_bytes(), &address)
+        .context("telling systemd")?;
+    Ok(())
 }
 
 /// Starts this program again in a session of its own, with its log in `log`, and returns once it

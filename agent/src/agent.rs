@@ -9,6 +9,7 @@ mod network;
 mod observe;
 mod removal;
 mod repair;
+mod resources;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -66,6 +67,9 @@ pub enum AgentError {
     /// The cgroup tree cannot be made.
     #[error("cannot prepare cgroups")]
     Cgroup(#[from] CgroupError),
+    /// More is reserved than the machine has.
+    #[error(transparent)]
+    Reserved(#[from] crate::node::allocatable::ReservedError),
     /// The runtime cannot be set up, or pods cannot be adopted or removed.
     #[error("container runtime")]
     Runtime(#[from] RuntimeError),
@@ -124,6 +128,8 @@ struct Inner {
     parts: Mutex<Option<Parts>>,
     /// Ends the rooms before the pods are removed.
     stop: CancellationToken,
+    /// Cancelled once a node shutdown has stopped the pods.
+    pods_stopped: CancellationToken,
     /// Told when `run` has returned.
     running: watch::Sender<bool>,
 }
@@ -165,6 +171,7 @@ impl Agent {
             create_directory(path)?;
         }
         formats::record(&config.agent_dir())?;
+        crate::node::process::protect();
         let clock = Clock::system();
         let cgroups = CgroupTree::build(&cgroup_root(&config))?;
         let runtime = Runtime::build(runtime_config(&config, cgroups))?;
@@ -218,6 +225,7 @@ impl Agent {
                     flows: flow_reader,
                 })),
                 stop: CancellationToken::new(),
+                pods_stopped: CancellationToken::new(),
                 running: watch::Sender::new(false),
             }),
         })
@@ -282,6 +290,7 @@ impl Agent {
                 .run(control_plane.clone(), shutdown.clone()),
         );
         let (broadcast, news) = mpsc::unbounded_channel();
+        self.start_resources(&parts.status, &broadcast, supervisor)?;
         self.start_network(&parts.service, supervisor, broadcast)?;
         let service = parts.service.handle();
         self.start_services(parts.service, supervisor);
@@ -334,6 +343,7 @@ impl Agent {
             state: inner.state.clone(),
             clock: clock.clone(),
             table: inner.table.clone(),
+            health: inner.health.clone(),
             host: HostFacts {
                 address: inner.address.clone(),
                 memory: inner.host.memory,
@@ -360,12 +370,16 @@ impl Agent {
         if !missing.is_empty() {
             tracing::warn!("{}", crate::node::object::limits_message(&missing));
         }
+        let resources = &inner.config.resources;
         let heartbeat = Heartbeat::new(
             HeartbeatConfig {
                 facts: NodeFacts {
                     name: inner.config.node_name.clone(),
                     labels: inner.config.node_labels.clone(),
                     host: inner.host.clone(),
+                    withheld: resources
+                        .reserved
+                        .with_thresholds(&resources.eviction, &inner.host),
                     max_pods: inner.config.max_pods,
                     version: inner.config.version.clone(),
                     kubernetes_version: format!(
@@ -375,8 +389,6 @@ impl Agent {
                     missing_controllers: missing,
                 },
                 address: inner.address.clone(),
-                data_dir: inner.config.data_dir.clone(),
-                thresholds: inner.config.eviction_hard,
                 periods: Periods::default(),
             },
             inner.health.clone(),

@@ -6,6 +6,7 @@
 
 mod files;
 mod limits;
+mod qos;
 mod stats;
 
 use std::io;

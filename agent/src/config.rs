@@ -12,9 +12,11 @@ pub use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 use serde::{Deserialize, Serialize};
 
 use crate::dns::KeeperConfig;
+use crate::eviction::EvictionConfig;
 use crate::image::GcPolicy;
 use crate::network::PluginsConfig;
-use crate::node::Thresholds;
+use crate::node::allocatable::Reserved;
+use crate::node::shutdown::ShutdownPolicy;
 
 /// Configuration of one node agent.
 #[derive(Clone, Debug)]
@@ -78,12 +80,23 @@ pub struct AgentConfig {
     pub pod_pids_limit: Option<u64>,
     /// Sysctls that pods may set.
     pub allowed_sysctls: SysctlAllowlist,
-    /// What the machine must have left for new pods to come here.
-    pub eviction_hard: Thresholds,
+    /// Eviction, reserved resources and node shutdown.
+    pub resources: ResourceConfig,
     /// CNI plugins that connect pods, in place of Pintle's own network.
     pub pod_plugins: Option<PodPlugins>,
     /// Resolvers for names outside the cluster; empty: those of the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<std::net::SocketAddr>,
+}
+
+/// What protects the node from its pods.
+#[derive(Clone, Debug, Default)]
+pub struct ResourceConfig {
+    /// When pods are evicted.
+    pub eviction: EvictionConfig,
+    /// What pods do not get.
+    pub reserved: Reserved,
+    /// How pods are stopped when the machine shuts down.
+    pub shutdown: ShutdownPolicy,
 }
 
 /// CNI plugins of others.

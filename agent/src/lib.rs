@@ -28,6 +28,7 @@ pub mod config;
 pub mod describe;
 pub mod dns;
 mod durable;
+pub mod eviction;
 pub mod formats;
 pub mod image;
 pub mod network;

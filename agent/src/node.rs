@@ -8,20 +8,23 @@
 //! - [`link`]: its addresses, which the cluster's ranges must leave alone.
 //! - [`health`]: whether the rooms a Ready node needs are up.
 //! - [`object`]: facts and health → Node (pure).
-//! - [`pressure`]: what is short, against the thresholds of `evictionHard`.
+//! - [`allocatable`]: what is reserved, and what is left for pods (pure).
+//! - [`process`]: the agent's own OOM score and open-file limit.
+//! - [`shutdown`]: stops the pods when the machine shuts down.
 //! - [`heartbeat`]: registers, refreshes, renews the Lease.
 
 pub mod address;
+pub mod allocatable;
 pub mod health;
 pub mod heartbeat;
 pub mod host;
 pub mod link;
 pub mod object;
-pub mod pressure;
+pub mod process;
+pub mod shutdown;
 
 pub use address::NodeAddress;
 pub use health::{Health, HealthReport};
 pub use heartbeat::{Heartbeat, HeartbeatConfig, Periods};
 pub use host::HostInfo;
 pub use link::LinkAddress;
-pub use pressure::Thresholds;

@@ -116,6 +116,7 @@ if [ $pairs = veth ]; then
     set_clock an-hour-behind -2
     set_clock right-again 1
 fi
+. /vm/resources.sh
 k delete -f /vm/web.yaml -f /vm/network.yaml -f /vm/policy.yaml --wait=false
 
 k apply -f /vm/limits.yaml

@@ -25,6 +25,10 @@ use serde_json::Value;
 use crate::command::{find, is_root, output, quiet, run};
 use crate::journey::Kubectl;
 
+/// A setting that keeps a node from evicting because others have filled the disk.
+pub(crate) const SHARED_DISK: &str =
+    "evictionHard: {nodefs.available: 64Mi, nodefs.inodesFree: 0%}\n";
+
 /// How long a machine may take to become Ready, or to vote.
 const PATIENCE: Duration = Duration::from_mins(2);
 
@@ -148,7 +152,7 @@ impl Machine {
             Role::Agent => String::new(),
         };
         let lines = format!(
-            "cgroupParent: {}\nnodeName: {name}\n{}{of_server}",
+            "{SHARED_DISK}cgroupParent: {}\nnodeName: {name}\n{}{of_server}",
             cgroup.display(),
             config.all
         );

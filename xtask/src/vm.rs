@@ -109,6 +109,7 @@ fn initramfs(
         "vm/limits.yaml",
         "vm/network.yaml",
         "vm/policy.yaml",
+        "vm/resources.sh",
     ] {
         let file = workspace.join("tests").join(file);
         let name = file.file_name().context("a manifest has a name")?;

@@ -158,7 +158,15 @@ fn patience_with_nodes_is_a_setting() {
         ),
         (
             "evictionHard: {nodefs.available: all}",
-            "evictionHard: nodefs.available `all`: give an amount",
+            "evictionHard: invalid nodefs.available \"all\": expected a quantity",
+        ),
+        (
+            "systemReserved: {cpu: 1, gpu: 1}",
+            "systemReserved: invalid resource \"gpu\"",
+        ),
+        (
+            "shutdownGracePeriodCriticalPods: 10s",
+            "shutdownGracePeriodCriticalPods: expected at most",
         ),
     ] {
         let error = resolve(text).expect_err("refused").to_string();

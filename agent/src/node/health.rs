@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
+use crate::eviction::Pressure;
+
 /// The rooms.
 pub const ROOMS: [&str; 4] = ["runtime", "network", "data path", "dns"];
 
@@ -18,6 +20,10 @@ pub struct HealthReport {
     pub rooms: BTreeMap<&'static str, String>,
     /// The control plane knows the node and heard that it is Ready.
     pub announced: bool,
+    /// The pressure conditions.
+    pub pressure: Pressure,
+    /// The machine is shutting down.
+    pub is_shutting_down: bool,
 }
 
 impl HealthReport {
@@ -30,6 +36,10 @@ impl HealthReport {
                 Some(words) if words.is_empty() => None,
                 Some(words) => Some(format!("{room}: {words}")),
             })
+            .chain(
+                self.is_shutting_down
+                    .then(|| "node is shutting down".to_owned()),
+            )
             .collect()
     }
 
@@ -60,6 +70,18 @@ impl Health {
             report.announced = ready;
             changed
         });
+    }
+
+    /// Notes the pressure conditions; true if they changed.
+    pub fn set_pressure(&self, pressure: Pressure) -> bool {
+        self.0.send_if_modified(|report| {
+            std::mem::replace(&mut report.pressure, pressure) != pressure
+        })
+    }
+
+    /// Notes that the machine is shutting down.
+    pub fn set_shutting_down(&self) {
+        self.0.send_modify(|report| report.is_shutting_down = true);
     }
 
     /// The report now, and when it changes.

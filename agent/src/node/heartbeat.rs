@@ -1,11 +1,10 @@
 //! Registers the node, keeps its status and Lease fresh.
 //!
-//! Watches the health report, the images and the machine's pressure; changes the Node object
+//! Watches the health report and the images; changes the Node object
 //! and its Lease through the session. The Lease is renewed every 10 s; the status is sent when
 //! it changes, and every 5 min. Both vary a little, as the kubelet's do, so that nodes that
 //! started together, or that a server's return woke together, do not stay in step.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use super::address::NodeAddress;
 use super::health::Health;
 use super::object::{self, NodeFacts};
-use super::pressure::{Pressure, Thresholds};
 use crate::clock::Clock;
 use crate::image::ImageStore;
 use crate::session::{ClusterState, ControlPlane, RequestError};
@@ -36,10 +34,6 @@ pub struct HeartbeatConfig {
     pub facts: NodeFacts,
     /// Where the node is; looked up for every status.
     pub address: NodeAddress,
-    /// For the free space of its file system.
-    pub data_dir: PathBuf,
-    /// What the machine must have left.
-    pub thresholds: Thresholds,
     /// How often it is heard of.
     pub periods: Periods,
 }
@@ -84,7 +78,6 @@ pub struct Heartbeat {
     state: ClusterState,
     clock: Clock,
     sent: Option<NodeStatus>,
-    pressure: Pressure,
     /// Whether pods could be placed here when it was looked at last.
     open: Option<bool>,
     greeted: bool,
@@ -110,7 +103,6 @@ impl Heartbeat {
             state,
             clock,
             sent: None,
-            pressure: Pressure::default(),
             open: None,
             greeted: false,
         }
@@ -177,9 +169,6 @@ impl Heartbeat {
     fn status(&mut self) -> NodeStatus {
         self.config.address.look();
         self.config.facts.host.addresses = self.config.address.all();
-        let pressure = self.config.thresholds.look(&self.config.data_dir);
-        warn_of_pressure(self.pressure, pressure);
-        self.pressure = pressure;
         let node = self.state.node();
         let before = self
             .sent
@@ -188,7 +177,6 @@ impl Heartbeat {
         object::status(
             &self.config.facts,
             &self.health.now(),
-            pressure,
             self.container_images(),
             before,
             self.clock.now(),
@@ -325,26 +313,6 @@ impl Heartbeat {
             .collect();
         images.sort_by_key(|image| std::cmp::Reverse(image.size_bytes));
         images
-    }
-}
-
-/// Says once what became short: from then on no new pods come here.
-fn warn_of_pressure(before: Pressure, now: Pressure) {
-    const MIB: (u64, &str) = (1 << 20, " MiB");
-    for (signal, (one, unit), before, now) in [
-        ("memory.available", MIB, before.memory, now.memory),
-        ("nodefs.available", MIB, before.disk, now.disk),
-        ("pid.available", (1, ""), before.pids, now.pids),
-    ] {
-        match now {
-            Some(short) if before.is_none() => tracing::warn!(
-                "{signal} is {}{unit}, less than {}{unit}: no new pods are placed here; make room, or change evictionHard",
-                short.left / one,
-                short.least / one,
-            ),
-            None if before.is_some() => tracing::info!(signal, "the machine has enough again"),
-            _ => {}
-        }
     }
 }
 

@@ -68,6 +68,18 @@ pub fn memory() -> u64 {
     meminfo(&file, "MemTotal").unwrap_or_default()
 }
 
+/// How many processes and threads the machine can have.
+pub(crate) fn task_limit() -> Option<u64> {
+    let read = |name| {
+        let text = std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).ok()?;
+        text.trim().parse().ok()
+    };
+    ["pid_max", "threads-max"]
+        .into_iter()
+        .filter_map(read)
+        .min()
+}
+
 fn cpus(cpuinfo: &str) -> u64 {
     let listed = cpuinfo
         .lines()
@@ -76,7 +88,7 @@ fn cpus(cpuinfo: &str) -> u64 {
     u64::try_from(listed.max(1)).unwrap_or(1)
 }
 
-pub(super) fn meminfo(text: &str, name: &str) -> Option<u64> {
+pub(crate) fn meminfo(text: &str, name: &str) -> Option<u64> {
     let line = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;

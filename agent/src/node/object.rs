@@ -10,9 +10,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 
+use super::allocatable::Reserved;
 use super::health::HealthReport;
 use super::host::HostInfo;
-use super::pressure::Pressure;
 
 /// Images named in the status, at most (the kubelet's `nodeStatusMaxImages`).
 const IMAGES: usize = 50;
@@ -28,6 +28,8 @@ pub struct NodeFacts {
     pub labels: BTreeMap<String, String>,
     /// The machine.
     pub host: HostInfo,
+    /// What is not allocatable.
+    pub withheld: Reserved,
     /// Pods at most.
     pub max_pods: u32,
     /// Version of the program.
@@ -104,7 +106,6 @@ pub fn node(facts: &NodeFacts, status: NodeStatus) -> Node {
 pub fn status(
     facts: &NodeFacts,
     report: &HealthReport,
-    pressure: Pressure,
     images: Vec<ContainerImage>,
     before: Option<&NodeStatus>,
     now: Timestamp,
@@ -125,9 +126,9 @@ pub fn status(
     });
     NodeStatus {
         capacity: Some(resources.clone()),
-        allocatable: Some(resources),
+        allocatable: Some(facts.withheld.deduct(resources)),
         addresses: Some(addresses),
-        conditions: Some(conditions(facts, report, pressure, before, now)),
+        conditions: Some(conditions(facts, report, before, now)),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: 10250 }),
         }),
@@ -166,7 +167,6 @@ fn resources(facts: &NodeFacts) -> BTreeMap<String, Quantity> {
 fn conditions(
     facts: &NodeFacts,
     report: &HealthReport,
-    pressure: Pressure,
     before: Option<&NodeStatus>,
     now: Timestamp,
 ) -> Vec<NodeCondition> {
@@ -191,7 +191,7 @@ fn conditions(
         }
     };
     let (memory, disk, pids) = (
-        if pressure.memory.is_some() {
+        if report.pressure.memory {
             (
                 "KubeletHasInsufficientMemory",
                 "kubelet has insufficient memory available",
@@ -202,12 +202,12 @@ fn conditions(
                 "kubelet has sufficient memory available",
             )
         },
-        if pressure.disk.is_some() {
+        if report.pressure.disk {
             ("KubeletHasDiskPressure", "kubelet has disk pressure")
         } else {
             ("KubeletHasNoDiskPressure", "kubelet has no disk pressure")
         },
-        if pressure.pids.is_some() {
+        if report.pressure.pids {
             (
                 "KubeletHasInsufficientPID",
                 "kubelet has insufficient PID available",
@@ -252,19 +252,19 @@ fn conditions(
     }
     list.push(make(
         "MemoryPressure",
-        pressure.memory.is_some(),
+        report.pressure.memory,
         memory.0,
         memory.1.to_owned(),
     ));
     list.push(make(
         "DiskPressure",
-        pressure.disk.is_some(),
+        report.pressure.disk,
         disk.0,
         disk.1.to_owned(),
     ));
     list.push(make(
         "PIDPressure",
-        pressure.pids.is_some(),
+        report.pressure.pids,
         pids.0,
         pids.1.to_owned(),
     ));
@@ -327,6 +327,7 @@ mod tests {
                 memory: 4 << 30,
                 ..HostInfo::default()
             },
+            withheld: Reserved::default(),
             max_pods: 110,
             version: "0.1.0".into(),
             kubernetes_version: "v1.36.0-pintle".into(),
@@ -347,7 +348,7 @@ mod tests {
         let facts = facts(vec!["cpu", "memory", "pids"]);
         let mut report = HealthReport::default();
         let at = Timestamp::UNIX_EPOCH;
-        let made = status(&facts, &report, Pressure::default(), vec![], None, at);
+        let made = status(&facts, &report, vec![], None, at);
         assert_eq!(
             find(&made, "Ready").map(|c| c.status.as_str()),
             Some("False")
@@ -355,14 +356,7 @@ mod tests {
         for room in super::super::health::ROOMS {
             report.rooms.insert(room, String::new());
         }
-        let later = status(
-            &facts,
-            &report,
-            Pressure::default(),
-            vec![],
-            Some(&made),
-            at,
-        );
+        let later = status(&facts, &report, vec![], Some(&made), at);
         assert_eq!(
             find(&later, "Ready").map(|c| c.status.as_str()),
             Some("True")
@@ -378,23 +372,9 @@ mod tests {
     fn heartbeat_alone_is_no_news() {
         let facts = facts(vec![]);
         let report = HealthReport::default();
-        let first = status(
-            &facts,
-            &report,
-            Pressure::default(),
-            vec![],
-            None,
-            Timestamp::UNIX_EPOCH,
-        );
+        let first = status(&facts, &report, vec![], None, Timestamp::UNIX_EPOCH);
         let later = Timestamp::from_second(60).unwrap_or_default();
-        let second = status(
-            &facts,
-            &report,
-            Pressure::default(),
-            vec![],
-            Some(&first),
-            later,
-        );
+        let second = status(&facts, &report, vec![], Some(&first), later);
         assert!(same_news(&first, &second));
         assert_ne!(first, second);
     }

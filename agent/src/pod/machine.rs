@@ -18,6 +18,7 @@
 //! whatever is missing and not on its way. So it does not matter in which order events come,
 //! and a machine built from the facts an earlier agent wrote carries on where that one was.
 
+mod disrupt;
 mod event;
 mod facts;
 mod resume;
@@ -35,6 +36,7 @@ use k8s_openapi::jiff::Timestamp;
 use pintle_kube_codec::Codec;
 use sha2::{Digest, Sha256};
 
+pub use disrupt::Disruption;
 pub use event::{Action, Announcement, Event, ImageFailure, ProbeKind, StartFailure, Termination};
 pub use facts::{
     ContainerFacts, Facts, Failure, Finalize, Image, Life, Role, Running, Sandbox, Step, Stop,
@@ -63,6 +65,8 @@ pub struct Machine {
     pod: Arc<Pod>,
     specs: Vec<Container>,
     facts: Facts,
+    /// The machine is shutting down, and nothing starts any more. Not recorded.
+    suspension: Option<Stop>,
 }
 
 impl Machine {
@@ -72,6 +76,7 @@ impl Machine {
             pod: pod.clone(),
             specs: Vec::new(),
             facts: Facts::new(now),
+            suspension: None,
         };
         machine.set_pod(pod, now);
         machine
@@ -120,7 +125,7 @@ impl Machine {
         if self.must_end() {
             return self.stop_timer();
         }
-        self.run_timer()
+        self.run_timer().filter(|_| self.suspension.is_none())
     }
 
     /// Whether the containers must go, for whatever reason.
@@ -130,7 +135,9 @@ impl Machine {
 
     fn step(&mut self, now: Timestamp, out: &mut Vec<Action>) {
         self.check_deadline(now);
-        if !self.must_end() {
+        if self.suspension.is_some() {
+            self.stop_containers(now, out);
+        } else if !self.must_end() {
             self.step_run(now, out);
         }
         // Running may have found that the pod is complete.

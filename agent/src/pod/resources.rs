@@ -13,6 +13,10 @@ const MILLI_PER_CPU: u64 = 1000;
 /// Length of a CPU period, in microseconds.
 pub const PERIOD: u64 = 100_000;
 const MIN_QUOTA: u64 = 1000;
+/// The priority of `system-cluster-critical`.
+pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+/// The priority of `system-node-critical`.
+const NODE_CRITICAL_PRIORITY: i32 = CRITICAL_PRIORITY + 1000;
 
 /// A resource list of a spec.
 type Amounts = BTreeMap<String, Quantity>;
@@ -87,17 +91,23 @@ fn amount<'a>(list: Option<&'a Amounts>, name: &str) -> Option<&'a Quantity> {
     list?.get(name)
 }
 
-fn limit<'a>(resources: Option<&'a ResourceRequirements>, name: &str) -> Option<&'a Quantity> {
+pub(crate) fn limit<'a>(
+    resources: Option<&'a ResourceRequirements>,
+    name: &str,
+) -> Option<&'a Quantity> {
     amount(resources?.limits.as_ref(), name)
 }
 
 /// A request; a limit without a request is one.
-fn request<'a>(resources: Option<&'a ResourceRequirements>, name: &str) -> Option<&'a Quantity> {
+pub(crate) fn request<'a>(
+    resources: Option<&'a ResourceRequirements>,
+    name: &str,
+) -> Option<&'a Quantity> {
     let resources = resources?;
     amount(resources.requests.as_ref(), name).or_else(|| amount(resources.limits.as_ref(), name))
 }
 
-fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     pod.spec.iter().flat_map(|spec| {
         spec.init_containers
             .iter()
@@ -177,6 +187,28 @@ pub fn pod_limits(pod: &Pod, pids_max: Option<u64>) -> Resources {
     }
 }
 
+/// A pod's request of a resource in whole units, including its overhead.
+pub fn pod_request(pod: &Pod, name: &str) -> u64 {
+    let spec = pod.spec.as_ref();
+    let spec_level = spec.and_then(|spec| spec.resources.as_ref());
+    let overhead = amount(spec.and_then(|spec| spec.overhead.as_ref()), name);
+    match pod_amount(pod, spec_level, request, name, whole) {
+        None | Some(0) => 0,
+        Some(request) => request.saturating_add(overhead.and_then(whole).unwrap_or_default()),
+    }
+}
+
+/// The total of the limits that a pod's containers have, in whole units.
+pub fn limit_sum(pod: &Pod, name: &str) -> u64 {
+    pod_amount(pod, None, limit, name, whole).unwrap_or_default()
+}
+
+/// `spec.priority`.
+pub fn priority(pod: &Pod) -> i32 {
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority);
+    priority.unwrap_or_default()
+}
+
 fn pod_limit(
     pod: &Pod,
     spec_level: Option<&ResourceRequirements>,
@@ -217,23 +249,23 @@ fn pod_amount(
             .and_then(unit)
             .unwrap_or_default()
     };
-    let mut sidecars = 0;
+    let mut sidecars = 0_u64;
     let mut init_peak = 0;
     for container in spec.init_containers.iter().flatten() {
         if container.restart_policy.as_deref() == Some("Always") {
-            sidecars += of(container);
+            sidecars = sidecars.saturating_add(of(container));
             init_peak = init_peak.max(sidecars);
         } else {
-            init_peak = init_peak.max(sidecars + of(container));
+            init_peak = init_peak.max(sidecars.saturating_add(of(container)));
         }
     }
-    let ordinary: u64 = spec.containers.iter().map(of).sum();
-    Some(init_peak.max(ordinary + sidecars))
+    let running = spec.containers.iter().map(of);
+    Some(init_peak.max(running.fold(sidecars, u64::saturating_add)))
 }
 
 /// `oom_score_adj` of a container (kubelet/qos/policy.go).
 pub fn oom_score_adj(pod: &Pod, container: &Container, node_memory: u64) -> i32 {
-    let critical = pod.spec.as_ref().and_then(|spec| spec.priority) >= Some(2_000_000_000);
+    let critical = priority(pod) >= NODE_CRITICAL_PRIORITY;
     match qos(pod) {
         _ if critical => -997,
         QosClass::Guaranteed => -997,

@@ -68,6 +68,8 @@ pub struct Rooms {
     pub clock: Clock,
     /// What others may know about the pods.
     pub table: PodTable,
+    /// Pressure and node shutdown, for admission.
+    pub health: crate::node::Health,
     /// The node.
     pub host: HostFacts,
     /// `agent/pods`.
@@ -118,6 +120,15 @@ pub enum Message {
     },
     /// The sandbox died.
     SandboxGone,
+    /// The node stops a pod. Sent to all workers.
+    Disrupt {
+        /// The pod.
+        uid: String,
+        /// Caps its grace period.
+        grace: Duration,
+        /// What becomes of it.
+        disruption: super::machine::Disruption,
+    },
     /// Something steps may have waited for is there.
     Retry,
 }
@@ -276,6 +287,10 @@ impl Worker {
                 self.apply(Event::ContainerExited { id, exit });
             }
             Message::SandboxGone => self.apply(Event::SandboxGone),
+            Message::Disrupt { uid, .. } if uid != self.uid => {}
+            Message::Disrupt {
+                grace, disruption, ..
+            } => self.apply(Event::Disrupt { grace, disruption }),
             Message::Retry => self.apply(Event::Retry),
         }
     }

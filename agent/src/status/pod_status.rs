@@ -362,6 +362,10 @@ fn conditions(
         .find(|condition| condition.type_ == "PodScheduled")
         .cloned();
     list.push(scheduled.unwrap_or_else(|| condition("PodScheduled", true, None, None)));
+    if let Some(message) = facts.disruption.clone().filter(|_| facts.terminal) {
+        let reason = Some("TerminationByKubelet");
+        list.push(condition("DisruptionTarget", true, reason, Some(message)));
+    }
     let owned: Vec<String> = list
         .iter()
         .map(|condition| condition.type_.clone())

@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use pintle_agent::clock::Clock;
 use pintle_agent::image::ImageStore;
+use pintle_agent::node::allocatable::Reserved;
 use pintle_agent::node::object::NodeFacts;
 use pintle_agent::node::{
-    Health, Heartbeat, HeartbeatConfig, HostInfo, NodeAddress, Periods, Thresholds, health,
+    Health, Heartbeat, HeartbeatConfig, HostInfo, NodeAddress, Periods, health,
 };
 use pintle_agent::pod::manager::{Inputs, Manager};
 use pintle_agent::pod::worker::{HostFacts, PodTable, Rooms};
@@ -108,6 +109,7 @@ impl Machine {
             state: state.clone(),
             clock: fleet.clock.clone(),
             table: PodTable::default(),
+            health: health.clone(),
             host: HostFacts {
                 address: NodeAddress::fixed(address),
                 memory: MEMORY,
@@ -124,8 +126,6 @@ impl Machine {
             HeartbeatConfig {
                 facts: facts(name, address, &version),
                 address: NodeAddress::fixed(address),
-                data_dir: fleet.dir.clone(),
-                thresholds: Thresholds::default(),
                 periods: Periods {
                     status: STATUS_PERIOD,
                     ..Periods::default()
@@ -196,6 +196,7 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
             addresses: vec![address],
             hostname: name.to_owned(),
         },
+        withheld: Reserved::default(),
         max_pods: 110,
         version: version.to_owned(),
         kubernetes_version: format!("v1.36.0-pintle{version}"),

@@ -14,7 +14,7 @@ boot_1() {
         /usr/share/fish/vendor_completions.d/pintle.fish /usr/share/man/man1/pintle{,-up,-agent,-snapshot-save}.1.gz
     check starts-with-the-example-config timeout 400 systemctl enable --now pintle
     check api-reports-the-commit api_reports_the_commit
-    check image-imports pintle image import nginx-1.27.tar
+    check image-imports pintle image import nginx-1.27.tar busybox-1.36.tar
     check web-applies kubectl apply --validate=false -f manifests/web.yaml
     eventually web-reachable web_reachable
     identity >identity
@@ -31,11 +31,19 @@ boot_1() {
     touch /run/upgraded && wait
     check upgrade-leaves-pods-untouched prints "$before" pods
     check upgrade-loses-no-request prints ok sort -u requests
+
+    check db-applies kubectl apply --validate=false -f manifests/shutdown.yaml
+    eventually db-starts prints start cat /srv/db
+    # Units stop in reverse order, so this one sees what Pintle leaves for systemd to wait for.
+    check witness-starts systemd-run --remain-after-exit -p Before=pintle.service \
+        -p 'ExecStop=-/bin/sh -c "busybox pidof nginx pintle-shim >/vm/survivors"' true
 }
 
 boot_2() {
     eventually starts-at-boot units_are active inactive
     eventually web-reachable-after-reboot web_reachable
+    eventually reboot-stops-pods-gracefully prints 'start hook term clean start' paste -sd ' ' /srv/db
+    check reboot-waits-for-no-shim prints '' cat survivors
     check reboot-keeps-the-cluster prints "$(<identity)" identity
 
     check package-removes dpkg --remove pintle

@@ -15,12 +15,12 @@ pub enum Event {
     Spec(Arc<Pod>),
     /// The object is gone from the API.
     Gone,
-    /// The node gives the pod up, e.g. under pressure.
-    Evict {
-        /// `status.reason`.
-        reason: String,
-        /// `status.message`.
-        message: String,
+    /// The node stops the pod.
+    Disrupt {
+        /// Caps the pod's grace period.
+        grace: Duration,
+        /// What becomes of the pod.
+        disruption: super::Disruption,
     },
     /// Something a failed step waited for changed: try again now.
     Retry,

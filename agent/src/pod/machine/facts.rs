@@ -30,6 +30,9 @@ pub struct Facts {
     pub initialized: bool,
     /// Why the pod must end, once it must.
     pub stop: Option<Stop>,
+    /// Message of the `DisruptionTarget` condition, if the node evicted the pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disruption: Option<String>,
     /// The object is gone from the API.
     pub gone: bool,
     /// Removal of what the pod has on the host.
@@ -253,6 +256,7 @@ impl Facts {
             containers: Vec::new(),
             initialized: false,
             stop: None,
+            disruption: None,
             gone: false,
             teardown: Teardown::Pending,
             finalize: Finalize::Pending,

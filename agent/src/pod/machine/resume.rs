@@ -57,6 +57,7 @@ impl Machine {
             pod: pod.clone(),
             specs: Vec::new(),
             facts,
+            suspension: None,
         };
         machine.set_pod(pod, now);
         let mut out = Vec::new();

@@ -40,7 +40,7 @@ impl Machine {
     }
 
     /// Ordinary containers at once; sidecars after them, the last one first.
-    fn stop_containers(&mut self, now: Timestamp, out: &mut Vec<Action>) {
+    pub(super) fn stop_containers(&mut self, now: Timestamp, out: &mut Vec<Action>) {
         let grace = self.remaining_grace(now);
         let ordinary_alive = self
             .facts
@@ -72,7 +72,7 @@ impl Machine {
     }
 
     fn remaining_grace(&self, now: Timestamp) -> Duration {
-        match &self.facts.stop {
+        match self.facts.stop.as_ref().or(self.suspension.as_ref()) {
             None => self.spec_grace(),
             Some(stop) => {
                 let remaining = stop.grace.saturating_sub(backoff::elapsed(stop.since, now));

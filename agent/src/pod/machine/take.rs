@@ -17,7 +17,7 @@ impl Machine {
         match event {
             Event::Spec(pod) => self.set_pod(pod, now),
             Event::Gone => self.gone(now),
-            Event::Evict { reason, message } => self.evict(now, reason, message),
+            Event::Disrupt { grace, disruption } => self.disrupt(now, grace, disruption),
             Event::Retry => self.retry(now),
             Event::Tick => {}
             Event::SandboxStarted { shim_pid } => self.sandbox_started(shim_pid),

@@ -1,6 +1,7 @@
 //! Table tests of the machine, one file per group of events, on a clock of their own.
 
 mod deletion;
+mod disruption;
 mod ending;
 mod invariants;
 mod probes;

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Manager, key};
 use crate::describe;
+use crate::eviction;
 use crate::pod::admission::{self, REJECTED, Rejection, Share};
 use crate::pod::machine::{Machine, Stop, Teardown};
 use crate::pod::record::{self, Record, RecordError};
@@ -47,7 +48,10 @@ impl Manager {
         if self.is_exempt(uid, pod) {
             return Verdict::Admit(share);
         }
-        let rejection = match admission::check_os(pod).map(|()| self.fit(pod, &share)) {
+        let at_once = self
+            .check_health(pod)
+            .and_then(|()| admission::check_os(pod));
+        let rejection = match at_once.map(|()| self.fit(pod, &share)) {
             Ok(Some(Ok(()))) => return Verdict::Admit(share),
             Ok(None) => return self.hold(uid, pod, None),
             Ok(Some(Err(_))) if until.is_none_or(|until| Instant::now() < until) => {
@@ -113,6 +117,17 @@ impl Manager {
             || pod.metadata.deletion_timestamp.is_some()
             || is_terminated(pod)
             || record::read(&self.rooms.pods_dir.join(uid)).1.is_some()
+    }
+
+    /// A node under pressure or shutting down takes no new pods.
+    fn check_health(&self, pod: &Pod) -> Result<(), Rejection> {
+        let health = self.rooms.health.now();
+        if health.is_shutting_down {
+            let message = "Pod was rejected as the node is shutting down.";
+            return Err(Rejection::new("NodeShutdown", message));
+        }
+        let refusal = eviction::rank::refusal(health.pressure, pod);
+        refusal.map_or(Ok(()), |why| Err(Rejection::new(eviction::REASON, why)))
     }
 
     /// `None` while the Node's allocatable resources are unknown.

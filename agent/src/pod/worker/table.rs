@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use pintle_proto::admin::PodSummary;
 use tokio::sync::watch;
 
-use crate::pod::machine::{Life, Machine};
+use crate::pod::machine::{ContainerFacts, Life, Machine, Teardown};
 
 /// One container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +37,21 @@ pub struct PodEntry {
     pub containers: Vec<ContainerEntry>,
     /// Directory of its logs.
     pub log_dir: PathBuf,
+    /// The object.
+    pub pod: Arc<Pod>,
+    /// A container runs or is being started.
+    pub is_alive: bool,
+    /// It is being stopped, or has ended.
+    pub is_ending: bool,
+    /// Its processes, writable layers and volumes are gone.
+    pub is_released: bool,
+}
+
+impl PodEntry {
+    /// The pod's UID.
+    pub fn uid(&self) -> &str {
+        self.pod.metadata.uid.as_deref().unwrap_or_default()
+    }
 }
 
 /// All pods by uid. Cheap to clone.
@@ -73,6 +88,12 @@ impl PodTable {
     /// One pod.
     pub fn get(&self, uid: &str) -> Option<PodEntry> {
         self.0.pods.read().get(uid).cloned()
+    }
+
+    /// The pods that match.
+    pub fn select(&self, matches: impl Fn(&PodEntry) -> bool) -> Vec<PodEntry> {
+        let pods = self.0.pods.read();
+        pods.values().filter(|it| matches(it)).cloned().collect()
     }
 
     /// The pod with this name, when its uid is not known.
@@ -164,6 +185,14 @@ impl PodTable {
             summary,
             containers,
             log_dir: log_dir(logs_dir, pod),
+            pod: pod.clone(),
+            is_alive: machine
+                .facts()
+                .containers
+                .iter()
+                .any(ContainerFacts::is_alive),
+            is_ending: machine.must_end(),
+            is_released: machine.facts().teardown == Teardown::Done,
         };
         self.0.pods.write().insert(uid.to_owned(), entry);
         self.changed();

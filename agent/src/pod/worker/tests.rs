@@ -272,6 +272,7 @@ impl Bench {
             state,
             clock,
             table: PodTable::default(),
+            health: crate::node::Health::default(),
             host: HostFacts {
                 address: NodeAddress::fixed([192, 0, 2, 1].into()),
                 memory: 0,

@@ -191,7 +191,7 @@ fn a_completed_pod_frees_its_sandbox_and_keeps_its_status() {
 }
 
 #[test]
-fn deadlines_and_evictions_fail_the_pod() {
+fn deadlines_fail_the_pod() {
     let mut bench = Bench::running(json!({"activeDeadlineSeconds": 60}));
     bench.pass(59);
     assert_eq!(bench.phase(), "Running");
@@ -199,14 +199,6 @@ fn deadlines_and_evictions_fail_the_pod() {
     bench.answer_all();
     assert_eq!(bench.phase(), "Failed");
     assert_eq!(bench.status().reason.as_deref(), Some("DeadlineExceeded"));
-    let mut bench = Bench::running(json!({}));
-    bench.event(Event::Evict {
-        reason: "Evicted".into(),
-        message: "low on disk".into(),
-    });
-    bench.answer_all();
-    assert_eq!(bench.phase(), "Failed");
-    assert_eq!(bench.status().message.as_deref(), Some("low on disk"));
 }
 
 #[test]

@@ -255,9 +255,13 @@ impl World {
                 self.gone = true;
                 self.event(Event::Gone);
             }
-            Step::Evict => self.event(Event::Evict {
-                reason: "Evicted".into(),
-                message: "m".into(),
+            Step::Evict => self.event(Event::Disrupt {
+                grace: Duration::from_secs(1),
+                disruption: Disruption::Fail {
+                    reason: "Evicted",
+                    message: "m".into(),
+                    is_target: true,
+                },
             }),
             Step::Retry => self.event(Event::Retry),
             Step::Pass(seconds) => {

@@ -1,0 +1,82 @@
+//! The kubelet's settings for eviction, reserved resources and node shutdown.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pintle_agent::config::ResourceConfig;
+use pintle_agent::eviction::EvictionSettings;
+use pintle_agent::node::allocatable::Reserved;
+use pintle_agent::node::shutdown::ShutdownPolicy;
+use serde::Deserialize;
+
+use super::{ConfigError, ConfigFile};
+use crate::duration;
+
+/// An entry of `shutdownGracePeriodByPodPriority`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct ShutdownGroup {
+    priority: i32,
+    shutdown_grace_period_seconds: u32,
+}
+
+fn invalid(field: &'static str, reason: impl Into<String>) -> ConfigError {
+    let reason = reason.into();
+    ConfigError::Field { field, reason }
+}
+
+impl ConfigFile {
+    pub(super) fn resources(&self) -> Result<ResourceConfig, ConfigError> {
+        let mut soft_grace = BTreeMap::new();
+        for (signal, text) in &self.eviction_soft_grace_period {
+            let grace = duration::parse(text).map_err(|it| invalid("evictionSoftGracePeriod", it));
+            soft_grace.insert(signal.clone(), grace?);
+        }
+        let eviction = EvictionSettings {
+            hard: self.eviction_hard.clone(),
+            soft: self.eviction_soft.clone(),
+            soft_grace,
+            min_reclaim: self.eviction_minimum_reclaim.clone(),
+            max_pod_grace: Duration::from_secs(self.eviction_max_pod_grace_period.into()),
+            transition: self.eviction_pressure_transition_period,
+        };
+        let mut reserved = Reserved::default();
+        for (field, given) in [
+            ("kubeReserved", &self.kube_reserved),
+            ("systemReserved", &self.system_reserved),
+        ] {
+            let included = reserved.include(given);
+            included.map_err(|error| invalid(field, error.to_string()))?;
+        }
+        Ok(ResourceConfig {
+            eviction: eviction
+                .parse()
+                .map_err(|it| invalid(it.setting, it.reason))?,
+            reserved,
+            shutdown: self.shutdown()?,
+        })
+    }
+
+    fn shutdown(&self) -> Result<ShutdownPolicy, ConfigError> {
+        let total = self.shutdown_grace_period.unwrap_or_default();
+        let critical = self.shutdown_grace_period_critical_pods.unwrap_or_default();
+        let regular = total.checked_sub(critical).ok_or_else(|| {
+            let reason = "expected at most shutdownGracePeriod";
+            invalid("shutdownGracePeriodCriticalPods", reason)
+        })?;
+        let field = "shutdownGracePeriodByPodPriority";
+        let mut groups = BTreeMap::new();
+        for group in &self.shutdown_grace_period_by_pod_priority {
+            let grace = Duration::from_secs(group.shutdown_grace_period_seconds.into());
+            if groups.insert(group.priority, grace).is_some() {
+                return Err(invalid(field, "expected each priority once"));
+            }
+        }
+        match (total.is_zero(), groups.is_empty()) {
+            (true, true) => Ok(ShutdownPolicy::default()),
+            (true, false) => Ok(ShutdownPolicy::by_priority(groups)),
+            (false, true) => Ok(ShutdownPolicy::regular_and_critical(regular, critical)),
+            (false, false) => Err(invalid(field, "cannot be set with shutdownGracePeriod")),
+        }
+    }
+}

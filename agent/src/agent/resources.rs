@@ -1,0 +1,150 @@
+//! Wires what protects the node from its pods: limits above the pods, eviction, graceful shutdown.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pintle_shim::spec::QosClass;
+use tokio::sync::mpsc;
+
+use super::{Agent, AgentError};
+use crate::cgroup::CgroupTree;
+use crate::describe;
+use crate::eviction::Evictor;
+use crate::eviction::measure::Meter;
+use crate::node::host;
+use crate::pod::resources;
+use crate::pod::worker::{Message, PodTable};
+use crate::status::StatusPublisher;
+use crate::supervisor::{Kind, Supervisor};
+
+/// Pod changes within this interval share one update of the Burstable weight.
+const WEIGHT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a shutdown waits for the last statuses. The control plane may be down already.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a shutdown may take besides stopping the pods.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl Agent {
+    pub(super) fn start_resources(
+        &self,
+        status: &StatusPublisher,
+        workers: &mpsc::UnboundedSender<Message>,
+        supervisor: &Supervisor,
+    ) -> Result<(), AgentError> {
+        let inner = &self.inner;
+        let config = &inner.config.resources;
+        let tasks = host::task_limit().unwrap_or(u64::MAX);
+        let limits = config.reserved.pods_limits(&inner.host, tasks)?;
+        let cgroups = inner.runtime.cgroups().clone();
+        cgroups.limit_pods(&limits)?;
+        let evictor = Evictor {
+            config: Arc::new(config.eviction.clone()),
+            meter: Arc::new(Meter {
+                data_dir: inner.config.data_dir.clone(),
+                images_dir: inner.config.images_dir(),
+                pods_memory: limits.memory_max,
+                runtime: inner.runtime.clone(),
+                volumes: inner.volumes.clone(),
+            }),
+            table: inner.table.clone(),
+            images: inner.images.clone(),
+            health: inner.health.clone(),
+            events: inner.events.clone(),
+            workers: workers.clone(),
+        };
+        let weights = weigh_burstable(inner.table.clone(), cgroups);
+        spawn(supervisor, "qos", weights);
+        let storage_limits = evictor.clone().enforce_limits();
+        spawn(supervisor, "storage limits", storage_limits);
+        spawn(supervisor, "eviction", evictor.enforce_thresholds());
+        let node_shutdown = self.clone().await_shutdown(status.clone(), workers.clone());
+        spawn(supervisor, "node shutdown", node_shutdown);
+        Ok(())
+    }
+
+    /// The longest that [`Agent::shut_down_node`] takes.
+    pub fn shutdown_timeout(&self) -> Duration {
+        let policy = &self.inner.config.resources.shutdown;
+        policy.timeout().saturating_add(CLEANUP_TIMEOUT)
+    }
+
+    /// The machine is shutting down: makes the Node NotReady and stops every pod and shim. The agent
+    /// must be running.
+    pub async fn shut_down_node(&self) {
+        self.inner.health.set_shutting_down();
+        let stopped = self.inner.pods_stopped.cancelled();
+        let stopped = tokio::time::timeout(self.shutdown_timeout(), stopped);
+        if stopped.await.is_err() {
+            tracing::warn!("timed out stopping the pods");
+        }
+    }
+
+    async fn await_shutdown(
+        self,
+        status: StatusPublisher,
+        workers: mpsc::UnboundedSender<Message>,
+    ) {
+        let inner = &self.inner;
+        let mut health = inner.health.watch();
+        if health.wait_for(|it| it.is_shutting_down).await.is_err() {
+            return;
+        }
+        tracing::info!("the machine is shutting down; stopping pods");
+        let message = "Shutdown manager detected shutdown event".to_owned();
+        inner.events.node(None, false, "Shutdown", message);
+        let policy = &inner.config.resources.shutdown;
+        policy.stop_pods(&inner.table, &workers).await;
+        let flushed = async {
+            for entry in inner.table.select(|_| true) {
+                status.flushed(entry.uid()).await;
+            }
+            health.wait_for(|it| !it.announced).await.map(drop)
+        };
+        if tokio::time::timeout(FLUSH_TIMEOUT, flushed).await.is_err() {
+            tracing::warn!("timed out sending the last statuses");
+        }
+        // Shims of 0.1.0 ignore SIGTERM and would delay the shutdown.
+        let sandboxes = inner.runtime.list();
+        let removals = sandboxes.iter();
+        let removals = removals.map(|it| inner.runtime.remove_sandbox(&it.spec.pod_uid));
+        let results = futures_util::future::join_all(removals).await;
+        for error in results.into_iter().filter_map(Result::err) {
+            let error = describe::chain(&error);
+            tracing::warn!(error, "failed to remove a sandbox");
+        }
+        tracing::info!("all pods are stopped");
+        inner.pods_stopped.cancel();
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Runs a task that never returns until the agent stops.
+fn spawn(
+    supervisor: &Supervisor,
+    name: &'static str,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    let (shutdown, task) = (supervisor.shutdown(), Box::pin(task));
+    supervisor.spawn(name, Kind::Essential, async move {
+        shutdown.run_until_cancelled(task).await;
+    });
+}
+
+async fn weigh_burstable(table: PodTable, cgroups: CgroupTree) {
+    let mut changes = table.watch();
+    let mut applied = None;
+    while changes.changed().await.is_ok() {
+        tokio::time::sleep(WEIGHT_INTERVAL).await;
+        changes.mark_unchanged();
+        let pods =
+            table.select(|it| !it.is_released && resources::qos(&it.pod) == QosClass::Burstable);
+        let limits = pods.iter().map(|it| resources::pod_limits(&it.pod, None));
+        let shares: u64 = limits.filter_map(|limits| limits.cpu_shares).sum();
+        if applied.replace(shares) != Some(shares)
+            && let Err(error) = cgroups.weigh_burstable(shares)
+        {
+            let error = describe::chain(&error);
+            tracing::warn!(error, "failed to set the CPU weight of Burstable pods");
+        }
+    }
+}

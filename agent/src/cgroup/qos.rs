@@ -1,0 +1,29 @@
+//! Limits above the pods: those of all pods together, and the CPU weights of the QoS classes.
+//!
+//! Guaranteed pods compete directly with the two class cgroups. Burstable pods together weigh what
+//! they request and BestEffort pods the minimum, as under the kubelet.
+
+use pintle_shim::spec::Resources;
+
+use super::{CgroupError, CgroupTree};
+
+impl CgroupTree {
+    /// Sets the limits of all pods together, and gives BestEffort pods the lowest weight.
+    pub fn limit_pods(&self, limits: &Resources) -> Result<(), CgroupError> {
+        self.apply(&self.root, limits)?;
+        self.weigh("besteffort", 0)
+    }
+
+    /// Sets the weight of the Burstable class to the CPU shares of its pods.
+    pub fn weigh_burstable(&self, shares: u64) -> Result<(), CgroupError> {
+        self.weigh("burstable", shares)
+    }
+
+    fn weigh(&self, class: &str, shares: u64) -> Result<(), CgroupError> {
+        let weight = Resources {
+            cpu_shares: Some(shares),
+            ..Resources::default()
+        };
+        self.apply(&self.root.join(class), &weight)
+    }
+}

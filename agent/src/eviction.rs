@@ -1,0 +1,226 @@
+//! Node-pressure eviction and ephemeral-storage limits, as in the kubelet:
+//! <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/>.
+//!
+//! Watches the machine's free memory, disk space, inodes and process IDs. Changes the pressure in the
+//! health report, reclaims disk space and tells pod workers to stop their pods. Reacts next: the
+//! heartbeat, which sets the Node's conditions, and the workers.
+//!
+//! - [`threshold`]: signals and their settings.
+//! - [`monitor`]: observations → conditions and the threshold to act on (pure).
+//! - [`rank`]: the pod to evict, and the pods to refuse (pure).
+//! - [`limits`]: disk usage → the storage limit that a pod exceeds (pure).
+//! - [`measure`]: reads the signals, and the usage of pods.
+
+pub mod limits;
+pub mod measure;
+pub mod monitor;
+pub mod rank;
+#[cfg(test)]
+mod tests;
+pub mod threshold;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc;
+
+pub use monitor::Pressure;
+pub use threshold::{EvictionConfig, EvictionSettings};
+
+use self::measure::Meter;
+use self::monitor::{Breach, MAX_INTERVAL, Monitor, Verdict};
+use self::threshold::Resource;
+use crate::describe;
+use crate::image::ImageStore;
+use crate::node::Health;
+use crate::pod::machine::{Announcement, Disruption};
+use crate::pod::record;
+use crate::pod::worker::{Message, PodEntry, PodTable};
+use crate::status::EventSink;
+
+/// `status.reason` of an evicted pod, and the reason of its Event.
+pub const REASON: &str = "Evicted";
+/// Grace period under a hard threshold or a storage limit.
+const IMMEDIATE: Duration = Duration::from_secs(1);
+/// How long an evicted pod may take, after its grace period, to release its resources.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The kernel frees mounts and memory asynchronously. An earlier observation could evict a second pod.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Evicts the pods of one node. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Evictor {
+    /// Thresholds and grace periods.
+    pub config: Arc<EvictionConfig>,
+    /// Reads signals and usage.
+    pub meter: Arc<Meter>,
+    /// The node's pods.
+    pub table: PodTable,
+    /// Unused images are removed before any pod is evicted.
+    pub images: ImageStore,
+    /// Receives the pressure.
+    pub health: Health,
+    /// Receives the Events.
+    pub events: EventSink,
+    /// Reaches every pod worker.
+    pub workers: mpsc::UnboundedSender<Message>,
+}
+
+impl Evictor {
+    /// Reports the current pressure at once, and returns the task that enforces the thresholds.
+    pub fn enforce_thresholds(self) -> impl Future<Output = ()> {
+        let mut monitor = Monitor::new(&self.config);
+        let mut pause = self.observe(&mut monitor).interval;
+        let mut evicted = HashSet::new();
+        async move {
+            loop {
+                tokio::time::sleep(pause).await;
+                let verdict = self.observe(&mut monitor);
+                pause = match verdict.breach {
+                    None => verdict.interval,
+                    Some(breach) => self.relieve(breach, &mut monitor, &mut evicted).await,
+                };
+            }
+        }
+    }
+
+    /// Evicts the pods that exceed their own storage limits. Other pods are not measured.
+    pub async fn enforce_limits(self) {
+        let mut pause = MAX_INTERVAL;
+        loop {
+            tokio::time::sleep(pause).await;
+            let began = Instant::now();
+            let pods = self.table.select(|entry| {
+                !entry.is_ending && !rank::is_critical(&entry.pod) && limits::has_any(&entry.pod)
+            });
+            for entry in pods {
+                let (meter, measured) = (self.meter.clone(), entry.clone());
+                let exceeded = move || limits::exceeded(&measured.pod, &meter.disk(&measured)?);
+                if let Ok(Some(message)) = tokio::task::spawn_blocking(exceeded).await {
+                    self.evict(&entry, message, IMMEDIATE, false);
+                }
+            }
+            // Pods with millions of files cost at most a tenth of a core.
+            pause = MAX_INTERVAL.max(began.elapsed() * 10);
+        }
+    }
+
+    fn observe(&self, monitor: &mut Monitor) -> Verdict {
+        let verdict = monitor.update(Instant::now(), &self.meter.signals());
+        if self.health.set_pressure(verdict.pressure) {
+            let conditions = verdict.pressure.conditions().join(" ");
+            tracing::info!(conditions, "node pressure changed");
+            if let Some(breach) = verdict.breach {
+                tracing::warn!("{breach}; hint: free some, or change the eviction thresholds");
+            }
+        }
+        verdict
+    }
+
+    /// Reclaims disk space or evicts one pod. Returns the pause before the next observation.
+    async fn relieve(
+        &self,
+        mut breach: Breach,
+        monitor: &mut Monitor,
+        evicted: &mut HashSet<String>,
+    ) -> Duration {
+        let resource = breach.signal.resource();
+        let message = format!("Attempting to reclaim {}", resource.name());
+        self.events
+            .node(None, true, "EvictionThresholdMet", message);
+        if matches!(resource, Resource::Storage | Resource::Inodes) {
+            for step in [Reclaim::Images, Reclaim::Logs] {
+                self.reclaim(step, &breach).await;
+                match self.observe(monitor).breach {
+                    Some(left) if left.signal == breach.signal => breach = left,
+                    _ => return SETTLE_TIME,
+                }
+            }
+        }
+        evicted.retain(|uid| self.table.get(uid).is_some());
+        let pods = self
+            .table
+            .select(|entry| (entry.is_alive || !entry.is_ending) && !evicted.contains(entry.uid()));
+        let meter = self.meter.clone();
+        let choose = move || {
+            let usage = |entry: &PodEntry| meter.usage(resource, entry);
+            let candidates: Vec<_> = pods.iter().map(|it| (&*it.pod, usage(it))).collect();
+            let index = rank::victim(resource, &candidates)?;
+            let (pod, usage) = &candidates[index];
+            let message = rank::message(&breach, pod, usage.as_ref());
+            Some((pods[index].clone(), message))
+        };
+        let Ok(Some((entry, message))) = tokio::task::spawn_blocking(choose).await else {
+            return MAX_INTERVAL;
+        };
+        let grace = if breach.is_hard {
+            IMMEDIATE
+        } else {
+            self.config.max_pod_grace.max(IMMEDIATE)
+        };
+        evicted.insert(entry.uid().to_owned());
+        self.evict(&entry, message, grace, true);
+        let mut changes = self.table.watch();
+        let released =
+            changes.wait_for(|_| self.table.get(entry.uid()).is_none_or(|it| it.is_released));
+        let timeout = grace.saturating_add(CLEANUP_TIMEOUT);
+        if tokio::time::timeout(timeout, released).await.is_err() {
+            let pod = &entry.summary.name;
+            tracing::warn!(pod, "timed out waiting for an evicted pod to be cleaned up");
+        }
+        SETTLE_TIME
+    }
+
+    async fn reclaim(&self, step: Reclaim, breach: &Breach) {
+        match step {
+            Reclaim::Images => {
+                // How many inodes an image has is unknown, so all unused ones go.
+                let is_space = breach.signal.resource() == Resource::Storage;
+                let bytes = if is_space { breach.deficit } else { u64::MAX };
+                self.images.reclaim(bytes).await;
+            }
+            Reclaim::Logs => {
+                for entry in self.table.select(|entry| entry.is_released) {
+                    let remove = move || record::remove(&entry.log_dir);
+                    if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
+                        let error = describe::chain(&error);
+                        tracing::warn!(error, "failed to remove the logs of a terminated pod");
+                    }
+                }
+            }
+        }
+    }
+
+    /// A pod that exceeds its own limit is no disruption target: a Job must count that failure.
+    fn evict(&self, entry: &PodEntry, message: String, grace: Duration, is_target: bool) {
+        let (namespace, pod) = (&entry.summary.namespace, &entry.summary.name);
+        tracing::warn!(namespace, pod, "evicting pod: {}", message.trim_end());
+        let announcement = Announcement {
+            warning: true,
+            reason: REASON,
+            message: message.clone(),
+            field_path: None,
+        };
+        self.events.pod(&entry.pod, announcement);
+        let disruption = Disruption::Fail {
+            reason: REASON,
+            message,
+            is_target,
+        };
+        let uid = entry.uid().to_owned();
+        let _agent_stopping = self.workers.send(Message::Disrupt {
+            uid,
+            grace,
+            disruption,
+        });
+    }
+}
+
+/// Disk space that no running pod needs.
+#[derive(Clone, Copy)]
+enum Reclaim {
+    Images,
+    /// Of terminated pods.
+    Logs,
+}

@@ -1,0 +1,63 @@
+//! A pod's own storage limits: `emptyDir.sizeLimit` and `ephemeral-storage`. Pure; the order and the
+//! messages are the kubelet's.
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use pintle_kube_types::quantity::Quantity;
+
+use super::rank::Usage;
+use super::threshold::Resource;
+use crate::pod::resources;
+
+/// Whether the pod's disk usage must be measured.
+pub fn has_any(pod: &Pod) -> bool {
+    of_volumes(pod).chain(of_containers(pod)).next().is_some()
+}
+
+/// `status.message` of a pod whose disk usage exceeds one of its limits.
+pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
+    let is_above = |used: Option<&u64>, limit: &Quantity| {
+        used.is_some_and(|&used| Resource::Storage.quantity(used) > *limit)
+    };
+    let mut volumes = of_volumes(pod);
+    if let Some((name, limit)) = volumes.find(|(name, it)| is_above(usage.volumes.get(*name), it)) {
+        return Some(format!(
+            "Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "
+        ));
+    }
+    let (_, first) = of_containers(pod).next()?;
+    let total = resources::limit_sum(pod, Resource::Storage.name());
+    if usage.total > total {
+        let total = Quantity::from_units(i64::try_from(total).ok()?, first.format());
+        return Some(format!(
+            "Pod ephemeral local storage usage exceeds the total limit of containers {total}. "
+        ));
+    }
+    let mut containers = of_containers(pod);
+    let (name, limit) = containers.find(|(name, it)| is_above(usage.containers.get(*name), it))?;
+    Some(format!(
+        "Container {name} exceeded its local ephemeral storage limit \"{limit}\". "
+    ))
+}
+
+/// The size of a memory-backed volume is enforced by its tmpfs.
+fn of_volumes(pod: &Pod) -> impl Iterator<Item = (&str, Quantity)> {
+    let volumes = pod.spec.iter().flat_map(|it| it.volumes.iter().flatten());
+    volumes.filter_map(|volume| {
+        let source = volume.empty_dir.as_ref()?;
+        let limit = positive(source.size_limit.as_ref())?;
+        let is_on_disk = source.medium.as_deref().is_none_or(str::is_empty);
+        is_on_disk.then_some((volume.name.as_str(), limit))
+    })
+}
+
+fn of_containers(pod: &Pod) -> impl Iterator<Item = (&str, Quantity)> {
+    resources::all_containers(pod).filter_map(|container| {
+        let limit = resources::limit(container.resources.as_ref(), Resource::Storage.name());
+        Some((container.name.as_str(), positive(limit)?))
+    })
+}
+
+fn positive(limit: Option<&ApiQuantity>) -> Option<Quantity> {
+    Quantity::try_from(limit?).ok().filter(|it| it.value() > 0)
+}

@@ -1,0 +1,91 @@
+//! Which pod is evicted under pressure, and which new pods are refused. Pure; the rules and the
+//! messages are those of `pkg/kubelet/eviction`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Pod, Taint};
+use pintle_kube_types::placement::tolerates;
+use pintle_kube_types::quantity::Quantity;
+use pintle_shim::spec::QosClass;
+
+use super::monitor::{Breach, Pressure};
+use super::threshold::Resource;
+use crate::pod::resources::{self, CRITICAL_PRIORITY, priority};
+
+/// How much of one resource a pod uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The pod as a whole.
+    pub total: u64,
+    /// By container name.
+    pub containers: BTreeMap<String, u64>,
+    /// By the name of an `emptyDir` volume.
+    pub volumes: BTreeMap<String, u64>,
+}
+
+/// Whether the pod is `system-cluster-critical` or higher, and therefore never evicted.
+pub fn is_critical(pod: &Pod) -> bool {
+    priority(pod) >= CRITICAL_PRIORITY
+}
+
+/// The index of the pod to evict. Pods without statistics come first, then those above their
+/// request; among them the lowest priority, and then the largest excess.
+pub fn victim(resource: Resource, candidates: &[(&Pod, Option<Usage>)]) -> Option<usize> {
+    let evictable = candidates.iter().enumerate();
+    let evictable = evictable.filter(|(_, (pod, _))| !is_critical(pod));
+    let first = evictable.min_by_key(|(_, (pod, usage))| {
+        let request = i128::from(resources::pod_request(pod, resource.name()));
+        let excess = usage
+            .as_ref()
+            .map_or(i128::MAX, |usage| i128::from(usage.total) - request);
+        // Process IDs cannot be requested, so priority decides first.
+        let group = (resource != Resource::Pids).then_some((usage.is_some(), excess <= 0));
+        (group, priority(pod), Reverse(excess))
+    });
+    first.map(|(index, _)| index)
+}
+
+/// `status.message` of a pod that is evicted under pressure.
+pub fn message(breach: &Breach, pod: &Pod, usage: Option<&Usage>) -> String {
+    let resource = breach.signal.resource();
+    let name = resource.name();
+    let mut parts = vec![format!(
+        "The node was low on resource: {name}. Threshold quantity: {}, available: {}. ",
+        resource.quantity(breach.threshold),
+        resource.quantity(breach.available),
+    )];
+    let usage = usage.filter(|_| matches!(resource, Resource::Memory | Resource::Storage));
+    parts.extend(resources::all_containers(pod).filter_map(|container| {
+        let used = resource.quantity(*usage?.containers.get(&container.name)?);
+        let request = resources::request(container.resources.as_ref(), name);
+        let request = request.and_then(|it| Quantity::try_from(it).ok());
+        let request = request.unwrap_or_default();
+        (used > request).then(|| {
+            format!(
+                "Container {} was using {used}, request is {request}, has larger consumption of {name}. ",
+                container.name
+            )
+        })
+    }));
+    parts.concat()
+}
+
+/// Why a new pod is refused under this pressure, if it is.
+pub fn refusal(pressure: Pressure, pod: &Pod) -> Option<String> {
+    let conditions = pressure.conditions();
+    let taint = || Taint {
+        key: "node.kubernetes.io/memory-pressure".to_owned(),
+        effect: "NoSchedule".to_owned(),
+        ..Taint::default()
+    };
+    let is_admitted = match conditions.as_slice() {
+        [] => true,
+        ["MemoryPressure"] => {
+            resources::qos(pod) != QosClass::BestEffort || tolerates(pod, &taint())
+        }
+        _ => false,
+    };
+    (!is_admitted && !is_critical(pod))
+        .then(|| format!("The node had condition: [{}]. ", conditions.join(" ")))
+}
