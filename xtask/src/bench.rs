@@ -2,6 +2,7 @@
 //! one summary line, and fails when a figure misses what it must be.
 
 pub(crate) mod api;
+pub(crate) mod churn;
 pub(crate) mod fleet;
 mod memory;
 pub(crate) mod net;

@@ -187,6 +187,18 @@ enum Bench {
         #[arg(long)]
         quick: bool,
     },
+    /// Whether a node's memory levels off while its pods come and go
+    Churn {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+        /// How often the pods are created and deleted
+        #[arg(long, value_name = "N", default_value_t = 30)]
+        rounds: usize,
+        /// Pods per round
+        #[arg(long, value_name = "N", default_value_t = 110)]
+        pods: usize,
+    },
     /// From a lost machine's last heartbeat to its pods' replacements
     NodeFailure {
         /// A binary built before, instead of a fresh release build
@@ -265,6 +277,14 @@ fn run(task: Task) -> Result<()> {
             let program = program.map_or_else(|| bench::net::build_net(&workspace), Ok)?;
             bench::net::run_net(&workspace, &program, quick)
         }
+        Task::Bench {
+            bench:
+                Bench::Churn {
+                    pintle,
+                    rounds,
+                    pods,
+                },
+        } => bench::churn::run(&workspace, &binary(&workspace, pintle)?, rounds, pods),
         Task::Bench {
             bench: Bench::NodeFailure { pintle },
         } => bench::node_failure::run_node_failure(&workspace, &binary(&workspace, pintle)?),

@@ -15,6 +15,7 @@ use anyhow::{Context, Result, bail};
 use super::memory::{cpu_ticks, processes, pss_mib};
 use super::{Figure, report};
 use crate::build::MAX_BINARY_MIB;
+use crate::cluster::SHARED_DISK;
 use crate::command::{find, quiet};
 use crate::demo::show;
 use crate::journey::{Journey, Kubectl, STEPS, fetch, fetch_until, travel};
@@ -27,7 +28,7 @@ const IDLE: Duration = Duration::from_secs(20);
 const PORT: &str = "16443";
 
 /// One instance with folders of its own.
-struct Instance<'a> {
+pub(super) struct Instance<'a> {
     pintle: &'a Path,
     dir: tempfile::TempDir,
     child: Option<Child>,
@@ -48,7 +49,7 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
         instance.command(&["image", "import"], &archives)?;
         let kubectl = Kubectl {
             program: program.clone(),
-            kubeconfig: instance.dir.path().join("kubeconfig"),
+            kubeconfig: instance.kubeconfig(),
         };
         // The first command of a new cluster fills kubectl's discovery cache.
         kubectl.output("get nodes")?;
@@ -155,7 +156,7 @@ fn figure(name: &str, unit: &'static str, samples: Vec<f64>, aim: f64, must: f64
 
 /// CPU in percent of a core, PSS of the node and of each shim, over a quiet while.
 fn idle(instance: &Instance<'_>) -> Result<(f64, f64, Vec<f64>)> {
-    let pid = instance.child.as_ref().context("the instance runs")?.id();
+    let pid = instance.pid()?;
     // Let start-up work (adoption, first informer lists) die down.
     std::thread::sleep(Duration::from_secs(5));
     let (before, started) = (cpu_ticks(pid)?, Instant::now());
@@ -175,12 +176,20 @@ fn idle(instance: &Instance<'_>) -> Result<(f64, f64, Vec<f64>)> {
 }
 
 impl<'a> Instance<'a> {
-    fn new(pintle: &'a Path) -> Result<Self> {
+    pub(super) fn new(pintle: &'a Path) -> Result<Self> {
         Ok(Self {
             pintle,
             dir: tempfile::tempdir()?,
             child: None,
         })
+    }
+
+    pub(super) fn kubeconfig(&self) -> PathBuf {
+        self.dir.path().join("kubeconfig")
+    }
+
+    pub(super) fn pid(&self) -> Result<u32> {
+        Ok(self.child.as_ref().context("the instance runs")?.id())
     }
 
     fn base(&self, args: &[&str]) -> Command {
@@ -191,22 +200,26 @@ impl<'a> Instance<'a> {
         command
     }
 
-    fn command(&self, args: &[&str], more: &[PathBuf]) -> Result<()> {
+    pub(super) fn command(&self, args: &[&str], more: &[PathBuf]) -> Result<()> {
         quiet(self.base(args).args(more))
     }
 
     /// Starts the node and gives the time until it printed `ready`.
-    fn up(&mut self) -> Result<Duration> {
+    pub(super) fn up(&mut self) -> Result<Duration> {
         use std::io::BufRead;
         let log = std::fs::File::options()
             .create(true)
             .append(true)
             .open(self.dir.path().join("log"))?;
+        let config = self.dir.path().join("config.yaml");
+        std::fs::write(&config, SHARED_DISK)?;
         let started = Instant::now();
         let mut child = self
             .base(&["up", "--port", PORT, "--node-name", "bench"])
             .arg("--kubeconfig")
-            .arg(self.dir.path().join("kubeconfig"))
+            .arg(self.kubeconfig())
+            .arg("--config")
+            .arg(config)
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
@@ -233,7 +246,7 @@ impl<'a> Instance<'a> {
         Ok(())
     }
 
-    fn down(&mut self) -> Result<()> {
+    pub(super) fn down(&mut self) -> Result<()> {
         self.command(&["down"], &[])?;
         if let Some(mut child) = self.child.take() {
             child.wait()?;

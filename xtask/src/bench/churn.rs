@@ -1,0 +1,93 @@
+//! `cargo xtask bench churn`: whether a node's memory levels off while its pods come and go.
+//!
+//! Each round scales a Deployment up and back to zero, and then reads the memory of `pintle up`.
+//! The watch caches and the store's history fill during the first rounds, so growth is judged
+//! between the last two thirds.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use super::memory::pss_mib;
+use super::up::Instance;
+use super::{Figure, report};
+use crate::command::find;
+use crate::journey::Kubectl;
+use crate::{images, setup};
+
+/// Longest wait for all pods to start or to disappear.
+const SCALE_TIMEOUT: Duration = Duration::from_mins(5);
+/// Lets the allocator return freed memory.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Measures and reports.
+pub(crate) fn run(workspace: &Path, pintle: &Path, rounds: usize, pods: usize) -> Result<()> {
+    ensure!(rounds >= 3, "invalid --rounds: expected at least 3");
+    setup::run_setup(workspace)?;
+    let mut instance = Instance::new(pintle)?;
+    instance.up()?;
+    instance.command(&["image", "import"], &images::run(workspace)?)?;
+    let kubectl = Kubectl {
+        program: find("kubectl").map_or_else(|| setup::debian_kubectl(workspace), Ok)?,
+        kubeconfig: instance.kubeconfig(),
+    };
+    kubectl.output("create deployment churn --image=nginx:1.27")?;
+    let pid = instance.pid()?;
+    let (mut memory, mut files) = (Vec::new(), Vec::new());
+    for round in 1..=rounds {
+        let began = Instant::now();
+        scale(&kubectl, pods)?;
+        let peak = pss_mib(pid)?;
+        scale(&kubectl, 0)?;
+        std::thread::sleep(SETTLE_TIME);
+        let level = pss_mib(pid)?;
+        let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.count();
+        println!(
+            "round {round}: {peak:.1} MiB with {pods} pods, {level:.1} MiB and {open} open files without ({:.0?})",
+            began.elapsed()
+        );
+        memory.push(level);
+        files.push(open as f64);
+    }
+    instance.down()?;
+    let figure = |name: &str, unit, samples, must| Figure {
+        name: name.to_owned(),
+        unit,
+        samples,
+        aim: None,
+        must,
+    };
+    let (grown, opened) = (vec![growth(&memory)], vec![growth(&files)]);
+    let figures = [
+        figure("node after each round (PSS)", "MiB", memory, None),
+        figure("memory growth per round", "MiB", grown, Some(1.0)),
+        figure("open files growth per round", "files", opened, Some(0.5)),
+    ];
+    report(workspace, "churn", &figures)
+}
+
+/// The slope between the means of the last two thirds.
+fn growth(samples: &[f64]) -> f64 {
+    let third = samples.len() / 3;
+    let mut sums = samples.rchunks(third).map(|it| it.iter().sum::<f64>());
+    let (last, before) = (sums.next().unwrap_or(0.0), sums.next().unwrap_or(0.0));
+    (last - before) / (third * third) as f64
+}
+
+/// Waits until there are exactly so many pods, all running.
+fn scale(kubectl: &Kubectl, pods: usize) -> Result<()> {
+    kubectl.output(&format!("scale deployment churn --replicas={pods}"))?;
+    let deadline = Instant::now() + SCALE_TIMEOUT;
+    loop {
+        let phases = kubectl.output("get pods -o jsonpath={.items[*].status.phase}")?;
+        if phases.split_whitespace().eq(vec!["Running"; pods]) {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "expected {pods} running pods: {phases}"
+        );
+        std::thread::sleep(Duration::from_millis(500));
+    }
+}
