@@ -58,6 +58,17 @@ impl Rest {
     /// Creates an empty ConfigMap; whether it was taken. If this is cancelled the next call
     /// makes a new connection.
     pub async fn create_config_map(&mut self, name: &str) -> std::io::Result<bool> {
+        let object =
+            format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}}}}"#);
+        let request = Request::post("/api/v1/namespaces/default/configmaps")
+            .header(header::CONTENT_TYPE, "application/json")
+            .body(object);
+        let (status, _) = self.send(request.expect("a request")).await?;
+        Ok(status == StatusCode::CREATED)
+    }
+
+    /// Sends any request and reads the whole response.
+    pub async fn send(&mut self, request: Request<String>) -> std::io::Result<(StatusCode, Bytes)> {
         let kept = self.connection.take();
         let mut connection = if let Some(mut kept) = kept
             && kept.ready().await.is_ok()
@@ -66,20 +77,16 @@ impl Rest {
         } else {
             self.connect().await?
         };
-        let object =
-            format!(r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}}}}"#);
-        let request = Request::post("/api/v1/namespaces/default/configmaps")
-            .header(header::HOST, self.server.to_string())
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(Full::new(object.into()))
-            .expect("a request");
+        let mut request = request.map(Full::from);
+        let host = self.server.to_string().parse().expect("a header value");
+        request.headers_mut().insert(header::HOST, host);
         let answer = connection.send_request(request).await;
         let answer = answer.map_err(std::io::Error::other)?;
         let status = answer.status();
         let body = answer.into_body().collect().await;
-        body.map_err(std::io::Error::other)?;
+        let body = body.map_err(std::io::Error::other)?;
         self.connection = Some(connection);
-        Ok(status == StatusCode::CREATED)
+        Ok((status, body.to_bytes()))
     }
 
     async fn connect(&self) -> std::io::Result<SendRequest<Full<Bytes>>> {

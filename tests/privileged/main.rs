@@ -20,6 +20,7 @@ mod admission;
 mod bad_input;
 mod bandwidth;
 mod cni;
+mod conformance;
 mod crash;
 mod datastore;
 mod drain;
@@ -38,4 +39,5 @@ mod harness {
     pub mod lan;
     pub mod maps;
     pub mod node;
+    pub mod rest;
 }

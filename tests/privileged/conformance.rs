@@ -1,0 +1,242 @@
+//! Behaviours that Kubernetes' conformance list gained after 1.20, the version of the suite that
+//! `cargo xtask conformance` runs. They are scripts of REST requests in `tests/conformance/`.
+//!
+//! Jobs, CronJobs, evictions, EndpointSlice mirroring, chunked lists and RuntimeClasses are tested in
+//! process, in the crates of the API and the controllers.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use http::{HeaderMap, Request, Response, header};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Bytes;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::harness::node::{Node, text, workspace};
+use crate::harness::rest::Rest;
+
+const TIMEOUT: Duration = Duration::from_mins(1);
+const MERGE: &str = "application/merge-patch+json";
+
+/// One request and its expected response. A GET is repeated until the response is as expected.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default, rename_all = "camelCase")]
+struct Step {
+    /// `METHOD PATH`; `~` stands for `namespaces/NAME` of the script's own namespace. Besides
+    /// the methods of HTTP, `UPDATE` reads, edits and replaces, and `LIFECYCLE` is [`Api::lifecycle`].
+    send: String,
+    /// An object, or text that is sent as it is.
+    body: Value,
+    accept: Option<String>,
+    /// Any success, if absent.
+    code: Option<u16>,
+    /// See [`includes`].
+    has: Option<Value>,
+    /// A part of the response's text.
+    text: Option<String>,
+    /// For `LIFECYCLE`: a patch of the status.
+    status: Option<Value>,
+}
+
+/// Whether `found` has all of `expected`. Each expected list item must match some item, an empty
+/// list matches only an empty or absent one, and `null` matches only an absent field.
+fn includes(found: &Value, expected: &Value) -> bool {
+    match expected {
+        Value::Object(fields) => fields.iter().all(|(name, it)| includes(&found[name], it)),
+        Value::Array(items) => {
+            let found = found.as_array().map_or(&[][..], Vec::as_slice);
+            items.is_empty() == found.is_empty()
+                && items
+                    .iter()
+                    .all(|item| found.iter().any(|it| includes(it, item)))
+        }
+        _ => found == expected,
+    }
+}
+
+fn merge(object: &mut Value, edit: &Value) {
+    match edit.as_object() {
+        Some(fields) => fields
+            .iter()
+            .for_each(|(name, it)| merge(&mut object[name], it)),
+        None => *object = edit.clone(),
+    }
+}
+
+struct Api(Rest);
+
+impl Api {
+    async fn send(&mut self, method: &str, path: &str, step: &Step, body: &Value) -> (u16, String) {
+        let content_type = if method == "PATCH" {
+            MERGE
+        } else {
+            "application/json"
+        };
+        let body = match body {
+            Value::Null => String::new(),
+            Value::String(text) => text.clone(),
+            object => object.to_string(),
+        };
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(header::CONTENT_TYPE, content_type)
+            .header(header::ACCEPT, step.accept.as_deref().unwrap_or("*/*"));
+        let (status, body) = self.0.send(request.body(body).unwrap()).await.unwrap();
+        (status.as_u16(), text(&body))
+    }
+
+    /// Sends a step's request until the response is as expected, and returns that response.
+    async fn run(&mut self, step: &Step) -> Result<Value, String> {
+        let (method, path) = step.send.split_once(' ').expect("METHOD PATH");
+        if method == "LIFECYCLE" {
+            return Box::pin(self.lifecycle(path, step)).await;
+        }
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let (code, response) = if method == "UPDATE" {
+                // `finalize` cannot be read.
+                let source = path.trim_end_matches("/finalize");
+                let (_, current) = self.send("GET", source, step, &Value::Null).await;
+                let mut object = serde_json::from_str(&current).unwrap();
+                merge(&mut object, &step.body);
+                self.send("PUT", path, step, &object).await
+            } else {
+                self.send(method, path, step, &step.body).await
+            };
+            let object = serde_json::from_str(&response).unwrap_or_default();
+            if step.code.map_or(code < 300, |expected| code == expected)
+                && step.has.iter().all(|expected| includes(&object, expected))
+                && step.text.iter().all(|part| response.contains(part))
+            {
+                return Ok(object);
+            }
+            let may_repeat = method == "GET" || (method, code) == ("UPDATE", 409);
+            if !may_repeat || Instant::now() > deadline {
+                return Err(format!("{step:?}\n  got {code} {response}"));
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    async fn expect(&mut self, send: String, body: &Value, has: &Value) -> Result<Value, String> {
+        let (body, has) = (body.clone(), Some(has.clone()));
+        self.run(&Step {
+            send,
+            body,
+            has,
+            ..Step::default()
+        })
+        .await
+    }
+
+    /// Creates an object, lists it across namespaces, patches and replaces it and its status, deletes it
+    /// by collection, and finds its deletion in a watch from its creation.
+    async fn lifecycle(&mut self, collection: &str, step: &Step) -> Result<Value, String> {
+        let (nothing, anything) = (Value::Null, json!({}));
+        let label = |value: &str| json!({"metadata": {"labels": {"lifecycle": value}}});
+        let mut object = step.body.clone();
+        merge(&mut object, &label("created"));
+        let created = self
+            .expect(format!("POST {collection}"), &object, &label("created"))
+            .await?;
+        let field = |name: &str| created["metadata"][name].as_str().unwrap_or_default();
+        let item = format!("{collection}/{}", field("name"));
+        let everywhere = collection.replace(&format!("/namespaces/{}/", field("namespace")), "/");
+        let listed = json!({"items": [{"metadata": {"uid": field("uid")}}]});
+        let list = format!("GET {everywhere}?labelSelector=lifecycle");
+        self.expect(list, &nothing, &listed).await?;
+        for method in ["PATCH", "UPDATE"] {
+            self.expect(format!("{method} {item}"), &label(method), &label(method))
+                .await?;
+            if let Some(status) = &step.status {
+                let status = json!({"status": status});
+                self.expect(format!("{method} {item}/status"), &status, &status)
+                    .await?;
+            }
+        }
+        let selected = format!("{collection}?labelSelector=lifecycle");
+        self.expect(format!("DELETE {selected}"), &nothing, &anything)
+            .await?;
+        self.expect(format!("GET {selected}"), &nothing, &json!({"items": []}))
+            .await?;
+        let since = field("resourceVersion");
+        self.run(&Step {
+            send: format!("GET {selected}&watch=1&timeoutSeconds=1&resourceVersion={since}"),
+            text: Some(r#""type":"DELETED""#.to_owned()),
+            ..Step::default()
+        })
+        .await
+    }
+}
+
+/// A gRPC health server on the node: only the service `up` is serving.
+async fn serve_health() {
+    let listener = tokio::net::TcpListener::bind("0.0.0.0:5000").await.unwrap();
+    let check = |request: Request<hyper::body::Incoming>| async {
+        let message = request.into_body().collect().await?.to_bytes();
+        let status = if message.ends_with(b"up") { 1 } else { 2 };
+        let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+        let body = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, status]))
+            .with_trailers(std::future::ready(Some(Ok::<_, Infallible>(trailers))));
+        let response = Response::builder().header(header::CONTENT_TYPE, "application/grpc");
+        hyper::Result::Ok(response.body(body).unwrap())
+    };
+    while let Ok((stream, _)) = listener.accept().await {
+        let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        tokio::spawn(
+            server.serve_connection(TokioIo::new(stream), hyper::service::service_fn(check)),
+        );
+    }
+}
+
+/// Runs a file's scripts side by side, each in a namespace named after it.
+async fn run_scripts(node: &Node, file: &str) {
+    let source = std::fs::read_to_string(workspace().join("tests/conformance").join(file)).unwrap();
+    let scripts: BTreeMap<String, Value> = serde_saphyr::from_str(&source).unwrap();
+    let mut running = tokio::task::JoinSet::new();
+    for (name, steps) in scripts {
+        let mut api = Api(Rest::new(
+            &node.path("kubeconfig"),
+            ([127, 0, 0, 1], 6443).into(),
+        ));
+        let setup = json!([
+            {"send": "POST /api/v1/namespaces", "body": {"metadata": {"name": name}}},
+            {"send": "GET /api/v1/~/serviceaccounts/default"},
+            {"send": "GET /api/v1/~/configmaps/kube-root-ca.crt"},
+        ]);
+        let steps = json!([setup, steps])
+            .to_string()
+            .replace('~', &format!("namespaces/{name}"));
+        let steps: Vec<Vec<Step>> = serde_json::from_str(&steps).unwrap();
+        running.spawn(async move {
+            for step in steps.iter().flatten() {
+                api.run(step)
+                    .await
+                    .map_err(|error| format!("{name}: {error}"))?;
+            }
+            Ok::<(), String>(())
+        });
+    }
+    let failures: Vec<_> = running
+        .join_all()
+        .await
+        .into_iter()
+        .filter_map(Result::err)
+        .collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}
+
+#[tokio::test]
+async fn behaviours_added_after_1_20_hold() {
+    let Some(node) = Node::start() else { return };
+    node.import_images();
+    tokio::spawn(serve_health());
+    tokio::join!(
+        run_scripts(&node, "api.yaml"),
+        run_scripts(&node, "pods.yaml")
+    );
+}
