@@ -45,10 +45,16 @@ const MISSING: [(&str, &[&str]); 4] = [
 ];
 
 /// Tests that Kubernetes v1.36 fails too, with the reason. They also run only with `--all`.
-const OBSOLETE: [(&str, &str); 1] = [(
-    "Events API should ensure that an event can be fetched, patched",
-    "obsolete: patches an Event's immutable note, which 1.20 allowed by mistake",
-)];
+const OBSOLETE: [(&str, &str); 2] = [
+    (
+        "Daemon set [Serial] should update pod when spec was updated",
+        "obsolete: expects `creationTimestamp: null` in a ControllerRevision, which 1.34 no longer writes",
+    ),
+    (
+        "Events API should ensure that an event can be fetched, patched",
+        "obsolete: patches an Event's immutable note, which 1.20 allowed by mistake",
+    ),
+];
 
 /// Nothing listens there, so queries for external names fail at once.
 const NODE_SETTINGS: &str = "dns: {upstreams: [\"198.19.0.1:53\"]}\n";
