@@ -8,7 +8,11 @@
 //! - [`check`]: one attempt: exec, HTTP, TCP or gRPC.
 
 pub mod check;
+pub mod dial;
+mod grpc;
 pub mod http;
+#[cfg(test)]
+mod tests;
 pub mod threshold;
 
 use std::sync::Arc;
@@ -24,6 +28,11 @@ use crate::pod::machine::ProbeKind;
 pub use check::{Attempt, Target};
 pub use threshold::Threshold;
 
+/// The version in `User-Agent`.
+const KUBELET_VERSION: &str = "1.36";
+/// Wait before a readiness probe whose first attempt failed is repeated.
+const SECOND_ATTEMPT: Duration = Duration::from_secs(1);
+
 /// What a prober says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
@@ -32,8 +41,10 @@ pub enum Report {
         /// To which side.
         healthy: bool,
     },
-    /// An attempt failed.
-    Unhealthy {
+    /// An attempt failed, or succeeded with a warning.
+    Event {
+        /// `Unhealthy` or `ProbeWarning`.
+        reason: &'static str,
         /// The words of the Event.
         message: String,
     },
@@ -62,11 +73,20 @@ pub async fn run(
     tokio::time::sleep(clock.until(backoff::add(started_at, initial))).await;
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut first = initial < period;
     loop {
         ticks.tick().await;
         let attempt = check::attempt(&probe, &target, timeout).await;
-        if let Some(message) = attempt.message(kind) {
-            report(Report::Unhealthy { message });
+        // The first attempt comes sooner than the kubelet's, often before the program listens.
+        // It must neither use up the failure threshold nor delay readiness by a whole period.
+        if std::mem::take(&mut first) && attempt.healthy() == Some(false) {
+            if kind == ProbeKind::Readiness {
+                ticks.reset_after(SECOND_ATTEMPT);
+            }
+            continue;
+        }
+        if let Some((reason, message)) = attempt.event(kind) {
+            report(Report::Event { reason, message });
         }
         // An attempt that could not be made says nothing about the container.
         let Some(healthy) = attempt.healthy() else {

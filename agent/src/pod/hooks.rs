@@ -8,7 +8,9 @@ use k8s_openapi::api::core::v1::LifecycleHandler;
 
 use crate::describe;
 use crate::probe::Target;
-use crate::probe::http::{self, HttpError, HttpRequest};
+use crate::probe::check::TargetError;
+use crate::probe::dial::DialError;
+use crate::probe::http::{self, Cause, HttpError, HttpRequest};
 use crate::runtime::RuntimeError;
 
 /// Why a hook failed.
@@ -27,53 +29,62 @@ pub enum HookError {
         /// What it printed.
         output: String,
     },
-    /// It took longer than it may.
-    #[error("the hook did not end in time")]
-    Timeout,
-    /// The request failed.
-    #[error("the request failed")]
+    /// The request has no destination.
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    /// The request got no response.
+    #[error(transparent)]
     Http(#[from] HttpError),
-    /// The server said no.
-    #[error("HTTP status code {0}")]
-    Status(u16),
+    /// `tcpSocket`, which the API accepts and the kubelet does not.
+    #[error("invalid handler: expected exec, httpGet or sleep")]
+    Handler,
 }
 
-/// Runs a hook to its end, or for `limit` at most.
-pub async fn run(
-    handler: &LifecycleHandler,
-    target: &Target,
-    limit: Duration,
-) -> Result<(), HookError> {
+/// Runs a hook to its end (lifecycle/handlers.go). Any HTTP response is a success. `Some` is
+/// the message of a `LifecycleHTTPFallback` Event.
+pub async fn run(handler: &LifecycleHandler, target: &Target) -> Result<Option<String>, HookError> {
     if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
         let result = target
             .sandboxes
-            .run_in(&target.pod_uid, &target.container_id, &command, limit)
+            .run_in(
+                &target.pod_uid,
+                &target.container_id,
+                &command,
+                Duration::MAX,
+            )
             .await?;
         return match result.code {
-            Some(0) => Ok(()),
+            None | Some(0) => Ok(None),
             Some(code) => Err(HookError::Exited {
                 command: command.join(" "),
                 code,
                 output: result.output,
             }),
-            None => Err(HookError::Timeout),
         };
     }
     if let Some(action) = &handler.http_get {
-        let request = HttpRequest::new(action, target)?;
-        let status = http::get(&request, limit).await?;
-        return if (200..400).contains(&status) {
-            Ok(())
-        } else {
-            Err(HookError::Status(status))
+        let request = HttpRequest::new(action, target, "lifecycle")?;
+        let Err(error) = http::get(&request, Duration::MAX).await else {
+            return Ok(None);
         };
+        let authority = request.authority();
+        if matches!(error.source, Cause::Dial(DialError::NotTls))
+            && http::get(&request.without_tls(), Duration::MAX)
+                .await
+                .is_ok()
+        {
+            return Ok(Some(format!(
+                "request to HTTPS lifecycle hook {authority} got HTTP response, \
+                 retry with HTTP succeeded"
+            )));
+        }
+        return Err(error.into());
     }
-    if let Some(sleep) = &handler.sleep {
-        let wanted = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or_default());
-        tokio::time::sleep(wanted.min(limit)).await;
-    }
-    Ok(())
+    let sleep = handler.sleep.as_ref().ok_or(HookError::Handler)?;
+    let seconds = u64::try_from(sleep.seconds).unwrap_or_default();
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    Ok(None)
 }
 
 /// The words of a failed hook.

@@ -301,6 +301,11 @@ impl Machine {
         )
     }
 
+    /// `spec.containers{name}`, for Events.
+    pub fn field_path_of(&self, name: &str) -> Option<String> {
+        self.field_path(self.position(name)?)
+    }
+
     fn field_path(&self, index: usize) -> Option<String> {
         let container = self.facts.containers.get(index)?;
         let list = match container.role {
@@ -356,26 +361,30 @@ impl Machine {
         let Some(exit) = container.exited() else {
             return false;
         };
+        if container.must_restart && container.role == Role::Main {
+            return true;
+        }
         let spec = &self.specs[index];
         if container.role != Role::Ephemeral
             && let Some(action) = matching_rule(spec, exit.exit_code)
         {
             return action == "Restart" || action == "RestartAllContainers";
         }
-        let policy = match container.role {
-            Role::Sidecar => return true,
-            Role::Ephemeral => return false,
-            Role::Init | Role::Main => spec
-                .restart_policy
-                .as_deref()
-                .or_else(|| self.spec().and_then(|pod| pod.restart_policy.as_deref())),
-        };
-        match policy {
+        match self.restart_policy(index) {
             Some("Never") => false,
             Some("OnFailure") => !exit.succeeded(),
             // An init container that succeeded is done, whatever the policy.
-            _ => container.role == Role::Main || !exit.succeeded(),
+            _ => container.role != Role::Init || !exit.succeeded(),
         }
+    }
+
+    /// A container's own policy, or else the pod's.
+    fn restart_policy(&self, index: usize) -> Option<&str> {
+        if self.facts.containers[index].role == Role::Ephemeral {
+            return Some("Never");
+        }
+        let own = self.specs[index].restart_policy.as_deref();
+        own.or_else(|| self.spec()?.restart_policy.as_deref())
     }
 }
 
@@ -414,6 +423,8 @@ fn new_container(spec: &Container, role: Role) -> ContainerFacts {
         backoff: backoff::Backoff::default(),
         pull_backoff: backoff::Backoff::default(),
         failure: None,
+        must_restart: false,
+        pre_stop_begun: false,
         image_reference: spec.image.clone().unwrap_or_default(),
     }
 }

@@ -157,6 +157,8 @@ pub struct Worker {
     pulls: HashMap<String, AbortHandle>,
     probes: HashMap<(String, ProbeKind), AbortHandle>,
     stops: HashMap<String, AbortHandle>,
+    /// Pre-stop hooks that were started, by run.
+    pre_stops: HashMap<String, CancellationToken>,
     /// When a token of a volume must be renewed.
     refresh_at: Option<Timestamp>,
     /// The volumes have been prepared once.
@@ -204,6 +206,7 @@ impl Worker {
             pulls: HashMap::new(),
             probes: HashMap::new(),
             stops: HashMap::new(),
+            pre_stops: HashMap::new(),
             refresh_at: None,
             prepared: false,
             published: None,

@@ -2,19 +2,23 @@
 //!
 //! Asks the container; changes nothing.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container, GRPCAction, Probe};
+use k8s_openapi::api::core::v1::{Container, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use prost::Message;
-use tokio::net::TcpStream;
 
-use super::http::{self, HttpRequest};
+use super::http::{self, HttpRequest, Response};
+use super::{dial, grpc};
 use crate::describe;
+use crate::pod::backoff::go_seconds;
+use crate::pod::environment::expand;
 use crate::pod::machine::ProbeKind;
 use crate::pod::seams::Sandboxes;
+
+/// Tries of an attempt that errors.
+const TRIES: usize = 3;
 
 /// The container that is asked.
 #[derive(Clone)]
@@ -40,96 +44,151 @@ impl std::fmt::Debug for Target {
     }
 }
 
+/// Why an action has no address to connect to.
+#[derive(Debug, thiserror::Error)]
+pub enum TargetError {
+    /// The container has no port of this name.
+    #[error("port {0:?} not found")]
+    PortName(String),
+    /// The number is out of range.
+    #[error("invalid port number: {0}")]
+    PortNumber(i32),
+    /// Neither the action nor the pod has an address.
+    #[error("the pod has no address")]
+    NoAddress,
+}
+
 /// How an attempt went.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attempt {
     /// Healthy.
     Success,
+    /// Healthy, but the user should know.
+    Warning(String),
     /// Not healthy.
     Failure(String),
     /// It could not be asked.
     Error(String),
+    /// The body of the response could not be read; counts for nothing, as an error.
+    BrokenBody(String),
 }
 
 impl Attempt {
     /// What it says about the container.
     pub fn healthy(&self) -> Option<bool> {
         match self {
-            Self::Success => Some(true),
+            Self::Success | Self::Warning(_) => Some(true),
             Self::Failure(_) => Some(false),
-            Self::Error(_) => None,
+            Self::Error(_) | Self::BrokenBody(_) => None,
         }
     }
 
-    /// Message of the `Unhealthy` Event.
-    pub fn message(&self, kind: ProbeKind) -> Option<String> {
-        match self {
-            Self::Success => None,
-            Self::Failure(words) => Some(format!("{} probe failed: {words}", kind.title())),
-            Self::Error(words) => Some(format!(
-                "{} probe errored and resulted in unknown state: {words}",
-                kind.title()
-            )),
-        }
+    /// Reason and message of its Event.
+    pub fn event(&self, kind: ProbeKind) -> Option<(&'static str, String)> {
+        let (reason, what, text) = match self {
+            Self::Success => return None,
+            Self::Warning(text) => ("ProbeWarning", "warning", text),
+            Self::Failure(text) => ("Unhealthy", "failed", text),
+            Self::Error(text) => ("Unhealthy", "errored and resulted in unknown state", text),
+            Self::BrokenBody(text) => ("Unhealthy", "errored and resulted in failure state", text),
+        };
+        Some((reason, format!("{} probe {what}: {text}", kind.title())))
     }
 }
 
 impl Target {
     /// Port of the container by number or name.
-    pub fn port(&self, port: &IntOrString) -> Option<u16> {
-        match port {
-            IntOrString::Int(number) => u16::try_from(*number).ok(),
+    pub fn port(&self, port: &IntOrString) -> Result<u16, TargetError> {
+        let number = match port {
+            IntOrString::Int(number) => *number,
             IntOrString::String(name) => self
                 .container
                 .ports
                 .iter()
                 .flatten()
                 .find(|port| port.name.as_deref() == Some(name))
-                .and_then(|port| u16::try_from(port.container_port).ok())
-                .or_else(|| name.parse().ok()),
-        }
+                .map(|port| port.container_port)
+                .or_else(|| name.parse().ok())
+                .ok_or_else(|| TargetError::PortName(name.clone()))?,
+        };
+        let port = u16::try_from(number).ok().filter(|port| *port > 0);
+        port.ok_or(TargetError::PortNumber(number))
+    }
+
+    /// The host that an action names, or else the pod's address.
+    pub fn host(&self, named: Option<&str>) -> Result<String, TargetError> {
+        named
+            .filter(|host| !host.is_empty())
+            .map(str::to_owned)
+            .or_else(|| self.pod_ip.map(|ip| ip.to_string()))
+            .ok_or(TargetError::NoAddress)
     }
 }
 
-/// Makes one attempt.
+/// Makes one attempt; an error, unlike a failure, is retried at once.
 pub async fn attempt(probe: &Probe, target: &Target, timeout: Duration) -> Attempt {
+    let mut tries = 1;
+    loop {
+        let attempt = try_once(probe, target, timeout)
+            .await
+            .unwrap_or_else(|error| Attempt::Error(error.to_string()));
+        if attempt.healthy().is_some() || tries == TRIES {
+            return attempt;
+        }
+        tries += 1;
+    }
+}
+
+async fn try_once(
+    probe: &Probe,
+    target: &Target,
+    timeout: Duration,
+) -> Result<Attempt, TargetError> {
     if let Some(exec) = &probe.exec {
-        return command(target, exec.command.as_deref().unwrap_or_default(), timeout).await;
+        return Ok(command(target, exec.command.as_deref().unwrap_or_default(), timeout).await);
     }
     if let Some(action) = &probe.http_get {
-        let request = match HttpRequest::new(action, target) {
-            Ok(request) => request,
-            Err(error) => return Attempt::Error(error.to_string()),
-        };
-        return match http::get(&request, timeout).await {
-            Ok(response) if (200..400).contains(&response) => Attempt::Success,
-            Ok(response) => {
-                Attempt::Failure(format!("HTTP probe failed with statuscode: {response}"))
-            }
-            Err(error) => Attempt::Failure(format!(
-                "Get \"{}\": {}",
-                request.url(),
-                describe::chain(&error)
-            )),
-        };
+        let request = HttpRequest::new(action, target, "probe")?;
+        return Ok(match http::get(&request, timeout).await {
+            Ok(response) => judge(response),
+            Err(error) => Attempt::Failure(describe::chain(&error)),
+        });
     }
     if let Some(action) = &probe.tcp_socket {
-        let Some(port) = target.port(&action.port) else {
-            return Attempt::Error("invalid port".to_owned());
-        };
-        let host = action.host.clone().filter(|host| !host.is_empty());
-        return tcp(target, host, port, timeout).await;
+        let host = target.host(action.host.as_deref())?;
+        return Ok(tcp(&host, target.port(&action.port)?, timeout).await);
     }
     if let Some(action) = &probe.grpc {
-        return grpc(target, action, timeout).await;
+        let port = target.port(&IntOrString::Int(action.port))?;
+        let address = dial::join_host_port(&target.host(None)?, port);
+        let service = action.service.clone().unwrap_or_default();
+        return Ok(grpc::check(&address, service, timeout).await);
     }
-    Attempt::Error("missing probe handler".to_owned())
+    Ok(Attempt::Error("missing probe handler".to_owned()))
+}
+
+fn judge(response: Response) -> Attempt {
+    match (response.status, response.body) {
+        (_, Err(error)) => Attempt::BrokenBody(error),
+        (200..300, Ok(_)) => Attempt::Success,
+        (300..400, Ok(body)) => {
+            Attempt::Warning(format!("Probe terminated redirects, Response body: {body}"))
+        }
+        (status, Ok(_)) => Attempt::Failure(format!("HTTP probe failed with statuscode: {status}")),
+    }
 }
 
 async fn command(target: &Target, command: &[String], timeout: Duration) -> Attempt {
+    // Only literal values are expanded; a variable with `valueFrom` is empty.
+    let literal = |name: &str| {
+        let mut variables = target.container.env.iter().flatten();
+        let variable = variables.rfind(|variable| variable.name == name)?;
+        Some(variable.value.as_deref().unwrap_or_default())
+    };
+    let command: Vec<String> = command.iter().map(|word| expand(word, literal)).collect();
     let result = target
         .sandboxes
-        .run_in(&target.pod_uid, &target.container_id, command, timeout)
+        .run_in(&target.pod_uid, &target.container_id, &command, timeout)
         .await;
     match result {
         Err(error) => Attempt::Error(describe::chain(&error)),
@@ -137,91 +196,21 @@ async fn command(target: &Target, command: &[String], timeout: Duration) -> Atte
             Some(0) => Attempt::Success,
             Some(_) => Attempt::Failure(result.output),
             None => Attempt::Failure(format!(
-                "command timed out: {:?} timed out after {}s",
+                "command timed out: {:?} timed out after {}",
                 command.join(" "),
-                timeout.as_secs()
+                go_seconds(timeout)
             )),
         },
     }
 }
 
-/// Words of a failed connection, as Go's net package has them.
-pub(super) fn dial_error(address: &str, error: &std::io::Error) -> String {
-    let words = match error.kind() {
-        std::io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
-        std::io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
-        std::io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
-        _ => error.to_string(),
-    };
-    format!("dial tcp {address}: {words}")
-}
-
-async fn tcp(target: &Target, host: Option<String>, port: u16, timeout: Duration) -> Attempt {
-    let Some(host) = host.or_else(|| target.pod_ip.map(|ip| ip.to_string())) else {
-        return Attempt::Error("the pod has no address".to_owned());
-    };
-    let address = format!("{host}:{port}");
-    match tokio::time::timeout(timeout, TcpStream::connect((host.as_str(), port))).await {
+async fn tcp(host: &str, port: u16, timeout: Duration) -> Attempt {
+    match tokio::time::timeout(timeout, dial::tcp(host, port)).await {
         Ok(Ok(_)) => Attempt::Success,
-        Ok(Err(error)) => Attempt::Failure(dial_error(&address, &error)),
-        Err(_) => Attempt::Failure(format!("dial tcp {address}: i/o timeout")),
-    }
-}
-
-/// grpc.health.v1.HealthCheckRequest.
-#[derive(Clone, PartialEq, Message)]
-struct HealthRequest {
-    #[prost(string, tag = "1")]
-    service: String,
-}
-
-/// grpc.health.v1.HealthCheckResponse; 1 is SERVING.
-#[derive(Clone, PartialEq, Message)]
-struct HealthResponse {
-    #[prost(int32, tag = "1")]
-    status: i32,
-}
-
-async fn grpc(target: &Target, action: &GRPCAction, timeout: Duration) -> Attempt {
-    let (Some(ip), Ok(port)) = (target.pod_ip, u16::try_from(action.port)) else {
-        return Attempt::Error("the pod has no address".to_owned());
-    };
-    let address = SocketAddr::new(ip, port);
-    let service = action.service.clone().unwrap_or_default();
-    let call = async {
-        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| describe::chain(&error))?;
-        let channel = endpoint
-            .connect()
-            .await
-            .map_err(|error| describe::chain(&error))?;
-        let mut client = tonic::client::Grpc::new(channel);
-        client
-            .ready()
-            .await
-            .map_err(|error| describe::chain(&error))?;
-        let codec = tonic_prost::ProstCodec::<HealthRequest, HealthResponse>::default();
-        let path = http::check_path();
-        client
-            .unary(tonic::Request::new(HealthRequest { service }), path, codec)
-            .await
-            .map(|response| response.into_inner().status)
-            .map_err(|status| format!("rpc error: {}", status.message()))
-    };
-    match tokio::time::timeout(timeout, Box::pin(call)).await {
-        Ok(Ok(1)) => Attempt::Success,
-        Ok(Ok(status)) => Attempt::Failure(format!(
-            "service unhealthy (responded with {:?})",
-            match status {
-                0 => "UNKNOWN",
-                2 => "NOT_SERVING",
-                _ => "SERVICE_UNKNOWN",
-            }
-        )),
-        Ok(Err(words)) => Attempt::Failure(format!("failed to connect service {address}: {words}")),
-        Err(_) => Attempt::Failure(format!(
-            "timeout: failed to connect service {address} within {}s: context deadline exceeded",
-            timeout.as_secs()
-        )),
+        Ok(Err(error)) => Attempt::Failure(error.to_string()),
+        Err(_) => {
+            let address = dial::join_host_port(host, port);
+            Attempt::Failure(format!("dial tcp {address}: i/o timeout"))
+        }
     }
 }

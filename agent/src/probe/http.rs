@@ -1,58 +1,78 @@
-//! HTTP requests of probes and hooks.
+//! HTTP requests of probes and hooks, as the kubelet sends them (pkg/probe/http).
 //!
-//! Asks the container; changes nothing. Certificates are not verified, as the kubelet does
-//! not: the address is the pod's own.
+//! One connection per request, no proxy, no compression. Redirects are followed on the same host.
 
-use std::sync::Arc;
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Empty;
-use hyper_util::rt::TokioIo;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http_body_util::{BodyExt, Empty};
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::HTTPGetAction;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use url::{Position, Url};
 
-use super::check::{Target, dial_error};
+use super::KUBELET_VERSION;
+use super::check::{Target, TargetError};
+use super::dial::{self, DialError};
+use crate::describe;
+
+/// Bytes of a response body that are read.
+const BODY_LIMIT: usize = 10 * 1024;
+/// Requests of one attempt, redirects included.
+const REQUEST_LIMIT: usize = 10;
+/// Header fields of a response.
+const HEADER_LIMIT: usize = 1000;
+
+/// A request that got no response.
+#[derive(Debug, thiserror::Error)]
+#[error("Get {url:?}")]
+pub struct HttpError {
+    url: String,
+    /// Why.
+    pub source: Cause,
+}
 
 /// Why there is no response.
 #[derive(Debug, thiserror::Error)]
-pub enum HttpError {
-    /// The action names a port the container does not have.
-    #[error("couldn't find port {port} in container")]
-    Port {
-        /// As named.
-        port: String,
-    },
-    /// Neither the action nor the pod has an address.
-    #[error("the pod has no address")]
-    NoAddress,
+pub enum Cause {
     /// No connection.
-    #[error("{words}")]
-    Connect {
-        /// As Go words it.
-        words: String,
-    },
-    /// No TLS session.
-    #[error("tls: handshake failure")]
-    Tls(#[source] std::io::Error),
-    /// The server's name is none.
-    #[error("tls: bad server name")]
-    ServerName(#[from] rustls_pki_types::InvalidDnsNameError),
-    /// TLS cannot be set up.
-    #[error("tls: bad configuration")]
-    TlsConfig(#[from] rustls::Error),
-    /// The request cannot be made.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// A header of the action cannot be sent.
+    #[error("net/http: invalid header field value for {0:?}")]
+    Header(String),
+    /// The request cannot be built.
     #[error("malformed request")]
     Request(#[from] http::Error),
+    /// The server closed the connection without a response.
+    #[error("EOF")]
+    Closed,
     /// The exchange broke.
-    #[error("broken exchange")]
-    Exchange(#[from] hyper::Error),
-    /// No answer in time.
+    #[error(transparent)]
+    Exchange(hyper::Error),
+    /// A redirect leads nowhere.
+    #[error("failed to parse Location header {0:?}")]
+    Location(String),
+    /// Redirects do not end.
+    #[error("stopped after {REQUEST_LIMIT} redirects")]
+    Redirects,
+    /// No response in time.
     #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
     Timeout,
+}
+
+impl From<hyper::Error> for Cause {
+    fn from(error: hyper::Error) -> Self {
+        if error.is_incomplete_message() || error.is_canceled() {
+            Self::Closed
+        } else {
+            Self::Exchange(error)
+        }
+    }
 }
 
 /// A request to a container.
@@ -61,167 +81,303 @@ pub struct HttpRequest {
     tls: bool,
     host: String,
     port: u16,
+    /// Escaped, with its query.
     path: String,
     headers: Vec<(String, String)>,
+    user_agent: String,
+}
+
+/// The last response of an attempt.
+#[derive(Debug)]
+pub struct Response {
+    /// Status code.
+    pub status: u16,
+    /// The beginning of the body, or why it could not be read.
+    pub body: Result<String, String>,
+}
+
+/// What one request led to.
+enum Hop {
+    Done(Response),
+    Redirect(HttpRequest),
 }
 
 impl HttpRequest {
-    /// The request an action asks for.
-    pub fn new(action: &HTTPGetAction, target: &Target) -> Result<Self, HttpError> {
-        let port = target.port(&action.port).ok_or_else(|| HttpError::Port {
-            port: format!("{:?}", action.port),
-        })?;
-        let host = action
-            .host
-            .clone()
-            .filter(|host| !host.is_empty())
-            .or_else(|| target.pod_ip.map(|ip| ip.to_string()))
-            .ok_or(HttpError::NoAddress)?;
-        let path = action.path.clone().unwrap_or_default();
-        let path = if path.starts_with('/') {
-            path
-        } else {
-            format!("/{path}")
-        };
+    /// The request of an action; `purpose` is `probe` or `lifecycle`.
+    pub fn new(
+        action: &HTTPGetAction,
+        target: &Target,
+        purpose: &str,
+    ) -> Result<Self, TargetError> {
+        let scheme = action.scheme.as_deref().unwrap_or_default();
+        let headers = action.http_headers.iter().flatten();
         Ok(Self {
-            tls: action
-                .scheme
-                .as_deref()
-                .is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
-            host,
-            port,
-            path,
-            headers: action
-                .http_headers
-                .iter()
-                .flatten()
-                .map(|header| (header.name.clone(), header.value.clone()))
+            tls: scheme.eq_ignore_ascii_case("https"),
+            host: target.host(action.host.as_deref())?,
+            port: target.port(&action.port)?,
+            path: request_target(action.path.as_deref().unwrap_or_default()),
+            headers: headers
+                .map(|header| (header.name.to_ascii_lowercase(), header.value.clone()))
                 .collect(),
+            user_agent: format!("kube-{purpose}/{KUBELET_VERSION}"),
         })
     }
 
-    /// The URL, for messages.
-    pub fn url(&self) -> String {
+    /// `host:port`.
+    pub fn authority(&self) -> String {
+        dial::join_host_port(&self.host, self.port)
+    }
+
+    /// The same request over plain HTTP, without credentials.
+    #[must_use]
+    pub fn without_tls(mut self) -> Self {
+        self.tls = false;
+        self.headers.retain(|(name, _)| name != "authorization");
+        self
+    }
+
+    fn url(&self) -> String {
         let scheme = if self.tls { "https" } else { "http" };
-        format!("{scheme}://{}:{}{}", self.host, self.port, self.path)
+        format!("{scheme}://{}{}", self.authority(), self.path)
+    }
+
+    /// The first value that the action gives a header.
+    fn header(&self, wanted: &str) -> Option<&str> {
+        let (_, value) = self.headers.iter().find(|(name, _)| name == wanted)?;
+        Some(value)
+    }
+
+    /// The action's headers replace the defaults; an empty `Accept` or `User-Agent` removes one.
+    fn message(&self, http2: bool) -> Result<http::Request<Empty<Bytes>>, Cause> {
+        let authority = self.authority();
+        let host = self.header("host").filter(|host| !host.is_empty());
+        let host = host.unwrap_or(&authority);
+        let user_agent = self.header("user-agent").unwrap_or(&self.user_agent);
+        let accept = self.header("accept");
+        let mut fields = Vec::new();
+        fields.extend((!http2).then_some(("host", host)));
+        fields.extend((!user_agent.is_empty()).then_some(("user-agent", user_agent)));
+        fields.extend(accept.is_none().then_some(("accept", "*/*")));
+        for (name, value) in &self.headers {
+            match name.as_str() {
+                "host" | "user-agent" | "content-length" | "transfer-encoding" | "trailer" => {}
+                "accept" if accept == Some("") => {}
+                name => fields.push((name, value.as_str())),
+            }
+        }
+        if !http2 && self.header("connection") != Some("close") {
+            fields.push(("connection", "close"));
+        }
+        let mut headers = HeaderMap::new();
+        for (name, value) in fields {
+            let field = HeaderName::try_from(name).ok();
+            let value = HeaderValue::from_bytes(value.trim_matches([' ', '\t']).as_bytes()).ok();
+            let invalid = || Cause::Header(name.to_owned());
+            let (field, value) = field.zip(value).ok_or_else(invalid)?;
+            headers.try_append(field, value).ok().ok_or_else(invalid)?;
+        }
+        let uri = if http2 {
+            format!("https://{host}{}", self.path)
+        } else {
+            self.path.clone()
+        };
+        let mut message = http::Request::get(uri).body(Empty::new())?;
+        *message.headers_mut() = headers;
+        Ok(message)
+    }
+
+    /// The request that a response redirects to, unless that is for another host.
+    fn redirect(&self, response: &http::Response<Incoming>) -> Result<Option<Self>, Cause> {
+        let redirects = matches!(response.status().as_u16(), 301..=303 | 307 | 308);
+        let location = response.headers().get(header::LOCATION);
+        let Some(location) = location.filter(|location| redirects && !location.is_empty()) else {
+            return Ok(None);
+        };
+        let location = String::from_utf8_lossy(location.as_bytes());
+        let invalid = || Cause::Location(location.to_string());
+        let base = Url::parse(&self.url()).ok().ok_or_else(invalid)?;
+        let url = base.join(&location).ok().ok_or_else(invalid)?;
+        if url.host() != base.host() {
+            return Ok(None);
+        }
+        let mut next = self.clone();
+        next.tls = match url.scheme() {
+            "http" => false,
+            "https" => true,
+            _ => return Err(invalid()),
+        };
+        next.port = url.port_or_known_default().ok_or_else(invalid)?;
+        next.path = request_target(&url[Position::BeforePath..Position::AfterQuery]);
+        // A custom Host outlives only a relative redirect.
+        if Url::parse(&location).is_ok() {
+            next.headers.retain(|(name, _)| name != "host");
+        }
+        Ok(Some(next))
     }
 }
 
-/// Status code of the response.
-pub async fn get(request: &HttpRequest, timeout: Duration) -> Result<u16, HttpError> {
-    tokio::time::timeout(timeout, Box::pin(exchange(request)))
-        .await
-        .unwrap_or(Err(HttpError::Timeout))
-}
-
-async fn exchange(request: &HttpRequest) -> Result<u16, HttpError> {
-    let address = format!("{}:{}", request.host, request.port);
-    let tcp = TcpStream::connect((request.host.as_str(), request.port))
-        .await
-        .map_err(|error| HttpError::Connect {
-            words: dial_error(&address, &error),
-        })?;
-    if !request.tls {
-        return send(request, tcp).await;
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-        .with_no_client_auth();
-    let name = ServerName::try_from(request.host.clone())?;
-    let tls = tokio_rustls::TlsConnector::from(Arc::new(config))
-        .connect(name, tcp)
-        .await
-        .map_err(HttpError::Tls)?;
-    send(request, tls).await
-}
-
-async fn send<S>(request: &HttpRequest, stream: S) -> Result<u16, HttpError>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send,
-{
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let mut builder = http::Request::get(&request.path)
-        .header("User-Agent", "kube-probe/1.36")
-        .header("Accept", "*/*")
-        .header("Connection", "close");
-    let names_host = request
-        .headers
-        .iter()
-        .any(|(name, _)| name.eq_ignore_ascii_case("host"));
-    if !names_host {
-        builder = builder.header("Host", format!("{}:{}", request.host, request.port));
-    }
-    for (name, value) in &request.headers {
-        builder = builder.header(name, value);
-    }
-    let message = builder.body(Empty::<Bytes>::new())?;
-    let response = async { sender.send_request(message).await };
-    tokio::pin!(response);
-    tokio::pin!(connection);
-    // The connection must be driven until the head of the response is there.
-    tokio::select! {
-        response = &mut response => Ok(response?.status().as_u16()),
-        ended = &mut connection => {
-            ended?;
-            Ok(response.await?.status().as_u16())
+/// The path of an action as a request target. Its query and escapes are kept and its fragment is
+/// dropped; a path that is not a valid URL is escaped whole.
+fn request_target(path: &str) -> String {
+    let reference = path.split('#').next().unwrap_or_default();
+    let before_query = reference.split('?').next().unwrap_or_default();
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let is_url = before_query.split('%').skip(1).all(is_escape)
+        && !reference.bytes().any(|byte| byte.is_ascii_control());
+    let (text, kept): (&str, &[u8]) = if is_url {
+        (reference, b"%?[]!'()*")
+    } else {
+        (path, b"")
+    };
+    let mut target = String::from(if text.starts_with('/') { "" } else { "/" });
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~$&+,/:;=@".contains(&byte) || kept.contains(&byte)
+        {
+            target.push(char::from(byte));
+        } else {
+            let _infallible = write!(target, "%{byte:02X}");
         }
     }
+    target
 }
 
-/// Path of the gRPC health check.
-pub(super) fn check_path() -> http::uri::PathAndQuery {
-    http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check")
+/// Sends a request and follows its redirects, all within `timeout`.
+pub async fn get(request: &HttpRequest, timeout: Duration) -> Result<Response, HttpError> {
+    let began = tokio::time::Instant::now();
+    let has_referer = request.header("referer").is_some();
+    let mut request = request.clone();
+    let mut source = Cause::Redirects;
+    for _ in 0..REQUEST_LIMIT {
+        let mut status = None;
+        let left = timeout.saturating_sub(began.elapsed());
+        let hop = tokio::time::timeout(left, Box::pin(exchange(&request, &mut status))).await;
+        match (hop, status) {
+            (Ok(Ok(Hop::Done(response))), _) => return Ok(response),
+            (Ok(Ok(Hop::Redirect(mut next))), _) => {
+                if !has_referer {
+                    next.headers.retain(|(name, _)| name != "referer");
+                    if next.tls || !request.tls {
+                        next.headers.push(("referer".to_owned(), request.url()));
+                    }
+                }
+                request = next;
+                continue;
+            }
+            (Ok(Err(cause)), _) => source = cause,
+            (Err(_), None) => source = Cause::Timeout,
+            (Err(_), Some(status)) => {
+                let message = "context deadline exceeded \
+                    (Client.Timeout or context cancellation while reading body)";
+                let body = Err(message.to_owned());
+                return Ok(Response { status, body });
+            }
+        }
+        break;
+    }
+    let url = request.url();
+    Err(HttpError { url, source })
 }
 
-/// Takes any certificate.
-#[derive(Debug)]
-struct AnyCertificate(Arc<rustls::crypto::CryptoProvider>);
+/// One request; `status` is set before the body of a final response is read.
+async fn exchange(request: &HttpRequest, status: &mut Option<u16>) -> Result<Hop, Cause> {
+    if !request.tls {
+        let stream = dial::tcp(&request.host, request.port).await?;
+        return over_http1(request, stream, status).await;
+    }
+    let stream = dial::tls(&request.host, request.port).await?;
+    if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+        return over_http1(request, stream, status).await;
+    }
+    let (mut sender, connection) =
+        http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    let response = sender.send_request(request.message(true)?);
+    drive(connection, receive(request, response, status)).await
+}
 
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
+async fn over_http1(
+    request: &HttpRequest,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    status: &mut Option<u16>,
+) -> Result<Hop, Cause> {
+    let (mut sender, connection) = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .max_headers(HEADER_LIMIT)
+        .handshake(TokioIo::new(stream))
+        .await?;
+    let response = sender.send_request(request.message(false)?);
+    drive(connection, receive(request, response, status)).await
+}
+
+/// Polls a connection until `exchange` is done, which also learns of the connection's errors.
+async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
+    let connection = async {
+        connection.await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        result = exchange => result,
+        never = connection => never,
+    }
+}
+
+async fn receive(
+    request: &HttpRequest,
+    response: impl Future<Output = hyper::Result<http::Response<Incoming>>>,
+    status: &mut Option<u16>,
+) -> Result<Hop, Cause> {
+    let response = response.await?;
+    if let Some(next) = request.redirect(&response)? {
+        return Ok(Hop::Redirect(next));
+    }
+    let status = *status.insert(response.status().as_u16());
+    let body = read_body(response.into_body()).await;
+    Ok(Hop::Done(Response { status, body }))
+}
+
+async fn read_body(mut body: Incoming) -> Result<String, String> {
+    let mut content = Vec::new();
+    while content.len() < BODY_LIMIT
+        && let Some(frame) = body.frame().await
+    {
+        match frame {
+            Ok(frame) => content.extend(frame.into_data().unwrap_or_default()),
+            // Many servers end a body without TLS's close_notify, which Go accepts.
+            Err(error) if describe::chain(&error).contains("close_notify") => break,
+            Err(error) => return Err(describe::chain(&error)),
+        }
+    }
+    content.truncate(BODY_LIMIT);
+    Ok(String::from_utf8_lossy(&content).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::request_target;
+
+    #[test]
+    fn paths_are_escaped_as_go_does() {
+        for (path, expected) in [
+            ("", "/"),
+            ("healthz", "/healthz"),
+            ("?a=b", "/?a=b"),
+            ("/a/../b?x=%2F&y#part", "/a/../b?x=%2F&y"),
+            ("/a b/é", "/a%20b/%C3%A9"),
+            ("/a%2Fb", "/a%2Fb"),
+            ("/100%?a", "/100%25%3Fa"),
+            ("/a\r\nX: y", "/a%0D%0AX:%20y"),
+        ] {
+            assert_eq!(request_target(path), expected, "{path:?}");
+        }
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(
-            message,
-            certificate,
-            signature,
-            &self.0.signature_verification_algorithms,
-        )
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(
-            message,
-            certificate,
-            signature,
-            &self.0.signature_verification_algorithms,
-        )
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+    proptest! {
+        #[test]
+        fn every_path_becomes_a_valid_target(path in any::<String>()) {
+            prop_assert!(request_target(&path).parse::<http::Uri>().is_ok());
+        }
     }
 }

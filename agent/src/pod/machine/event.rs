@@ -187,6 +187,13 @@ pub enum Action {
         /// Which probe.
         probe: ProbeKind,
     },
+    /// Start the pre-stop hook of a sidecar whose `StopContainer` comes later.
+    RunPreStop {
+        /// Name of the container.
+        container: String,
+        /// Id of the run.
+        id: String,
+    },
     /// Stop a container; its `ContainerExited` follows.
     StopContainer {
         /// Name of the container.

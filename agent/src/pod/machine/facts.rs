@@ -165,6 +165,12 @@ pub struct ContainerFacts {
     pub pull_backoff: Backoff,
     /// Why it could not be started last time.
     pub failure: Option<Failure>,
+    /// The agent stops this run in order to restart it, whatever its exit code.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_restart: bool,
+    /// The pre-stop hook of this sidecar has been started. A new agent starts it again.
+    #[serde(skip)]
+    pub pre_stop_begun: bool,
     /// Image reference this run was made from.
     pub image_reference: String,
 }

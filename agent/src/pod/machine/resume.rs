@@ -197,9 +197,11 @@ impl Machine {
     fn resume_container(&mut self, index: usize, out: &mut Vec<Action>) {
         let has_startup = self.probe(index, ProbeKind::Startup).is_some();
         let has_readiness = self.probe(index, ProbeKind::Readiness).is_some();
-        let Life::Running(running) = &mut self.facts.containers[index].life else {
+        let container = &mut self.facts.containers[index];
+        let Life::Running(running) = &mut container.life else {
             return;
         };
+        container.must_restart = false;
         // A post-start hook that was under way is not run twice.
         running.hooked = true;
         // A stop that was under way is begun again by the next step.

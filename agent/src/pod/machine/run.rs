@@ -110,6 +110,7 @@ impl Machine {
                         "Container {} definition changed, will be restarted",
                         self.facts.containers[index].name
                     );
+                    self.facts.containers[index].must_restart = true;
                     let grace = self.spec_grace();
                     self.kill(index, grace, message, out);
                 }
@@ -161,6 +162,7 @@ impl Machine {
         container.life = Life::Waiting;
         container.image = Image::Unknown;
         container.failure = None;
+        container.must_restart = false;
     }
 
     /// What is still under way in a dead sandbox is answered before there is a new one.
@@ -173,14 +175,30 @@ impl Machine {
                 .all(|container| container.life != Life::Creating)
     }
 
-    fn is_prepared(&self) -> bool {
+    /// Whether the pod is ready for a container. Containers start in order, so a post-start hook
+    /// holds back those behind it; a container that cannot start holds back none.
+    fn is_prepared(&self, index: usize) -> bool {
+        let holds_back = |earlier: usize| {
+            let container = &self.facts.containers[earlier];
+            self.has_post_start(earlier)
+                && match &container.life {
+                    Life::Waiting => {
+                        container.failure.is_none()
+                            && !matches!(container.image, Image::Failed { .. })
+                    }
+                    Life::Creating => true,
+                    Life::Running(running) => !running.hooked && running.stopping.is_none(),
+                    Life::Exited { .. } => false,
+                }
+        };
         self.facts.volumes == Step::Ready
             && self.facts.sandbox.step == Step::Ready
             && self.facts.network == Step::Ready
+            && !(0..index).any(holds_back)
     }
 
     fn start(&mut self, index: usize, now: Timestamp, out: &mut Vec<Action>) {
-        let prepared = self.is_prepared();
+        let prepared = self.is_prepared(index);
         let reference = self.specs[index].image.clone().unwrap_or_default();
         let container = &mut self.facts.containers[index];
         if container.image_reference != reference {
@@ -283,7 +301,7 @@ impl Machine {
                     // The failure is waited out before the image is looked at.
                     (Some(failure), Some(image)) => Some(backoff_max(failure, image)),
                     (Some(failure), None) => match container.image {
-                        Image::Ready { .. } => self.is_prepared().then_some(failure),
+                        Image::Ready { .. } => self.is_prepared(index).then_some(failure),
                         Image::Unknown => Some(failure),
                         Image::Pulling | Image::Failed { .. } => None,
                     },

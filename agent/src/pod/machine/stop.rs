@@ -55,6 +55,17 @@ impl Machine {
         for index in 0..self.facts.containers.len() {
             let container = &self.facts.containers[index];
             if container.role == Role::Sidecar && (ordinary_alive || Some(index) != last_sidecar) {
+                // Only the signal waits for its turn (KEP-753).
+                if let Some(running) = container.running()
+                    && self.has_pre_stop(index)
+                    && !container.pre_stop_begun
+                {
+                    out.push(Action::RunPreStop {
+                        container: container.name.clone(),
+                        id: running.id.clone(),
+                    });
+                    self.facts.containers[index].pre_stop_begun = true;
+                }
                 continue;
             }
             let Some(running) = container.running() else {

@@ -540,10 +540,13 @@ impl Machine {
                         .and_then(|probe| probe.termination_grace_period_seconds)
                         .and_then(|seconds| u64::try_from(seconds).ok())
                         .map_or_else(|| self.spec_grace(), Duration::from_secs);
+                    let restarts = self.restart_policy(index) != Some("Never");
+                    self.facts.containers[index].must_restart = restarts;
                     let message = format!(
-                        "Container {} failed {} probe, will be restarted",
+                        "Container {} failed {} probe{}",
                         self.facts.containers[index].name,
-                        probe.title().to_lowercase()
+                        probe.title().to_lowercase(),
+                        if restarts { ", will be restarted" } else { "" }
                     );
                     self.kill(index, grace, message, out);
                 }

@@ -3,6 +3,7 @@
 mod deletion;
 mod disruption;
 mod ending;
+mod hooks;
 mod invariants;
 mod probes;
 mod restarts;

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
+use tokio_util::sync::CancellationToken;
 
 use super::start::Start;
 use super::table::log_dir;
 use super::{Answer, Rooms, Worker, exits, image, start};
 use crate::describe;
 use crate::network::PodNetwork;
-use crate::pod::machine::{Action, Announcement, Event, ProbeKind, Role, Termination};
+use crate::pod::machine::{Action, Announcement, Event, ProbeKind, Termination};
 use crate::pod::{build, hooks, record};
 use crate::probe::{self, Report, Target};
 use crate::runtime::RuntimeError;
@@ -70,6 +71,9 @@ impl Worker {
                     task.abort();
                 }
             }
+            Action::RunPreStop { container, id } => {
+                self.pre_stop(&container, &id);
+            }
             Action::StopContainer {
                 container,
                 id,
@@ -81,6 +85,8 @@ impl Worker {
                 id,
                 attempt,
             } => {
+                self.stops.remove(&id);
+                self.pre_stops.remove(&id);
                 let uid = self.uid.clone();
                 self.tasks.spawn(async move {
                     remove_container(&rooms, &pod, &uid, &container, &id, attempt).await;
@@ -133,16 +139,7 @@ impl Worker {
         let Some(spec) = self.machine.container(container).cloned() else {
             return;
         };
-        let list = self
-            .machine
-            .containers()
-            .find(|(_, facts)| facts.name == container)
-            .map(|(_, facts)| match facts.role {
-                Role::Init | Role::Sidecar => "initContainers",
-                Role::Main => "containers",
-                Role::Ephemeral => "ephemeralContainers",
-            });
-        let field_path = list.map(|list| format!("spec.{list}{{{container}}}"));
+        let field_path = self.machine.field_path_of(container);
         let (rooms, pod) = (self.rooms.clone(), self.machine.pod().clone());
         let task = self.task(Box::pin(image::ensure(rooms, pod, spec, field_path)));
         self.pulls.insert(container.to_owned(), task);
@@ -167,10 +164,11 @@ impl Worker {
             .lifecycle
             .as_ref()
             .and_then(|lifecycle| lifecycle.post_start.clone());
+        let (rooms, pod) = (self.rooms.clone(), self.machine.pod().clone());
         self.task(async move {
             let result = match &handler {
                 None => Ok(()),
-                Some(handler) => hooks::run(handler, &target, Duration::MAX).await,
+                Some(handler) => run_hook(&rooms, &pod, &target, handler).await,
             };
             Event::PostStartFinished {
                 id,
@@ -193,25 +191,20 @@ impl Worker {
             .machine
             .containers()
             .find(|(_, facts)| facts.name == container)
-            .and_then(|(_, facts)| Some((facts.running()?.started_at, facts.role)));
-        let Some((started_at, role)) = found else {
+            .and_then(|(_, facts)| Some(facts.running()?.started_at));
+        let Some(started_at) = found else {
             return;
         };
-        let list = if role == Role::Main {
-            "containers"
-        } else {
-            "initContainers"
-        };
-        let field_path = Some(format!("spec.{list}{{{container}}}"));
+        let field_path = self.machine.field_path_of(container);
         let clock = self.rooms.clock.clone();
         let (events, pod) = (self.rooms.events.clone(), self.machine.pod().clone());
         let (answer, run) = (self.answer.clone(), id.clone());
         let report = move |report| match report {
-            Report::Unhealthy { message } => events.pod(
+            Report::Event { reason, message } => events.pod(
                 &pod,
                 Announcement {
                     warning: true,
-                    reason: "Unhealthy",
+                    reason,
                     message,
                     field_path: field_path.clone(),
                 },
@@ -235,16 +228,41 @@ impl Worker {
         }
     }
 
+    /// Starts the pre-stop hook of a run, unless it has been started. The token is cancelled
+    /// when the hook has ended; cancelling it ends the hook.
+    fn pre_stop(&mut self, container: &str, id: &str) -> Option<CancellationToken> {
+        if let Some(ended) = self.pre_stops.get(id) {
+            return Some(ended.clone());
+        }
+        let target = self.target(container, id)?;
+        let hook = target.container.lifecycle.as_ref()?.pre_stop.clone()?;
+        let field_path = self.machine.field_path_of(container);
+        let (rooms, pod) = (self.rooms.clone(), self.machine.pod().clone());
+        let ended = CancellationToken::new();
+        self.pre_stops.insert(id.to_owned(), ended.clone());
+        let token = ended.clone();
+        self.tasks.spawn(async move {
+            let run = run_hook(&rooms, &pod, &target, &hook);
+            if let Some(Err(error)) = token.run_until_cancelled(run).await {
+                tracing::debug!(error = hooks::words(&error), "pre-stop hook");
+                let announcement = Announcement {
+                    warning: true,
+                    reason: "FailedPreStopHook",
+                    message: "PreStopHook failed".to_owned(),
+                    field_path,
+                };
+                rooms.events.pod(&pod, announcement);
+            }
+            token.cancel();
+        });
+        Some(ended)
+    }
+
     fn stop(&mut self, container: &str, id: String, grace: Duration, pre_stop: bool) {
         let Some(target) = self.target(container, &id) else {
             return;
         };
-        let hook = target
-            .container
-            .lifecycle
-            .as_ref()
-            .and_then(|lifecycle| lifecycle.pre_stop.clone())
-            .filter(|_| pre_stop);
+        let hook = pre_stop.then(|| self.pre_stop(container, &id)).flatten();
         let signal = self.stop_signal(&target.container);
         let known = self
             .machine
@@ -269,7 +287,10 @@ impl Worker {
             let hook_run = async {
                 if let Some(hook) = hook {
                     hooked = true;
-                    run_pre_stop(&rooms, &pod, &target, &hook, grace).await;
+                    let _abandon = hook.drop_guard_ref();
+                    if tokio::time::timeout(grace, hook.cancelled()).await.is_err() {
+                        tracing::debug!(run, "the pre-stop hook outlasts the grace period");
+                    }
                 }
             };
             tokio::join!(withdrawal, hook_run);
@@ -354,26 +375,22 @@ async fn withdraw(rooms: &Rooms, uid: &str) {
     }
 }
 
-async fn run_pre_stop(
+async fn run_hook(
     rooms: &Rooms,
     pod: &Pod,
     target: &Target,
     hook: &LifecycleHandler,
-    grace: Duration,
-) {
-    if let Err(error) = hooks::run(hook, target, grace).await {
-        let field_path = Some(format!("spec.containers{{{}}}", target.container.name));
-        rooms.events.pod(
-            pod,
-            Announcement {
-                warning: true,
-                reason: "FailedPreStopHook",
-                message: "PreStopHook failed".to_owned(),
-                field_path,
-            },
-        );
-        tracing::debug!(error = hooks::words(&error), "pre-stop hook");
+) -> Result<(), hooks::HookError> {
+    if let Some(message) = hooks::run(hook, target).await? {
+        let announcement = Announcement {
+            warning: true,
+            reason: "LifecycleHTTPFallback",
+            message,
+            field_path: None,
+        };
+        rooms.events.pod(pod, announcement);
     }
+    Ok(())
 }
 
 /// The end of a container of which the runtime cannot say more.

@@ -87,6 +87,31 @@ fn failing_liveness_or_startup_restarts() {
 }
 
 #[test]
+fn a_container_killed_by_its_probe_restarts_even_if_it_exits_0() {
+    let containers = json!([{"name": "web", "image": "i",
+        "livenessProbe": {"tcpSocket": {"port": 80}}}]);
+    for (policy, suffix, state) in [
+        ("OnFailure", ", will be restarted", "running"),
+        ("Never", "", "terminated:Completed"),
+    ] {
+        let mut bench = Bench::running(json!({"restartPolicy": policy, "containers": containers}));
+        bench.actions.clear();
+        bench.event(Event::Probe {
+            id: bench.id("web"),
+            probe: ProbeKind::Liveness,
+            healthy: false,
+        });
+        let message = format!("Container web failed liveness probe{suffix}");
+        assert_eq!(bench.events(), [("Killing", message)]);
+        bench.answer_all();
+        assert_eq!(bench.state("web"), state);
+        bench.exits("web", 0);
+        bench.answer_all();
+        assert_eq!(bench.phase(), "Succeeded");
+    }
+}
+
+#[test]
 fn results_of_an_earlier_run_mean_nothing() {
     let mut bench = probed(&["liveness"]);
     let old = bench.id("web");
