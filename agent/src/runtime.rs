@@ -5,6 +5,7 @@
 //! [`RuntimeEvent`]s; nothing else talks to a shim.
 
 mod link;
+mod output;
 mod sandbox;
 mod types;
 
@@ -29,6 +30,7 @@ use sandbox::{Handle, State};
 
 pub(crate) use sandbox::SMALL_HEAP;
 
+pub use output::{CommandResult, Output, OutputSource};
 pub use pintle_shim::protocol::Exit;
 pub use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, Device, ExecSpec, Mount, Propagation, QosClass, Resources,

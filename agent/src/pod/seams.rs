@@ -9,19 +9,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Pod;
-use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 
 use crate::describe;
 use crate::image::{ImageError, ImageRecord, ImageStore, PullRequest};
 use crate::network::{Attachment, BandwidthError, Network, NetworkError, PodNetwork, PodRequest};
+pub use crate::runtime::CommandResult;
 use crate::runtime::{
-    ContainerInfo, ContainerSpec, ExecSpec, Exit, RootfsSpec, Runtime, RuntimeError, Sandbox,
-    SandboxSpec, SandboxState,
+    ContainerInfo, ContainerSpec, Exit, RootfsSpec, Runtime, RuntimeError, Sandbox, SandboxSpec,
+    SandboxState,
 };
-
-/// Output of a probe or hook that is kept, at most.
-const OUTPUT_LIMIT: usize = 10 * 1024;
 
 /// Sandboxes and containers.
 #[async_trait]
@@ -56,15 +53,6 @@ pub trait Sandboxes: Send + Sync + 'static {
         command: &[String],
         timeout: Duration,
     ) -> Result<CommandResult, RuntimeError>;
-}
-
-/// How a command in a container went.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommandResult {
-    /// Exit code; `None`: it did not end in time.
-    pub code: Option<i32>,
-    /// What it printed, both streams.
-    pub output: String,
 }
 
 #[async_trait]
@@ -110,42 +98,7 @@ impl Sandboxes for Runtime {
         command: &[String],
         timeout: Duration,
     ) -> Result<CommandResult, RuntimeError> {
-        let spec = ExecSpec {
-            args: command.to_vec(),
-            ..ExecSpec::default()
-        };
-        let session = self.exec(pod_uid, id, spec).await?;
-        let (stdout, stderr, exit) = (session.stdout, session.stderr, session.exit);
-        let mut output = Vec::new();
-        let mut errors = Vec::new();
-        let ended = tokio::time::timeout(timeout, async {
-            let ((), (), exit) = tokio::join!(
-                read_limited(stdout, &mut output),
-                read_limited(stderr, &mut errors),
-                exit
-            );
-            exit.ok()
-        })
-        .await;
-        if ended.is_err() {
-            // The command's output pipes close here; SIGPIPE or the container's end stops it.
-            tracing::debug!(pod_uid, ?command, "command did not end in time");
-        }
-        output.extend_from_slice(&errors);
-        Ok(CommandResult {
-            code: ended.ok().flatten().map(|exit| exit.code),
-            output: String::from_utf8_lossy(&output).into_owned(),
-        })
-    }
-}
-
-/// Reads to the end, keeps the beginning.
-async fn read_limited<R: tokio::io::AsyncRead + Unpin>(from: Option<R>, into: &mut Vec<u8>) {
-    let Some(mut from) = from else { return };
-    let mut buffer = [0; 4096];
-    while let Ok(read @ 1..) = from.read(&mut buffer).await {
-        let room = OUTPUT_LIMIT.saturating_sub(into.len());
-        into.extend_from_slice(&buffer[..read.min(room)]);
+        Runtime::run_in(self, pod_uid, id, command, timeout).await
     }
 }
 

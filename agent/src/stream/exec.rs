@@ -3,21 +3,28 @@
 //! Passes frames between the server and the process; a process whose user has gone loses its
 //! standard input, and a terminal its line.
 
+use std::time::Duration;
+
 use pintle_proto::node::{AttachTarget, Channel, ExecTarget, StreamFrame, stream_frame::Frame};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
+use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 use super::outcome::Outcome;
 use super::{Hangup, Sender};
 use crate::describe;
-use crate::runtime::{ExecSpec, Runtime};
+use crate::runtime::{ExecSpec, Output, OutputSource, Runtime};
 use crate::sys::Terminal;
 
 /// Bytes read at once.
 const CHUNK: usize = 32 * 1024;
 /// SIGHUP, for a process whose terminal is gone.
 const HANGUP: i32 = 1;
+/// How long an exec process's background children may still write after it has exited.
+const LINGER: Duration = Duration::from_secs(2);
+/// How long an attached client may accept no output, and so block the container's.
+const ATTACH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where input goes.
 enum Input<'a> {
@@ -56,24 +63,27 @@ pub async fn exec(
         (None, Some(stdin)) => Input::Pipe(stdin),
         (None, None) => Input::None,
     };
+    let cutoff = CancellationToken::new();
     let output = async {
-        if let Some(terminal) = &terminal {
-            return from_terminal(terminal, sender).await;
-        }
+        let stdout = terminal.as_ref().map(OutputSource::Terminal);
+        let stdout = stdout.or(session.stdout.map(OutputSource::Pipe));
+        let stderr = session.stderr.map(OutputSource::Pipe);
         let (out, errors) = tokio::join!(
-            from_pipe(session.stdout, Channel::Stdout, sender),
-            from_pipe(session.stderr, Channel::Stderr, sender)
+            forward(stdout, Channel::Stdout, &cutoff, Duration::MAX, sender),
+            forward(stderr, Channel::Stderr, &cutoff, Duration::MAX, sender)
         );
+        cutoff.cancel();
         out.and(errors)
     };
     let output = Box::pin(output);
     let input = Box::pin(to_process(incoming, input, terminal.as_ref()));
-    let exit = session.exit;
-    let ended = async {
-        // The output ends with the process; what it leaves running may keep it open.
-        let (sent, exit) = tokio::join!(output, exit);
-        (sent, exit)
+    let exit = async {
+        let exit = session.exit.await;
+        cutoff.run_until_cancelled(tokio::time::sleep(LINGER)).await;
+        cutoff.cancel();
+        exit
     };
+    let ended = async { tokio::join!(output, exit) };
     let (ended, gone) = race(ended, input, sender).await;
     if gone {
         if terminal.is_some()
@@ -117,16 +127,35 @@ pub async fn attach(
         (None, Some(stdin)) => Input::Pipe(stdin),
         (None, None) => Input::None,
     };
+    let never = CancellationToken::new();
     let output = async {
-        let (out, errors) = tokio::join!(
-            from_pipe(session.stdout, Channel::Stdout, sender),
-            from_pipe(session.stderr, Channel::Stderr, sender)
-        );
-        out.and(errors)
+        let stdout = session.stdout.map(OutputSource::Pipe);
+        let stderr = session.stderr.map(OutputSource::Pipe);
+        tokio::try_join!(
+            forward(
+                stdout,
+                Channel::Stdout,
+                &never,
+                ATTACH_STALL_TIMEOUT,
+                sender
+            ),
+            forward(
+                stderr,
+                Channel::Stderr,
+                &never,
+                ATTACH_STALL_TIMEOUT,
+                sender
+            )
+        )
     };
     let input = Box::pin(to_process(incoming, input, terminal.as_ref()));
-    race(Box::pin(output), input, sender).await;
-    Outcome::Success
+    match race(Box::pin(output), input, sender).await {
+        (Some(Err(Hangup)), _) => Outcome::Internal(format!(
+            "detached from the container: the client read no output for {}s",
+            ATTACH_STALL_TIMEOUT.as_secs()
+        )),
+        _ => Outcome::Success,
+    }
 }
 
 /// Runs both ways until the process's side ends, or the user's; true when it is the user who
@@ -195,25 +224,58 @@ async fn to_process(
     }
 }
 
-async fn from_pipe(
-    pipe: Option<pipe::Receiver>,
+/// Sends one stream's output. A client that takes nothing for `stall` counts as gone.
+async fn forward(
+    source: Option<OutputSource<'_>>,
     channel: Channel,
+    cutoff: &CancellationToken,
+    stall: Duration,
     sender: &Sender,
 ) -> Result<(), Hangup> {
-    let Some(mut pipe) = pipe else { return Ok(()) };
+    let Some(source) = source else { return Ok(()) };
+    let mut output = Output::new(source, cutoff);
     let mut buffer = vec![0; CHUNK];
-    while let Ok(read @ 1..) = pipe.read(&mut buffer).await {
-        sender.data(channel, buffer[..read].to_vec()).await?;
+    while let Some(bytes) = output.read(&mut buffer).await {
+        let sent = tokio::time::timeout(stall, sender.data(channel, bytes.to_vec())).await;
+        sent.unwrap_or(Err(Hangup))?;
     }
     sender.close(channel).await
 }
 
-async fn from_terminal(terminal: &Terminal, sender: &Sender) -> Result<(), Hangup> {
-    let mut buffer = vec![0; CHUNK];
-    while let Ok(read @ 1..) = terminal.read(&mut buffer).await {
-        sender
-            .data(Channel::Stdout, buffer[..read].to_vec())
-            .await?;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn buffered_output_is_sent_though_a_child_keeps_the_pipe_open() {
+        let (mut child, pipe) = pipe::pipe().unwrap();
+        child.write_all(b"last").await.unwrap();
+        let (sender, mut frames) = Sender::channel();
+        let (source, cutoff) = (Some(OutputSource::Pipe(pipe)), CancellationToken::new());
+        cutoff.cancel();
+        let sent = forward(source, Channel::Stdout, &cutoff, Duration::MAX, &sender).await;
+        assert!(sent.is_ok());
+        let frame = frames.recv().await.unwrap().frame;
+        assert!(matches!(frame, Some(Frame::Data(data)) if data.data == "last"));
     }
-    sender.close(Channel::Stdout).await
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_client_releases_the_output_of_the_container() {
+        let (mut container, pipe) = pipe::pipe().unwrap();
+        let (sender, _unread) = Sender::channel();
+        let (source, never) = (Some(OutputSource::Pipe(pipe)), CancellationToken::new());
+        let flood = vec![0; 4 << 20];
+        let (sent, written) = tokio::join!(
+            forward(
+                source,
+                Channel::Stdout,
+                &never,
+                ATTACH_STALL_TIMEOUT,
+                &sender
+            ),
+            container.write_all(&flood)
+        );
+        assert!(sent.is_err());
+        assert_eq!(written.unwrap_err().kind(), std::io::ErrorKind::BrokenPipe);
+    }
 }

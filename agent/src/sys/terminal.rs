@@ -1,7 +1,7 @@
 //! The master side of a pseudo terminal, readable and writable from tasks.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -11,6 +11,12 @@ use tokio::io::unix::AsyncFd;
 #[derive(Debug)]
 pub struct Terminal {
     fd: AsyncFd<OwnedFd>,
+}
+
+impl AsFd for Terminal {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
 }
 
 impl Terminal {

@@ -50,6 +50,7 @@ const CASES: &[Case] = cases![
     rotates_logs
     execs_with_pipes
     execs_on_a_terminal
+    commands_end_with_their_process_or_their_timeout
     runs_on_a_terminal
     attaches
     stops_gracefully_then_hard
@@ -557,6 +558,30 @@ async fn runs_on_a_terminal() {
         log.contains("on console") && log.contains("got attached"),
         "{log}"
     );
+    f.finish().await;
+}
+
+async fn commands_end_with_their_process_or_their_timeout() {
+    let f = Fixture::new();
+    f.sandbox("a").await;
+    let spec = f.shell("a", "sleep 900 & wait");
+    f.runtime.create_container("a", spec).await.unwrap();
+    let run = async |script: &str, timeout| {
+        let command = ["sh", "-c", script].map(str::to_owned);
+        let result = f.runtime.run_in("a", "a-main", &command, timeout).await;
+        result.unwrap()
+    };
+    let result = run("sleep 800 & echo out; echo err >&2; exit 3", Duration::MAX).await;
+    assert_eq!((result.code, &*result.output), (Some(3), "out\nerr\n"));
+    let result = run("head -c 99999 /dev/zero; echo err >&2", Duration::MAX).await;
+    assert_eq!((result.code, result.output.len()), (Some(0), 10 << 10));
+
+    let result = run("sleep 777; true", Duration::from_millis(300)).await;
+    assert_eq!(result.code, None);
+    let killed = "while ps | grep -q 'sleep 7[7]7'; do sleep 0.05; done; ps";
+    let result = run(killed, Duration::from_secs(20)).await;
+    assert_eq!(result.code, Some(0));
+    assert!(result.output.contains("sleep 800"), "{}", result.output);
     f.finish().await;
 }
 

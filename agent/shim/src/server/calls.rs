@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use rustix::fs::{Mode, OFlags};
-use rustix::process::{Signal, pidfd_send_signal};
+use rustix::process::{Pid, Signal, kill_process_group, pidfd_send_signal};
 
 use super::attached::Attached;
 use super::container::{Container, Output, nonblocking, pipes};
@@ -307,6 +307,12 @@ impl Server {
             .or_else(|| sys::realtime_signal(number))
             .ok_or(rustix::io::Errno::INVAL)
             .map_err(from_errno("send signal"))?;
+        // The process leads its own group and has not been reaped, so the id is still its own.
+        if signal == Signal::KILL
+            && let Some(group) = Pid::from_raw(exec.pid)
+        {
+            let _left_its_group = kill_process_group(group, signal);
+        }
         pidfd_send_signal(&exec.pidfd, signal).map_err(from_errno("send signal"))
     }
 
