@@ -9,12 +9,14 @@
 //! - [`atomic`]: writes such files so that readers see all of the old or all of the new.
 //! - [`hosts`], [`resolv`]: /etc/hosts and /etc/resolv.conf (pure).
 //! - [`subpath`]: a path inside a volume that cannot lead out of it.
+//! - [`nested`]: mount points below read-only volumes.
 //! - [`mounted`]: tmpfs and bind mounts, and finding them again.
 //! - [`token`]: service-account tokens, renewed in time.
 
 pub mod atomic;
 pub mod hosts;
 pub mod mounted;
+pub mod nested;
 pub mod payload;
 pub mod resolv;
 pub mod subpath;
@@ -73,6 +75,9 @@ pub enum VolumeError {
         /// As given.
         path: String,
     },
+    /// Variables of a `subPathExpr` are unset or empty.
+    #[error("missing value for {0}")]
+    MissingValue(String),
     /// The downward API does not know.
     #[error(transparent)]
     Downward(#[from] EnvironmentError),
@@ -236,7 +241,7 @@ impl Volumes {
         tokens: &token::Tokens,
     ) -> Result<(), VolumeError> {
         if let Some(source) = &volume.empty_dir {
-            return self.empty_dir(pod, uid, &volume.name, source);
+            return self.empty_dir(pod, uid, &volume.name, source, downward);
         }
         if let Some(source) = &volume.host_path {
             return host_path(source);
@@ -269,12 +274,13 @@ impl Volumes {
         uid: &str,
         name: &str,
         source: &EmptyDirVolumeSource,
+        downward: &Downward,
     ) -> Result<(), VolumeError> {
         let directory = self.path(pod, uid, name).unwrap_or_default();
         let group = fs_group(pod);
         if source.medium.as_deref() == Some("Memory") {
             make_directory(&directory, 0o777)?;
-            let size = source.size_limit.as_ref().and_then(resources::whole);
+            let size = memory_size(pod, source, downward.node_memory);
             return mounted::ensure_tmpfs(&directory, size, group);
         }
         make_empty(&directory, group)
@@ -327,6 +333,11 @@ impl Volumes {
         }
         // Mounts on top of mounts come later.
         mounts.sort_by_key(|mount| mount.target.components().count());
+        let payloads: Vec<PathBuf> = volumes(pod)
+            .filter(|volume| is_payload(pod, &volume.name))
+            .map(|volume| self.memory_path(uid, &volume.name))
+            .collect();
+        nested::make_mount_points(&mounts, &payloads)?;
         Ok(mounts)
     }
 
@@ -352,7 +363,7 @@ impl Volumes {
         };
         let inner = match (&mount.sub_path, &mount.sub_path_expr) {
             (Some(path), _) if !path.is_empty() => path.clone(),
-            (_, Some(text)) if !text.is_empty() => expand(text, look),
+            (_, Some(text)) if !text.is_empty() => expand_sub_path(text, look)?,
             _ => return Ok(volume),
         };
         let private = self
@@ -452,6 +463,34 @@ fn is_payload(pod: &Pod, name: &str) -> bool {
     volumes(pod).any(|volume| {
         volume.name == name && volume.host_path.is_none() && volume.empty_dir.is_none()
     })
+}
+
+/// Expands a `subPathExpr`. An empty variable would silently select another directory.
+fn expand_sub_path<'a>(
+    text: &str,
+    look: impl Fn(&str) -> Option<&'a str>,
+) -> Result<String, VolumeError> {
+    let missing = std::cell::RefCell::new(std::collections::BTreeSet::new());
+    let path = expand(text, |name| {
+        look(name).filter(|value| !value.is_empty()).or_else(|| {
+            missing.borrow_mut().insert(name.to_owned());
+            None
+        })
+    });
+    let missing = Vec::from_iter(missing.into_inner());
+    if missing.is_empty() {
+        Ok(path)
+    } else {
+        Err(VolumeError::MissingValue(missing.join(", ")))
+    }
+}
+
+/// Size of a `Memory` emptyDir: the least of `sizeLimit`, the pod's limit and the node's memory.
+fn memory_size(pod: &Pod, source: &EmptyDirVolumeSource, node_memory: u64) -> Option<u64> {
+    let own = source.size_limit.as_ref().and_then(resources::whole);
+    let of_pod = resources::pod_limits(pod, None).memory_max;
+    let limits = [own, of_pod, Some(node_memory)].into_iter().flatten();
+    limits.filter(|bytes| *bytes > 0).min()
 }
 
 fn fs_group(pod: &Pod) -> Option<u32> {
@@ -593,6 +632,36 @@ mod tests {
         set_mode(&directory, 0o700).unwrap();
         make_empty(&directory, None).unwrap();
         assert_eq!(mode(), 0o700);
+    }
+
+    #[test]
+    fn a_memory_volume_has_the_least_of_its_limits() {
+        for (own, of_pod, expected) in [
+            (None, None, 1000),
+            (None, Some("64"), 64),
+            (Some("32"), Some("64"), 32),
+            (Some("128"), Some("64"), 64),
+            (Some("0"), Some("2k"), 1000),
+        ] {
+            let limits = of_pod.map(|memory| serde_json::json!({"memory": memory}));
+            let container = serde_json::json!({"name": "c", "resources": {"limits": limits}});
+            let pod = serde_json::json!({"spec": {"containers": [container]}});
+            let pod = serde_json::from_value(pod).unwrap();
+            let source = serde_json::from_value(serde_json::json!({"sizeLimit": own})).unwrap();
+            assert_eq!(memory_size(&pod, &source, 1000), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_sub_path_expression_needs_all_its_variables() {
+        let look = |name: &str| match name {
+            "POD" => Some("web"),
+            "EMPTY" => Some(""),
+            _ => None,
+        };
+        assert_eq!(expand_sub_path("logs/$(POD)", look).unwrap(), "logs/web");
+        let error = expand_sub_path("$(UNSET)/$(POD)/$(EMPTY)", look).unwrap_err();
+        assert_eq!(error.to_string(), "missing value for EMPTY, UNSET");
     }
 
     #[test]

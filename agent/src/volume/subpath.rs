@@ -5,7 +5,7 @@
 //! and what was found is bound, by its descriptor, to a private place that the container's
 //! mount then starts from.
 
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::AsRawFd;
 use std::path::{Component, Path, PathBuf};
 
@@ -15,7 +15,8 @@ use rustix::io::Errno;
 
 use super::{VolumeError, make_directory, mounted};
 
-/// Binds `inner` of `volume` to `private`; a directory is made when nothing is there.
+/// Binds `inner` of `volume` to `private`. When nothing is there, a directory is made with the
+/// mode of the volume.
 pub fn bind(volume: &Path, inner: &str, private: &Path) -> Result<(), VolumeError> {
     let bad = || VolumeError::Path {
         path: inner.to_owned(),
@@ -35,7 +36,8 @@ pub fn bind(volume: &Path, inner: &str, private: &Path) -> Result<(), VolumeErro
     let root = mounted::open_root(volume).map_err(failed)?;
     let found = match open_in(&root, &relative) {
         Err(Errno::NOENT) => {
-            make_in(&root, &relative).map_err(|error| failed(error.into()))?;
+            let mode = rustix::fs::fstat(&root).map_err(|error| failed(error.into()))?;
+            make_exactly(&root, &relative, Mode::from_raw_mode(mode.st_mode)).map_err(failed)?;
             open_in(&root, &relative).map_err(|error| failed(error.into()))?
         }
         result => result.map_err(|error| failed(error.into()))?,
@@ -44,6 +46,12 @@ pub fn bind(volume: &Path, inner: &str, private: &Path) -> Result<(), VolumeErro
         .map(|stat| rustix::fs::FileType::from_raw_mode(stat.st_mode).is_dir())
         .map_err(|error| failed(error.into()))?;
     mounted::unmount_below(private)?;
+    // An earlier run may have found the other type there.
+    if private.exists() && private.is_dir() != is_directory {
+        std::fs::remove_file(private)
+            .or_else(|_| std::fs::remove_dir(private))
+            .map_err(VolumeError::file("remove", private))?;
+    }
     if is_directory {
         make_directory(private, 0o755)?;
     } else {
@@ -68,15 +76,63 @@ fn open_in<Fd: AsFd>(root: Fd, path: &Path) -> Result<OwnedFd, Errno> {
     )
 }
 
+/// Makes a directory or an empty file at `path` of `volume`, unless something is there.
+pub fn make_mount_point(volume: &Path, path: &Path, directory: bool) -> io::Result<()> {
+    let root = mounted::open_root(volume)?;
+    if open_in(&root, path).is_ok() {
+        return Ok(());
+    }
+    let mode = Mode::from_raw_mode(0o755);
+    if directory {
+        return make_exactly(&root, path, mode);
+    }
+    make_exactly(&root, path.parent().unwrap_or(path), mode)?;
+    let flags = OFlags::CREATE | OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    openat2(&root, path, flags, Mode::from_raw_mode(0o644), resolve)?;
+    Ok(())
+}
+
+/// Reads the regular file at `path` of `volume`, which may have `limit` bytes.
+pub fn read(volume: &Path, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    // Opening a FIFO or a device that the pod has put there could block, or worse.
+    let found = std::fs::File::from(open_in(mounted::open_root(volume)?, path)?);
+    if !found.metadata()?.is_file() {
+        return Err(io::Error::other("not a regular file"));
+    }
+    let file = std::fs::File::open(format!("/proc/self/fd/{}", found.as_raw_fd()))?;
+    let mut content = Vec::new();
+    if file.take(limit + 1).read_to_end(&mut content)? as u64 > limit {
+        return Err(io::Error::other(format!("larger than {limit} bytes")));
+    }
+    Ok(content)
+}
+
+/// [`make_in`] on a thread without a umask. A later chmod would leave the wrong mode to a
+/// container that starts at the same time, and for good after a crash.
+fn make_exactly(root: &OwnedFd, path: &Path, mode: Mode) -> io::Result<()> {
+    let make = || {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_FS)?;
+        rustix::process::umask(Mode::empty());
+        Ok(make_in(root, path, mode)?)
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, make)?;
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
 /// Makes the missing directories of a path, part by part, following no symlink.
-fn make_in(root: &OwnedFd, path: &Path) -> Result<(), Errno> {
+fn make_in(root: &OwnedFd, path: &Path, mode: Mode) -> Result<(), Errno> {
     let mut current = root.try_clone().map_err(|_error: io::Error| Errno::MFILE)?;
     for part in path.components() {
         let Component::Normal(name) = part else {
             continue;
         };
         let name = Path::new(name);
-        match mkdirat(&current, name, Mode::from_raw_mode(0o750)) {
+        match mkdirat(&current, name, mode) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
         }
@@ -118,12 +174,32 @@ mod tests {
     }
 
     #[test]
-    fn missing_directories_are_made() {
+    fn missing_directories_are_made_whatever_the_umask() {
         let dir = tempfile::tempdir().unwrap();
+        let mode = Mode::from_raw_mode(0o2777);
+        rustix::fs::chmod(dir.path(), mode).unwrap();
         let root = mounted::open_root(dir.path()).unwrap();
-        make_in(&root, Path::new("a/b")).unwrap();
-        assert!(dir.path().join("a/b").is_dir());
-        std::os::unix::fs::symlink("/", dir.path().join("l")).unwrap();
-        assert!(make_in(&root, Path::new("l/x")).is_err());
+        make_exactly(&root, Path::new("a/b"), mode).unwrap();
+        for made in ["a", "a/b"] {
+            let stat = rustix::fs::stat(dir.path().join(made)).unwrap();
+            assert_eq!(stat.st_mode, 0o42777);
+        }
+        std::os::unix::fs::symlink("a", dir.path().join("l")).unwrap();
+        assert!(make_exactly(&root, Path::new("l/x"), mode).is_err());
+    }
+
+    #[test]
+    fn only_small_regular_files_of_the_volume_are_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("v");
+        std::fs::create_dir(&volume).unwrap();
+        std::fs::write(volume.join("file"), "four").unwrap();
+        std::fs::write(dir.path().join("outside"), "no").unwrap();
+        std::os::unix::fs::symlink("../outside", volume.join("link")).unwrap();
+        nix::unistd::mkfifo(&volume.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert_eq!(read(&volume, Path::new("file"), 4).unwrap(), b"four");
+        for name in ["file", "link", "fifo"] {
+            assert!(read(&volume, Path::new(name), 3).is_err(), "{name}");
+        }
     }
 }
