@@ -15,6 +15,7 @@
 pub mod admission;
 pub mod backoff;
 pub mod build;
+pub mod env_file;
 pub mod environment;
 pub mod hooks;
 pub mod machine;

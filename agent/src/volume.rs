@@ -225,11 +225,20 @@ impl Volumes {
             self.config.cluster_dns,
         );
         replace(&self.pod_dir(uid).join("resolv.conf"), &conf)?;
-        let (hostname, _) = build::host_names(pod, &self.config.cluster_domain);
+        let hostname = self.hostname(pod);
         replace(
             &self.pod_dir(uid).join("hostname"),
             &format!("{hostname}\n"),
         )
+    }
+
+    /// The name that `hostname` prints in a pod.
+    pub fn hostname(&self, pod: &Pod) -> String {
+        if build::is_host_network(pod) {
+            let node = rustix::system::uname();
+            return node.nodename().to_string_lossy().into_owned();
+        }
+        build::host_names(pod, &self.config.cluster_domain).0
     }
 
     fn set_up_one(
@@ -394,10 +403,8 @@ impl Volumes {
         let mut files = vec![
             (hosts, PathBuf::from("/etc/hosts")),
             (directory.join("resolv.conf"), "/etc/resolv.conf".into()),
+            (directory.join("hostname"), "/etc/hostname".into()),
         ];
-        if !build::is_host_network(pod) {
-            files.push((directory.join("hostname"), "/etc/hostname".into()));
-        }
         let log = self.termination_log(uid, &container.name, attempt);
         if let Some(parent) = log.parent() {
             make_directory(parent, 0o755)?;
@@ -477,7 +484,7 @@ fn expand_sub_path<'a>(
             None
         })
     });
-    let missing = Vec::from_iter(missing.into_inner());
+    let missing: Vec<String> = missing.into_inner().into_iter().collect();
     if missing.is_empty() {
         Ok(path)
     } else {

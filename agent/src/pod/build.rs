@@ -147,12 +147,13 @@ pub fn container(
     run: Run<'_>,
 ) -> Result<ContainerSpec, BuildError> {
     let image = run.config.config().as_ref();
+    // `$(NAME)` does not see the image's variables.
+    let args = command(container, image, &run.environment)?;
     let environment = merge_environment(
         image.and_then(|config| config.env().as_ref()),
         run.environment,
         run.hostname,
     );
-    let args = command(container, image, &environment)?;
     let pod_security = pod
         .spec
         .as_ref()
@@ -428,6 +429,10 @@ mod tests {
                 vec!["/entry", "hi"],
             ),
             (json!({"name": "c", "command": ["/x"]}), vec!["/x"]),
+            (
+                json!({"name": "c", "command": ["$(PATH)"]}),
+                vec!["$(PATH)"],
+            ),
             (
                 json!({"name": "c", "command": ["/x"], "args": ["a"]}),
                 vec!["/x", "a"],

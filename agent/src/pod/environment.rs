@@ -4,15 +4,16 @@
 //! caller looks up.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, EnvVarSource, ObjectFieldSelector, Pod, ResourceFieldSelector, Secret,
-    Service,
+    ConfigMap, Container, EnvVarSource, FileKeySelector, ObjectFieldSelector, Pod,
+    ResourceFieldSelector, Secret, Service,
 };
 
-use super::resources;
+use super::{env_file, resources};
 
 /// Why an environment cannot be made; Displayed as the waiting message.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -37,6 +38,22 @@ pub enum EnvironmentError {
         /// The key.
         key: String,
     },
+    /// The file of a `fileKeyRef` cannot be read or parsed.
+    #[error("couldn't parse env file {path:?}: {reason}")]
+    File {
+        /// Its path in the volume.
+        path: String,
+        /// Why.
+        reason: String,
+    },
+    /// That file lacks a key.
+    #[error("environment variable key {key:?} not found in file {path:?}")]
+    NoFileKey {
+        /// Its path in the volume.
+        path: String,
+        /// The key.
+        key: String,
+    },
     /// A field path that means nothing here.
     #[error("unsupported fieldPath: {0}")]
     FieldPath(String),
@@ -51,6 +68,8 @@ pub trait Sources {
     fn config_map(&self, name: &str) -> Option<Arc<ConfigMap>>;
     /// A Secret of the pod's namespace.
     fn secret(&self, name: &str) -> Option<Arc<Secret>>;
+    /// A file in one of the pod's volumes.
+    fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>>;
 }
 
 /// What the downward API can tell about a pod besides its spec.
@@ -214,7 +233,34 @@ fn value_from(
             }),
         };
     }
+    if let Some(reference) = &source.file_key_ref {
+        return file_value(reference, sources);
+    }
     Ok(Some(String::new()))
+}
+
+fn file_value(
+    reference: &FileKeySelector,
+    sources: &dyn Sources,
+) -> Result<Option<String>, EnvironmentError> {
+    let optional = reference.optional.unwrap_or(false);
+    let unusable = |reason: String| EnvironmentError::File {
+        path: reference.path.clone(),
+        reason,
+    };
+    let content = match sources.file(&reference.volume_name, &reference.path) {
+        Err(error) if optional && error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result.map_err(|error| unusable(error.to_string()))?,
+    };
+    let value = env_file::lookup(&String::from_utf8_lossy(&content), &reference.key)
+        .map_err(|error| unusable(error.to_string()))?;
+    if value.is_none() && !optional {
+        return Err(EnvironmentError::NoFileKey {
+            path: reference.path.clone(),
+            key: reference.key.clone(),
+        });
+    }
+    Ok(value)
 }
 
 /// A field of the pod, as text (fieldpath.go and kubelet_pods.go).
@@ -448,6 +494,10 @@ mod tests {
         fn secret(&self, name: &str) -> Option<Arc<Secret>> {
             self.secrets.get(name).cloned()
         }
+        fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>> {
+            let content = ((volume, path) == ("v", "env")).then(|| b"A='1'\n".to_vec());
+            content.ok_or(io::ErrorKind::NotFound.into())
+        }
     }
 
     fn pod(container: &serde_json::Value) -> Pod {
@@ -580,6 +630,30 @@ mod tests {
             assert_eq!(
                 make(&container, &[], &maps).unwrap_err().to_string(),
                 message
+            );
+        }
+    }
+
+    #[test]
+    fn values_from_files() {
+        let no_key = "environment variable key \"B\" not found in file \"env\"";
+        let no_file = "couldn't parse env file \"no\": entity not found";
+        for (path, key, optional, expected) in [
+            ("env", "A", false, Ok(Some("1"))),
+            ("env", "B", true, Ok(None)),
+            ("no", "A", true, Ok(None)),
+            ("env", "B", false, Err(no_key)),
+            ("no", "A", false, Err(no_file)),
+        ] {
+            let source = json!({"volumeName": "v", "path": path, "key": key, "optional": optional});
+            let env = json!([{"name": "X", "valueFrom": {"fileKeyRef": source}}]);
+            let made = make(&json!({"name": "c", "env": env}), &[], &Maps::default());
+            assert_eq!(
+                made.map(|mut all| all.remove("X"))
+                    .map_err(|error| error.to_string()),
+                expected
+                    .map(|value| value.map(str::to_owned))
+                    .map_err(str::to_owned)
             );
         }
     }

@@ -1,5 +1,7 @@
 //! Starting one run of a container.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
@@ -10,10 +12,11 @@ use super::table::log_dir;
 use super::{Rooms, listen};
 use crate::describe;
 use crate::pod::build::{self, Run};
+use crate::pod::env_file;
 use crate::pod::environment::{self, Downward, Sources};
 use crate::pod::machine::{Event, StartFailure};
 use crate::runtime::{ContainerStatus, RuntimeError};
-use crate::session::ClusterState;
+use crate::volume::subpath;
 
 /// What is to be started.
 pub(super) struct Start {
@@ -26,17 +29,26 @@ pub(super) struct Start {
 }
 
 struct NamespaceSources<'a> {
-    state: &'a ClusterState,
+    rooms: &'a Rooms,
+    pod: &'a Pod,
     namespace: &'a str,
 }
 
 impl Sources for NamespaceSources<'_> {
     fn config_map(&self, name: &str) -> Option<Arc<ConfigMap>> {
-        self.state.config_map(self.namespace, name)
+        self.rooms.state.config_map(self.namespace, name)
     }
 
     fn secret(&self, name: &str) -> Option<Arc<Secret>> {
-        self.state.secret(self.namespace, name)
+        self.rooms.state.secret(self.namespace, name)
+    }
+
+    fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>> {
+        let uid = self.pod.metadata.uid.as_deref().unwrap_or_default();
+        let directory = self.rooms.volumes.path(self.pod, uid, volume);
+        let unknown = || io::Error::other(format!("cannot find the volume {volume:?}"));
+        let directory = directory.ok_or_else(unknown)?;
+        subpath::read(&directory, Path::new(path), env_file::SIZE_LIMIT)
     }
 }
 
@@ -74,7 +86,8 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         services.extend(rooms.state.services("default"));
     }
     let sources = NamespaceSources {
-        state: &rooms.state,
+        rooms,
+        pod,
         namespace,
     };
     let environment =
@@ -96,7 +109,7 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         .prepare(&start.id, &image.id)
         .await
         .map_err(|error| (StartFailure::Create, describe::chain(&error)))?;
-    let (hostname, _) = build::host_names(pod, &rooms.cluster_domain);
+    let hostname = rooms.volumes.hostname(pod);
     let spec = build::container(
         pod,
         &start.container,
