@@ -251,8 +251,8 @@ impl Runtime {
             Ok(reply) => reply,
             Err(error) => {
                 let taken = matches!(error, RuntimeError::Refused(CallError::Exists { .. }));
-                if !taken {
-                    cgroups.remove(&cgroup).await.map_err(failed)?;
+                if !taken && let Err(leftover) = cgroups.remove(&cgroup).await {
+                    tracing::warn!(id, error = %leftover, "failed to clean up a failed container");
                 }
                 return Err(error);
             }

@@ -45,6 +45,8 @@ use crate::volume::{Prepared, VolumeError, Volumes};
 
 /// Longest sleep of a pod that has something due by the clock, which somebody may set.
 const LOOK: Duration = Duration::from_mins(1);
+/// Wait before a failed update of a running pod's volumes is retried.
+const REFRESH_RETRY: Duration = Duration::from_secs(30);
 
 /// What all workers share.
 pub struct Rooms {
@@ -256,7 +258,10 @@ impl Worker {
         let now = self.rooms.clock.now();
         if self.refresh_at.is_some_and(|at| at <= now) {
             self.refresh_at = None;
-            self.prepare_volumes(false);
+            // After the teardown it would create the volumes again.
+            if self.machine.facts().teardown == Teardown::Pending {
+                self.prepare_volumes(false);
+            }
         }
         self.apply(Event::Tick);
     }
@@ -315,6 +320,10 @@ impl Worker {
                         self.apply(Event::VolumesFailed { message });
                     } else {
                         tracing::warn!(pod = self.uid, message, "volumes are not up to date");
+                        if !self.machine.must_end() {
+                            let now = self.rooms.clock.now();
+                            self.refresh_at = Some(super::backoff::add(now, REFRESH_RETRY));
+                        }
                     }
                 }
             },

@@ -146,6 +146,14 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
             started_already(rooms, &uid, &start.id)
         }
         Err(error) => {
+            // A volatile overlay can be mounted only once, so the retry needs new directories.
+            if let Err(error) = rooms.images.release(&start.id).await {
+                let error = describe::chain(&error);
+                tracing::warn!(
+                    error,
+                    "failed to remove the root file system of a failed start"
+                );
+            }
             let reason = match &error {
                 RuntimeError::Refused(CallError::Exec { .. }) => StartFailure::Run,
                 _ => StartFailure::Create,

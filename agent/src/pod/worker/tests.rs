@@ -9,6 +9,7 @@ use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Event as CoreEvent, Node, NodeStatus};
 use parking_lot::Mutex;
 use pintle_proto::node::CreateToken;
+use pintle_shim::protocol::CallError;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -32,11 +33,29 @@ struct World {
     finalized: watch::Sender<bool>,
     /// Statuses written so far, for those who wait for one.
     written: watch::Sender<usize>,
+    /// The step of a start that fails, once.
+    fault: Mutex<Option<&'static str>>,
+    /// The overlay has been mounted since its directories were made.
+    overlay_used: Mutex<bool>,
 }
 
 impl World {
     fn call(&self, text: impl Into<String>) {
         self.calls.lock().push(text.into());
+    }
+
+    fn fails(&self, step: &str) -> bool {
+        self.fault.lock().take_if(|fault| *fault == step).is_some()
+    }
+
+    fn refuses(&self, step: &str) -> Result<(), RuntimeError> {
+        if !self.fails(step) {
+            return Ok(());
+        }
+        Err(RuntimeError::Refused(CallError::Setup {
+            step: step.to_owned(),
+            message: "injected".to_owned(),
+        }))
     }
 
     fn calls(&self) -> Vec<String> {
@@ -51,6 +70,7 @@ struct Fake(Arc<World>);
 impl Sandboxes for Fake {
     async fn run_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
         self.0.call("run sandbox");
+        self.0.refuses("sandbox")?;
         let sandbox = Sandbox {
             pod_uid: spec.pod_uid.clone(),
             shim_pid: 42,
@@ -77,6 +97,10 @@ impl Sandboxes for Fake {
         spec: ContainerSpec,
     ) -> Result<ContainerInfo, RuntimeError> {
         self.0.call(format!("start {} {}", spec.name, spec.attempt));
+        self.0.refuses("cgroup")?;
+        let used = std::mem::replace(&mut *self.0.overlay_used.lock(), true);
+        assert!(!used || spec.attempt > 0, "the overlay is mounted twice");
+        self.0.refuses("mount")?;
         let mut sandboxes = self.0.sandboxes.lock();
         let state = sandboxes.get_mut(pod_uid).unwrap();
         state.containers.push(ContainerState {
@@ -167,10 +191,15 @@ impl Images for Fake {
     }
 
     async fn prepare(&self, _id: &str, _image: &str) -> Result<RootfsSpec, ImageError> {
+        if self.0.fails("rootfs") {
+            let reference = "rootfs: injected".to_owned();
+            return Err(ImageError::NotFound { reference });
+        }
         Ok(RootfsSpec::default())
     }
 
     async fn release(&self, _id: &str) -> Result<(), ImageError> {
+        *self.0.overlay_used.lock() = false;
         Ok(())
     }
 }
@@ -179,6 +208,9 @@ impl Images for Fake {
 impl Networks for Fake {
     async fn attach(&self, _pod: &Pod, _netns: &Path) -> Result<PodNetwork, AttachError> {
         self.0.call("attach");
+        if self.0.fails("network") {
+            return Err(AttachError::NotReady);
+        }
         Ok(PodNetwork {
             ips: vec!["10.244.0.5".parse().unwrap()],
             warning: None,
@@ -429,6 +461,63 @@ async fn an_agent_that_stops_leaves_the_pod_and_the_next_adopts_it() {
         after.iter().filter(|call| *call == "run sandbox").count(),
         1
     );
+}
+
+#[tokio::test]
+async fn a_start_is_retried_after_a_failure_at_any_step() {
+    for (step, shown) in [
+        ("volume", None),
+        ("sandbox", None),
+        ("network", None),
+        ("environment", Some("couldn't parse env file")),
+        ("subPath", Some("Not a directory")),
+        ("rootfs", Some("rootfs: injected")),
+        ("cgroup", Some("cgroup: injected")),
+        ("mount", Some("mount: injected")),
+    ] {
+        let bench = Bench::new();
+        *bench.world.fault.lock() = Some(step);
+        let host = bench.directory.path().join("host");
+        let write = |env: &str| {
+            std::fs::create_dir_all(&host).unwrap();
+            std::fs::write(host.join("env"), env).unwrap();
+        };
+        if step != "volume" {
+            write(if step == "environment" { "A" } else { "A='1'" });
+        }
+        let mut pod = Pod::clone(&pod("u5"));
+        let spec = pod.spec.as_mut().unwrap();
+        let volumes = json!([{"name": "v", "hostPath": {"path": host, "type": "Directory"}}]);
+        spec.volumes = serde_json::from_value(volumes).unwrap();
+        let source = json!({"fileKeyRef": {"volumeName": "v", "path": "env", "key": "A"}});
+        let env = json!([{"name": "A", "valueFrom": source}]);
+        spec.containers[0].env = serde_json::from_value(env).unwrap();
+        let mut broken = pod.clone();
+        if step == "subPath" {
+            let mounts = json!([{"name": "v", "mountPath": "/v", "subPath": "env/below"}]);
+            broken.spec.as_mut().unwrap().containers[0].volume_mounts =
+                serde_json::from_value(mounts).unwrap();
+        }
+        let (inbox, _task) = bench.start(&Arc::new(broken), &bench.shutdown);
+        let message = |status: &PodStatus| {
+            let state = status.container_statuses.as_ref()?[0].state.as_ref()?;
+            state.waiting.as_ref()?.message.clone()
+        };
+        if let Some(shown) = shown {
+            let status = bench.status(|status| message(status).is_some()).await;
+            assert!(message(&status).unwrap().contains(shown), "{status:?}");
+        } else {
+            let state = bench.rooms.pods_dir.join("u5/state.json");
+            while !std::fs::read_to_string(&state).is_ok_and(|text| text.contains("retry_at")) {
+                tokio::task::yield_now().await;
+            }
+        }
+        write("A='1'");
+        inbox.send(Message::Spec(Arc::new(pod))).unwrap();
+        inbox.send(Message::Retry).unwrap();
+        let status = bench.status(is_ready).await;
+        assert_eq!(status.container_statuses.unwrap()[0].restart_count, 0);
+    }
 }
 
 fn with_unsafe_sysctl(pod: &Pod) -> Arc<Pod> {
