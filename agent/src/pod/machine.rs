@@ -21,6 +21,7 @@
 mod disrupt;
 mod event;
 mod facts;
+mod restart_all;
 mod resume;
 mod run;
 mod stop;
@@ -42,6 +43,7 @@ pub use facts::{
     ContainerFacts, Facts, Failure, Finalize, Image, Life, Role, Running, Sandbox, Step, Stop,
     Teardown,
 };
+pub(crate) use restart_all::RESTARTING_ALL;
 pub use resume::{Observed, ObservedContainer};
 
 use super::backoff;

@@ -12,8 +12,8 @@ use k8s_openapi::jiff::Timestamp;
 use crate::pod::admission::REJECTED;
 use crate::pod::backoff;
 use crate::pod::machine::{
-    ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, Role, Step, Termination,
-    terminal_phase,
+    ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, RESTARTING_ALL, Role,
+    Step, Termination, terminal_phase,
 };
 use crate::pod::resources::qos_name;
 
@@ -284,7 +284,11 @@ fn waiting_status(machine: &Machine, container: &ContainerFacts, status: &mut Co
     }
     if let Some(exit) = &container.last {
         // Between two runs the kubelet still shows the end of the former.
-        status.state = Some(terminated(exit));
+        status.state = Some(if exit.reason == RESTARTING_ALL {
+            waiting(RESTARTING_ALL, exit.message.clone())
+        } else {
+            terminated(exit)
+        });
         status.restart_count = (status.restart_count - 1).max(0);
         return;
     }
@@ -354,6 +358,7 @@ fn conditions(
     let containers_ready = containers_ready(machine, status, phase);
     list.push(ready(machine, &containers_ready));
     list.push(containers_ready);
+    list.extend(all_containers_restarting(machine, phase));
     let scheduled = machine
         .pod()
         .status
@@ -410,6 +415,19 @@ fn condition(
         message,
         ..PodCondition::default()
     }
+}
+
+fn all_containers_restarting(machine: &Machine, phase: &str) -> Option<PodCondition> {
+    let (holds, reason) = match phase {
+        "Succeeded" => (false, Some("PodCompleted")),
+        "Failed" => (false, Some("PodFailed")),
+        _ if machine.restart_all_trigger().is_some() => (true, Some("RestartAllContainersStarted")),
+        _ => (false, None),
+    };
+    let message = holds.then(|| "container exited with restart policy rule".to_owned());
+    machine
+        .may_restart_all()
+        .then(|| condition("AllContainersRestarting", holds, reason, message))
 }
 
 fn initialized(machine: &Machine, phase: &str) -> PodCondition {

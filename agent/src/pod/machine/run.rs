@@ -7,6 +7,11 @@ use crate::pod::backoff;
 
 impl Machine {
     pub(super) fn step_run(&mut self, now: Timestamp, out: &mut Vec<Action>) {
+        if let Some(trigger) = self.restart_all_trigger()
+            && !self.restart_all(trigger, now, out)
+        {
+            return;
+        }
         if self.is_complete() {
             self.facts.terminal = true;
             return;
@@ -124,39 +129,53 @@ impl Machine {
         if !self.restarts(index) {
             return;
         }
-        let container = &self.facts.containers[index];
-        let Life::Exited { exit, announced } = &container.life else {
+        let reference = self.specs[index].image.as_deref().unwrap_or_default();
+        if self.facts.containers[index].image_reference == reference {
+            if self.backs_off(index, now, out) {
+                return;
+            }
+            self.facts.containers[index].backoff.advance(now);
+        }
+        self.next_run(index, out);
+    }
+
+    /// Whether an ended container must still wait for its next run, which is announced once.
+    pub(super) fn backs_off(
+        &mut self,
+        index: usize,
+        now: Timestamp,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        let container = &mut self.facts.containers[index];
+        let Life::Exited { exit, announced } = &mut container.life else {
+            return false;
+        };
+        let due = container.backoff.due(exit.finished_at);
+        if due.is_none_or(|due| due <= now) {
+            return false;
+        }
+        if !std::mem::replace(announced, true) {
+            let message = format!(
+                "Back-off restarting failed container {} in pod {}",
+                self.facts.containers[index].name,
+                self.full_name()
+            );
+            self.announce(out, Some(index), true, "BackOff", message);
+        }
+        true
+    }
+
+    /// Removes the ended run of a container; the next one is then due.
+    pub(super) fn next_run(&mut self, index: usize, out: &mut Vec<Action>) {
+        let container = &mut self.facts.containers[index];
+        let Some(exit) = container.exited().cloned() else {
             return;
         };
-        let (exit, announced) = (exit.clone(), *announced);
-        let drifted =
-            container.image_reference != self.specs[index].image.as_deref().unwrap_or_default();
-        if !drifted
-            && let Some(due) = container.backoff.due(exit.finished_at)
-            && due > now
-        {
-            if !announced {
-                let message = format!(
-                    "Back-off restarting failed container {} in pod {}",
-                    container.name,
-                    self.full_name()
-                );
-                self.announce(out, Some(index), true, "BackOff", message);
-                if let Life::Exited { announced, .. } = &mut self.facts.containers[index].life {
-                    *announced = true;
-                }
-            }
-            return;
-        }
-        let container = &mut self.facts.containers[index];
         out.push(Action::RemoveContainer {
             container: container.name.clone(),
             id: exit.id.clone(),
             attempt: container.attempt,
         });
-        if !drifted {
-            container.backoff.advance(now);
-        }
         container.last = Some(exit);
         container.attempt += 1;
         container.life = Life::Waiting;
@@ -258,6 +277,12 @@ impl Machine {
     }
 
     pub(super) fn run_timer(&self) -> Option<Timestamp> {
+        if let Some(trigger) = self.restart_all_trigger() {
+            let due = self
+                .container_timer(trigger)
+                .filter(|_| !self.awaits_kill());
+            return due.into_iter().chain(self.deadline()).min();
+        }
         let network = (self.facts.sandbox.step == Step::Ready)
             .then(|| self.facts.network.timer())
             .flatten();

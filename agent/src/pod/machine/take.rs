@@ -575,7 +575,7 @@ impl Machine {
                 });
             }
         }
-        let pre_stop = self.has_pre_stop(index);
+        let pre_stop = self.has_pre_stop(index) && !grace.is_zero();
         let container = &mut self.facts.containers[index];
         let name = container.name.clone();
         if let Life::Running(running) = &mut container.life {

@@ -45,26 +45,28 @@ fn step() -> impl Strategy<Value = Step> {
 
 fn spec() -> impl Strategy<Value = Value> {
     let policy = prop_oneof![Just("Always"), Just("OnFailure"), Just("Never")];
-    (policy, any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
-        |(policy, init, side, probes)| {
-            let mut web = json!({"name": "web", "image": "i"});
-            if probes {
-                web["readinessProbe"] = json!({"tcpSocket": {"port": 1}});
-                web["livenessProbe"] = json!({"tcpSocket": {"port": 1}});
-                web["startupProbe"] = json!({"tcpSocket": {"port": 1}});
-                web["lifecycle"] = json!({"postStart": {"sleep": {"seconds": 1}}});
-            }
-            let mut inits = Vec::new();
-            if side {
-                inits.push(json!({"name": "side", "image": "i", "restartPolicy": "Always"}));
-            }
-            if init {
-                inits.push(json!({"name": "init", "image": "i"}));
-            }
-            json!({"restartPolicy": policy, "initContainers": inits,
+    (policy, any::<[bool; 4]>()).prop_map(|(policy, [init, side, probes, restart_all])| {
+        let mut web = json!({"name": "web", "image": "i"});
+        if probes {
+            web["readinessProbe"] = json!({"tcpSocket": {"port": 1}});
+            web["livenessProbe"] = json!({"tcpSocket": {"port": 1}});
+            web["startupProbe"] = json!({"tcpSocket": {"port": 1}});
+            web["lifecycle"] = json!({"postStart": {"sleep": {"seconds": 1}}});
+        }
+        if restart_all {
+            web["restartPolicyRules"] = json!([{"action": "RestartAllContainers",
+                    "exitCodes": {"operator": "In", "values": [1]}}]);
+        }
+        let mut inits = Vec::new();
+        if side {
+            inits.push(json!({"name": "side", "image": "i", "restartPolicy": "Always"}));
+        }
+        if init {
+            inits.push(json!({"name": "init", "image": "i"}));
+        }
+        json!({"restartPolicy": policy, "initContainers": inits,
             "containers": [web, {"name": "log", "image": "i"}]})
-        },
-    )
+    })
 }
 
 /// The world outside the machine: what really runs.

@@ -167,6 +167,48 @@ fn rules_of_a_container_come_before_the_policy() {
 }
 
 #[test]
+fn a_rule_restarts_all_containers_from_the_first_init_container() {
+    let rules = json!([{"action": "RestartAllContainers",
+        "exitCodes": {"operator": "In", "values": [9]}}]);
+    let mut bench = Bench::running(json!({"restartPolicy": "Never",
+    "initContainers": [{"name": "init", "image": "i"}],
+    "containers": [
+        {"name": "web", "image": "i", "restartPolicy": "Never", "restartPolicyRules": rules},
+        {"name": "log", "image": "i", "lifecycle": {"preStop": {"sleep": {"seconds": 9}}}},
+    ]}));
+    for round in 1..=2 {
+        bench.exits("init", 0);
+        bench.answer_all();
+        bench.actions.clear();
+        bench.exits("web", 9);
+        assert_eq!(bench.condition("AllContainersRestarting").0, "True");
+        assert!(bench.actions.contains(&Action::StopContainer {
+            container: "log".into(),
+            id: bench.id("log"),
+            grace: Duration::ZERO,
+            pre_stop: false,
+        }));
+        bench.answer_all();
+        if round == 2 {
+            assert_eq!(bench.state("web"), "waiting:CrashLoopBackOff");
+            bench.now = bench.machine.next_timer().unwrap();
+            bench.event(Event::Tick);
+            bench.answer_all();
+        }
+        assert_eq!(bench.condition("AllContainersRestarting").0, "False");
+        assert_eq!(bench.state("init"), "running");
+        assert_eq!(bench.state("log"), "waiting:RestartingAllContainers");
+    }
+    for name in ["init", "web", "log"] {
+        bench.exits(name, 0);
+        bench.answer_all();
+    }
+    assert_eq!((bench.restarts("web"), bench.restarts("log")), (2, 2));
+    assert_eq!(bench.phase(), "Succeeded");
+    assert_eq!(bench.machine.facts().sandbox.attempt, 0);
+}
+
+#[test]
 fn a_new_image_restarts_the_container() {
     let mut bench = Bench::running(json!({}));
     bench.actions.clear();
