@@ -23,6 +23,7 @@ mod child;
 mod clock;
 mod connection;
 mod devices;
+mod image_volume;
 mod keeper;
 mod log;
 mod program;

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
@@ -177,6 +177,10 @@ pub(crate) fn enter(spec: &ContainerSpec, sources: Sources) -> Result<(), SetupE
     )
     .map_err(step("open the root file system"))?;
     let root = Root(root);
+    for (index, target) in spec.image_volumes.iter().enumerate() {
+        let directory = spec.rootfs.upper.with_file_name(format!("volume-{index}"));
+        root.image_volume(target, &directory)?;
+    }
     standard_mounts(&root, spec, sources.shm, &sources.devices)?;
     for (mount, tree) in sorted(&spec.mounts).zip(sources.binds) {
         root.bind(&tree, &mount.target, mount.source.is_dir())
@@ -490,6 +494,16 @@ impl Root {
     fn bind(&self, tree: &OwnedFd, target: &Path, directory: bool) -> rustix::io::Result<()> {
         let place = ensure(self.0.as_fd(), target, directory)?;
         attach(tree.as_fd(), place.as_fd())
+    }
+
+    /// Copies what the image has at `target` to the new `directory`, and mounts that there.
+    fn image_volume(&self, target: &Path, directory: &Path) -> Result<(), SetupError> {
+        let what = format!("mount image volume {}", target.display());
+        let place = ensure(self.0.as_fd(), target, true).map_err(step(&what))?;
+        let source = format!("/proc/self/fd/{}", place.as_raw_fd());
+        crate::image_volume::copy_tree(Path::new(&source), directory).map_err(step(&what))?;
+        let tree = clone_tree(CWD, directory, false)?;
+        attach(tree.as_fd(), place.as_fd()).map_err(step(&what))
     }
 
     fn make_readonly(&self, path: &Path) -> Result<(), SetupError> {

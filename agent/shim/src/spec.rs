@@ -190,6 +190,9 @@ pub struct ContainerSpec {
     pub user: UserSpec,
     /// Bind mounts, /etc/hosts, /etc/resolv.conf and /etc/hostname included.
     pub mounts: Vec<Mount>,
+    /// Paths that get a directory of their own beside `rootfs.upper`, filled from the image.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub image_volumes: Vec<PathBuf>,
     /// Devices besides the default ones.
     pub devices: Vec<Device>,
     /// cgroup limits, applied by the agent before the container starts.

@@ -15,6 +15,7 @@ use pintle_shim::spec::{
 
 use super::environment::expand;
 use super::resources;
+use crate::volume::nested::clean;
 
 /// Longest host name.
 const HOST_NAME_MAX: usize = 63;
@@ -187,6 +188,7 @@ pub fn container(
             .collect(),
         cwd: cwd.into(),
         user,
+        image_volumes: image_volumes(image, &run.mounts),
         mounts: run.mounts,
         devices: Vec::new(),
         resources: resources::container_limits(container),
@@ -225,6 +227,25 @@ pub fn container(
             .or_else(|| image.and_then(|config| config.stop_signal().clone())),
         labels: BTreeMap::new(),
     })
+}
+
+/// The image's `VOLUME` paths that no other mount covers. Unlike containerd's, one below a
+/// volume of the pod is skipped: it would divert data that the pod means to keep.
+fn image_volumes(image: Option<&oci_spec::image::Config>, mounts: &[Mount]) -> Vec<PathBuf> {
+    let declared = image.and_then(|config| config.volumes().as_ref());
+    let mut paths: Vec<PathBuf> = declared
+        .into_iter()
+        .flatten()
+        .map(|path| clean(Path::new(path)))
+        .collect();
+    paths.sort();
+    let mut covered: Vec<PathBuf> = mounts.iter().map(|mount| clean(&mount.target)).collect();
+    paths.retain(|path| {
+        let wanted = path.parent().is_some() && !covered.iter().any(|it| path.starts_with(it));
+        covered.extend(wanted.then(|| path.clone()));
+        wanted
+    });
+    paths
 }
 
 /// The image's variables, overridden by the container's.
@@ -444,6 +465,19 @@ mod tests {
         let empty = super::tests::image(&json!({}));
         let pod = pod(&json!({"containers": [{"name": "c"}]}));
         assert_eq!(make(&pod, &empty).unwrap_err(), BuildError::NoCommand);
+    }
+
+    #[test]
+    fn image_volumes_yield_to_the_mounts_of_the_pod() {
+        let paths = ["/", "data/", "/data/in", "/srv", "/srv/db", "/var"];
+        let volumes: BTreeMap<_, _> = paths.into_iter().map(|path| (path, json!({}))).collect();
+        let image = image(&json!({"Volumes": volumes}));
+        let mounts = ["/srv/", "/var/log"].map(|target| Mount {
+            target: target.into(),
+            ..Mount::default()
+        });
+        let found = image_volumes(image.config().as_ref(), &mounts);
+        assert_eq!(found, ["/data", "/var"].map(PathBuf::from));
     }
 
     #[test]

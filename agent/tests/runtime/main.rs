@@ -43,6 +43,7 @@ const CASES: &[Case] = cases![
     applies_user_and_capabilities
     filters_system_calls
     mounts_volumes
+    fills_image_volumes
     propagates_mounts
     keeps_devices_away
     gives_privileged_containers_the_host
@@ -303,6 +304,34 @@ async fn mounts_volumes() {
         std::fs::read_to_string(host.join("written")).unwrap(),
         "new\n"
     );
+    f.finish().await;
+}
+
+async fn fills_image_volumes() {
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
+    let f = Fixture::new();
+    f.sandbox("a").await;
+    let data = f.path("lower/data");
+    std::fs::create_dir_all(data.join("sub")).unwrap();
+    std::fs::write(data.join("sub/seed"), "seed").unwrap();
+    std::fs::hard_link(data.join("sub/seed"), data.join("hard")).unwrap();
+    symlink("/etc/made", data.join("soft")).unwrap();
+    for (path, mode) in [("", 0o750), ("hard", 0o4755)] {
+        let path = data.join(".").join(path);
+        chown(&path, Some(101), Some(102)).unwrap();
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let script = "touch /data/new && echo $(busybox stat -c %a:%u:%g /data /data/hard /absent) \
+        $(busybox stat -c %h /data/hard) $(cat /data/sub/seed) $(readlink /data/soft) \
+        $(grep ' /data ' /proc/mounts | grep -c lowerdir=lower,)";
+    let mut spec = f.shell("a", script);
+    spec.image_volumes = vec!["/data".into(), "/absent".into()];
+    spec.read_only_rootfs = true;
+    spec.user.uid = Some(101);
+    assert_eq!(f.run_spec("a", spec).await.code, 0, "{}", f.log("a"));
+    let expected = " F 750:101:102 4755:101:102 755:0:0 2 seed /etc/made 0\n";
+    assert!(f.log("a").ends_with(expected), "{}", f.log("a"));
+    assert!(!data.join("new").exists());
     f.finish().await;
 }
 
