@@ -293,7 +293,10 @@ fn command(
             .filter(|list| !list.is_empty())
             .map(|list| list.iter().map(|word| expand(word, look)).collect())
     };
-    let entrypoint = image.and_then(|config| config.entrypoint().clone());
+    // `ENTRYPOINT [""]` resets the entrypoint of a base image.
+    let entrypoint = image
+        .and_then(|config| config.entrypoint().clone())
+        .filter(|entrypoint| *entrypoint != [""]);
     let default_args = image.and_then(|config| config.cmd().clone());
     let words = match (given(&container.command), given(&container.args)) {
         (Some(command), args) => [command, args.unwrap_or_default()].concat(),
@@ -465,6 +468,8 @@ mod tests {
         let empty = super::tests::image(&json!({}));
         let pod = pod(&json!({"containers": [{"name": "c"}]}));
         assert_eq!(make(&pod, &empty).unwrap_err(), BuildError::NoCommand);
+        let reset = super::tests::image(&json!({"Entrypoint": [""], "Cmd": ["default"]}));
+        assert_eq!(make(&pod, &reset).unwrap().args, ["default"]);
     }
 
     #[test]

@@ -55,6 +55,7 @@ const CASES: &[Case] = cases![
     runs_on_a_terminal
     attaches
     stops_gracefully_then_hard
+    stops_with_a_realtime_signal
     shares_namespaces_between_containers
     shares_one_pid_namespace
     survives_the_agent
@@ -631,6 +632,19 @@ async fn attaches() {
     assert_eq!(out, "got one\ngot two\nend\n");
     assert_eq!(f.wait("a-main").await.code, 0);
     assert!(f.log("a").contains("stdout F got two"));
+    f.finish().await;
+}
+
+async fn stops_with_a_realtime_signal() {
+    let f = Fixture::new();
+    // PID 1 would ignore a signal for which it has no handler.
+    f.sandbox_with("a", |spec| spec.share_process_namespace = true)
+        .await;
+    let spec = f.container("a", &["sleep", "900"]);
+    f.runtime.create_container("a", spec).await.unwrap();
+    let grace = Duration::from_secs(20);
+    let exit = f.runtime.stop_container("a", "a-main", 37, grace).await;
+    assert_eq!(exit.unwrap().code, 128 + 37);
     f.finish().await;
 }
 

@@ -3,7 +3,8 @@
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use rustix::io::Errno;
+use rustix::process::{WaitOptions, wait};
 
 use super::container::{Container, Output, nonblocking, start_time};
 use super::{Caller, ExecProcess, Server, Setup, SetupKind, complain};
@@ -115,16 +116,17 @@ impl Server {
             }
         }
         loop {
-            let (pid, code, signal) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid, code, None),
-                Ok(WaitStatus::Signaled(pid, signal, _)) => {
-                    (pid, 128 + signal as i32, Some(signal as i32))
-                }
-                Ok(WaitStatus::StillAlive) | Err(nix::errno::Errno::ECHILD) => return,
-                Err(nix::errno::Errno::EINTR) | Ok(_) => continue,
+            // Not nix's waitpid, which loses a child that a real-time signal ended.
+            let (pid, status) = match wait(WaitOptions::NOHANG) {
+                Ok(Some(child)) => child,
+                Ok(None) | Err(Errno::CHILD) => return,
+                Err(Errno::INTR) => continue,
                 Err(error) => return complain(&format!("wait: {error}")),
             };
-            self.ended(pid.as_raw(), code, signal);
+            let signal = status.terminating_signal();
+            if let Some(code) = status.exit_status().or(signal.map(|signal| 128 + signal)) {
+                self.ended(pid.as_raw_nonzero().get(), code, signal);
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use super::table::log_dir;
 use super::{Answer, Rooms, Worker, exits, image, start};
 use crate::describe;
 use crate::network::PodNetwork;
-use crate::pod::machine::{Action, Announcement, Event, ProbeKind, Termination};
+use crate::pod::machine::{Action, Announcement, Event, Image, ProbeKind, Termination};
 use crate::pod::{build, hooks, record};
 use crate::probe::{self, Report, Target};
 use crate::runtime::RuntimeError;
@@ -325,7 +325,13 @@ impl Worker {
             .as_ref()
             .and_then(|lifecycle| lifecycle.stop_signal.clone());
         let from_image = || {
-            let reference = container.image.as_deref().unwrap_or_default();
+            // By id: the spec or the tag may name another image by now.
+            let mut containers = self.machine.containers();
+            let (_, facts) = containers.find(|(spec, _)| spec.name == container.name)?;
+            let reference = match &facts.image {
+                Image::Ready { id } => id,
+                _ => &facts.image_reference,
+            };
             let record = self.rooms.images.lookup(reference)?;
             record.config.config().as_ref()?.stop_signal().clone()
         };
@@ -406,20 +412,31 @@ fn lost(rooms: &Rooms, id: &str, error: &RuntimeError) -> Termination {
     }
 }
 
-/// Number of a signal by name (`SIGQUIT`, `QUIT`) or number.
+/// Number of a signal by name (`SIGQUIT`, `quit`, `SIGRTMIN+3`) or number.
 fn signal_number(name: &str) -> Option<i32> {
-    let name = name.trim();
+    // As programs built with glibc number them, and containerd.
+    const RTMIN: i32 = 34;
+    const RTMAX: i32 = 64;
+    let name = name.trim().to_ascii_uppercase();
     if let Ok(number) = name.parse() {
-        return Some(number);
+        return (1..=RTMAX).contains(&number).then_some(number);
     }
-    let full = if name.starts_with("SIG") {
-        name.to_owned()
-    } else {
-        format!("SIG{name}")
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let offset = |prefix: &str| name.strip_prefix(prefix)?.parse::<u8>().ok().map(i32::from);
+    let realtime = match name {
+        "CLD" => return Some(libc::SIGCHLD),
+        "IOT" => return Some(libc::SIGABRT),
+        "POLL" => return Some(libc::SIGIO),
+        "RTMIN" => Some(RTMIN),
+        "RTMAX" => Some(RTMAX),
+        _ => offset("RTMIN+")
+            .map(|offset| RTMIN + offset)
+            .or_else(|| Some(RTMAX - offset("RTMAX-")?)),
     };
-    full.parse::<nix::sys::signal::Signal>()
-        .ok()
-        .map(|signal| signal as i32)
+    let named = format!("SIG{name}").parse::<nix::sys::signal::Signal>();
+    realtime
+        .filter(|number| (RTMIN..=RTMAX).contains(number))
+        .or(named.ok().map(|signal| signal as i32))
 }
 
 async fn start_sandbox(rooms: &Rooms, pod: &Pod, replace: bool) -> Event {
@@ -612,6 +629,12 @@ mod tests {
             ("SIGQUIT", Some(3)),
             ("QUIT", Some(3)),
             ("9", Some(9)),
+            ("sigwinch", Some(28)),
+            ("SIGRTMIN", Some(34)),
+            ("SIGRTMIN+3", Some(37)),
+            ("RTMAX-1", Some(63)),
+            ("SIGRTMIN+31", None),
+            ("0", None),
             ("SIGNOPE", None),
         ] {
             assert_eq!(signal_number(name), number, "{name}");
