@@ -30,6 +30,7 @@ mod journey;
 mod kube_apiserver;
 mod life_cycle;
 mod seeing;
+mod starts;
 
 /// What the stories share.
 #[path = "../harness"]
