@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use pintle_agent::config::{PodPlugins, ResourceConfig, SysctlAllowlist};
-use pintle_agent::image::GcPolicy;
+use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::node::object::may_label;
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::joined::Joined;
@@ -108,6 +108,8 @@ pub(crate) struct ConfigFile {
     cni_bin_dirs: Vec<PathBuf>,
     #[serde(default)]
     registries: BTreeMap<String, Registry>,
+    #[serde(default)]
+    image_pull_credentials_verification_policy: VerificationPolicy,
     #[serde(rename = "imageGCHighThresholdPercent")]
     image_gc_high_threshold: Option<i64>,
     #[serde(rename = "imageGCLowThresholdPercent")]
@@ -201,14 +203,6 @@ const NETWORKS: &str = "/etc/cni/net.d";
 /// Where their plugins are: those of Debian's package in the second one.
 const PLUGINS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
 
-/// How to reach one registry.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Registry {
-    #[serde(default)]
-    mirrors: Vec<String>,
-}
-
 /// The node's resolver.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -271,9 +265,9 @@ pub(crate) struct Settings {
     pub(crate) allowed_sysctls: SysctlAllowlist,
     /// Where pods' cgroups go and the Service programs attach; `None`: the root of cgroup v2.
     pub(crate) cgroup_parent: Option<PathBuf>,
-    pub(crate) registries: BTreeMap<String, Vec<String>>,
+    /// Not saved: it may hold passwords.
     #[serde(skip)]
-    pub(crate) image_gc: GcPolicy,
+    pub(crate) images: ImageConfig,
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     /// CNI plugins that connect pods, in place of Pintle; pods know who has connected them.
     #[serde(skip)]
@@ -346,8 +340,8 @@ impl Settings {
         let (node_life, default_tolerations) = (file.node_life(), file.default_tolerations());
         let datastore = datastore(up, &file)?;
         let pod_plugins = file.pod_plugins()?;
-        let image_gc = file.image_gc()?;
         let resources = file.resources()?;
+        let images = file.images()?;
         let node_name = match up.node_name.clone().or(file.node_name) {
             Some(name) => name,
             None => host_name()?,
@@ -406,12 +400,7 @@ impl Settings {
             resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
-            registries: file
-                .registries
-                .into_iter()
-                .map(|(host, it)| (host, it.mirrors))
-                .collect(),
-            image_gc,
+            images,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
             load_balancer_ranges: file.load_balancer_ranges,
@@ -442,8 +431,8 @@ impl Settings {
         };
         let defaults = ControlPlaneConfig::default();
         let pod_plugins = file.pod_plugins()?;
-        let image_gc = file.image_gc()?;
         let resources = file.resources()?;
+        let images = file.images()?;
         let settings = Self {
             role: Role::Agent,
             data_dir: absolute("data-dir", &instance.data_dir)?,
@@ -476,12 +465,7 @@ impl Settings {
             resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
-            registries: file
-                .registries
-                .into_iter()
-                .map(|(host, it)| (host, it.mirrors))
-                .collect(),
-            image_gc,
+            images,
             dns_upstreams: file.dns.upstreams,
         };
         settings.control_plane().check()?;

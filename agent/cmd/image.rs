@@ -90,13 +90,18 @@ async fn follow(mut stream: Streaming<ImageProgress>, what: &str) -> Result<()> 
     );
     bar.set_prefix(what.to_owned());
     let mut images = Vec::new();
+    let mut is_done = false;
     while let Some(step) = stream.message().await.map_err(plain)? {
+        is_done = step.stage == "Done";
         bar.set_message(step.stage);
         bar.set_length(step.total_bytes);
         bar.set_position(step.done_bytes);
         images.extend(step.images);
     }
     bar.finish_and_clear();
+    if !is_done {
+        bail!("the instance ended the operation without a result; see its log");
+    }
     let mut out = std::io::stdout().lock();
     for image in images {
         for name in names(&image) {

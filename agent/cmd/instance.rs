@@ -137,7 +137,8 @@ impl Running {
             .agent
             .images()
             .import(path, progress(report))
-            .await?;
+            .await
+            .map_err(|error| anyhow::Error::msg(error.message()))?;
         Ok(records.iter().map(image).collect())
     }
 
@@ -151,7 +152,8 @@ impl Running {
             .agent
             .images()
             .pull(request, progress(report))
-            .await?;
+            .await
+            .map_err(|error| anyhow::Error::msg(error.message()))?;
         Ok(vec![image(&record)])
     }
 

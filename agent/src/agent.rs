@@ -23,7 +23,7 @@ use crate::cgroup::{CgroupError, CgroupTree};
 use crate::clock::Clock;
 use crate::config::AgentConfig;
 use crate::formats::{self, FormatError};
-use crate::image::{ImageConfig, ImageError, ImageStore, Mirror};
+use crate::image::{ImageConfig, ImageError, ImageStore};
 use crate::network::{CidrError, NetworkError};
 use crate::node::{
     Health, Heartbeat, HeartbeatConfig, HostInfo, LinkAddress, NodeAddress, Periods, host,
@@ -603,27 +603,9 @@ fn runtime_config(config: &AgentConfig, cgroups: CgroupTree) -> RuntimeConfig {
 }
 
 fn image_config(config: &AgentConfig) -> ImageConfig {
-    let mirrors = config
-        .registries
-        .iter()
-        .map(|(registry, mirrors)| {
-            let mirrors = mirrors.iter().map(|mirror| {
-                let (plain_http, host) = match mirror.split_once("://") {
-                    Some((scheme, host)) => (scheme == "http", host),
-                    None => (false, mirror.as_str()),
-                };
-                Mirror {
-                    host: host.trim_end_matches('/').to_owned(),
-                    plain_http,
-                }
-            });
-            (registry.clone(), mirrors.collect())
-        })
-        .collect();
     ImageConfig {
         root: config.images_dir(),
-        mirrors,
-        gc: config.image_gc,
+        ..config.images.clone()
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::dns::KeeperConfig;
 use crate::eviction::EvictionConfig;
-use crate::image::GcPolicy;
+use crate::image::ImageConfig;
 use crate::network::PluginsConfig;
 use crate::node::allocatable::Reserved;
 use crate::node::shutdown::ShutdownPolicy;
@@ -58,10 +58,8 @@ pub struct AgentConfig {
     pub bpffs_dir: PathBuf,
     /// Bytes that the maps may take when they are full; `None`: a part of the machine's memory.
     pub data_path_memory: Option<u64>,
-    /// Mirrors to ask first, by registry host (`docker.io` → `http://127.0.0.1:5000`).
-    pub registries: BTreeMap<String, Vec<String>>,
-    /// When unused images are removed.
-    pub image_gc: GcPolicy,
+    /// Registries and garbage collection. The store's root is [`Self::images_dir`].
+    pub images: ImageConfig,
     /// Command line that becomes a pod's shim, normally `[/proc/self/exe, "shim"]`.
     pub shim_command: Vec<OsString>,
     /// Command line that becomes the process that keeps sockets for the next agent, normally

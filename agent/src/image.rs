@@ -10,9 +10,12 @@
 //! archive ──┘                                    (visible)
 //! ```
 
+mod access;
 mod archive;
+mod client;
 mod digest;
 mod gc;
+mod hosts;
 mod layer;
 mod lease;
 mod login;
@@ -20,6 +23,7 @@ mod manifest;
 mod reference;
 mod registry;
 mod store;
+mod tls;
 mod types;
 
 use std::collections::HashMap;
@@ -30,14 +34,17 @@ use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+pub use access::VerificationPolicy;
 pub use digest::Digest;
 pub use gc::GcPolicy;
+pub use hosts::{Mirror, Registry, RegistryError};
 pub use pintle_shim::spec::RootfsSpec;
 pub use reference::Reference;
 pub use types::{
-    ImageConfig, ImageError, ImageRecord, Mirror, Progress, ProgressFn, PullRequest, RegistryLogin,
+    ImageConfig, ImageError, ImageRecord, Progress, ProgressFn, PullRequest, RegistryLogin,
 };
 
+use access::Access;
 use archive::Found;
 use gc::{Origin, Usage, Wanted};
 use lease::Lease;
@@ -102,8 +109,8 @@ impl ImageStore {
         progress: ProgressFn,
     ) -> Result<ImageRecord, ImageError> {
         let reference: Reference = request.reference.parse()?;
-        let login = login::select(&request.logins, &reference);
-        let key = format!("{reference} {login:?}");
+        let grants: Vec<_> = request.logins.iter().map(access::grants).collect();
+        let key = format!("{reference} {grants:?}");
         loop {
             let waiting = {
                 let mut pulls = self.inner.pulls.lock();
@@ -126,7 +133,7 @@ impl ImageStore {
                         .await;
                     let outcome = match &result {
                         Ok(record) => Ok(Box::new(record.clone())),
-                        Err(error) => Err(error.to_string()),
+                        Err(error) => Err(error.message()),
                     };
                     pulling.done.send_replace(Some(outcome));
                     self.inner.pulled.notify_one();
@@ -154,46 +161,23 @@ impl ImageStore {
         progress: &ProgressFn,
     ) -> Result<ImageRecord, ImageError> {
         let lease = Lease::new(&self.inner.disk);
-        let key = registry::mirror_key(&reference.registry);
-        let mirrors = self
-            .inner
-            .config
-            .mirrors
-            .get(key)
-            .map(Vec::as_slice)
-            .unwrap_or_default();
-        let mut first_error = None;
-        for source in registry::sources(reference, mirrors, logins) {
-            match self.pull_from(&lease, &source, reference, progress).await {
-                Ok(record) => return Ok(record),
-                Err(error) if registry::may_try_next(&error) => {
-                    tracing::debug!(%reference, %error, "a registry could not serve an image");
-                    // A mirror's "not found" says more than a registry that
-                    // cannot be reached.
-                    let keep = matches!(first_error, Some(ImageError::RegistryNotFound { .. }));
-                    if !keep {
-                        first_error = Some(error);
-                    }
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Err(first_error.unwrap_or_else(|| ImageError::NotFound {
-            reference: reference.to_string(),
-        }))
+        let fetching = registry::fetch(&self.inner.config, &lease, reference, logins, progress);
+        let (found, login) = Box::pin(fetching).await?;
+        let access = Access::new(reference.name(), login.as_ref());
+        self.install(&lease, found, Origin::Pulled, access, progress)
+            .await
     }
 
-    async fn pull_from(
-        &self,
-        lease: &Arc<Lease>,
-        source: &registry::Source,
-        reference: &Reference,
-        progress: &ProgressFn,
-    ) -> Result<ImageRecord, ImageError> {
-        let (digest, manifest) = source.resolve(lease).await?;
-        let mut found = source.fetch(lease, digest, &manifest, progress).await?;
-        found.names = vec![reference.clone()];
-        self.install(lease, found, Origin::Pulled, progress).await
+    /// Whether a pod with these logins may use an image that is present, without a pull.
+    pub fn may_use(&self, record: &ImageRecord, request: &PullRequest) -> bool {
+        let is_id = record.id.ends_with(&request.reference) && request.reference.len() >= 64;
+        let reference = request.reference.parse::<Reference>().ok();
+        let name = reference.filter(|_| !is_id).map(|it| it.name());
+        self.inner.config.verification == VerificationPolicy::NeverVerify
+            || self
+                .inner
+                .disk
+                .allows(&record.id, name.as_deref(), &request.logins)
     }
 
     /// The image behind a reference (`nginx:1.27`, `name@sha256:…`, or an id).
@@ -225,10 +209,14 @@ impl ImageStore {
         });
         let mut records = Vec::with_capacity(images.len());
         for image in images {
-            records.push(
-                self.install(&lease, image, Origin::Imported, &progress)
-                    .await?,
+            let record = self.install(
+                &lease,
+                image,
+                Origin::Imported,
+                Access::default(),
+                &progress,
             );
+            records.push(record.await?);
         }
         Ok(records)
     }
@@ -239,10 +227,11 @@ impl ImageStore {
         lease: &Arc<Lease>,
         found: Found,
         origin: Origin,
+        access: Access,
         progress: &ProgressFn,
     ) -> Result<ImageRecord, ImageError> {
         let config: ImageConfiguration =
-            manifest::parse("image config", &self.inner.disk.read_blob(&found.config)?)?;
+            manifest::parse("image config", &lease.read_document(&found.config)?)?;
         let diffs = config
             .rootfs()
             .diff_ids()
@@ -268,18 +257,18 @@ impl ImageStore {
             progress(Progress::Unpacked { layer: position });
             chains.push(chain);
         }
-        let repo_digests = found
-            .names
-            .iter()
-            .map(|name| format!("{}@{}", name.name(), found.manifest_digest))
-            .collect();
-        let blobs = [found.manifest_digest.clone(), found.config.clone()]
-            .into_iter()
-            .chain(found.layers.iter().cloned())
-            .collect();
+        let mut repo_digests = Vec::new();
+        for name in &found.names {
+            let digests = found.documents.iter();
+            repo_digests.extend(digests.map(|digest| format!("{}@{digest}", name.name())));
+        }
+        repo_digests.sort();
+        repo_digests.dedup();
+        let blobs = found.documents.iter().chain([&found.config]);
+        let blobs = blobs.chain(&found.layers).cloned().collect();
         let record = ImageRecord {
             id: found.config.to_string(),
-            manifest_digest: found.manifest_digest.to_string(),
+            manifest_digest: found.documents.first().unwrap_or(&found.config).to_string(),
             repo_tags: found.names.iter().filter_map(Reference::tagged).collect(),
             repo_digests,
             size: found.size,
@@ -290,6 +279,7 @@ impl ImageStore {
             record,
             blobs,
             usage: Usage::new(origin),
+            access,
         };
         let lease = Arc::clone(lease);
         blocking(move || lease.add(stored)).await

@@ -3,6 +3,10 @@
 
 #[path = "image/gc.rs"]
 mod gc;
+#[path = "image/mock.rs"]
+mod mock;
+#[path = "image/pulls.rs"]
+mod pulls;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,10 +16,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use pintle_agent::image::{
-    Digest, ImageConfig, ImageError, ImageStore, Mirror, Progress, ProgressFn, PullRequest,
+    Digest, ImageConfig, ImageError, ImageStore, Progress, ProgressFn, PullRequest,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+
+use mock::Registry;
+
+const NATIVE: &str = if cfg!(target_arch = "x86_64") {
+    "amd64"
+} else {
+    "arm64"
+};
 
 fn quiet() -> ProgressFn {
     Arc::new(|_: Progress| {})
@@ -96,6 +106,17 @@ impl Image {
         self.layers.iter().chain([&self.config, &self.manifest])
     }
 
+    /// A multi-platform index, of which only this image exists.
+    fn index(&self) -> Vec<u8> {
+        let index = serde_json::json!({ "schemaVersion": 2, "manifests": [
+            { "digest": Digest::of(b"other"), "size": 1,
+              "platform": { "os": "linux", "architecture": "s390x" } },
+            { "digest": Digest::of(&self.manifest), "size": self.manifest.len(),
+              "platform": { "os": "linux", "architecture": NATIVE } },
+        ]});
+        serde_json::to_vec(&index).unwrap()
+    }
+
     fn write_layout(&self, dir: &Path, name: &str) {
         let blobs = dir.join("blobs/sha256");
         fs::create_dir_all(&blobs).unwrap();
@@ -112,10 +133,13 @@ impl Image {
     }
 }
 
-async fn store(root: &Path, mirrors: BTreeMap<String, Vec<Mirror>>) -> ImageStore {
+async fn store(
+    root: &Path,
+    registries: BTreeMap<String, pintle_agent::image::Registry>,
+) -> ImageStore {
     ImageStore::open(ImageConfig {
         root: root.to_owned(),
-        mirrors,
+        registries,
         ..ImageConfig::default()
     })
     .await
@@ -271,173 +295,9 @@ async fn names_move_and_collection_keeps_what_is_used() {
     assert!(matches!(missing, Err(ImageError::NotFound { .. })));
 }
 
-/// A registry with one repository, `library/demo`, and its index.
-struct Registry {
-    address: String,
-    requests: Arc<AtomicUsize>,
-}
-
-impl Registry {
-    async fn serve(image: &Image) -> Self {
-        Self::start(image, false).await
-    }
-
-    fn request(&self) -> PullRequest {
-        request(format!("{}/library/demo:1", self.address))
-    }
-
-    async fn start(image: &Image, corrupt: bool) -> Self {
-        let index = serde_json::json!({ "schemaVersion": 2, "manifests": [
-            { "digest": Digest::of(b"other"), "size": 1,
-              "platform": { "os": "linux", "architecture": "s390x" } },
-            { "digest": Digest::of(&image.manifest), "size": image.manifest.len(),
-              "platform": { "os": "linux", "architecture":
-                if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" } } },
-        ]});
-        let mut content = BTreeMap::new();
-        for blob in image.blobs() {
-            let mut body = blob.clone();
-            if corrupt && image.layers.contains(blob) {
-                body.reverse();
-            }
-            content.insert(format!("/v2/library/demo/blobs/{}", Digest::of(blob)), body);
-        }
-        let manifest = format!("/v2/library/demo/manifests/{}", Digest::of(&image.manifest));
-        content.insert(manifest, image.manifest.clone());
-        let index = serde_json::to_vec(&index).unwrap();
-        content.insert("/v2/library/demo/manifests/1".to_owned(), index);
-        content.insert("/v2/".to_owned(), b"{}".to_vec());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let requests = Arc::new(AtomicUsize::new(0));
-        let (content, counter) = (Arc::new(content), Arc::clone(&requests));
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let (content, counter) = (Arc::clone(&content), Arc::clone(&counter));
-                tokio::spawn(answer(stream, content, counter));
-            }
-        });
-        Self { address, requests }
-    }
-
-    fn mirrors(&self) -> BTreeMap<String, Vec<Mirror>> {
-        let mirror = Mirror::parse(&format!("http://{}", self.address)).unwrap();
-        BTreeMap::from([("docker.io".to_owned(), vec![mirror])])
-    }
-}
-
-async fn answer(
-    mut stream: tokio::net::TcpStream,
-    content: Arc<BTreeMap<String, Vec<u8>>>,
-    counter: Arc<AtomicUsize>,
-) {
-    let mut request = Vec::new();
-    while !request.windows(4).any(|window| window == b"\r\n\r\n") {
-        let mut buffer = [0; 4096];
-        match stream.read(&mut buffer).await {
-            Ok(0) | Err(_) => return,
-            Ok(length) => request.extend_from_slice(&buffer[..length]),
-        }
-    }
-    let request = String::from_utf8_lossy(&request).into_owned();
-    let path = request.split(' ').nth(1).unwrap_or_default();
-    counter.fetch_add(1, Ordering::Relaxed);
-    let unknown =
-        br#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#.to_vec();
-    let (status, body) = match content.get(path) {
-        Some(body) => ("200 OK", body.clone()),
-        None => ("404 Not Found", unknown),
-    };
-    let head = format!(
-        "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\
-         connection: close\r\n\r\n",
-        body.len()
-    );
-    let _client_gone = stream.write_all(head.as_bytes()).await;
-    let _client_gone = stream.write_all(&body).await;
-}
-
 fn request(reference: impl Into<String>) -> PullRequest {
     PullRequest {
         reference: reference.into(),
         ..PullRequest::default()
     }
-}
-
-#[tokio::test]
-async fn pulls_share_their_work_and_report_progress() {
-    if !is_root() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let image = image("pulled");
-    let registry = Registry::serve(&image).await;
-    let store = store(&dir.path().join("store"), registry.mirrors()).await;
-    let seen = Arc::new(AtomicUsize::new(0));
-    let progress: ProgressFn = {
-        let seen = Arc::clone(&seen);
-        Arc::new(move |progress| {
-            if let Progress::Unpacked { .. } = progress {
-                seen.fetch_add(1, Ordering::Relaxed);
-            }
-        })
-    };
-    let pulls = (0..8).map(|_| store.pull(request("demo:1"), Arc::clone(&progress)));
-    let results = futures_util::future::join_all(pulls).await;
-    let first = results[0].as_ref().unwrap();
-    assert!(
-        results
-            .iter()
-            .all(|result| result.as_ref().unwrap() == first)
-    );
-    assert_eq!(first.repo_tags, ["docker.io/library/demo:1"]);
-    assert_eq!(seen.load(Ordering::Relaxed), 2);
-    // Index, manifest, config and two layers, and at most as many questions
-    // about authentication.
-    assert!(registry.requests.load(Ordering::Relaxed) <= 10);
-    let by_address = format!(
-        "{}/library/demo@{}",
-        registry.address, first.manifest_digest
-    );
-    let second = store.pull(request(by_address), quiet()).await.unwrap();
-    assert_eq!(second.id, first.id);
-    assert_eq!(second.repo_digests.len(), 2);
-    let rootfs = store.prepare("c", &first.id).await.unwrap();
-    assert_eq!(read_lower(&rootfs.lowers, "greeting").unwrap(), "pulled");
-}
-
-#[tokio::test]
-async fn failures_carry_the_registrys_words() {
-    if !is_root() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let image = image("x");
-    let registry = Registry::start(&image, true).await;
-    let store = store(&dir.path().join("store"), BTreeMap::new()).await;
-    let missing = format!("{}/library/demo:nonesuch", registry.address);
-    let error = store.pull(request(&missing), quiet()).await.unwrap_err();
-    assert!(
-        matches!(error, ImageError::RegistryNotFound { .. }),
-        "{error:?}"
-    );
-    assert_eq!(
-        error.to_string(),
-        format!("failed to pull {missing:?}: manifest unknown: manifest unknown")
-    );
-    let corrupt = format!("{}/library/demo:1", registry.address);
-    let error = store.pull(request(corrupt), quiet()).await.unwrap_err();
-    assert!(
-        !matches!(error, ImageError::RegistryNotFound { .. }),
-        "{error:?}"
-    );
-    assert!(store.list().is_empty());
-    let nobody = store
-        .pull(request("127.0.0.1:1/x:1"), quiet())
-        .await
-        .unwrap_err();
-    assert!(matches!(nobody, ImageError::Registry { .. }), "{nobody:?}");
-    assert!(nobody.to_string().contains("refused"), "{nobody}");
-    let invalid = store.pull(request("Bad Name"), quiet()).await.unwrap_err();
-    assert!(matches!(invalid, ImageError::InvalidReference { .. }));
 }

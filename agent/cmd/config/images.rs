@@ -1,13 +1,31 @@
 //! The config file's settings for images.
 
-use pintle_agent::image::GcPolicy;
+use pintle_agent::image::{GcPolicy, ImageConfig};
 
 use super::{ConfigError, ConfigFile};
 use crate::duration;
 
 impl ConfigFile {
+    /// The image store's settings, validated.
+    pub(super) fn images(&self) -> Result<ImageConfig, ConfigError> {
+        for (host, registry) in &self.registries {
+            registry
+                .validate(host)
+                .map_err(|error| ConfigError::Field {
+                    field: "registries",
+                    reason: format!("{host:?}: {:#}", anyhow::Error::new(error)),
+                })?;
+        }
+        Ok(ImageConfig {
+            registries: self.registries.clone(),
+            verification: self.image_pull_credentials_verification_policy,
+            gc: self.image_gc()?,
+            ..ImageConfig::default()
+        })
+    }
+
     /// The policy of image garbage collection, validated as the kubelet does.
-    pub(super) fn image_gc(&self) -> Result<GcPolicy, ConfigError> {
+    fn image_gc(&self) -> Result<GcPolicy, ConfigError> {
         let invalid = |field, reason| Err(ConfigError::Field { field, reason });
         let defaults = GcPolicy::default();
         let percent = |field, value: Option<i64>, default| match value.map(u8::try_from) {

@@ -222,7 +222,8 @@ fn a_flag_wins_over_the_file() {
     let file = file.to_str().expect("text");
     let settings = resolve(&["--config", file, "--port", "8443"]).expect("resolves");
     assert_eq!((settings.port, settings.node_name.as_str()), (8443, "n1"));
-    assert_eq!(settings.registries["docker.io"], ["http://127.0.0.1:5000"]);
+    let mirrors = &settings.images.registries["docker.io"].mirrors;
+    assert_eq!(format!("{mirrors:?}"), "[http://127.0.0.1:5000/v2/]");
     std::fs::write(file, "nodeLabels: {node-role.kubernetes.io/db: \"\"}\n").expect("written");
     let error = resolve(&["--config", file])
         .expect_err("refused")

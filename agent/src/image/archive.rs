@@ -16,18 +16,32 @@ use super::layer;
 use super::lease::Lease;
 use super::manifest::{self, Descriptor, DockerImage, Document, Index, Manifest};
 use super::reference::Reference;
-use super::store::{Temporary, failed};
+use super::store::{Temporary, failed, read_document};
 use super::types::ImageError;
 
 /// An image whose blobs are all in the store.
 #[derive(Debug)]
 pub(super) struct Found {
-    pub(super) manifest_digest: Digest,
+    /// The indexes that lead to the manifest, and last the manifest.
+    pub(super) documents: Vec<Digest>,
     pub(super) config: Digest,
     pub(super) layers: Vec<Digest>,
     /// Compressed bytes of layers and config.
     pub(super) size: u64,
     pub(super) names: Vec<Reference>,
+}
+
+impl Found {
+    pub(super) fn new(documents: Vec<Digest>, manifest: &Manifest, names: Vec<Reference>) -> Self {
+        let layers = manifest.layers.iter();
+        Self {
+            documents,
+            config: manifest.config.digest.clone(),
+            layers: layers.clone().map(|layer| layer.digest.clone()).collect(),
+            size: manifest::size(layers.chain([&manifest.config])),
+            names,
+        }
+    }
 }
 
 /// Brings the blobs of every image in `path` into the store.
@@ -131,7 +145,7 @@ fn read_layout(disk: &Lease, dir: &Path, shown: &Path) -> Result<Vec<Found>, Ima
     };
     // `docker save` writes both; only the latter has all the names.
     if docker.is_file() {
-        let bytes = fs::read(&docker).map_err(failed("read", &docker))?;
+        let bytes = read_document(&docker)?;
         let images: Vec<DockerImage> = manifest::parse("manifest.json", &bytes)?;
         for image in &mut found {
             let named = images
@@ -157,39 +171,29 @@ fn read_oci(
     index: &Path,
     shown: &Path,
 ) -> Result<Vec<Found>, ImageError> {
-    let bytes = fs::read(index).map_err(failed("read", index))?;
+    let bytes = read_document(index)?;
     let index: Index = manifest::parse("index.json", &bytes)?;
     let mut found: Vec<Found> = Vec::new();
     for descriptor in &index.manifests {
         let names = names(descriptor)?;
-        let Some((digest, manifest)) = resolve(dir, descriptor, shown)? else {
+        let Some((documents, manifest)) = resolve(dir, descriptor, shown)? else {
             continue;
         };
-        if let Some(present) = found
-            .iter_mut()
-            .find(|image| image.manifest_digest == digest)
-        {
+        if let Some(present) = found.iter_mut().find(|image| image.documents == documents) {
             present.names.extend(names);
             continue;
         }
-        take_blob(disk, dir, &digest)?;
-        take_blob(disk, dir, &manifest.config.digest)?;
-        for layer in &manifest.layers {
-            manifest::check_layer(layer)?;
-            take_blob(disk, dir, &layer.digest)?;
+        manifest.layers.iter().try_for_each(manifest::check_layer)?;
+        let image = Found::new(documents, &manifest, names);
+        for blob in image
+            .documents
+            .iter()
+            .chain([&image.config])
+            .chain(&image.layers)
+        {
+            take_blob(disk, dir, blob)?;
         }
-        found.push(Found {
-            manifest_digest: digest,
-            config: manifest.config.digest.clone(),
-            layers: manifest
-                .layers
-                .iter()
-                .map(|layer| layer.digest.clone())
-                .collect(),
-            size: manifest.config.size
-                + manifest.layers.iter().map(|layer| layer.size).sum::<u64>(),
-            names,
-        });
+        found.push(image);
     }
     Ok(found)
 }
@@ -199,18 +203,18 @@ fn resolve(
     dir: &Path,
     descriptor: &Descriptor,
     shown: &Path,
-) -> Result<Option<(Digest, Manifest)>, ImageError> {
-    const MOST_INDEXES: u32 = 4;
+) -> Result<Option<(Vec<Digest>, Manifest)>, ImageError> {
     let mut digest = descriptor.digest.clone();
-    for _ in 0..MOST_INDEXES {
-        let path = layout_blob(dir, &digest);
-        let bytes = fs::read(&path).map_err(failed("read", &path))?;
+    let mut documents = Vec::new();
+    for _ in 0..manifest::MAX_DEPTH {
+        let bytes = read_document(&layout_blob(dir, &digest))?;
         let actual = Digest::of(&bytes);
         if actual != digest {
             return Err(mismatch("manifest", &digest, &actual));
         }
-        match manifest::parse("image manifest", &bytes)? {
-            Document::Image(manifest) => return Ok(Some((digest, manifest))),
+        documents.push(actual);
+        match manifest::document(&bytes)? {
+            Document::Image(manifest) => return Ok(Some((documents, manifest))),
             Document::Index(index) => match index.select() {
                 Some(selected) => digest = selected.digest.clone(),
                 None => return Ok(None),
@@ -269,7 +273,7 @@ fn read_docker(
     file: &Path,
     shown: &Path,
 ) -> Result<Vec<Found>, ImageError> {
-    let bytes = fs::read(file).map_err(failed("read", file))?;
+    let bytes = read_document(file)?;
     let images: Vec<DockerImage> = manifest::parse("manifest.json", &bytes)?;
     let mut found = Vec::new();
     for image in images {
@@ -291,7 +295,7 @@ fn read_docker(
         let names = image.repo_tags.iter().flatten().map(|tag| tag.parse());
         found.push(Found {
             // A docker archive has no manifest; the config stands for it.
-            manifest_digest: config.clone(),
+            documents: vec![config.clone()],
             config,
             layers,
             size,

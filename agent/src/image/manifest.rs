@@ -10,12 +10,13 @@ use super::digest::Digest;
 use super::types::ImageError;
 
 /// Media types a registry may answer with.
-pub(super) const ACCEPTED: [&str; 4] = [
-    "application/vnd.oci.image.index.v1+json",
-    "application/vnd.oci.image.manifest.v1+json",
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-];
+pub(super) const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, \
+    application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json, \
+    application/vnd.docker.distribution.manifest.v2+json, */*";
+
+/// Documents from a name to a manifest, nested indexes included.
+pub(super) const MAX_DEPTH: usize = 4;
 
 /// A pointer to content.
 #[derive(Debug, Clone, Deserialize)]
@@ -42,8 +43,7 @@ pub(super) struct Platform {
 }
 
 /// An index or an image manifest; which it is shows in its fields.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(untagged)]
+#[derive(Debug, Clone)]
 pub(super) enum Document {
     Image(Manifest),
     Index(Index),
@@ -83,6 +83,23 @@ pub(super) fn parse<T: serde::de::DeserializeOwned>(
     })
 }
 
+/// Parses an index or a manifest.
+pub(super) fn document(bytes: &[u8]) -> Result<Document, ImageError> {
+    let value: serde_json::Value = parse("image manifest", bytes)?;
+    if value.get("fsLayers").is_some() {
+        Err(ImageError::Schema1)
+    } else if value.get("manifests").is_some() {
+        parse("image index", bytes).map(Document::Index)
+    } else {
+        parse("image manifest", bytes).map(Document::Image)
+    }
+}
+
+/// Bytes that the descriptors claim in all.
+pub(super) fn size<'a>(blobs: impl Iterator<Item = &'a Descriptor>) -> u64 {
+    blobs.fold(0, |sum, blob| sum.saturating_add(blob.size))
+}
+
 /// This machine's architecture in Go's words.
 pub(super) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
@@ -94,26 +111,23 @@ pub(super) fn architecture() -> &'static str {
     }
 }
 
+impl Platform {
+    /// Whether this machine runs it.
+    pub(super) fn is_native(&self) -> bool {
+        self.os == "linux" && self.architecture == architecture()
+    }
+}
+
 impl Index {
-    /// The manifest for this machine; one without a variant first. Where
+    /// The manifest for this machine, of the lowest variant. Where
     /// nothing names a platform, a single manifest is taken at its word.
     pub(super) fn select(&self) -> Option<&Descriptor> {
-        let fits = |descriptor: &&Descriptor| {
-            descriptor.platform.as_ref().is_some_and(|platform| {
-                platform.os == "linux" && platform.architecture == architecture()
-            })
-        };
-        let plain = |descriptor: &&Descriptor| {
-            descriptor
-                .platform
-                .as_ref()
-                .is_some_and(|platform| platform.variant.is_none())
-        };
         self.manifests
             .iter()
-            .filter(fits)
-            .find(plain)
-            .or_else(|| self.manifests.iter().find(fits))
+            .filter_map(|descriptor| Some((descriptor, descriptor.platform.as_ref()?)))
+            .filter(|(_, platform)| platform.is_native())
+            .min_by(|(_, a), (_, b)| a.variant.cmp(&b.variant))
+            .map(|(descriptor, _)| descriptor)
             .or_else(|| match self.manifests.as_slice() {
                 [only] if only.platform.is_none() => Some(only),
                 _ => None,
@@ -171,14 +185,15 @@ mod tests {
         let digest = Digest::of(b"x");
         let image =
             format!(r#"{{"schemaVersion":2,"config":{{"digest":"{digest}"}},"layers":[]}}"#);
+        assert!(matches!(document(image.as_bytes()), Ok(Document::Image(_))));
         assert!(matches!(
-            parse("m", image.as_bytes()),
-            Ok(Document::Image(_))
-        ));
-        assert!(matches!(
-            parse("m", br#"{"manifests":[]}"#),
+            document(br#"{"manifests":[]}"#),
             Ok(Document::Index(_))
         ));
-        assert!(parse::<Document>("m", b"{}").is_err());
+        assert!(document(b"{}").is_err());
+        assert!(matches!(
+            document(br#"{"fsLayers":[]}"#),
+            Err(ImageError::Schema1)
+        ));
     }
 }

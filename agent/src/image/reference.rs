@@ -77,10 +77,7 @@ impl FromStr for Reference {
             Some((first, path)) if is_host(first) => (first, path),
             _ => (DEFAULT_REGISTRY, name),
         };
-        let registry = match registry {
-            "index.docker.io" | "registry-1.docker.io" => DEFAULT_REGISTRY,
-            other => other,
-        };
+        let registry = canonical_registry(registry);
         if !registry
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || b".:-[]_".contains(&b))
@@ -109,6 +106,14 @@ impl FromStr for Reference {
             tag,
             digest,
         })
+    }
+}
+
+/// Docker Hub has several names.
+pub(super) fn canonical_registry(host: &str) -> &str {
+    match host {
+        "index.docker.io" | "registry-1.docker.io" => DEFAULT_REGISTRY,
+        other => other,
     }
 }
 

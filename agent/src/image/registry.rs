@@ -3,160 +3,171 @@
 //! Changes only the store's blobs. Every document and blob is checked against
 //! its digest before it is kept.
 
-use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::TryStreamExt;
-use oci_client::Reference as RemoteReference;
-use oci_client::client::{Client, ClientConfig, ClientProtocol};
-use oci_client::errors::{OciDistributionError, OciErrorCode};
-use oci_client::manifest::OciDescriptor;
-use oci_client::secrets::RegistryAuth;
+use http::header::{ACCEPT, CONTENT_RANGE, RANGE};
+use http::{HeaderMap, HeaderValue, Method};
+use reqwest::Response;
 use tokio::io::AsyncWriteExt;
 
 use super::archive::Found;
+use super::client::{self, Backoff, Client, Failure, Kind, Retry};
 use super::digest::{Digest, Hasher};
+use super::hosts::{self, Endpoint};
 use super::lease::Lease;
-use super::login;
 use super::manifest::{self, Descriptor, Document, Manifest};
-use super::reference::{DEFAULT_REGISTRY, Reference};
+use super::reference::Reference;
 use super::store::failed;
-use super::types::{ImageError, Mirror, Progress, ProgressFn, RegistryLogin};
+use super::types::{ImageConfig, ImageError, Progress, ProgressFn, RegistryLogin};
+use super::{blocking, login, tls};
+use crate::describe;
 
 /// Layers that are downloaded at a time.
 const PARALLEL_DOWNLOADS: usize = 3;
+const READ_TIMEOUT: Duration = Duration::from_mins(1);
+const MAX_MANIFEST_BYTES: usize = 4 << 20;
 
-/// One place to ask for an image.
-pub(super) struct Source {
-    client: Client,
-    auth: RegistryAuth,
-    remote: RemoteReference,
-    shown: String,
-}
-
-/// Where to ask for a reference, in order.
-pub(super) fn sources(
+/// Brings an image's blobs into the store, trying each endpoint with each of its logins. Also
+/// returns the login that was needed.
+pub(super) async fn fetch(
+    config: &ImageConfig,
+    lease: &Arc<Lease>,
     reference: &Reference,
-    mirrors: &[Mirror],
     logins: &[RegistryLogin],
-) -> Vec<Source> {
-    let login = login::select(logins, reference);
-    let auth = login.map_or(RegistryAuth::Anonymous, |login| {
-        RegistryAuth::Basic(login.username.clone(), login.password.clone())
-    });
-    let own = Mirror {
-        host: reference.registry.clone(),
-        plain_http: is_local(&reference.registry),
-    };
-    mirrors
-        .iter()
-        .map(|mirror| (mirror, RegistryAuth::Anonymous))
-        .chain(std::iter::once((&own, auth)))
-        .map(|(host, auth)| source(reference, host, auth))
-        .collect()
-}
-
-/// Registries on this machine speak plain HTTP unless told otherwise, as with
-/// Docker.
-fn is_local(registry: &str) -> bool {
-    let host = registry.rsplit_once(':').map_or(registry, |(host, _)| host);
-    host == "localhost" || host.starts_with("127.") || host == "[::1]"
-}
-
-fn source(reference: &Reference, mirror: &Mirror, auth: RegistryAuth) -> Source {
-    let protocol = if mirror.plain_http {
-        ClientProtocol::Http
-    } else {
-        ClientProtocol::Https
-    };
-    let client = Client::new(ClientConfig {
-        protocol,
-        platform_resolver: None,
-        connect_timeout: Some(Duration::from_secs(15)),
-        read_timeout: Some(Duration::from_mins(1)),
-        user_agent: concat!("pintle/", env!("CARGO_PKG_VERSION")),
-        ..ClientConfig::default()
-    });
-    let (host, repository) = (mirror.host.clone(), reference.repository.clone());
-    let remote = match (&reference.digest, &reference.tag) {
-        (Some(digest), _) => RemoteReference::with_digest(host, repository, digest.to_string()),
-        (None, tag) => {
-            let tag = tag.clone().unwrap_or_else(|| "latest".to_owned());
-            RemoteReference::with_tag(host, repository, tag)
-        }
-    };
-    Source {
-        client,
-        auth,
-        remote,
-        shown: reference.to_string(),
-    }
-}
-
-impl Source {
-    /// Finds the manifest for this machine, keeping it and its config.
-    pub(super) async fn resolve(&self, disk: &Lease) -> Result<(Digest, Manifest), ImageError> {
-        let mut remote = self.remote.clone();
-        // An index, and the manifest it names.
-        for _ in 0..2 {
-            let (bytes, _) = self
-                .client
-                .pull_manifest_raw(&remote, &self.auth, &manifest::ACCEPTED)
-                .await
-                .map_err(|error| self.refused(&error))?;
-            let digest = Digest::of(&bytes);
-            if let Some(expected) = remote.digest()
-                && expected != digest.to_string()
-            {
-                return Err(ImageError::DigestMismatch {
-                    what: format!("manifest of {:?}", self.shown),
-                    expected: expected.to_owned(),
-                    actual: digest.to_string(),
-                });
+    progress: &ProgressFn,
+) -> Result<(Found, Option<RegistryLogin>), ImageError> {
+    let endpoints = hosts::endpoints(&config.registries, reference)
+        .map_err(|error| settings_error(reference, &reference.registry, &error))?;
+    let mut errors = Vec::new();
+    for (position, endpoint) in endpoints.iter().enumerate() {
+        let (http, own_login) = match connect(config, endpoint, reference).await {
+            Ok(connected) => connected,
+            Err(error) => {
+                errors.push(error);
+                continue;
             }
-            match manifest::parse("image manifest", &bytes)? {
-                Document::Image(manifest) => {
-                    disk.write_blob(&digest, &bytes)?;
-                    return Ok((digest, manifest));
+        };
+        let matching = login::matching(logins, &endpoint.name).into_iter();
+        let mut candidates: Vec<_> = matching.chain(&own_login).map(Some).collect();
+        if candidates.is_empty() {
+            candidates.push(None);
+        }
+        for login in candidates {
+            let source = Source {
+                client: Client::new(&http, endpoint, login),
+                lease,
+                reference,
+            };
+            let retry = if position + 1 == endpoints.len() {
+                Retry::Transient
+            } else {
+                Retry::Throttled
+            };
+            match Box::pin(source.fetch(retry, progress)).await {
+                Ok(found) => return Ok((found, source.client.used_login().cloned())),
+                Err(error @ (ImageError::Store { .. } | ImageError::Interrupted { .. })) => {
+                    return Err(error);
                 }
-                Document::Index(index) => {
-                    let selected = index.select().ok_or_else(|| self.no_platform())?;
-                    remote = remote.clone_with_digest(selected.digest.to_string());
+                Err(error) => {
+                    let host = endpoint.host();
+                    tracing::debug!(%reference, host, error = error.message(), "pull failed");
+                    errors.push(error);
                 }
             }
-        }
-        Err(self.no_platform())
-    }
-
-    fn no_platform(&self) -> ImageError {
-        ImageError::NoPlatform {
-            reference: self.shown.clone(),
-            platform: format!("linux/{}", manifest::architecture()),
+            if source.client.used_login().is_none() {
+                break;
+            }
         }
     }
+    Err(combine(reference, errors))
+}
 
-    /// Brings config and layers into the store.
-    pub(super) async fn fetch(
-        &self,
-        disk: &Lease,
-        digest: Digest,
-        manifest: &Manifest,
-        progress: &ProgressFn,
-    ) -> Result<Found, ImageError> {
+/// Reads the endpoint's files and the system's CA bundle, which may be absent.
+async fn connect(
+    config: &ImageConfig,
+    endpoint: &Endpoint,
+    reference: &Reference,
+) -> Result<(reqwest::Client, Option<RegistryLogin>), ImageError> {
+    let (endpoint, reference) = (endpoint.clone(), reference.clone());
+    let read_timeout = config.read_timeout.unwrap_or(READ_TIMEOUT);
+    blocking(move || {
+        let host = endpoint.host();
+        let failed = |error: &dyn std::error::Error| settings_error(&reference, &host, error);
+        let system = rustls_native_certs::load_native_certs().certs;
+        let tls = tls::config(&endpoint.settings, system).map_err(|error| failed(&error))?;
+        let login = endpoint.settings.login(&host);
+        let login = login.map_err(|error| failed(&error))?;
+        let http = client::connections(&endpoint, tls, read_timeout);
+        Ok((http.map_err(|error| failed(&error))?, login))
+    })
+    .await
+}
+
+fn settings_error(reference: &Reference, host: &str, error: &dyn std::error::Error) -> ImageError {
+    ImageError::Registry {
+        reference: reference.to_string(),
+        message: format!("{host}: {}", describe::chain(error)),
+    }
+}
+
+/// One error that reports every attempt.
+fn combine(reference: &Reference, mut errors: Vec<ImageError>) -> ImageError {
+    if errors.len() == 1 {
+        return errors.remove(0);
+    }
+    let mut messages: Vec<String> = errors
+        .into_iter()
+        .map(|error| match error {
+            ImageError::RegistryNotFound { message, .. }
+            | ImageError::Unauthorized { message, .. }
+            | ImageError::Registry { message, .. } => message,
+            other => describe::chain(&other),
+        })
+        .collect();
+    messages.dedup();
+    ImageError::Registry {
+        reference: reference.to_string(),
+        message: messages.join("; "),
+    }
+}
+
+/// One attempt at a pull: one endpoint, one login.
+struct Source<'a> {
+    client: Client<'a>,
+    lease: &'a Arc<Lease>,
+    reference: &'a Reference,
+}
+
+/// A blob while it is downloaded.
+struct Partial {
+    file: tokio::fs::File,
+    hasher: Hasher,
+    length: u64,
+}
+
+impl Source<'_> {
+    async fn fetch(&self, retry: Retry, progress: &ProgressFn) -> Result<Found, ImageError> {
+        let (documents, manifest) = self.resolve(retry).await?;
         manifest.layers.iter().try_for_each(manifest::check_layer)?;
-        let missing: Vec<&Descriptor> = std::iter::once(&manifest.config)
-            .chain(&manifest.layers)
-            .filter(|descriptor| !disk.has_blob(&descriptor.digest))
-            .collect();
+        let mut missing: Vec<&Descriptor> = Vec::new();
+        for blob in std::iter::once(&manifest.config).chain(&manifest.layers) {
+            let is_listed = missing.iter().any(|other| other.digest == blob.digest);
+            if !is_listed && !self.lease.has_blob(&blob.digest) {
+                missing.push(blob);
+            }
+        }
         progress(Progress::Resolved {
             layers: manifest.layers.len(),
-            bytes: missing.iter().map(|descriptor| descriptor.size).sum(),
+            bytes: manifest::size(missing.iter().copied()),
         });
-        let received = std::sync::atomic::AtomicU64::new(0);
+        let received = AtomicU64::new(0);
         let count = |bytes: u64| {
-            let before = received.fetch_add(bytes, std::sync::atomic::Ordering::Relaxed);
+            let before = received.fetch_add(bytes, Ordering::Relaxed);
             progress(Progress::Downloaded {
                 bytes: before + bytes,
             });
@@ -164,230 +175,232 @@ impl Source {
         // Boxed, for the compiler cannot see that the mapped futures are Send.
         let downloads: Vec<BoxFuture<'_, _>> = missing
             .into_iter()
-            .map(|descriptor| Box::pin(self.download(disk, descriptor, &count)) as _)
+            .map(|descriptor| Box::pin(self.download(descriptor, &count)) as _)
             .collect();
         futures_util::stream::iter(downloads)
             .buffer_unordered(PARALLEL_DOWNLOADS)
             .try_collect::<Vec<()>>()
             .await?;
-        Ok(Found {
-            manifest_digest: digest,
-            config: manifest.config.digest.clone(),
-            layers: manifest
-                .layers
-                .iter()
-                .map(|layer| layer.digest.clone())
-                .collect(),
-            size: manifest.config.size
-                + manifest.layers.iter().map(|layer| layer.size).sum::<u64>(),
-            names: Vec::new(),
+        let mut name = self.reference.clone();
+        // With a digest the tag was not resolved, so it must not move.
+        name.tag = name.tag.filter(|_| self.reference.digest.is_none());
+        Ok(Found::new(documents, &manifest, vec![name]))
+    }
+
+    /// Finds the manifest for this machine, and the digests of the documents that lead to it.
+    async fn resolve(&self, retry: Retry) -> Result<(Vec<Digest>, Manifest), ImageError> {
+        let Reference { digest, tag, .. } = self.reference;
+        let target = digest.as_ref().map(Digest::to_string).or(tag.clone());
+        let object = format!("manifests/{}", target.unwrap_or_default());
+        let mut backoff = Backoff::new(retry);
+        // A HEAD proves access and names the current digest, and rate limits do not count it.
+        let head = self
+            .client
+            .request(Method::HEAD, &object, accept_manifests());
+        let confirmed = match head.await {
+            Ok(response) => digest.clone().or_else(|| {
+                client::header(&response, "docker-content-digest").and_then(|it| it.parse().ok())
+            }),
+            // Only the response to a GET has a body that explains the failure.
+            Err(failure) if matches!(failure.kind, Kind::NotFound | Kind::Denied | Kind::Other) => {
+                None
+            }
+            Err(failure) => {
+                self.wait(&mut backoff, failure).await?;
+                None
+            }
+        };
+        let mut bytes = match confirmed {
+            Some(digest) => self.manifest_by_digest(&digest).await?,
+            None => self.get_manifest(&object, digest.as_ref(), backoff).await?,
+        };
+        let mut documents = Vec::new();
+        for _ in 0..manifest::MAX_DEPTH {
+            let document = manifest::document(&bytes)?;
+            let digest = Digest::of(&bytes);
+            self.lease.write_blob(&digest, &bytes)?;
+            documents.push(digest);
+            let index = match document {
+                Document::Image(manifest) => return Ok((documents, manifest)),
+                Document::Index(index) => index,
+            };
+            let Some(selected) = index.select() else {
+                break;
+            };
+            bytes = self.manifest_by_digest(&selected.digest).await?;
+        }
+        Err(ImageError::NoPlatform {
+            reference: self.reference.to_string(),
+            platform: format!("linux/{}", manifest::architecture()),
         })
     }
 
-    async fn download(
-        &self,
-        disk: &Lease,
-        descriptor: &Descriptor,
-        count: &(dyn Fn(u64) + Sync),
-    ) -> Result<(), ImageError> {
-        // The same layer twice in one image.
-        if disk.has_blob(&descriptor.digest) {
-            return Ok(());
+    async fn manifest_by_digest(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
+        if self.lease.has_blob(digest) {
+            return self.lease.read_document(digest);
         }
-        let path = disk.temporary();
-        self.download_to(&path, descriptor, count).await?;
-        disk.keep(&path, &descriptor.digest)
+        let (object, backoff) = (
+            format!("manifests/{digest}"),
+            Backoff::new(Retry::Unreachable),
+        );
+        self.get_manifest(&object, Some(digest), backoff).await
     }
 
-    async fn download_to(
+    async fn get_manifest(
         &self,
-        path: &Path,
-        descriptor: &Descriptor,
-        count: &(dyn Fn(u64) + Sync),
-    ) -> Result<(), ImageError> {
-        let wanted = OciDescriptor {
-            digest: descriptor.digest.to_string(),
-            media_type: descriptor.media_type.clone(),
-            ..OciDescriptor::default()
-        };
-        let mut stream = self
-            .client
-            .pull_blob_stream(&self.remote, &wanted)
-            .await
-            .map_err(|error| self.refused(&error))?
-            .stream;
-        let mut file = tokio::fs::File::create(path)
-            .await
-            .map_err(failed("create", path))?;
-        let mut hasher = Hasher::default();
-        while let Some(chunk) = stream.next().await {
-            let chunk = chunk.map_err(|error| ImageError::Registry {
-                reference: self.shown.clone(),
-                message: error.to_string(),
-            })?;
-            hasher.update(&chunk);
-            file.write_all(&chunk)
+        object: &str,
+        expected: Option<&Digest>,
+        mut backoff: Backoff,
+    ) -> Result<Vec<u8>, ImageError> {
+        let bytes = loop {
+            let body = match self
+                .client
+                .request(Method::GET, object, accept_manifests())
                 .await
-                .map_err(failed("write", path))?;
-            count(chunk.len() as u64);
-        }
-        file.flush().await.map_err(failed("write", path))?;
-        let actual = hasher.finish();
-        if actual != descriptor.digest {
-            return Err(ImageError::DigestMismatch {
-                what: format!("blob of {:?}", self.shown),
-                expected: descriptor.digest.to_string(),
-                actual: actual.to_string(),
+            {
+                Ok(response) => client::read_up_to(response, MAX_MANIFEST_BYTES).await,
+                Err(failure) => Err(failure),
+            };
+            match body {
+                Ok(bytes) => break bytes,
+                Err(failure) => self.wait(&mut backoff, failure).await?,
+            }
+        };
+        if bytes.len() > MAX_MANIFEST_BYTES {
+            return Err(ImageError::TooLarge {
+                what: format!("manifest of \"{}\"", self.reference),
+                limit: MAX_MANIFEST_BYTES as u64,
             });
         }
-        Ok(())
+        if let Some(expected) = expected {
+            self.verify("manifest", expected, &Digest::of(&bytes))?;
+        }
+        Ok(bytes)
     }
 
-    /// Puts a registry's answer in the words a pod's status shows.
-    fn refused(&self, error: &OciDistributionError) -> ImageError {
-        let reference = self.shown.clone();
-        let not_found = |message| ImageError::RegistryNotFound {
-            reference: reference.clone(),
-            message,
+    /// Downloads a blob, resuming where a connection broke for as long as that makes progress.
+    async fn download(
+        &self,
+        blob: &Descriptor,
+        count: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), ImageError> {
+        let path = self.lease.temporary();
+        // Not on another thread, which could create it after a cancelled pull has cleaned up.
+        let file = std::fs::File::create(&path).map(tokio::fs::File::from_std);
+        let mut partial = Partial {
+            file: file.map_err(failed("create", &path))?,
+            hasher: Hasher::default(),
+            length: 0,
         };
-        let denied = |message| ImageError::Unauthorized {
-            reference: reference.clone(),
-            message,
-        };
-        match error {
-            OciDistributionError::RegistryError { envelope, .. } => {
-                let first = envelope.errors.first();
-                let message = first
-                    .map(|e| describe(&e.code, &e.message))
-                    .unwrap_or_default();
-                match first.map(|e| &e.code) {
-                    Some(
-                        OciErrorCode::ManifestUnknown
-                        | OciErrorCode::NameUnknown
-                        | OciErrorCode::NotFound
-                        | OciErrorCode::BlobUnknown
-                        | OciErrorCode::ManifestBlobUnknown,
-                    ) => not_found(message),
-                    Some(OciErrorCode::Unauthorized | OciErrorCode::Denied) => denied(message),
-                    _ => ImageError::Registry { reference, message },
+        let object = format!("blobs/{}", blob.digest);
+        let mut backoff = Backoff::new(Retry::Unreachable);
+        while partial.length < blob.size {
+            let before = partial.length;
+            let mut headers = HeaderMap::new();
+            if before > 0
+                && let Ok(range) = HeaderValue::from_str(&format!("bytes={before}-"))
+            {
+                headers.insert(RANGE, range);
+            }
+            let failure = match self.client.request(Method::GET, &object, headers).await {
+                Ok(response) => {
+                    let appended = partial.append(response, blob.size, count).await;
+                    appended.map_err(failed("write", &path))?
                 }
+                Err(failure) => Some(failure),
+            };
+            if partial.length > before {
+                backoff = Backoff::new(Retry::Unreachable);
             }
-            OciDistributionError::ImageManifestNotFoundError(message) => not_found(message.clone()),
-            OciDistributionError::ServerError {
-                code: 404, message, ..
-            } => not_found(if message.is_empty() {
-                "not found".to_owned()
-            } else {
-                message.clone()
-            }),
-            OciDistributionError::UnauthorizedError { .. } => denied(
-                "pull access denied, repository does not exist or may require authorization"
-                    .to_owned(),
-            ),
-            OciDistributionError::AuthenticationFailure(message) => {
-                denied(format!("authorization failed: {message}"))
+            if let Some(mut failure) = failure {
+                failure.message =
+                    format!("failed to download {}: {}", blob.digest, failure.message);
+                self.wait(&mut backoff, failure).await?;
             }
-            other => ImageError::Registry {
-                reference,
-                message: chain(other),
-            },
         }
+        partial.file.flush().await.map_err(failed("write", &path))?;
+        self.verify("blob", &blob.digest, &partial.hasher.finish())?;
+        let (lease, digest) = (Arc::clone(self.lease), blob.digest.clone());
+        blocking(move || lease.keep(&path, &digest)).await
     }
-}
 
-/// `manifest unknown: manifest unknown`, as registries and kubelets put it.
-fn describe(code: &OciErrorCode, message: &str) -> String {
-    let code = match serde_json::to_value(code) {
-        Ok(serde_json::Value::String(code)) => code.to_lowercase().replace('_', " "),
-        _ => String::new(),
-    };
-    format!("{code}: {message}")
-}
-
-/// An error and its causes on one line.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let words = cause.to_string();
-        if !text.contains(&words) {
-            text = format!("{text}: {words}");
+    fn verify(&self, what: &str, expected: &Digest, actual: &Digest) -> Result<(), ImageError> {
+        if expected == actual {
+            return Ok(());
         }
-        source = cause.source();
+        Err(ImageError::DigestMismatch {
+            what: format!("{what} of \"{}\"", self.reference),
+            expected: expected.to_string(),
+            actual: actual.to_string(),
+        })
     }
-    text
-}
 
-/// Whether asking the next source makes sense.
-pub(super) fn may_try_next(error: &ImageError) -> bool {
-    matches!(
-        error,
-        ImageError::RegistryNotFound { .. }
-            | ImageError::Unauthorized { .. }
-            | ImageError::Registry { .. }
-    )
-}
-
-impl Mirror {
-    /// Parses `[http[s]://]host[:port]`.
-    pub fn parse(text: &str) -> Option<Self> {
-        let (plain_http, host) = match text.split_once("://") {
-            Some(("http", host)) => (true, host),
-            Some(("https", host)) => (false, host),
-            Some(_) => return None,
-            None => (is_local(text), text),
+    /// Waits for the next attempt, or turns the failure into the pull's error.
+    async fn wait(&self, backoff: &mut Backoff, failure: Failure) -> Result<(), ImageError> {
+        let Err(Failure { kind, message, .. }) = backoff.wait(failure).await else {
+            return Ok(());
         };
-        let host = host.trim_end_matches('/');
-        let fine = !host.is_empty() && !host.contains('/');
-        fine.then(|| Self {
-            host: host.to_owned(),
-            plain_http,
+        let reference = self.reference.to_string();
+        Err(match kind {
+            Kind::NotFound => ImageError::RegistryNotFound { reference, message },
+            Kind::Denied => ImageError::Unauthorized {
+                reference,
+                message: format!(
+                    "pull access denied, repository does not exist or may require authorization: {message}"
+                ),
+            },
+            _ => ImageError::Registry { reference, message },
         })
     }
 }
 
-/// The name a mirror configuration uses for a registry.
-pub(super) fn mirror_key(registry: &str) -> &str {
-    match registry {
-        "index.docker.io" => DEFAULT_REGISTRY,
-        other => other,
+impl Partial {
+    /// Appends what a response has beyond the bytes received so far, up to `size` in all. Returns
+    /// why the blob is still incomplete; only a failed write is an error.
+    async fn append(
+        &mut self,
+        mut response: Response,
+        size: u64,
+        count: &(dyn Fn(u64) + Sync),
+    ) -> std::io::Result<Option<Failure>> {
+        let host = hosts::host_of(response.url());
+        let failure = |kind, text| Ok(Some(Failure::new(kind, format!("{host}: {text}"))));
+        // A server that ignores the range sends everything again.
+        let start = match client::header(&response, CONTENT_RANGE.as_str()) {
+            Some(range) => range_start(range),
+            None => Some(0),
+        };
+        let Some(mut skip) = start.and_then(|start| self.length.checked_sub(start)) else {
+            return failure(Kind::Other, "unexpected Content-Range");
+        };
+        loop {
+            let chunk = match response.chunk().await {
+                Ok(Some(chunk)) => chunk,
+                _ if self.length == size => return Ok(None),
+                Ok(None) => return failure(Kind::Transient, "shorter than the manifest says"),
+                Err(error) => return Ok(Some(Failure::of_transport(response.url(), &error))),
+            };
+            let skipped = usize::try_from(skip).map_or(chunk.len(), |n| n.min(chunk.len()));
+            skip -= skipped as u64;
+            let chunk = chunk.slice(skipped..);
+            let length = chunk.len() as u64;
+            if length > size - self.length {
+                return failure(Kind::Other, "longer than the manifest says");
+            }
+            self.hasher.update(&chunk);
+            self.file.write_all(&chunk).await?;
+            self.length += length;
+            count(length);
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The first byte of `bytes 100-199/200`.
+fn range_start(range: &str) -> Option<u64> {
+    let (start, _) = range.strip_prefix("bytes ")?.split_once('-')?;
+    start.parse().ok()
+}
 
-    #[test]
-    fn mirrors_are_hosts_with_an_optional_scheme() {
-        let mirror = |host: &str, plain_http| {
-            Some(Mirror {
-                host: host.to_owned(),
-                plain_http,
-            })
-        };
-        assert_eq!(
-            Mirror::parse("http://10.0.0.1:5000/"),
-            mirror("10.0.0.1:5000", true)
-        );
-        assert_eq!(
-            Mirror::parse("https://mirror.example"),
-            mirror("mirror.example", false)
-        );
-        assert_eq!(
-            Mirror::parse("localhost:5000"),
-            mirror("localhost:5000", true)
-        );
-        assert_eq!(Mirror::parse("ftp://x"), None);
-        assert_eq!(Mirror::parse("https://x/path"), None);
-    }
-
-    #[test]
-    fn errors_keep_the_registrys_words() {
-        let code = OciErrorCode::ManifestUnknown;
-        assert_eq!(
-            describe(&code, "manifest unknown"),
-            "manifest unknown: manifest unknown"
-        );
-    }
+fn accept_manifests() -> HeaderMap {
+    HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(manifest::ACCEPTED))])
 }

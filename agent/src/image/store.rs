@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::ops::Deref;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -24,11 +24,15 @@ use parking_lot::Mutex;
 use pintle_shim::spec::RootfsSpec;
 use serde::{Deserialize, Serialize};
 
+use super::access::Access;
 use super::digest::Digest;
 use super::gc::{Origin, Usage};
 use super::layer;
 use super::reference::Reference;
-use super::types::{ImageError, ImageRecord};
+use super::types::{ImageError, ImageRecord, RegistryLogin};
+
+/// Size of a blob that is read into memory.
+const MAX_DOCUMENT_BYTES: u64 = 16 << 20;
 
 /// An image with everything it keeps alive.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -38,6 +42,8 @@ pub(super) struct Stored {
     pub(super) blobs: Vec<Digest>,
     #[serde(default)]
     pub(super) usage: Usage,
+    #[serde(default)]
+    pub(super) access: Access,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -100,6 +106,24 @@ pub(super) fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Er
         path,
         source,
     }
+}
+
+/// Reads a file that must be small.
+pub(super) fn read_document(path: &Path) -> Result<Vec<u8>, ImageError> {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes))
+        .map_err(failed("read", path))?;
+    if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
+        return Err(ImageError::TooLarge {
+            what: format!(
+                "document {}",
+                path.file_name().unwrap_or_default().display()
+            ),
+            limit: MAX_DOCUMENT_BYTES,
+        });
+    }
+    Ok(bytes)
 }
 
 impl Disk {
@@ -165,9 +189,9 @@ impl Disk {
         self.root.join("blobs/sha256").join(digest.hex())
     }
 
-    pub(super) fn read_blob(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
-        let path = self.blob_path(digest);
-        fs::read(&path).map_err(failed("read", &path))
+    /// Reads a manifest or config.
+    pub(super) fn read_document(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
+        read_document(&self.blob_path(digest))
     }
 
     pub(super) fn snapshot_path(&self, chain: &Digest) -> Option<PathBuf> {
@@ -225,6 +249,9 @@ impl Disk {
         let id = stored.record.id.clone();
         for (other, image) in &mut index.images {
             if *other == id {
+                stored
+                    .access
+                    .merge(&stored.record, &image.access, &image.record);
                 stored.usage.added = image.usage.added;
                 if image.usage.origin == Origin::Imported {
                     stored.usage.origin = Origin::Imported;
@@ -277,6 +304,13 @@ impl Disk {
             .images
             .get(id)
             .map(|stored| stored.record.clone())
+    }
+
+    /// Whether `logins` give access to an image, under a repository name or any.
+    pub(super) fn allows(&self, id: &str, name: Option<&str>, logins: &[RegistryLogin]) -> bool {
+        let index = self.index.lock();
+        let stored = index.images.get(id);
+        stored.is_some_and(|stored| stored.access.allows(&stored.record, name, logins))
     }
 
     pub(super) fn by_reference(&self, reference: &Reference) -> Option<ImageRecord> {

@@ -4,30 +4,32 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use oci_spec::image::ImageConfiguration;
 use serde::{Deserialize, Serialize};
 
+use super::access::VerificationPolicy;
 use super::gc::GcPolicy;
+use super::hosts::Registry;
+use super::reference::Reference;
+
+/// Characters of an error message.
+const MAX_MESSAGE: usize = 1500;
 
 /// What [`super::ImageStore`] needs.
 #[derive(Debug, Clone, Default)]
 pub struct ImageConfig {
     /// Directory of the store (`data-dir/agent/images`).
     pub root: PathBuf,
-    /// Mirrors by registry name (`docker.io`), tried in order before it.
-    pub mirrors: BTreeMap<String, Vec<Mirror>>,
+    /// Settings by host (`docker.io`).
+    pub registries: BTreeMap<String, Registry>,
+    /// Silence after which a request to a registry is retried; `None`: one minute.
+    pub read_timeout: Option<Duration>,
+    /// Which pods may use an image that another pod pulled.
+    pub verification: VerificationPolicy,
     /// When unused images are removed.
     pub gc: GcPolicy,
-}
-
-/// Where to ask instead of a registry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mirror {
-    /// `host[:port]`.
-    pub host: String,
-    /// Plain HTTP instead of HTTPS.
-    pub plain_http: bool,
 }
 
 /// What to pull.
@@ -35,7 +37,7 @@ pub struct Mirror {
 pub struct PullRequest {
     /// Reference as the pod has it (`nginx:1.27`).
     pub reference: String,
-    /// Credentials to try, from imagePullSecrets; first match by registry.
+    /// Credentials to try, from imagePullSecrets.
     pub logins: Vec<RegistryLogin>,
 }
 
@@ -48,6 +50,8 @@ pub struct RegistryLogin {
     pub username: String,
     /// Password or token.
     pub password: String,
+    /// UID of the pull secret that holds it; `None`: the node's own login.
+    pub secret_uid: Option<String>,
 }
 
 impl std::fmt::Debug for RegistryLogin {
@@ -90,7 +94,7 @@ pub type ProgressFn = Arc<dyn Fn(Progress) + Send + Sync>;
 pub struct ImageRecord {
     /// Digest of the config: the image id.
     pub id: String,
-    /// Digest of the manifest.
+    /// Digest that its name resolved to: that of the index, or without one of the manifest.
     pub manifest_digest: String,
     /// Normalised `registry/repository:tag` names.
     pub repo_tags: Vec<String>,
@@ -102,6 +106,46 @@ pub struct ImageRecord {
     pub layers: Vec<String>,
     /// The image's config.
     pub config: ImageConfiguration,
+}
+
+impl ImageRecord {
+    /// The `imageID` of a container started from `reference`: a repository digest if there is one.
+    pub fn image_ref(&self, reference: &str) -> String {
+        let name = reference.parse().ok().map(|reference: Reference| {
+            let digest = reference.digest.as_ref().map(ToString::to_string);
+            let digest = digest.as_deref().unwrap_or(&self.manifest_digest);
+            format!("{}@{digest}", reference.name())
+        });
+        // A Docker archive has no manifest.
+        name.filter(|name| self.repo_digests.contains(name) && !name.ends_with(&self.id))
+            .unwrap_or_else(|| self.id.clone())
+    }
+}
+
+/// Untrusted text as one line of at most about `limit` characters, without terminal controls.
+pub(super) fn printable(text: &str, limit: usize) -> String {
+    let words = text.split_whitespace().flat_map(|word| [" ", word]).skip(1);
+    let mut characters = words.flat_map(str::chars);
+    let mut line = String::new();
+    while line.len() < limit {
+        match characters.next() {
+            Some(plain @ ' '..='~') => line.push(plain),
+            Some(other) => line.extend(other.escape_debug()),
+            None => return line,
+        }
+    }
+    if characters.next().is_some() {
+        line.push_str("...");
+    }
+    line
+}
+
+impl ImageError {
+    /// The error with its causes, bounded and safe in a terminal: registries and archives supply
+    /// part of the text.
+    pub fn message(&self) -> String {
+        printable(&crate::describe::chain(self), MAX_MESSAGE)
+    }
 }
 
 /// Why an image operation failed. Displayed as a pod's status shows it.
@@ -201,6 +245,17 @@ pub enum ImageError {
         /// The system's answer.
         source: io::Error,
     },
+    /// A manifest or config over the size limit.
+    #[error("{what} is larger than {limit} bytes")]
+    TooLarge {
+        /// Which document.
+        what: String,
+        /// In bytes.
+        limit: u64,
+    },
+    /// A manifest of the format that Docker 1.10 replaced.
+    #[error("unsupported manifest: Docker schema 1; push the image again with a current client")]
+    Schema1,
     /// A media type we do not know.
     #[error("unsupported layer media type {media_type:?}")]
     UnsupportedMediaType {

@@ -107,6 +107,8 @@ impl Sandboxes for Runtime {
 pub trait Images: Send + Sync + 'static {
     /// An image on the node.
     fn lookup(&self, reference: &str) -> Option<ImageRecord>;
+    /// Whether a pod with these logins may use that image without a pull.
+    fn may_use(&self, record: &ImageRecord, request: &PullRequest) -> bool;
     /// Gets an image from its registry.
     async fn pull(&self, request: PullRequest) -> Result<ImageRecord, ImageError>;
     /// Makes a container's root file system.
@@ -119,6 +121,10 @@ pub trait Images: Send + Sync + 'static {
 impl Images for ImageStore {
     fn lookup(&self, reference: &str) -> Option<ImageRecord> {
         ImageStore::lookup(self, reference)
+    }
+
+    fn may_use(&self, record: &ImageRecord, request: &PullRequest) -> bool {
+        ImageStore::may_use(self, record, request)
     }
 
     async fn pull(&self, request: PullRequest) -> Result<ImageRecord, ImageError> {

@@ -165,6 +165,10 @@ impl Images for HollowImages {
         Some(self.0.clone())
     }
 
+    fn may_use(&self, _record: &ImageRecord, _request: &PullRequest) -> bool {
+        true
+    }
+
     async fn pull(&self, _request: PullRequest) -> Result<ImageRecord, ImageError> {
         Ok(self.0.clone())
     }

@@ -2,13 +2,9 @@
 
 use std::sync::Arc;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use k8s_openapi::api::core::v1::{Container, Pod, Secret};
-use serde::Deserialize;
+use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::Rooms;
-use crate::describe;
 use crate::image::{ImageError, PullRequest, RegistryLogin};
 use crate::pod::machine::{Announcement, Event, ImageFailure};
 
@@ -55,15 +51,22 @@ async fn obtain(
             },
         );
     };
+    let (logins, missing_secrets) = logins(rooms, pod);
+    let request = PullRequest {
+        reference: reference.clone(),
+        logins,
+    };
     if policy != "Always" {
-        if let Some(record) = rooms.images.lookup(&reference) {
+        if let Some(record) = rooms.images.lookup(&reference)
+            && rooms.images.may_use(&record, &request)
+        {
             announce(
                 "Pulled",
                 format!(
                     "Container image \"{reference}\" already present on machine and can be accessed by the pod"
                 ),
             );
-            return Ok(record.id);
+            return Ok(record.image_ref(&reference));
         }
         if policy == "Never" {
             return Err((
@@ -72,12 +75,20 @@ async fn obtain(
             ));
         }
     }
+    if !missing_secrets.is_empty() {
+        let warning = Announcement {
+            warning: true,
+            reason: "FailedToRetrieveImagePullSecret",
+            message: format!(
+                "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+                missing_secrets.join(", ")
+            ),
+            field_path: None,
+        };
+        rooms.events.pod(pod, warning);
+    }
     announce("Pulling", format!("Pulling image \"{reference}\""));
     let started = rooms.clock.now();
-    let request = PullRequest {
-        reference: reference.clone(),
-        logins: logins(rooms, pod),
-    };
     match rooms.images.pull(request).await {
         Ok(record) => {
             let took = go_duration(rooms.clock.since(started));
@@ -88,14 +99,14 @@ async fn obtain(
                     record.size
                 ),
             );
-            Ok(record.id)
+            Ok(record.image_ref(&reference))
         }
         Err(error) => {
             let reason = match &error {
                 ImageError::InvalidReference { .. } => ImageFailure::InvalidName,
                 _ => ImageFailure::Pull,
             };
-            Err((reason, describe::chain(&error)))
+            Err((reason, error.message()))
         }
     }
 }
@@ -128,61 +139,19 @@ pub(super) fn go_duration(duration: std::time::Duration) -> String {
     }
 }
 
-/// `.dockerconfigjson`.
-#[derive(Deserialize)]
-struct DockerConfig {
-    #[serde(default)]
-    auths: std::collections::BTreeMap<String, DockerAuth>,
-}
-
-#[derive(Deserialize)]
-struct DockerAuth {
-    auth: Option<String>,
-    username: Option<String>,
-    password: Option<String>,
-}
-
-/// Logins of the pod's `imagePullSecrets`; what cannot be read is skipped, as the kubelet does.
-fn logins(rooms: &Rooms, pod: &Pod) -> Vec<RegistryLogin> {
+/// Logins of the pod's `imagePullSecrets`, and the names of the Secrets that do not exist.
+fn logins(rooms: &Rooms, pod: &Pod) -> (Vec<RegistryLogin>, Vec<String>) {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    pod.spec
-        .iter()
-        .flat_map(|spec| spec.image_pull_secrets.iter().flatten())
-        .filter_map(|reference| rooms.state.secret(namespace, &reference.name))
-        .flat_map(|secret| of_secret(&secret))
-        .collect()
-}
-
-fn of_secret(secret: &Secret) -> Vec<RegistryLogin> {
-    let data = secret.data.as_ref();
-    let config = data
-        .and_then(|data| data.get(".dockerconfigjson"))
-        .and_then(|content| serde_json::from_slice::<DockerConfig>(&content.0).ok());
-    let auths = match config {
-        Some(config) => config.auths,
-        None => data
-            .and_then(|data| data.get(".dockercfg"))
-            .and_then(|content| serde_json::from_slice(&content.0).ok())
-            .unwrap_or_default(),
-    };
-    auths
-        .into_iter()
-        .filter_map(|(registry, auth)| {
-            let (username, password) = if let Some(both) = auth.username.zip(auth.password) {
-                both
-            } else {
-                let decoded = STANDARD.decode(auth.auth?).ok()?;
-                let text = String::from_utf8(decoded).ok()?;
-                let (username, password) = text.split_once(':')?;
-                (username.to_owned(), password.to_owned())
-            };
-            Some(RegistryLogin {
-                registry,
-                username,
-                password,
-            })
-        })
-        .collect()
+    let (mut logins, mut missing) = (Vec::new(), Vec::new());
+    let specs = pod.spec.iter();
+    for reference in specs.flat_map(|spec| spec.image_pull_secrets.iter().flatten()) {
+        match rooms.state.secret(namespace, &reference.name) {
+            Some(secret) => logins.extend(RegistryLogin::of_secret(&secret)),
+            None if reference.name.is_empty() => {}
+            None => missing.push(reference.name.clone()),
+        }
+    }
+    (logins, missing)
 }
 
 #[cfg(test)]
@@ -208,19 +177,5 @@ mod tests {
         for (millis, text) in [(5, "5ms"), (1200, "1.2s"), (2000, "2s"), (62_500, "1m2.5s")] {
             assert_eq!(go_duration(Duration::from_millis(millis)), text);
         }
-    }
-
-    #[test]
-    fn pull_secrets() {
-        let secret: Secret = serde_json::from_value(serde_json::json!({"data": {
-            ".dockerconfigjson": STANDARD.encode(
-                r#"{"auths":{"r.example":{"auth":"dTpw"},"s.example":{"username":"a","password":"b"}}}"#
-            )
-        }}))
-        .unwrap();
-        let logins = of_secret(&secret);
-        assert_eq!(logins[0].username, "u");
-        assert_eq!(logins[0].password, "p");
-        assert_eq!(logins[1].registry, "s.example");
     }
 }

@@ -184,6 +184,10 @@ impl Images for Fake {
         })
     }
 
+    fn may_use(&self, _record: &ImageRecord, _request: &PullRequest) -> bool {
+        true
+    }
+
     async fn pull(&self, request: PullRequest) -> Result<ImageRecord, ImageError> {
         Err(ImageError::NotFound {
             reference: request.reference,
