@@ -314,7 +314,7 @@ pub(crate) enum SnapshotCommand {
 pub(crate) enum ImageCommand {
     /// Import images from OCI layouts or Docker archives
     Import {
-        /// Directories, .tar or .tar.gz files
+        /// Directories, .tar, .tar.gz or .tar.zst files; - reads standard input
         #[arg(required = true, value_name = "PATH")]
         paths: Vec<PathBuf>,
     },

@@ -1,7 +1,8 @@
 //! `pintle image …`: the node's images, through the running instance.
 
-use std::io::{IsTerminal, Write};
-use std::path::Path;
+use std::fs::File;
+use std::io::{self, IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -27,11 +28,12 @@ pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
     match command {
         ImageCommand::Import { paths } => {
             for path in paths {
-                let path = std::fs::canonicalize(&path)
-                    .with_context(|| format!("{} cannot be opened", path.display()))?;
                 let shown = path.display().to_string();
+                let pipe = Pipe::for_stream(run_dir, &path)?;
+                let path = std::fs::canonicalize(pipe.as_ref().map_or(&path, |pipe| &pipe.0))
+                    .with_context(|| format!("{shown} cannot be opened"))?;
                 let request = ImportImageRequest {
-                    path: shown.clone(),
+                    path: path.display().to_string(),
                 };
                 let stream = client
                     .import_image(request)
@@ -75,6 +77,47 @@ pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// A FIFO in the run directory, through which the instance reads what only this process can open.
+struct Pipe(PathBuf);
+
+impl Pipe {
+    /// Starts forwarding standard input (`-`) or a pipe such as `<(docker save …)`. `None` for a
+    /// file or directory.
+    fn for_stream(run_dir: &Path, path: &Path) -> Result<Option<Self>> {
+        let mut input: Box<dyn Read + Send> = if path == Path::new("-") {
+            if io::stdin().is_terminal() {
+                bail!("invalid standard input: expected an archive, not a terminal");
+            }
+            Box::new(io::stdin())
+        } else if path.exists() && !path.is_file() && !path.is_dir() {
+            let file = File::open(path);
+            Box::new(file.with_context(|| format!("failed to open {}", path.display()))?)
+        } else {
+            return Ok(None);
+        };
+        let fifo = run_dir.join(format!("import-{}", std::process::id()));
+        // A killed command with the same PID may have left one.
+        drop(std::fs::remove_file(&fifo));
+        nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU)
+            .with_context(|| format!("failed to create {}", fifo.display()))?;
+        let pipe = Self(fifo.clone());
+        // Not joined: input may never end. After a failure here, the import fails as truncated.
+        std::thread::spawn(move || {
+            let mut output = File::options().write(true).open(&fifo)?;
+            // Both ends are open now.
+            std::fs::remove_file(&fifo)?;
+            io::copy(&mut input, &mut output)
+        });
+        Ok(Some(pipe))
+    }
+}
+
+impl Drop for Pipe {
+    fn drop(&mut self) {
+        drop(std::fs::remove_file(&self.0));
+    }
 }
 
 /// Shows a job's steps (a bar on a terminal) and then the names it brought.

@@ -20,6 +20,7 @@ mod layer;
 mod lease;
 mod login;
 mod manifest;
+mod member;
 mod reference;
 mod registry;
 mod store;
@@ -194,7 +195,7 @@ impl ImageStore {
     }
 
     /// Imports an OCI layout directory, an OCI archive or a docker archive
-    /// (plain, gzip or zstd).
+    /// (plain, gzip or zstd), which may come from a pipe.
     pub async fn import(
         &self,
         path: &Path,
@@ -216,7 +217,10 @@ impl ImageStore {
                 Access::default(),
                 &progress,
             );
-            records.push(record.await?);
+            let record = record.await?;
+            // Reached by two names through different documents: the later record has both.
+            records.retain(|earlier: &ImageRecord| earlier.id != record.id);
+            records.push(record);
         }
         Ok(records)
     }
@@ -252,7 +256,8 @@ impl ImageStore {
                 let _turn = self.inner.unpacking.lock().await;
                 let lease = Arc::clone(lease);
                 let (layer, diff, key) = (layer.clone(), diff.clone(), chain.clone());
-                blocking(move || lease.unpack(&layer, &diff, &key)).await?;
+                let parents = chains.clone();
+                blocking(move || lease.unpack(&layer, &diff, &key, &parents)).await?;
             }
             progress(Progress::Unpacked { layer: position });
             chains.push(chain);

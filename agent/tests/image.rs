@@ -7,6 +7,8 @@ mod gc;
 mod mock;
 #[path = "image/pulls.rs"]
 mod pulls;
+#[path = "image/unpack.rs"]
+mod unpack;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -71,9 +73,13 @@ fn image(mark: &str) -> Image {
         tar_of(&[("old", "x"), ("greeting", "first"), ("base", "shared")]),
         tar_of(&[(".wh.old", ""), ("greeting", mark)]),
     ];
+    image_of(plain, NATIVE)
+}
+
+fn image_of(plain: Vec<Vec<u8>>, architecture: &str) -> Image {
     let layers: Vec<Vec<u8>> = plain.iter().map(|bytes| gzip(bytes)).collect();
     let config = serde_json::json!({
-        "architecture": "amd64", "os": "linux",
+        "architecture": architecture, "os": "linux",
         "config": { "Cmd": ["/bin/sh"], "Env": ["PATH=/bin"] },
         "rootfs": {
             "type": "layers",

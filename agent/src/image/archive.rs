@@ -14,7 +14,7 @@ use tar::EntryType;
 use super::digest::{Digest, HashingReader};
 use super::layer;
 use super::lease::Lease;
-use super::manifest::{self, Descriptor, DockerImage, Document, Index, Manifest};
+use super::manifest::{self, Descriptor, DockerImage, Document, Index, Manifest, Platform};
 use super::reference::Reference;
 use super::store::{Temporary, failed, read_document};
 use super::types::ImageError;
@@ -104,6 +104,8 @@ fn stage(archive: &Path, staging: &Path) -> Result<(), ImageError> {
             _ => {}
         }
     }
+    // The writer of a pipe would fail if the padding were left unread.
+    drop(io::copy(&mut tar.into_inner(), &mut io::sink()));
     for (name, link) in links {
         let (from, to) = (staging.join(link), staging.join(name));
         if from.is_file() {
@@ -174,8 +176,7 @@ fn read_oci(
     let bytes = read_document(index)?;
     let index: Index = manifest::parse("index.json", &bytes)?;
     let mut found: Vec<Found> = Vec::new();
-    for descriptor in &index.manifests {
-        let names = names(descriptor)?;
+    for (descriptor, names) in select(dir, &index, shown)? {
         let Some((documents, manifest)) = resolve(dir, descriptor, shown)? else {
             continue;
         };
@@ -196,6 +197,55 @@ fn read_oci(
         found.push(image);
     }
     Ok(found)
+}
+
+/// The entries of `index.json` to import. Of several with one name, only those for this machine
+/// are; a lone image is imported whatever it runs on, since an emulator may be installed.
+fn select<'a>(
+    dir: &Path,
+    index: &'a Index,
+    shown: &Path,
+) -> Result<Vec<(&'a Descriptor, Vec<Reference>)>, ImageError> {
+    let mut by_names: BTreeMap<Vec<Reference>, Vec<&Descriptor>> = BTreeMap::new();
+    for descriptor in &index.manifests {
+        by_names
+            .entry(names(descriptor)?)
+            .or_default()
+            .push(descriptor);
+    }
+    let mut selected = Vec::new();
+    for (names, descriptors) in by_names {
+        let mut suitable = Vec::new();
+        for descriptor in &descriptors {
+            // Attestations have the platform unknown/unknown.
+            if let Some(platform) = platform(dir, descriptor, shown)?
+                && (platform.is_native() || (descriptors.len() == 1 && platform.os == "linux"))
+            {
+                suitable.push((platform.variant, *descriptor));
+            }
+        }
+        // The name goes to the last one, which is of the lowest variant.
+        suitable.sort_by(|(a, _), (b, _)| b.cmp(a));
+        selected.extend(suitable.into_iter().map(|(_, it)| (it, names.clone())));
+    }
+    Ok(selected)
+}
+
+/// The platform that an entry declares, or else that of its config.
+fn platform(
+    dir: &Path,
+    descriptor: &Descriptor,
+    shown: &Path,
+) -> Result<Option<Platform>, ImageError> {
+    if descriptor.platform.is_some() {
+        return Ok(descriptor.platform.clone());
+    }
+    let Some((_, image)) = resolve(dir, descriptor, shown)? else {
+        return Ok(None);
+    };
+    let config = read_document(&layout_blob(dir, &image.config.digest))?;
+    // An artifact, such as a signature, has a config without one.
+    Ok(serde_json::from_slice(&config).ok())
 }
 
 /// Follows an index to the manifest for this machine; None when it has none.

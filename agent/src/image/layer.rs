@@ -13,9 +13,10 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
-use tar::{Archive, Entry, EntryType};
+use tar::EntryType;
 
 use super::digest::{Digest, HashingReader};
+use super::member::{self, Member, invalid};
 use super::types::ImageError;
 
 const WHITEOUT: &[u8] = b".wh.";
@@ -23,11 +24,13 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 const AUFS: &[u8] = b".wh..wh.";
 
 /// Unpacks a compressed or plain layer; its uncompressed digest must be `diff`.
+/// `lowers` are the unpacked layers below it, the nearest first.
 pub(super) fn unpack(
     blob: File,
     layer: &Digest,
     diff: &Digest,
     dir: &Path,
+    lowers: Vec<PathBuf>,
 ) -> Result<(), ImageError> {
     let failed = |entry: &str| {
         let (layer, entry) = (layer.to_string(), entry.to_owned());
@@ -47,20 +50,12 @@ pub(super) fn unpack(
     .map_err(|errno| failed("open the snapshot")(errno.into()))?;
     let mut target = Target {
         root,
+        lowers,
         parent: None,
         directories: Vec::new(),
     };
-    {
-        let mut archive = Archive::new(&mut reader);
-        let entries = archive.entries().map_err(failed("read the archive"))?;
-        for entry in entries {
-            let mut entry = entry.map_err(failed("read the archive"))?;
-            let path = entry.path().map_err(failed("read a name"))?.into_owned();
-            target
-                .apply(&path, &mut entry)
-                .map_err(|source| failed(&path.display().to_string())(source))?;
-        }
-    }
+    member::for_each(&mut reader, |entry, content| target.apply(entry, content))
+        .map_err(|(entry, source)| failed(&entry)(source))?;
     target.finish().map_err(failed("set directory times"))?;
     let actual = reader.finish().map_err(failed("read the archive"))?;
     if actual != *diff {
@@ -74,19 +69,24 @@ pub(super) fn unpack(
 }
 
 /// Opens a gzip, zstd or plain stream by its first bytes.
-pub(super) fn decompress(file: File) -> io::Result<Box<dyn Read>> {
-    let mut magic = [0; 4];
-    let length = rustix::io::pread(&file, &mut magic, 0)?;
-    let buffered = io::BufReader::with_capacity(128 * 1024, file);
-    Ok(match magic.get(..length).unwrap_or_default() {
+pub(super) fn decompress(mut file: File) -> io::Result<Box<dyn Read>> {
+    let mut magic = Vec::new();
+    (&mut file).take(4).read_to_end(&mut magic)?;
+    let whole = io::Cursor::new(magic.clone()).chain(file);
+    let buffered = io::BufReader::with_capacity(128 * 1024, whole);
+    Ok(match magic.as_slice() {
         [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(buffered)),
-        [0x28, 0xb5, 0x2f, 0xfd] => Box::new(zstd::stream::read::Decoder::with_buffer(buffered)?),
+        // A frame, or a skippable one.
+        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
+            Box::new(zstd::stream::read::Decoder::with_buffer(buffered)?)
+        }
         _ => Box::new(buffered),
     })
 }
 
 struct Target {
     root: OwnedFd,
+    lowers: Vec<PathBuf>,
     /// The directory of the last entry, since neighbours follow each other.
     parent: Option<(PathBuf, OwnedFd)>,
     /// Times of directories are set last: filling them changes these.
@@ -94,12 +94,15 @@ struct Target {
 }
 
 impl Target {
-    fn apply<R: Read>(&mut self, path: &Path, entry: &mut Entry<'_, R>) -> io::Result<()> {
-        let Some((parent, name)) = split(path)? else {
+    fn apply(&mut self, entry: &Member, content: &mut dyn Read) -> io::Result<()> {
+        if entry.kind == EntryType::XGlobalHeader {
+            return Ok(());
+        }
+        let Some((parent, name)) = split(&entry.path)? else {
             // The root itself.
             return set_owner_and_mode(self.root.as_fd(), Path::new("."), entry);
         };
-        let kind = entry.header().entry_type();
+        let kind = entry.kind;
         let bytes = name.as_bytes();
         if bytes == OPAQUE {
             let dir = self.open_parent(&parent)?;
@@ -114,7 +117,14 @@ impl Target {
             }
             let name = OsStr::from_bytes(hidden).to_owned();
             let dir = self.open_parent(&parent)?;
-            replace(dir, &name, false)?;
+            // A whiteout hides only lower layers, not what this one has.
+            match rustix::fs::statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(stat) if FileType::from_raw_mode(stat.st_mode).is_dir() => {
+                    return mark_opaque(open_in(dir, Path::new(&name), OFlags::PATH)?.as_fd());
+                }
+                Ok(_) => return Ok(()),
+                Err(_) => {}
+            }
             let mode = Mode::empty();
             return Ok(rustix::fs::mknodat(
                 dir,
@@ -127,33 +137,25 @@ impl Target {
         match kind {
             EntryType::Directory => {
                 let dir = self.open_parent(&parent)?;
-                replace(dir, &name, true)?;
-                match rustix::fs::mkdirat(dir, &name, Mode::from_raw_mode(0o755)) {
-                    Err(Errno::EXIST) => {}
-                    other => other?,
-                }
+                let opened = make_directory(dir, &name)?;
                 set_owner_and_mode(dir, Path::new(&name), entry)?;
-                let opened = open_in(dir, Path::new(&name), OFlags::RDONLY | OFlags::DIRECTORY)?;
-                set_attributes(&opened, entry)?;
-                let mtime = entry.header().mtime().unwrap_or_default();
-                self.directories.push((parent.join(&name), mtime));
+                set_attributes(&opened, &entry.xattrs)?;
+                self.directories.push((parent.join(&name), entry.mtime));
                 Ok(())
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 let dir = self.open_parent(&parent)?;
-                write_file(dir, &name, entry)
+                write_file(dir, &name, entry, content)
             }
             EntryType::Symlink => {
-                let target = link_name(entry)?;
                 let dir = self.open_parent(&parent)?;
                 replace(dir, &name, false)?;
-                rustix::fs::symlinkat(target.as_os_str(), dir, &name)?;
+                rustix::fs::symlinkat(entry.link.as_os_str(), dir, &name)?;
                 set_owner(dir, &name, entry)?;
                 set_time(dir, &name, entry)
             }
             EntryType::Link => {
-                let target = link_name(entry)?;
-                let Some((from, from_name)) = split(Path::new(&target))? else {
+                let Some((from, from_name)) = split(&entry.link)? else {
                     return Err(io::ErrorKind::InvalidData.into());
                 };
                 let from = open_in(self.root.as_fd(), &from, OFlags::PATH | OFlags::DIRECTORY)?;
@@ -171,8 +173,7 @@ impl Target {
                 let dir = self.open_parent(&parent)?;
                 make_node(dir, &name, kind, entry)
             }
-            // Headers that only describe others.
-            _ => Ok(()),
+            _ => Err(invalid("unsupported tar entry type")),
         }
     }
 
@@ -181,7 +182,7 @@ impl Target {
         let known = self.parent.as_ref().is_some_and(|(path, _)| path == parent);
         if !known {
             let fd = match open_in(self.root.as_fd(), parent, OFlags::PATH | OFlags::DIRECTORY) {
-                Err(Errno::NOENT) => self.make_parents(parent)?,
+                Err(Errno::NOENT | Errno::NOTDIR) => self.make_parents(parent)?,
                 other => other?,
             };
             self.parent = Some((parent.to_owned(), fd));
@@ -199,15 +200,36 @@ impl Target {
             done.push(name);
             let flags = OFlags::PATH | OFlags::DIRECTORY;
             current = match open_in(self.root.as_fd(), &done, flags) {
-                Err(Errno::NOENT) => {
-                    let name = Path::new(name.as_os_str());
-                    rustix::fs::mkdirat(&current, name, Mode::from_raw_mode(0o755))?;
-                    open_in(self.root.as_fd(), &done, flags)?
+                Err(Errno::NOENT | Errno::NOTDIR) if is_vacant(&current, name.as_os_str()) => {
+                    let made = make_directory(current.as_fd(), name.as_os_str())?;
+                    self.inherit(&done, &made)?;
+                    made
                 }
                 other => other?,
             };
         }
         Ok(current)
+    }
+
+    /// Gives a directory that the archive only implies the owner, mode and attributes it has in
+    /// the layers below, since overlayfs shows those of the topmost.
+    fn inherit(&self, path: &Path, made: &OwnedFd) -> io::Result<()> {
+        rustix::fs::fchmod(made, Mode::from_raw_mode(0o755))?;
+        for lower in &self.lowers {
+            let lower = File::open(lower)?;
+            let below = match open_in(lower.as_fd(), path, OFlags::RDONLY | OFlags::DIRECTORY) {
+                Err(Errno::NOENT) => continue,
+                // Deleted, or replaced by a file.
+                Err(Errno::NOTDIR | Errno::LOOP) => break,
+                other => other?,
+            };
+            let stat = rustix::fs::fstat(&below)?;
+            let (uid, gid) = (Uid::from_raw(stat.st_uid), Gid::from_raw(stat.st_gid));
+            rustix::fs::fchown(made, Some(uid), Some(gid))?;
+            rustix::fs::fchmod(made, Mode::from_raw_mode(stat.st_mode & 0o7777))?;
+            return set_attributes(made, &attributes(&below)?);
+        }
+        Ok(())
     }
 
     fn finish(self) -> io::Result<()> {
@@ -250,6 +272,30 @@ fn open_in(root: BorrowedFd<'_>, path: &Path, flags: OFlags) -> rustix::io::Resu
     rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
+/// Whether a name is free, or holds only a whiteout.
+fn is_vacant(dir: &OwnedFd, name: &OsStr) -> bool {
+    let Ok(stat) = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else {
+        return true;
+    };
+    FileType::from_raw_mode(stat.st_mode).is_char_device() && stat.st_rdev == 0
+}
+
+/// Makes or keeps a directory. In place of a whiteout or file, it still hides the lower layers.
+fn make_directory(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {
+    let hides = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
+        .is_ok_and(|stat| !FileType::from_raw_mode(stat.st_mode).is_dir());
+    replace(dir, name, true)?;
+    match rustix::fs::mkdirat(dir, name, Mode::from_raw_mode(0o755)) {
+        Err(Errno::EXIST) => {}
+        other => other?,
+    }
+    let opened = open_in(dir, Path::new(name), OFlags::RDONLY | OFlags::DIRECTORY)?;
+    if hides {
+        mark_opaque(opened.as_fd())?;
+    }
+    Ok(opened)
+}
+
 /// Removes what is in the way of a new entry.
 fn replace(dir: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> io::Result<()> {
     let stat = match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -278,35 +324,28 @@ fn replace(dir: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> io::Resul
     Ok(rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?)
 }
 
-fn write_file<R: Read>(
+fn write_file(
     dir: BorrowedFd<'_>,
     name: &OsStr,
-    entry: &mut Entry<'_, R>,
+    entry: &Member,
+    content: &mut dyn Read,
 ) -> io::Result<()> {
     replace(dir, name, false)?;
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = rustix::fs::openat(dir, name, flags, Mode::from_raw_mode(0o600))?;
     let mut file = File::from(file);
-    io::copy(entry, &mut file)?;
+    entry.write(content, &mut file)?;
     set_owner_and_mode(dir, Path::new(name), entry)?;
     let file = OwnedFd::from(file);
-    set_attributes(&file, entry)?;
-    let mtime = entry.header().mtime().unwrap_or_default();
-    Ok(rustix::fs::futimens(&file, &times(mtime))?)
+    set_attributes(&file, &entry.xattrs)?;
+    Ok(rustix::fs::futimens(&file, &times(entry.mtime))?)
 }
 
-fn make_node<R: Read>(
-    dir: BorrowedFd<'_>,
-    name: &OsStr,
-    kind: EntryType,
-    entry: &mut Entry<'_, R>,
-) -> io::Result<()> {
-    let header = entry.header();
+fn make_node(dir: BorrowedFd<'_>, name: &OsStr, kind: EntryType, entry: &Member) -> io::Result<()> {
     let (kind, device) = match kind {
         EntryType::Fifo => (FileType::Fifo, 0),
         EntryType::Char | EntryType::Block => {
-            let major = header.device_major()?.unwrap_or_default();
-            let minor = header.device_minor()?.unwrap_or_default();
+            let (major, minor) = entry.device;
             let kind = if kind == EntryType::Char {
                 FileType::CharacterDevice
             } else {
@@ -326,25 +365,17 @@ fn make_node<R: Read>(
     set_time(dir, name, entry)
 }
 
-fn link_name<R: Read>(entry: &Entry<'_, R>) -> io::Result<OsString> {
-    let name = entry
-        .link_name()?
-        .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
-    Ok(name.into_owned().into_os_string())
-}
-
-fn id(value: io::Result<u64>) -> u32 {
+fn id(value: u64) -> u32 {
     // Larger ones cannot be expressed; the kernel's own overflow id.
-    value
+    u32::try_from(value)
         .ok()
-        .and_then(|id| u32::try_from(id).ok())
         .filter(|id| *id != u32::MAX)
         .unwrap_or(65_534)
 }
 
-fn set_owner<R: Read>(dir: BorrowedFd<'_>, name: &OsStr, entry: &Entry<'_, R>) -> io::Result<()> {
-    let uid = Uid::from_raw(id(entry.header().uid()));
-    let gid = Gid::from_raw(id(entry.header().gid()));
+fn set_owner(dir: BorrowedFd<'_>, name: &OsStr, entry: &Member) -> io::Result<()> {
+    let uid = Uid::from_raw(id(entry.uid));
+    let gid = Gid::from_raw(id(entry.gid));
     Ok(rustix::fs::chownat(
         dir,
         name,
@@ -355,13 +386,9 @@ fn set_owner<R: Read>(dir: BorrowedFd<'_>, name: &OsStr, entry: &Entry<'_, R>) -
 }
 
 /// Owner first: changing it clears the set-uid bits. `name` is not a link.
-fn set_owner_and_mode<R: Read>(
-    dir: BorrowedFd<'_>,
-    name: &Path,
-    entry: &Entry<'_, R>,
-) -> io::Result<()> {
+fn set_owner_and_mode(dir: BorrowedFd<'_>, name: &Path, entry: &Member) -> io::Result<()> {
     set_owner(dir, name.as_os_str(), entry)?;
-    let mode = Mode::from_raw_mode(entry.header().mode()? & 0o7777);
+    let mode = Mode::from_raw_mode(entry.mode & 0o7777);
     Ok(rustix::fs::chmodat(dir, name, mode, AtFlags::empty())?)
 }
 
@@ -376,8 +403,8 @@ fn times(seconds: u64) -> Timestamps {
     }
 }
 
-fn set_time<R: Read>(dir: BorrowedFd<'_>, name: &OsStr, entry: &Entry<'_, R>) -> io::Result<()> {
-    let times = times(entry.header().mtime().unwrap_or_default());
+fn set_time(dir: BorrowedFd<'_>, name: &OsStr, entry: &Member) -> io::Result<()> {
+    let times = times(entry.mtime);
     Ok(rustix::fs::utimensat(
         dir,
         name,
@@ -386,22 +413,31 @@ fn set_time<R: Read>(dir: BorrowedFd<'_>, name: &OsStr, entry: &Entry<'_, R>) ->
     )?)
 }
 
-/// Extended attributes come as PAX records (`SCHILY.xattr.NAME`).
-fn set_attributes<R: Read>(file: &OwnedFd, entry: &mut Entry<'_, R>) -> io::Result<()> {
-    let Some(extensions) = entry.pax_extensions()? else {
-        return Ok(());
+/// A file's extended attributes.
+fn attributes(file: &OwnedFd) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    // The kernel's limit for the list and for each value.
+    let mut buffer = vec![0_u8; 64 * 1024];
+    let length = match rustix::fs::flistxattr(file, buffer.as_mut_slice()) {
+        Err(Errno::OPNOTSUPP) => 0,
+        other => other?,
     };
-    for extension in extensions {
-        let extension = extension?;
-        let Some(name) = extension.key_bytes().strip_prefix(b"SCHILY.xattr.") else {
-            continue;
-        };
+    let names: Vec<u8> = buffer.iter().copied().take(length).collect();
+    let mut all = Vec::new();
+    for name in names.split(|byte| *byte == 0).filter(|it| !it.is_empty()) {
+        let length = rustix::fs::fgetxattr(file, name, buffer.as_mut_slice())?;
+        all.push((name.to_vec(), buffer.iter().copied().take(length).collect()));
+    }
+    Ok(all)
+}
+
+fn set_attributes(file: &OwnedFd, attributes: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
+    for (name, value) in attributes {
         // Overlayfs' own attributes are ours to set, not the layer's.
         if name.starts_with(b"trusted.overlay.") || name.starts_with(b"user.overlay.") {
             continue;
         }
         let flags = rustix::fs::XattrFlags::empty();
-        match rustix::fs::fsetxattr(file, name, extension.value_bytes(), flags) {
+        match rustix::fs::fsetxattr(file, name.as_slice(), value, flags) {
             // Not every file system has every kind.
             Err(Errno::OPNOTSUPP | Errno::PERM) => {}
             other => other?,
@@ -458,7 +494,13 @@ mod tests {
         let mut blob = tempfile::tempfile().unwrap();
         blob.write_all(bytes).unwrap();
         io::Seek::rewind(&mut blob).unwrap();
-        unpack(blob, &Digest::of(bytes), &Digest::of(plain), dir)
+        unpack(
+            blob,
+            &Digest::of(bytes),
+            &Digest::of(plain),
+            dir,
+            Vec::new(),
+        )
     }
 
     #[expect(clippy::print_stdout, reason = "says why a test did nothing")]

@@ -221,6 +221,7 @@ impl Disk {
         blob: &Digest,
         diff: &Digest,
         chain: &Digest,
+        parents: &[Digest],
     ) -> Result<(), ImageError> {
         if self.snapshot_path(chain).is_some() {
             return Ok(());
@@ -229,7 +230,8 @@ impl Disk {
         make_dir(&temporary, 0o755)?;
         let path = self.blob_path(blob);
         let file = File::open(&path).map_err(failed("open", &path))?;
-        layer::unpack(file, blob, diff, &temporary)?;
+        let lowers = parents.iter().rev().filter_map(|it| self.snapshot_path(it));
+        layer::unpack(file, blob, diff, &temporary, lowers.collect())?;
         let mut index = self.index.lock();
         index.next_snapshot += 1;
         let number = index.next_snapshot;
