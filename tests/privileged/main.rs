@@ -26,6 +26,7 @@ mod datastore;
 mod drain;
 mod etcdctl;
 mod host;
+mod images;
 mod journey;
 mod kube_apiserver;
 mod life_cycle;
