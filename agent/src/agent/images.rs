@@ -28,15 +28,17 @@ impl Agent {
     }
 }
 
-/// The images from which a pod may still start a container.
+/// The images from which a pod may still start a container. A tag may have moved since the pod
+/// resolved it, so the IDs in its status count too.
 fn references(pod: &Pod) -> Vec<String> {
-    let phase = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
+    let status = pod.status.clone().unwrap_or_default();
+    if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        return Vec::new();
+    }
+    let resolved = [status.init_container_statuses, status.container_statuses];
+    let resolved = resolved.into_iter().flatten().flatten();
     pod.spec
         .iter()
-        .filter(|_| !matches!(phase, Some("Succeeded" | "Failed")))
         .flat_map(|spec| {
             spec.init_containers
                 .iter()
@@ -44,5 +46,6 @@ fn references(pod: &Pod) -> Vec<String> {
                 .chain(&spec.containers)
         })
         .filter_map(|container| container.image.clone())
+        .chain(resolved.map(|container| container.image_id))
         .collect()
 }
