@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use pintle_api::auth::UserInfo;
 use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, RequestAuthenticator, TokenIssuer, TokenSpec,
-    VerifyToken,
+    USER_ANONYMOUS, VerifyToken,
 };
 use pintle_api::storage::key;
 use pintle_api::storage::persist::store_failed;
@@ -26,6 +26,7 @@ use pintle_kube_types::time::parse_time;
 use serde_json::Value;
 
 use crate::clock;
+use crate::connections::Connection;
 use crate::join::certificate_node;
 use crate::node_keys;
 use crate::service_account::{
@@ -181,6 +182,12 @@ impl Authenticate for BoundAuthenticator {
         peer: Option<&PeerCertificate>,
     ) -> Result<UserInfo, Status> {
         let user = self.inner.authenticate(parts, peer)?;
+        if user.name != USER_ANONYMOUS
+            && let Some(connection) = parts.extensions.get::<Connection>()
+        {
+            let admitted = connection.authenticate();
+            admitted.map_err(|error| Status::too_many_requests(error.to_string(), 1))?;
+        }
         let of_node = peer.filter(|_| user.node_name().is_some());
         if of_node.map_or(Ok(true), |peer| self.verifier.is_of_its_node(peer))? {
             return Ok(user);

@@ -17,6 +17,7 @@
 mod api_servers;
 mod clock;
 pub mod config;
+pub mod connections;
 pub mod datastore;
 pub mod etcd;
 mod files;

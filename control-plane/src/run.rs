@@ -34,6 +34,7 @@ use tonic::service::Routes;
 
 use crate::api_servers::{Announced, Publishing, TooFarApart};
 use crate::config::{ConfigError, ControlPlaneConfig, Joins};
+use crate::connections::Connections;
 use crate::datastore::{self, DatastoreError, Shared};
 use crate::etcd::{self, Etcd, EtcdListen};
 use crate::group::Group;
@@ -302,6 +303,7 @@ impl ControlPlane {
         let services = Services {
             rest: inner.api.router(),
             grpc: self.grpc(&shutdown, &tasks),
+            connections: Connections::default(),
         };
         let (api, stop) = (inner.api.clone(), shutdown.clone());
         tasks.spawn(async move { api.run(stop).await });
@@ -327,7 +329,7 @@ impl ControlPlane {
             shutdown.clone(),
         ));
         self.spawn_leader_work(&shutdown, &tasks);
-        self.spawn_etcd(&tls, &shutdown, &tasks);
+        self.spawn_etcd(&tls, services.connections.clone(), &shutdown, &tasks);
         inner.ready.send_replace(true);
         tracing::info!(address = %inner.address, "the API is served");
         server::serve(listeners, tls, services, shutdown).await;
@@ -503,6 +505,7 @@ impl ControlPlane {
     fn spawn_etcd(
         &self,
         tls: &Arc<rustls::ServerConfig>,
+        clients: Connections,
         shutdown: &CancellationToken,
         tasks: &TaskTracker,
     ) {
@@ -521,7 +524,13 @@ impl ControlPlane {
         );
         let tls = (!listen.plain).then(|| Arc::clone(tls));
         tracing::info!(address = %listen, "the etcd API is served");
-        tasks.spawn(etcd::listen::serve(listener, tls, etcd, shutdown.clone()));
+        tasks.spawn(etcd::listen::serve(
+            listener,
+            tls,
+            etcd,
+            clients,
+            shutdown.clone(),
+        ));
     }
 
     /// Controllers, scheduler and the `kubernetes` Service, while this member leads.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use http::Request;
 use http::header::CONTENT_TYPE;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -20,11 +21,14 @@ use hyper_util::service::TowerToHyperService;
 use pintle_api::auth::authenticate::PeerCertificate;
 use pintle_api::auth::impersonate;
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
+
+use crate::connections::{Connection, Connections};
 
 /// A client that does not finish its handshake in this time is cut off.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +70,8 @@ pub struct Services {
     pub rest: Router,
     /// Join, NodeSession.
     pub grpc: Router,
+    /// Limits the clients of both.
+    pub connections: Connections,
 }
 
 /// Serves every listener until `shutdown`, then lets requests finish for a moment.
@@ -106,34 +112,23 @@ async fn accept(
     shutdown: CancellationToken,
 ) {
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = shutdown.cancelled() => return,
+        let accepted = shutdown.run_until_cancelled(services.connections.accept(&listener));
+        let Some((stream, _peer, client)) = accepted.await else {
+            return;
         };
-        match accepted {
-            Ok((stream, _)) => {
-                let connection =
-                    connection(stream, acceptor.clone(), services.clone(), shutdown.clone());
-                connections.spawn(connection);
-            }
-            Err(error) => {
-                // Out of file descriptors or memory: give connections time to end.
-                tracing::warn!(%error, "accept a connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
+        let (acceptor, services) = (acceptor.clone(), services.clone());
+        let serving = connection(stream, client.clone(), acceptor, services, shutdown.clone());
+        connections.spawn(client.supervise(Box::pin(serving)));
     }
 }
 
 async fn connection(
-    stream: TcpStream,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    client: Connection,
     acceptor: TlsAcceptor,
     services: Services,
     shutdown: CancellationToken,
 ) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "set TCP_NODELAY");
-    }
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
@@ -151,18 +146,35 @@ async fn connection(
             der: Bytes::copy_from_slice(leaf),
         });
 
+    // Over the limit, its requests are refused: gRPC here, REST by the authenticator.
+    if certificate.is_some()
+        && let Err(error) = client.authenticate()
+    {
+        tracing::debug!(%error, "connection");
+    }
+    let expired = client.clone();
     let service = tower::service_fn(move |mut request: Request<hyper::body::Incoming>| {
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        let router = if !is_grpc(&request) {
-            services.rest.clone()
-        } else if impersonate::is_requested(request.headers()) {
-            refuse_impersonation()
+        let (router, request) = if is_grpc(&request) {
+            let router = if impersonate::is_requested(request.headers()) {
+                // The gRPC services identify a caller by its own key or token.
+                let message = "impersonation is not supported on gRPC routes";
+                refuse(tonic::Status::permission_denied(message))
+            } else if let Some(Err(error)) = certificate.as_ref().map(|_| client.authenticate()) {
+                refuse(error.into())
+            } else {
+                services.grpc.clone()
+            };
+            (router, client.limit_grpc(request).map(Body::new))
         } else {
-            services.grpc.clone()
+            request.extensions_mut().insert(client.clone());
+            (services.rest.clone(), request.map(Body::new))
         };
-        router.oneshot(request.map(Body::new))
+        let in_flight = client.request();
+        let response = router.oneshot(request);
+        response.map_ok(|response| in_flight.until_sent(response))
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
@@ -184,7 +196,7 @@ async fn connection(
     let mut connection = std::pin::pin!(connection);
     let served = tokio::select! {
         served = connection.as_mut() => served,
-        () = shutdown.cancelled() => {
+        _ = shutdown.run_until_cancelled(expired.expired()) => {
             connection.as_mut().graceful_shutdown();
             connection.as_mut().await
         }
@@ -194,12 +206,9 @@ async fn connection(
     }
 }
 
-/// The gRPC services identify a caller by its own key or token, which cannot be impersonated.
-fn refuse_impersonation() -> Router {
-    Router::new().fallback(|| async {
-        tonic::Status::permission_denied("impersonation is not supported on gRPC routes")
-            .into_http::<Body>()
-    })
+/// Answers every gRPC call with `status`.
+fn refuse(status: tonic::Status) -> Router {
+    Router::new().fallback(|| std::future::ready(status.into_http::<Body>()))
 }
 
 fn is_grpc<B>(request: &Request<B>) -> bool {
@@ -217,6 +226,7 @@ mod tests {
     use hyper::client::conn::http2;
     use rustls_pki_types::pem::PemObject as _;
     use rustls_pki_types::{CertificateDer, ServerName};
+    use tokio::net::TcpStream;
     use tokio_rustls::TlsConnector;
 
     use super::*;
@@ -236,6 +246,7 @@ mod tests {
         let services = Services {
             rest,
             grpc: Router::new(),
+            connections: Connections::default(),
         };
         let tls = Arc::new(pki.server_tls().unwrap());
         tokio::spawn(serve(vec![listener], tls, services, stop.clone()));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::Router;
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use http::Request;
 use http::header::CONTENT_TYPE;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -18,7 +18,7 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use pintle_api::auth::authenticate::{PeerCertificate, certificate_user};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -28,6 +28,7 @@ use tower::ServiceExt as _;
 
 use super::Etcd;
 use super::calls::Calls;
+use crate::connections::{Connection, Connections};
 use crate::pki::ADMIN_GROUP;
 
 /// A client that does not finish its handshake in this time is cut off.
@@ -53,6 +54,7 @@ pub(crate) async fn serve(
     listener: TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
     etcd: Etcd,
+    clients: Connections,
     shutdown: CancellationToken,
 ) {
     let services = Services {
@@ -61,22 +63,13 @@ pub(crate) async fn serve(
         tls: tls.map(TlsAcceptor::from),
     };
     let connections = TaskTracker::new();
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = shutdown.cancelled() => break,
-        };
-        match accepted {
-            Ok((stream, peer)) => {
-                let connection = connection(stream, peer, services.clone(), shutdown.clone());
-                connections.spawn(connection);
-            }
-            Err(error) => {
-                // Out of file descriptors or memory: give connections time to end.
-                tracing::warn!(%error, "accept a client of the etcd API");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
+    while let Some((stream, peer, client)) = shutdown
+        .run_until_cancelled(clients.accept(&listener))
+        .await
+    {
+        let (services, shutdown) = (services.clone(), shutdown.clone());
+        let serving = connection(stream, peer, client.clone(), services, shutdown);
+        connections.spawn(client.supervise(Box::pin(serving)));
     }
     connections.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait())
@@ -88,16 +81,14 @@ pub(crate) async fn serve(
 }
 
 async fn connection(
-    stream: TcpStream,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: SocketAddr,
+    client: Connection,
     services: Services,
     shutdown: CancellationToken,
 ) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "set TCP_NODELAY");
-    }
     let Some(acceptor) = services.tls.clone() else {
-        return answer(stream, services, None, shutdown).await;
+        return answer(stream, client, services, None, shutdown).await;
     };
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
@@ -119,7 +110,7 @@ async fn connection(
     if let Some(refusal) = &refusal {
         tracing::info!(%peer, reason = refusal.message(), "a client of the etcd API is refused");
     }
-    answer(stream, services, refusal, shutdown).await;
+    answer(stream, client, services, refusal, shutdown).await;
 }
 
 /// Why the owner of a certificate may not call anything.
@@ -144,22 +135,27 @@ fn refusal(certificate: Option<&PeerCertificate>) -> Option<Status> {
 
 async fn answer<S>(
     stream: S,
+    client: Connection,
     services: Services,
     refusal: Option<Status>,
     shutdown: CancellationToken,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    let refusal = refusal.or_else(|| client.authenticate().err().map(Status::from));
+    let expired = client.clone();
     let service = tower::service_fn(move |request: Request<hyper::body::Incoming>| {
-        if !is_grpc(&request) {
+        let answer = if !is_grpc(&request) {
             // Probes need no certificate: they learn nothing but that the store is well.
             let answer = services.http.clone().oneshot(request);
-            return async move { Ok(answer.await?.map(Body::new)) }.boxed();
-        }
-        match &refusal {
-            None => services.etcd.grpc(request),
-            Some(refusal) => std::future::ready(Ok(refusal.clone().into_http())).boxed(),
-        }
+            answer.map_ok(|answer| answer.map(Body::new)).boxed()
+        } else if let Some(refusal) = &refusal {
+            std::future::ready(Ok(refusal.clone().into_http())).boxed()
+        } else {
+            services.etcd.grpc(client.limit_grpc(request))
+        };
+        let in_flight = client.request();
+        answer.map_ok(|answer| in_flight.until_sent(answer))
     });
     let calls = Calls::default();
     let mut builder = auto::Builder::new(calls.clone());
@@ -181,7 +177,7 @@ async fn answer<S>(
     let mut serving = calls.beside(connection);
     let served = tokio::select! {
         served = &mut serving => served,
-        () = shutdown.cancelled() => {
+        _ = shutdown.run_until_cancelled(expired.expired()) => {
             serving.connection.as_mut().graceful_shutdown();
             serving.await
         }

@@ -55,7 +55,14 @@ impl Server {
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let etcd = Etcd::new(store.clone(), "n1", url.clone(), tasks, stop.clone());
-        tokio::spawn(listen::serve(listener, None, etcd.clone(), stop.clone()));
+        let clients = crate::connections::Connections::default();
+        tokio::spawn(listen::serve(
+            listener,
+            None,
+            etcd.clone(),
+            clients,
+            stop.clone(),
+        ));
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
         Self {
             _dir: dir,

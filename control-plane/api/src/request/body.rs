@@ -1,5 +1,7 @@
 //! Bodies: their size, their encoding, and what they decode to.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -17,8 +19,19 @@ pub const MAX_BYTES: usize = 3 * 1024 * 1024;
 /// to read why it was refused.
 const DISCARDED_BYTES: usize = 32 * 1024 * 1024;
 
-/// Reads a whole body, or 413.
-pub async fn read(mut body: Body) -> Result<Bytes, Status> {
+/// Time for a whole body to arrive (`--request-timeout` of Kubernetes).
+pub const TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Reads a whole body, or 413, or 504.
+pub async fn read(body: Body) -> Result<Bytes, Status> {
+    let read = tokio::time::timeout(TIMEOUT, read_frames(body)).await;
+    read.unwrap_or_else(|_elapsed| {
+        let message = "request did not complete within the allotted timeout";
+        Err(Status::timeout(message, 0))
+    })
+}
+
+async fn read_frames(mut body: Body) -> Result<Bytes, Status> {
     let mut whole = BytesMut::new();
     let mut length = 0;
     while let Some(frame) = body.frame().await {

@@ -44,7 +44,8 @@ impl Secured {
         let url = format!("https://{address}");
         let etcd = Etcd::new(store, "n1", url, TaskTracker::new(), stop.clone());
         let tls = Some(Arc::new(pki.server_tls().unwrap()));
-        tokio::spawn(listen::serve(listener, tls, etcd, stop.clone()));
+        let clients = crate::connections::Connections::default();
+        tokio::spawn(listen::serve(listener, tls, etcd, clients, stop.clone()));
         Self {
             _dir: dir,
             pki,

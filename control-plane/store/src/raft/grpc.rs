@@ -13,7 +13,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -35,8 +35,10 @@ use rustls::CertificateError;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName};
+use tokio::io::AsyncBufReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -55,6 +57,9 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 const PING: Duration = Duration::from_secs(1);
 /// Connections finish their calls within this after a stop.
 const DRAIN_LIMIT: Duration = Duration::from_millis(500);
+/// A handshake is aborted once this many later connections were accepted, so that a flood can
+/// neither take all file descriptors nor keep members out.
+const HANDSHAKES: usize = 64;
 
 fn member_name() -> ServerName<'static> {
     // A constant that is a DNS name; an address would be refused by every certificate.
@@ -235,6 +240,7 @@ pub async fn serve_peers(
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(tls));
     let connections = TaskTracker::new();
+    let mut handshakes = VecDeque::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -242,8 +248,11 @@ pub async fn serve_peers(
         };
         match accepted {
             Ok((stream, address)) => {
-                let serving =
-                    serve_connection(stream, acceptor.clone(), service.clone(), shutdown.clone());
+                let evicted = CancellationToken::new();
+                handshakes.push_front(evicted.clone().drop_guard());
+                handshakes.truncate(HANDSHAKES);
+                let handshake = handshake(stream, acceptor.clone(), evicted);
+                let serving = serve_connection(handshake, service.clone(), shutdown.clone());
                 connections.spawn(async move {
                     if let Err(error) = serving.await {
                         tracing::debug!(%error, %address, "connection of a member");
@@ -263,18 +272,32 @@ pub async fn serve_peers(
     }
 }
 
-async fn serve_connection(
+/// Verifies a member and waits for its first bytes, from which on HTTP/2 pings watch it.
+async fn handshake(
     stream: TcpStream,
     acceptor: TlsAcceptor,
+    evicted: CancellationToken,
+) -> io::Result<TlsStream<TcpStream>> {
+    stream.set_nodelay(true)?;
+    let verified = Box::pin(async {
+        let mut stream = acceptor.accept(stream).await?;
+        let certificates = stream.get_ref().1.peer_certificates();
+        verify_member(certificates.and_then(|chain| chain.first()))?;
+        stream.fill_buf().await?;
+        Ok(stream)
+    });
+    match timeout(CONNECT_LIMIT * 5, evicted.run_until_cancelled(verified)).await {
+        Ok(Some(stream)) => stream,
+        Ok(None) | Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+async fn serve_connection(
+    handshake: impl Future<Output = io::Result<TlsStream<TcpStream>>>,
     service: PeerService,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let stream = timeout(CONNECT_LIMIT * 5, acceptor.accept(stream))
-        .await
-        .map_err(|_elapsed| io::ErrorKind::TimedOut)??;
-    let certificates = stream.get_ref().1.peer_certificates();
-    verify_member(certificates.and_then(|chain| chain.first()))?;
+    let stream = handshake.await?;
     let service = RaftServer::new(service)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);

@@ -145,6 +145,22 @@ async fn put(store: &Store, key: &str, value: &str) {
         .expect("no member leads");
 }
 
+#[tokio::test]
+async fn silent_connections_neither_pile_up_nor_keep_a_member_out() {
+    let authority = Authority::new();
+    let member = Running::start(&authority, 1, None).await;
+    let connect = || std::net::TcpStream::connect(member.address).unwrap();
+    let silent: Vec<_> = (0..HANDSHAKES + 10).map(|_| connect()).collect();
+    let transport = GrpcTransport::new(authority.client(MEMBER_NAME));
+    let address = member.address.to_string();
+    Connection::make(&transport.tls, &address).await.unwrap();
+    for (index, stream) in silent.iter().enumerate().take(11) {
+        stream.set_nonblocking(true).unwrap();
+        assert_eq!(stream.peek(&mut [0]).ok(), Some(0), "{index} is open");
+    }
+    member.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_over_tls_fail_over() {
     let authority = Authority::new();
