@@ -4,6 +4,7 @@
 //! room, on the state it watches.
 
 mod balancers;
+mod certificate;
 mod images;
 mod network;
 mod observe;
@@ -312,7 +313,11 @@ impl Agent {
             inner.runtime.clone(),
             inner.table.clone(),
             inner.session.clone(),
-            Metrics::new(&inner.config.bpffs_dir, inner.state.clone()),
+            Metrics::new(
+                &inner.config.bpffs_dir,
+                inner.state.clone(),
+                inner.identity(),
+            ),
             clock.clone(),
         );
         supervisor.spawn(
@@ -436,6 +441,7 @@ impl Agent {
     pub fn status(&self) -> Vec<Check> {
         let inner = &self.inner;
         let mut checks = vec![self.session_check()];
+        checks.extend(self.certificate_check());
         let report = inner.health.now();
         for room in crate::node::health::ROOMS {
             let component = if room == "data path" {

@@ -15,6 +15,7 @@
 //! ```
 
 mod api_servers;
+mod certificates;
 mod clock;
 pub mod config;
 pub mod connections;

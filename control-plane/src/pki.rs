@@ -37,7 +37,7 @@ use crate::files;
 const DAY: Duration = Duration::from_hours(24);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3650);
 const LEAF_VALIDITY: Duration = DAY.saturating_mul(365);
-/// A certificate with less than this to live is made anew at start and at the daily check.
+/// A certificate with less than this to live is made anew at start and at the hourly check.
 const RENEW_BEFORE: Duration = DAY.saturating_mul(30);
 /// Certificates start in the past so that a node whose clock is a little behind accepts them;
 /// short-lived ones only by a tenth of their life.
@@ -185,7 +185,7 @@ pub struct Pki {
     issuer: Issuer<'static, KeyPair>,
     names: ServingNames,
     serving: Arc<ServingCertificate>,
-    admin: Identity,
+    admin: RwLock<Identity>,
     service_account_key: KeyPair,
 }
 
@@ -223,18 +223,7 @@ impl Pki {
             .ok()
             .ok_or(damaged(&ca_path, "the certificate is no CA"))?;
 
-        let admin_path = directory.join("admin.pem");
-        let admin = match read(&admin_path)? {
-            Some(admin) if usable(&der(&admin_path, &admin.certificate_pem)?, &ca_der, now) => {
-                admin
-            }
-            _ => {
-                let params = client_params(ADMIN_USER, &[ADMIN_GROUP], LEAF_VALIDITY, now);
-                let admin = issue(&issuer, &params)?;
-                write(&admin_path, &admin)?;
-                admin
-            }
-        };
+        let admin = RwLock::new(open_admin(directory, &issuer, &ca_der, now)?);
 
         let serving_path = directory.join("serving.pem");
         let serving = match read(&serving_path)? {
@@ -290,8 +279,33 @@ impl Pki {
     }
 
     /// The administrator's client identity.
-    pub fn admin(&self) -> &Identity {
-        &self.admin
+    pub fn admin(&self) -> Identity {
+        self.admin.read().clone()
+    }
+
+    /// Renews the administrator's certificate when it is near its end; true if it changed.
+    pub(crate) fn renew_admin(&self, now: SystemTime) -> Result<bool, PkiError> {
+        let ca_der = der(&self.directory.join("ca.pem"), &self.ca_pem)?;
+        let admin = open_admin(&self.directory, &self.issuer, &ca_der, now)?;
+        let mut current = self.admin.write();
+        let is_new = admin.certificate_pem != current.certificate_pem;
+        *current = admin;
+        Ok(is_new)
+    }
+
+    /// `notAfter` of the CA, in Unix seconds.
+    pub(crate) fn ca_expiry(&self) -> i64 {
+        pem_expiry(&self.ca_pem)
+    }
+
+    /// The same of the administrator's certificate.
+    pub(crate) fn admin_expiry(&self) -> i64 {
+        pem_expiry(&self.admin.read().certificate_pem)
+    }
+
+    /// The same of the serving certificate.
+    pub(crate) fn serving_expiry(&self) -> i64 {
+        expiry(self.serving.current.read().cert.first())
     }
 
     /// Key that signs service-account tokens.
@@ -396,6 +410,35 @@ impl ResolvesServerCert for ServingCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.current.read()))
     }
+}
+
+/// The stored identity of the administrator, or a new one if that is missing or near its end.
+fn open_admin(
+    directory: &Path,
+    issuer: &Issuer<'static, KeyPair>,
+    ca: &CertificateDer<'_>,
+    now: SystemTime,
+) -> Result<Identity, PkiError> {
+    let path = directory.join("admin.pem");
+    if let Some(admin) = read(&path)?
+        && usable(&der(&path, &admin.certificate_pem)?, ca, now)
+    {
+        return Ok(admin);
+    }
+    let params = client_params(ADMIN_USER, &[ADMIN_GROUP], LEAF_VALIDITY, now);
+    let admin = issue(issuer, &params)?;
+    write(&path, &admin)?;
+    Ok(admin)
+}
+
+/// `notAfter` in Unix seconds; a certificate that cannot be read counts as expired.
+fn expiry(certificate: Option<&CertificateDer<'_>>) -> i64 {
+    let parsed = certificate.and_then(|der| X509Certificate::from_der(der).ok());
+    parsed.map_or(0, |(_, parsed)| parsed.validity().not_after.timestamp())
+}
+
+fn pem_expiry(pem: &str) -> i64 {
+    expiry(CertificateDer::from_pem_slice(pem.as_bytes()).ok().as_ref())
 }
 
 fn generate(subject: &str) -> Result<KeyPair, PkiError> {

@@ -33,6 +33,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use crate::api_servers::{Announced, Publishing, TooFarApart};
+use crate::certificates::Certificates;
 use crate::config::{ConfigError, ControlPlaneConfig, Joins};
 use crate::connections::Connections;
 use crate::datastore::{self, DatastoreError, Shared};
@@ -46,7 +47,7 @@ use crate::leader::{Candidate, while_leading};
 use crate::node_keys::NodeKeys;
 use crate::peers::PeerError;
 use crate::pki::member::MemberTls;
-use crate::pki::{ADMIN_USER, Pki, PkiError, ServingNames};
+use crate::pki::{Pki, PkiError, ServingNames};
 use crate::server::{self, Services};
 use crate::service_account::{ServiceAccountTokens, TokenError};
 use crate::session::{
@@ -60,8 +61,6 @@ use crate::{api_servers, clock, files, kubeconfig};
 
 /// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.0+pintle";
-/// How often the serving certificate is looked at.
-const RENEWAL_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Why a control plane cannot be built; each says which option to change.
 #[derive(Debug, thiserror::Error)]
@@ -152,6 +151,7 @@ struct Inner {
     pki: Arc<Pki>,
     /// What this server shows to the others, and asks them for.
     member_tls: MemberTls,
+    certificates: Certificates,
     join_tokens: Arc<JoinTokens>,
     node_keys: NodeKeys,
     /// HOST:PORT of every API server, this one first.
@@ -249,13 +249,15 @@ impl ControlPlane {
             claimed.await.map_err(DatastoreError::Name)?;
         }
 
-        let text = kubeconfig::render(
-            &config.local_endpoint(address.port()).to_string(),
-            pki.ca_pem(),
-            ADMIN_USER,
-            pki.admin(),
-        );
-        kubeconfig::write(&config.kubeconfig, &text).map_err(|source| BuildError::Path {
+        let pki = Arc::new(pki);
+        let certificates = Certificates {
+            pki: Arc::clone(&pki),
+            member: Arc::clone(&member_tls.certificate),
+            kubeconfig: config.kubeconfig.clone(),
+            server: config.local_endpoint(address.port()).to_string(),
+        };
+        let written = certificates.write_kubeconfig();
+        written.map_err(|source| BuildError::Path {
             option: "--kubeconfig",
             path: config.kubeconfig.clone(),
             source,
@@ -278,8 +280,9 @@ impl ControlPlane {
                 store,
                 state,
                 api,
-                pki: Arc::new(pki),
+                pki,
                 member_tls,
+                certificates,
                 join_tokens: Arc::new(join_tokens),
                 node_keys,
                 servers: watch::Sender::new(servers),
@@ -483,6 +486,7 @@ impl ControlPlane {
             "agents reconnect automatically; check their logs for connection errors",
         );
         let mut checks = vec![api, store, sessions];
+        checks.push(self.inner.certificates.status(clock::now()));
         if let Some(etcd) = self.inner.etcd {
             checks.push(check(
                 "control plane",
@@ -781,29 +785,8 @@ fn check_paths(config: &ControlPlaneConfig) -> Result<(), BuildError> {
 }
 
 async fn renew_certificates(control_plane: ControlPlane, shutdown: CancellationToken) {
-    let (pki, tls) = (&control_plane.inner.pki, &control_plane.inner.member_tls);
-    while shutdown
-        .run_until_cancelled(tokio::time::sleep(RENEWAL_INTERVAL))
-        .await
-        .is_some()
-    {
-        if let Err(error) = pki.renew_member(&tls.certificate, clock::now()) {
-            tracing::error!(
-                error = &error as &dyn std::error::Error,
-                "renew the certificate for other servers"
-            );
-        }
-        match pki.renew_serving(clock::now()) {
-            Ok(true) => tracing::info!("the API's serving certificate was renewed"),
-            Ok(false) => {}
-            Err(error) => {
-                tracing::error!(
-                    error = &error as &dyn std::error::Error,
-                    "renew certificate"
-                );
-            }
-        }
-    }
+    let inner = &control_plane.inner;
+    inner.certificates.run(&inner.api, &shutdown).await;
 }
 
 pub(crate) fn version(commit: Option<&str>) -> VersionInfo {

@@ -19,6 +19,7 @@ use prometheus_client::registry::Registry;
 use super::maps::{LiveMaps, MapsError};
 use super::names::{Names, PortOwner, protocol_name};
 use crate::session::ClusterState;
+use crate::session::identity::IdentityStore;
 
 /// Why there is no page.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +40,7 @@ pub enum MetricsError {
 pub struct Metrics {
     bpffs_dir: PathBuf,
     state: ClusterState,
+    identity: IdentityStore,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -69,10 +71,11 @@ type Counters<L> = Family<L, Counter<u64, AtomicU64>>;
 
 impl Metrics {
     /// Of the maps below an instance's directory on bpffs, in the names of `state`.
-    pub fn new(bpffs_dir: &Path, state: ClusterState) -> Self {
+    pub fn new(bpffs_dir: &Path, state: ClusterState, identity: IdentityStore) -> Self {
         Self {
             bpffs_dir: bpffs_dir.to_owned(),
             state,
+            identity,
         }
     }
 
@@ -86,7 +89,18 @@ impl Metrics {
     fn gather(&self) -> Result<String, MetricsError> {
         let maps = LiveMaps::open(&self.bpffs_dir)?;
         let names = Names::of(&self.state);
-        let mut registry = Registry::with_prefix("pintle_net");
+        let mut root = Registry::with_prefix("pintle");
+        if let Ok(Some((_, validity))) = self.identity.load() {
+            let expiry = Family::<_, Gauge>::default();
+            let until = validity.until.as_second();
+            expiry.get_or_create(&[("certificate", "node")]).set(until);
+            root.register(
+                "certificate_expiration_timestamp_seconds",
+                "When this node's certificate expires",
+                expiry,
+            );
+        }
+        let registry = root.sub_registry_with_prefix("net");
         let dropped = Counters::<ReasonLabels>::default();
         for (reason, count) in maps.reasons()? {
             let labels = ReasonLabels {
@@ -99,8 +113,8 @@ impl Metrics {
             "Packets and connections that did not get through, by reason",
             dropped,
         );
-        pods(&maps, &names, &mut registry)?;
-        services(&maps, &names, &mut registry)?;
+        pods(&maps, &names, registry)?;
+        services(&maps, &names, registry)?;
         let (entries, capacity) = (
             Family::<MapLabels, Gauge>::default(),
             Family::<MapLabels, Gauge>::default(),
@@ -114,7 +128,7 @@ impl Metrics {
         registry.register("map_entries", "Entries of the BPF maps", entries);
         registry.register("map_capacity", "Entries they have room for", capacity);
         let mut page = String::new();
-        encode(&mut page, &registry)?;
+        encode(&mut page, &root)?;
         Ok(page)
     }
 }

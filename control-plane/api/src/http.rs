@@ -38,7 +38,7 @@ mod watch;
 /// The pipeline with the state that only HTTP requests have.
 pub(crate) struct Frontend {
     core: Arc<Core>,
-    metrics: metrics::Metrics,
+    pub(crate) metrics: metrics::Metrics,
     limits: limits::Limits,
 }
 

@@ -134,6 +134,12 @@ impl ApiServer {
         )
     }
 
+    /// Publishes in `/metrics` when a certificate of this server expires.
+    pub fn set_certificate_expiry(&self, name: &'static str, unix_seconds: i64) {
+        let metrics = &self.frontend.metrics;
+        metrics.set_certificate_expiry(name, unix_seconds);
+    }
+
     /// The served resources, which may be changed at run time.
     pub fn registry(&self) -> &SharedRegistry {
         &self.core.registry

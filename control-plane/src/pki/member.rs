@@ -5,7 +5,7 @@
 //! only members have, so that no node's or user's certificate passes for it.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use parking_lot::RwLock;
 use pintle_store::MEMBER_NAME;
@@ -15,13 +15,20 @@ use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 
-use super::{LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, der, issue};
+use super::{LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, der, expiry, issue};
+use crate::clock::unix_seconds;
 
 /// The certificate in use by both sides; replaced in place.
 #[derive(Debug)]
 pub(crate) struct MemberCertificate {
     current: RwLock<Arc<CertifiedKey>>,
-    ends: RwLock<SystemTime>,
+}
+
+impl MemberCertificate {
+    /// `notAfter` in Unix seconds.
+    pub(crate) fn expiry(&self) -> i64 {
+        expiry(self.current.read().cert.first())
+    }
 }
 
 impl ResolvesServerCert for MemberCertificate {
@@ -64,7 +71,6 @@ impl Pki {
         let roots = Arc::new(roots);
         let certificate = Arc::new(MemberCertificate {
             current: RwLock::new(self.issue_member(now)?),
-            ends: RwLock::new(now + LEAF_VALIDITY),
         });
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
@@ -87,22 +93,17 @@ impl Pki {
         })
     }
 
-    /// Makes the certificate anew in its last quarter.
+    /// Makes the certificate anew in its last quarter; true if it did.
     pub(crate) fn renew_member(
         &self,
         certificate: &MemberCertificate,
         now: SystemTime,
-    ) -> Result<(), PkiError> {
-        let left = certificate
-            .ends
-            .read()
-            .duration_since(now)
-            .unwrap_or(Duration::ZERO);
-        if left < LEAF_VALIDITY / 4 {
+    ) -> Result<bool, PkiError> {
+        let is_due = certificate.expiry() < unix_seconds(now + LEAF_VALIDITY / 4).cast_signed();
+        if is_due {
             *certificate.current.write() = self.issue_member(now)?;
-            *certificate.ends.write() = now + LEAF_VALIDITY;
         }
-        Ok(())
+        Ok(is_due)
     }
 
     fn issue_member(&self, now: SystemTime) -> Result<Arc<CertifiedKey>, PkiError> {
@@ -126,6 +127,8 @@ impl Pki {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::pki::{ServingNames, usable};
 

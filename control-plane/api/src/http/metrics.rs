@@ -67,6 +67,7 @@ pub(crate) struct Metrics {
     watches: Gauge,
     store_revision: Gauge,
     hub_revision: Gauge,
+    certificates: Family<[(&'static str, &'static str); 1], Gauge>,
     disk: Arc<Mutex<Option<Disk>>>,
 }
 
@@ -157,6 +158,12 @@ impl Default for Metrics {
             "Newest revision the watch hub has seen",
             hub_revision.clone(),
         );
+        let certificates = Family::default();
+        registry.register(
+            "pintle_certificate_expiration_timestamp_seconds",
+            "When this server's certificates expire",
+            certificates.clone(),
+        );
         let disk = Arc::<Mutex<Option<Disk>>>::default();
         registry.register_collector(Box::new(DiskCollector(Arc::clone(&disk))));
         Self {
@@ -166,6 +173,7 @@ impl Default for Metrics {
             watches,
             store_revision,
             hub_revision,
+            certificates,
             disk,
         }
     }
@@ -191,6 +199,11 @@ impl Metrics {
         self.durations
             .get_or_create(&labels)
             .observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn set_certificate_expiry(&self, name: &'static str, unix_seconds: i64) {
+        let labels = [("certificate", name)];
+        self.certificates.get_or_create(&labels).set(unix_seconds);
     }
 
     pub(super) fn open_watch(&self) -> OpenWatch {

@@ -109,7 +109,7 @@ impl Drop for Secured {
 #[tokio::test]
 async fn only_administrators_may_call() {
     let secured = Secured::start().await;
-    secured.call(Some(secured.pki.admin())).await.unwrap();
+    secured.call(Some(&secured.pki.admin())).await.unwrap();
     let other = secured.identity("ops", "system:masters");
     secured.call(Some(&other)).await.unwrap();
 

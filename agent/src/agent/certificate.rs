@@ -1,0 +1,45 @@
+//! The expiry of the node's certificate in `pintle status`.
+
+use pintle_proto::admin::{Check, Health};
+
+use super::{Agent, Inner};
+use crate::clock::Clock;
+use crate::session::identity::IdentityStore;
+
+/// Renewal is due by 80 % of a certificate's validity.
+const OVERDUE: f64 = 0.85;
+
+impl Inner {
+    pub(super) fn identity(&self) -> IdentityStore {
+        let config = &self.config;
+        IdentityStore::new(
+            config.identity_dir(),
+            config.node_name.clone(),
+            config.ca_pem.clone(),
+        )
+    }
+}
+
+impl Agent {
+    /// `None` without a certificate, when the session check fails.
+    pub(super) fn certificate_check(&self) -> Option<Check> {
+        let (_, validity) = self.inner.identity().load().ok()??;
+        let now = Clock::system().now();
+        let (health, hint) = if !validity.holds(now) {
+            let hint = "it is not valid now: check the clock, or join again with a new token";
+            (Health::Failed, hint)
+        } else if now > validity.part(OVERDUE) {
+            let hint = "renewal is overdue: see the agent's log";
+            (Health::Degraded, hint)
+        } else {
+            (Health::Ok, "")
+        };
+        Some(Check {
+            component: "node".to_owned(),
+            name: "certificate".to_owned(),
+            health: health.into(),
+            detail: format!("expires {}", validity.until),
+            hint: hint.to_owned(),
+        })
+    }
+}
