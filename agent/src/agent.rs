@@ -625,6 +625,7 @@ fn link_config(config: &AgentConfig) -> LinkConfig {
         version: config.version.clone(),
         identity_dir: config.identity_dir(),
         checkpoint: config.agent_dir().join(checkpoint::FILE),
+        checkpoint_key: volume_config(config).memory_dir.join("checkpoint.key"),
     }
 }
 

@@ -107,6 +107,8 @@ pub struct LinkConfig {
     pub identity_dir: PathBuf,
     /// Where the copy of the state lies.
     pub checkpoint: PathBuf,
+    /// Where the key to its Secrets is stored: on a tmpfs.
+    pub checkpoint_key: PathBuf,
 }
 
 /// The session's owner.
@@ -142,7 +144,11 @@ impl Link {
             None => Servers::new(config.servers.clone(), config.servers.clone()),
         };
         let cluster_id = ClusterId::read(config.checkpoint.with_extension("cluster"));
-        let checkpoint = Checkpoint::open(config.checkpoint.clone(), &state)?;
+        let checkpoint = Checkpoint::open(
+            config.checkpoint.clone(),
+            config.checkpoint_key.clone(),
+            &state,
+        )?;
         let identity = IdentityStore::new(
             config.identity_dir.clone(),
             config.node_name.clone(),
@@ -174,6 +180,9 @@ impl Link {
 
     /// Keeps a session until `shutdown`.
     pub async fn run(mut self, shutdown: CancellationToken) {
+        if let Err(error) = self.checkpoint.compact(&self.state) {
+            tracing::warn!("{}", crate::describe::chain(&error));
+        }
         let mut backoff = FIRST_BACKOFF;
         loop {
             let mut began = None;
@@ -216,7 +225,7 @@ impl Link {
         let hello = Hello {
             node_name: self.config.node_name.clone(),
             agent_version: self.config.version.clone(),
-            resume_revision: self.state.revision(),
+            resume_revision: self.checkpoint.resume_revision(&self.state),
             cluster_id: self.cluster_id.value.clone(),
         };
         post(&outgoing, agent_message::Message::Hello(hello))?;

@@ -77,6 +77,7 @@ impl Machine {
             version: version.clone(),
             identity_dir: dir.join("identity"),
             checkpoint: dir.join("state.log"),
+            checkpoint_key: dir.join("checkpoint.key"),
         };
         let (link, session, streams) = Link::build(link, state.clone(), fleet.clock.clone())?;
         let (sink, events) = EventSink::new(name, fleet.clock.clone());
