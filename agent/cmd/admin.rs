@@ -19,8 +19,8 @@ use pintle_proto::admin::{
     ListImagesRequest, ListImagesResponse, ListMembersRequest, ListMembersResponse,
     ListTokensRequest, ListTokensResponse, PullImageRequest, RemoveImageRequest,
     RemoveImageResponse, RemoveMemberRequest, RemoveMemberResponse, RevokeTokenRequest,
-    RevokeTokenResponse, SaveSnapshotRequest, SnapshotProgress, StatusRequest, StatusResponse,
-    StopProgress, StopRequest,
+    RevokeTokenResponse, SaveSnapshotRequest, SecretsRequest, SecretsResponse, SnapshotProgress,
+    StatusRequest, StatusResponse, StopProgress, StopRequest,
 };
 use pintle_proto::cni::container_network_server::ContainerNetworkServer;
 use tokio::net::{UnixListener, UnixStream};
@@ -287,6 +287,14 @@ impl Admin for AdminService {
         let kubeconfig = self.running.create_kubeconfig(&request.into_inner());
         let kubeconfig = kubeconfig.map_err(failed)?;
         Ok(Response::new(CreateKubeconfigResponse { kubeconfig }))
+    }
+
+    async fn secrets(
+        &self,
+        request: Request<SecretsRequest>,
+    ) -> Result<Response<SecretsResponse>, Status> {
+        let report = self.running.secrets(request.into_inner().action).await;
+        report.map(Response::new).map_err(failed)
     }
 
     async fn list_members(

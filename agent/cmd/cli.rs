@@ -116,6 +116,9 @@ pub(crate) enum Command {
     /// List and remove servers, or recover from quorum loss
     #[command(subcommand)]
     Member(MemberCommand),
+    /// Show or change how Secrets are encrypted at rest
+    #[command(subcommand)]
+    Secrets(crate::secrets::SecretsCommand),
     /// Create, list and revoke join tokens
     #[command(subcommand)]
     Token(TokenCommand),

@@ -41,6 +41,7 @@ pub(crate) struct ConfigFile {
     #[serde(default)]
     tls_sans: Vec<String>,
     node_certificate_life: Option<String>,
+    secrets_key_file: Option<PathBuf>,
     port: Option<u16>,
     node_name: Option<String>,
     node_ip: Option<IpAddr>,
@@ -237,6 +238,8 @@ pub(crate) struct Settings {
     pub(crate) tls_sans: Vec<String>,
     #[serde(default)]
     pub(crate) node_certificate_life: Option<Duration>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) secrets_key_file: Option<PathBuf>,
     pub(crate) port: u16,
     pub(crate) node_name: String,
     pub(crate) node_ip: Option<IpAddr>,
@@ -367,6 +370,7 @@ impl Settings {
             advertise: up.advertise.or(file.advertise),
             tls_sans: [up.tls_sans.clone(), file.tls_sans].concat(),
             node_certificate_life: life.transpose()?,
+            secrets_key_file: file.secrets_key_file,
             port: up.port.or(file.port).unwrap_or(defaults.port),
             node_name,
             node_ip: up.node_ip.or(file.node_ip),
@@ -442,6 +446,7 @@ impl Settings {
             advertise: None,
             tls_sans: Vec::new(),
             node_certificate_life: None,
+            secrets_key_file: None,
             port: defaults.port,
             node_name: membership.node_name.clone(),
             node_ip: agent.node_ip.or(file.node_ip),
@@ -482,6 +487,7 @@ impl Settings {
             node_certificate_life: self
                 .node_certificate_life
                 .unwrap_or(defaults.node_certificate_life),
+            secrets_key_file: self.secrets_key_file.clone(),
             data_dir: self.data_dir.clone(),
             bind: self.bind,
             port: self.port,
@@ -684,6 +690,7 @@ impl ConfigFile {
             ("advertise", file.advertise.is_some()),
             ("tlsSans", !file.tls_sans.is_empty()),
             ("nodeCertificateLife", file.node_certificate_life.is_some()),
+            ("secretsKeyFile", file.secrets_key_file.is_some()),
             ("port", file.port.is_some()),
             ("podCidr", file.pod_cidr.is_some()),
             ("serviceCidr", file.service_cidr.is_some()),

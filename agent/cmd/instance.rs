@@ -20,7 +20,7 @@ use pintle_control_plane::ControlPlane;
 use pintle_control_plane::token::Role;
 use pintle_proto::admin::{
     CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop, Image, Member,
-    SnapshotProgress, SnapshotSummary, StatusResponse, Token,
+    SecretsResponse, SnapshotProgress, SnapshotSummary, StatusResponse, Token,
 };
 use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_stream::wrappers::ReceiverStream;
@@ -264,6 +264,10 @@ impl Running {
 
     pub(crate) async fn revoke_token(&self, id: &str) -> Result<()> {
         Ok(self.control_plane()?.join_tokens().revoke(id).await?)
+    }
+
+    pub(crate) async fn secrets(&self, action: i32) -> Result<SecretsResponse> {
+        Ok(self.control_plane()?.secrets(action.try_into()?).await?)
     }
 
     pub(crate) fn list_members(&self) -> Result<Vec<Member>> {

@@ -99,6 +99,7 @@ pub(crate) async fn join<T>(
             address: own,
             source,
         })?;
+    config.check_secrets_key_file()?;
     let (channel, _ca) = connect(server, token).await?;
     let request = JoinServerRequest {
         token: token.credential(),

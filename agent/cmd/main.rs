@@ -22,6 +22,7 @@ mod net;
 mod node;
 mod notify;
 mod ranges;
+mod secrets;
 mod shutdown;
 mod snapshot;
 mod status;
@@ -131,6 +132,10 @@ fn run(cli: Cli) -> Result<()> {
         Command::Member(command) => {
             need_root("member", "only root may speak to the instance")?;
             command_runtime()?.block_on(member::run(&cli.instance, command))
+        }
+        Command::Secrets(command) => {
+            need_root("secrets", "only root may speak to the instance")?;
+            command_runtime()?.block_on(secrets::run(&cli.instance.run_dir, command))
         }
         Command::Token(command) => {
             need_root("token", "only root may speak to the instance")?;

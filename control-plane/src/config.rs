@@ -64,6 +64,8 @@ pub struct ControlPlaneConfig {
     /// `nodeCertificateLife`: how long the certificate of a node lives. It is renewed after
     /// three quarters of that.
     pub node_certificate_life: Duration,
+    /// `secretsKeyFile`: root keys for the encryption of Secrets; `None`: the CA's key is the root.
+    pub secrets_key_file: Option<PathBuf>,
     /// What becomes of nodes that fail (`nodeMonitorGracePeriod` and the like of the config file).
     pub node_life: NodeLife,
     /// How long pods stay on a lost node that do not say it.
@@ -103,6 +105,7 @@ impl Default for ControlPlaneConfig {
             node_name: "localhost".to_owned(),
             kubeconfig: PathBuf::from("/etc/pintle/admin.kubeconfig"),
             node_certificate_life: NODE_CERTIFICATE_LIFE,
+            secrets_key_file: None,
             node_life: NodeLife::default(),
             default_tolerations: DefaultTolerations::default(),
             etcd_listen: None,

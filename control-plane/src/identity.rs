@@ -15,6 +15,7 @@ use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, RequestAuthenticator, TokenIssuer, TokenSpec,
     USER_ANONYMOUS, VerifyToken,
 };
+use pintle_api::storage::encryption::Keyring;
 use pintle_api::storage::key;
 use pintle_api::storage::persist::store_failed;
 use pintle_api::storage::value::Encoded;
@@ -42,12 +43,17 @@ const DELETION_LEEWAY_SECONDS: i64 = 60;
 pub struct BoundTokenVerifier {
     tokens: Arc<ServiceAccountTokens>,
     store: Datastore,
+    keyring: Keyring,
 }
 
 impl BoundTokenVerifier {
     /// Looks up bound objects in `store`.
-    pub fn new(tokens: Arc<ServiceAccountTokens>, store: Datastore) -> Self {
-        Self { tokens, store }
+    pub fn new(tokens: Arc<ServiceAccountTokens>, store: Datastore, keyring: Keyring) -> Self {
+        Self {
+            tokens,
+            store,
+            keyring,
+        }
     }
 
     /// The API's authenticator with these tokens, and with the nodes that are.
@@ -65,7 +71,12 @@ impl BoundTokenVerifier {
         name: &str,
     ) -> Result<Option<Object>, Status> {
         let key = key::object(&key::resource("", plural), namespace, name);
-        let stored = self.store.get(&key).map_err(store_failed)?;
+        let mut stored = self.store.get(&key).map_err(store_failed)?;
+        if let Some(stored) = &mut stored {
+            self.keyring
+                .decrypt(stored)
+                .map_err(Status::internal_error)?;
+        }
         let object = stored.map(|stored| Encoded::from_stored(stored.value)?.object());
         object.transpose().map_err(Status::internal_error)
     }

@@ -341,6 +341,7 @@ mod tests {
         let verifier = Arc::new(BoundTokenVerifier::new(
             Arc::new(tokens.unwrap()),
             api.store().clone().into(),
+            pintle_api::storage::encryption::Keyring::default(),
         ));
         let authenticator = verifier.authenticator();
         let user = |certificate_pem: &str| {

@@ -8,11 +8,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use pintle_proto::admin::SecretsAction;
 use pintle_proto::node::server_join_server::ServerJoin;
 use pintle_proto::node::{ClusterSettings, JoinServerRequest, JoinServerResponse};
 use tonic::{Request, Response, Status};
 
-use crate::clock;
 use crate::config::{ClusterCidr, is_dns_subdomain};
 use crate::join::{refused_name, refused_token};
 use crate::node_keys::{ClaimError, NodeKeys};
@@ -20,6 +20,7 @@ use crate::pki::Pki;
 use crate::run::ControlPlane;
 use crate::token::{JoinTokens, Role};
 use crate::version_skew::{self, PROGRAM_VERSION};
+use crate::{clock, encryption};
 
 /// Serves ServerJoin.
 #[derive(Debug, Clone)]
@@ -53,6 +54,16 @@ impl ServerJoin for ServerJoiner {
             .await
             .map_err(refused_token)?;
         let address = self.check(&request)?;
+        if !encryption::can_decrypt(&request.version) {
+            let secrets = self.control_plane.secrets(SecretsAction::Status).await;
+            let secrets = secrets.map_err(|error| Status::unavailable(words(&error)))?;
+            if !secrets.key.is_empty() || secrets.plain < secrets.total {
+                return Err(Status::failed_precondition(format!(
+                    "pintle {} cannot read this cluster's encrypted Secrets; join with pintle {PROGRAM_VERSION}",
+                    request.version
+                )));
+            }
+        }
         if request.node_name == self.own_node {
             return Err(refused_name(ClaimError::Taken(request.node_name)));
         }

@@ -20,6 +20,7 @@ mod clock;
 pub mod config;
 pub mod connections;
 pub mod datastore;
+pub mod encryption;
 pub mod etcd;
 mod files;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -28,9 +28,12 @@ use std::time::{Duration, SystemTime};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::jiff::Timestamp;
+use pintle_api::storage::key;
+use pintle_api::storage::value::Encoded;
 use pintle_client::Client;
+use pintle_datastore::Datastore;
 use pintle_kube_types::status::Status;
-use pintle_store::Store;
+use pintle_store::{RangeRequest, Store, StoreError};
 
 use crate::clock;
 
@@ -89,6 +92,25 @@ pub(crate) fn node_of_record(metadata: &ObjectMeta) -> Option<&str> {
 /// Whether a key may act as the node whose record this is.
 pub(crate) fn is_known(record: Option<&ConfigMap>, key: &KeyHash) -> bool {
     record.is_none_or(|record| Record::read(record).keys.contains(&text(key)))
+}
+
+/// The ID and node name of each server that shares the etcd and whose Node exists, running or not.
+pub(crate) async fn etcd_servers(store: &Datastore) -> Result<Vec<(String, String)>, StoreError> {
+    let prefix = key::resource("", "configmaps") + &record_key("");
+    let records = store.range(&RangeRequest::prefix(prefix.clone())).await?;
+    let mut servers = Vec::new();
+    for record in records.kvs {
+        let node = String::from_utf8_lossy(&record.key[prefix.len()..]).into_owned();
+        let object = Encoded::from_stored(record.value).and_then(|value| value.object());
+        let node_key = key::object(&key::resource("", "nodes"), None, &node);
+        if let Ok(object) = object
+            && let Some(server) = object.str_at(&["data", SERVER])
+            && store.get(&node_key)?.is_some()
+        {
+            servers.push((server.to_owned(), node));
+        }
+    }
+    Ok(servers)
 }
 
 /// What the cluster's servers have in common.

@@ -273,6 +273,12 @@ impl Pki {
         read_file(&path)?.ok_or(damaged(&path, "it is gone"))
     }
 
+    /// The CA's private key, byte for byte as every server stores it.
+    pub(crate) fn ca_key(&self) -> Result<PrivateKeyDer<'static>, PkiError> {
+        let key = PrivateKeyDer::from_pem_slice(self.ca_with_key()?.as_bytes());
+        key.map_err(PkiError::Pem)
+    }
+
     /// SHA-256 of the CA's public key: what a join token pins.
     pub fn ca_hash(&self) -> [u8; 32] {
         self.ca_hash

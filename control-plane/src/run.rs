@@ -18,7 +18,7 @@ use pintle_client::Client;
 use pintle_controllers::ControllersConfig;
 use pintle_datastore::Datastore;
 use pintle_proto::MAX_MESSAGE_BYTES;
-use pintle_proto::admin::{Check, Health};
+use pintle_proto::admin::{Check, Health, SecretsAction, SecretsResponse};
 use pintle_proto::node::ClusterSettings;
 use pintle_proto::node::join_server::JoinServer as JoinService;
 use pintle_proto::node::node_relay_server::NodeRelayServer;
@@ -37,6 +37,7 @@ use crate::certificates::Certificates;
 use crate::config::{ConfigError, ControlPlaneConfig, Joins};
 use crate::connections::Connections;
 use crate::datastore::{self, DatastoreError, Shared};
+use crate::encryption::{Encryption, SecretsError};
 use crate::etcd::{self, Etcd, EtcdListen};
 use crate::group::Group;
 use crate::identity::{BoundTokenVerifier, Minter};
@@ -118,6 +119,9 @@ pub enum BuildError {
     /// The token signing key cannot be used.
     #[error(transparent)]
     Tokens(#[from] TokenError),
+    /// This server could not read the Secrets.
+    #[error(transparent)]
+    Secrets(#[from] SecretsError),
     /// The API cannot start.
     #[error("start the API")]
     Api(#[from] ApiError),
@@ -148,6 +152,7 @@ struct Inner {
     store: Datastore,
     state: State,
     api: ApiServer,
+    encryption: Encryption,
     pki: Arc<Pki>,
     /// What this server shows to the others, and asks them for.
     member_tls: MemberTls,
@@ -185,7 +190,7 @@ impl ControlPlane {
         if is_new
             && matches!(
                 built,
-                Err(BuildError::Datastore(_) | BuildError::TooFarApart(_))
+                Err(BuildError::Datastore(_) | BuildError::TooFarApart(_) | BuildError::Secrets(_))
             )
             && let Err(error) = std::fs::remove_dir_all(&state_dir)
         {
@@ -199,6 +204,7 @@ impl ControlPlane {
         let (address, listeners) = listen(&config)?;
         let (etcd, etcd_listener) = config.etcd_listen.map(listen_etcd).transpose()?.unzip();
         check_paths(&config)?;
+        config.check_secrets_key_file()?;
 
         let state_dir = config.state_dir();
         files::create_private_directory(&state_dir).map_err(|source| BuildError::Path {
@@ -226,9 +232,18 @@ impl ControlPlane {
             pki.service_account_key(),
         )?);
         let sessions = Sessions::default();
-        let authenticator = Arc::new(BoundTokenVerifier::new(Arc::clone(&tokens), store.clone()));
+        let server = state.server();
+        let encryption = Box::pin(Encryption::open(&config, &pki, store.clone(), &server)).await;
+        if encryption.is_err() {
+            Box::pin(state.close()).await;
+        }
+        let encryption = encryption?;
+        let keyring = encryption.keyring();
+        let verifier = BoundTokenVerifier::new(Arc::clone(&tokens), store.clone(), keyring.clone());
+        let authenticator = Arc::new(verifier);
         let api = Box::pin(ApiServer::build(ApiConfig {
             store: store.clone(),
+            keyring,
             service_cidr: config.service_cidr.to_string(),
             node_ports: (30000, 32767),
             cluster_domain: config.cluster_domain.clone(),
@@ -280,6 +295,7 @@ impl ControlPlane {
                 store,
                 state,
                 api,
+                encryption,
                 pki,
                 member_tls,
                 certificates,
@@ -400,6 +416,11 @@ impl ControlPlane {
         kubeconfig::for_user(pki, &server, user, groups, life, clock::now())
     }
 
+    /// Reports or changes how Secrets are encrypted.
+    pub async fn secrets(&self, action: SecretsAction) -> Result<SecretsResponse, SecretsError> {
+        Box::pin(self.inner.encryption.act(action)).await
+    }
+
     /// The member of the store's group that this server is.
     pub fn member_id(&self) -> Result<u64, PeerError> {
         Ok(self.group()?.store.member_id())
@@ -487,6 +508,7 @@ impl ControlPlane {
         );
         let mut checks = vec![api, store, sessions];
         checks.push(self.inner.certificates.status(clock::now()));
+        checks.push(self.inner.encryption.status());
         if let Some(etcd) = self.inner.etcd {
             checks.push(check(
                 "control plane",
@@ -558,6 +580,12 @@ impl ControlPlane {
             candidate("scheduler", UserInfo::scheduler()),
             shutdown.clone(),
             |stop, client| pintle_scheduler::run(SchedulerConfig::new(client), stop),
+        ));
+        let encryption = self.inner.encryption.clone();
+        tasks.spawn(while_leading(
+            candidate("secrets", UserInfo::apiserver()),
+            shutdown.clone(),
+            move |stop, _client| Box::pin(encryption.clone().run(stop)),
         ));
         let publishing = Publishing {
             store: self.inner.store.clone(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pintle_api::auth::UserInfo;
 use pintle_api::clock::SystemClock;
 use pintle_api::server::{ApiConfig, ApiServer, DefaultTolerations};
+use pintle_api::storage::encryption::Keyring;
 use pintle_client::Client;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_store::{Store, StoreConfig};
@@ -35,6 +36,7 @@ impl TestApi {
         let tokens = Arc::new(ServiceAccountTokens::new("cluster.local", &key).unwrap());
         let server = Box::pin(ApiServer::build(ApiConfig {
             store: store.clone().into(),
+            keyring: Keyring::default(),
             service_cidr: "10.96.0.0/16".to_owned(),
             node_ports: (30000, 32767),
             cluster_domain: "cluster.local".to_owned(),
@@ -42,6 +44,7 @@ impl TestApi {
             authenticator: Arc::new(BoundTokenVerifier::new(
                 Arc::clone(&tokens),
                 store.clone().into(),
+                Keyring::default(),
             ))
             .authenticator(),
             token_issuer: Arc::new(Minter(tokens)),

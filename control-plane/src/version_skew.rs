@@ -51,7 +51,7 @@ fn compare(agent: &str, server: &'static str) -> Result<(), SkewError> {
 }
 
 /// Major and minor of `MAJOR.MINOR.PATCH`, whatever follows.
-fn minor(version: &str) -> Option<(u32, u32)> {
+pub(crate) fn minor(version: &str) -> Option<(u32, u32)> {
     let mut parts = version.trim_start_matches('v').splitn(3, '.');
     let major = parts.next()?.parse().ok()?;
     let minor = parts.next()?.parse().ok()?;

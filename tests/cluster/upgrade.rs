@@ -234,6 +234,11 @@ fn pods_and_objects_survive_an_upgrade() {
 
     let (flows, connections) = traffic.end();
     println!("{flows} flows made {connections} connection attempts, all with the expected result");
+
+    let secrets = |verb| run(&mut cluster.server.pintle(&["secrets", verb]));
+    says(&secrets("status"), "encryption off");
+    says(&secrets("rotate"), " 0 in plain text");
+    cluster.assert_pods_work();
     cluster.assert_manageable();
 }
 

@@ -30,6 +30,7 @@ mod images;
 mod journey;
 mod kube_apiserver;
 mod life_cycle;
+mod secrets;
 mod seeing;
 mod starts;
 

@@ -7,6 +7,7 @@ use pintle_kube_types::balancing::Forwarding;
 
 use crate::auth::authenticate::{Authenticate, TokenIssuer};
 use crate::clock::SharedClock;
+use crate::storage::encryption::Keyring;
 use crate::stream::NodeProxy;
 
 /// What `/version` answers.
@@ -38,6 +39,8 @@ pub struct VersionInfo {
 pub struct ApiConfig {
     /// Where objects are kept.
     pub store: Datastore,
+    /// Root keys for the Secrets in it.
+    pub keyring: Keyring,
     /// Range of cluster IPs, as `ADDRESS/PREFIX`.
     pub service_cidr: String,
     /// First and last node port.

@@ -81,7 +81,7 @@ impl ApiServer {
         if first == 0 || first > last {
             return Err(ApiError::NodePorts { first, last });
         }
-        let hub = Arc::new(Hub::load(&config.store).await?);
+        let hub = Arc::new(Hub::load(&config.store, config.keyring.clone()).await?);
         let store = config.store.clone();
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
         let storage = Arc::new(Storage::new(

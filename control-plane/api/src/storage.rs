@@ -2,12 +2,14 @@
 //!
 //! - [`key`]: the layout of keys.
 //! - [`value`]: an object's encoding, into which the resourceVersion is spliced when read.
+//! - [`encryption`]: Secrets are encrypted in the store, and decrypted as they are read from it.
 //! - [`persist`]: reads and conditional writes; [`fence`] ties them to leadership.
 //! - [`lister`]: read-only access for authorizers and admission plugins.
 //! - [`hub`]: one watch of the whole store, fanned out to caches per resource.
 //! - [`watch`]: what one client sees of it, through its namespace and selectors.
 
 pub mod convert;
+pub mod encryption;
 pub mod fence;
 pub mod fields;
 pub mod hub;

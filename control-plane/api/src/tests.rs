@@ -145,6 +145,7 @@ impl Api {
     async fn serve(store: &Store) -> ApiServer {
         let server = ApiServer::build(ApiConfig {
             store: store.clone().into(),
+            keyring: crate::storage::encryption::Keyring::default(),
             service_cidr: "10.96.0.0/16".to_owned(),
             node_ports: (30000, 32767),
             cluster_domain: "cluster.local".to_owned(),

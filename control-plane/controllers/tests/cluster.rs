@@ -121,6 +121,7 @@ impl Cluster {
         let election = Election::new(store.clone().into());
         let server = Box::pin(ApiServer::build(ApiConfig {
             store: store.into(),
+            keyring: pintle_api::storage::encryption::Keyring::default(),
             service_cidr: "10.96.0.0/16".to_owned(),
             node_ports: (30000, 32767),
             cluster_domain: "cluster.local".to_owned(),

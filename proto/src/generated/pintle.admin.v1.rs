@@ -311,6 +311,29 @@ pub struct RemoveMemberRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveMemberResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretsRequest {
+    #[prost(enumeration = "SecretsAction", tag = "1")]
+    pub action: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretsResponse {
+    /// ID of the data key of new writes; empty while encryption is off.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// The root key that it is derived from: "cluster-ca" or "key-file", and its fingerprint.
+    #[prost(string, tag = "2")]
+    pub root_source: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub root_fingerprint: ::prost::alloc::string::String,
+    /// Secrets in all, those not encrypted, and those not yet rewritten for the current setting.
+    #[prost(uint64, tag = "4")]
+    pub total: u64,
+    #[prost(uint64, tag = "5")]
+    pub plain: u64,
+    #[prost(uint64, tag = "6")]
+    pub pending: u64,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Health {
@@ -339,6 +362,36 @@ impl Health {
             "HEALTH_OK" => Some(Self::Ok),
             "HEALTH_DEGRADED" => Some(Self::Degraded),
             "HEALTH_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SecretsAction {
+    /// Changes nothing.
+    Status = 0,
+    Rotate = 1,
+    Decrypt = 2,
+}
+impl SecretsAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Status => "SECRETS_ACTION_STATUS",
+            Self::Rotate => "SECRETS_ACTION_ROTATE",
+            Self::Decrypt => "SECRETS_ACTION_DECRYPT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SECRETS_ACTION_STATUS" => Some(Self::Status),
+            "SECRETS_ACTION_ROTATE" => Some(Self::Rotate),
+            "SECRETS_ACTION_DECRYPT" => Some(Self::Decrypt),
             _ => None,
         }
     }
@@ -749,6 +802,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("pintle.admin.v1.Admin", "CreateKubeconfig"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns once every Secret is stored as the action demands.
+        pub async fn secrets(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SecretsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SecretsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.admin.v1.Admin/Secrets",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.admin.v1.Admin", "Secrets"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_members(
             &mut self,
             request: impl tonic::IntoRequest<super::ListMembersRequest>,
@@ -933,6 +1011,11 @@ pub mod admin_server {
             tonic::Response<super::CreateKubeconfigResponse>,
             tonic::Status,
         >;
+        /// Returns once every Secret is stored as the action demands.
+        async fn secrets(
+            &self,
+            request: tonic::Request<super::SecretsRequest>,
+        ) -> std::result::Result<tonic::Response<super::SecretsResponse>, tonic::Status>;
         async fn list_members(
             &self,
             request: tonic::Request<super::ListMembersRequest>,
@@ -1588,6 +1671,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateKubeconfigSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pintle.admin.v1.Admin/Secrets" => {
+                    #[allow(non_camel_case_types)]
+                    struct SecretsSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SecretsRequest>
+                    for SecretsSvc<T> {
+                        type Response = super::SecretsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SecretsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::secrets(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SecretsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

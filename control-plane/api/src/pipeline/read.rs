@@ -183,7 +183,9 @@ impl Core {
                 .await
                 .map_err(|error| range_failed(error, start))?;
             let mut remaining = response.count;
-            for kv in response.kvs {
+            for mut kv in response.kvs {
+                let decrypted = self.config.keyring.decrypt(&mut kv);
+                decrypted.map_err(Status::internal_error)?;
                 next = kv.key.to_vec();
                 next.push(0);
                 remaining = remaining.saturating_sub(1);
@@ -264,7 +266,10 @@ impl Core {
             prev_kv: true,
         });
         match started {
-            Ok(watcher) => Ok(ObjectWatch::from_store(filter, watcher, after)),
+            Ok(watcher) => {
+                let keyring = self.config.keyring.clone();
+                Ok(ObjectWatch::from_store(filter, watcher, after, keyring))
+            }
             Err(error @ StoreError::Compacted { .. }) => Ok(ObjectWatch::failed(
                 filter,
                 cache.cursor(),

@@ -23,6 +23,7 @@ use pintle_store::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::storage::encryption::Keyring;
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
 use crate::storage::stored::Stored;
@@ -458,11 +459,12 @@ pub struct Hub {
     loaded: u64,
     /// Whether it stopped following the store although nobody asked it to.
     failed: AtomicBool,
+    keyring: Keyring,
 }
 
 impl Hub {
     /// Loads every object of the store.
-    pub async fn load(store: &Datastore) -> Result<Self, StoreError> {
+    pub async fn load(store: &Datastore, keyring: Keyring) -> Result<Self, StoreError> {
         let all = RangeRequest {
             start: Bytes::from_static(key::REGISTRY.as_bytes()),
             end: pintle_store::prefix_end(key::REGISTRY.as_bytes()),
@@ -474,8 +476,10 @@ impl Hub {
             revision: watch::Sender::new(response.revision),
             loaded: response.revision,
             failed: AtomicBool::new(false),
+            keyring,
         };
-        for kv in response.kvs {
+        for mut kv in response.kvs {
+            hub.keyring.decrypt_or_log(&mut kv);
             let Some(entry) = decode_entry(kv.key, kv.value, kv.mod_revision) else {
                 continue;
             };
@@ -487,6 +491,11 @@ impl Hub {
                 .insert(entry.key.clone(), Arc::new(entry));
         }
         Ok(hub)
+    }
+
+    /// Root keys for the Secrets in the store; those in the caches are decrypted.
+    pub(crate) fn keyring(&self) -> &Keyring {
+        &self.keyring
     }
 
     /// The cache of the resource with this key prefix.
@@ -578,7 +587,8 @@ impl Hub {
 
     fn apply(&self, revision: u64, events: Vec<WatchEvent>) {
         let mut by_resource: Vec<(Arc<ResourceCache>, Vec<WatchEvent>)> = Vec::new();
-        for event in events {
+        for mut event in events {
+            self.keyring.decrypt_or_log(&mut event.kv);
             let Some(prefix) = key::resource_of(&event.kv.key) else {
                 continue;
             };
@@ -612,7 +622,7 @@ impl Hub {
 
     /// After the store compacted away what the hub had not yet seen: compares the objects.
     async fn reload(&self, store: &Datastore) -> Result<(), StoreError> {
-        let fresh = Self::load(store).await?;
+        let fresh = Self::load(store, self.keyring.clone()).await?;
         let revision = fresh.revision();
         let mut prefixes: Vec<String> = self.resources.read().keys().cloned().collect();
         prefixes.extend(fresh.resources.read().keys().cloned());

@@ -16,6 +16,7 @@ use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::{Object, depth};
 use pintle_store::{Compare, Op, Rejection, StoreError, Txn};
 
+use super::encryption::{ActiveKey, EncryptionError, SECRETS};
 use super::fence::deposed;
 use crate::clock::SharedClock;
 use crate::storage::fence::Fence;
@@ -116,9 +117,11 @@ impl Storage {
 
     /// Reads an object's newest revision.
     pub fn read(&self, key: &Bytes) -> Result<Option<Current>, Status> {
-        let Some(kv) = self.store().get(key).map_err(store_failed)? else {
+        let Some(mut kv) = self.store().get(key).map_err(store_failed)? else {
             return Ok(None);
         };
+        let keyring = self.hub.keyring();
+        keyring.decrypt(&mut kv).map_err(encryption_failed)?;
         let value = Encoded::from_stored(kv.value).map_err(Status::internal_error)?;
         Ok(Some(Current {
             key: kv.key,
@@ -180,10 +183,17 @@ impl Storage {
         };
         let mut compares = effects.compares;
         compares.push(Compare::mod_revision(key.clone(), revision));
+        let mut stored = value.stored();
+        if key.starts_with(SECRETS.as_bytes()) {
+            let active = ActiveKey::read(&self.store).map_err(encryption_failed)?;
+            compares.push(active.unchanged());
+            let encrypted = self.hub.keyring().encrypt(active.id, key, stored);
+            stored = encrypted.map_err(encryption_failed)?;
+        }
         let mut success = effects.ops;
         success.push(Op::Put {
             key: key.clone(),
-            value: value.stored(),
+            value: stored,
             lease,
         });
         let response = self.commit(compares, success).await;
@@ -339,6 +349,14 @@ pub fn store_failed(error: StoreError) -> Status {
             tracing::error!(error = %other, "the store failed");
             Status::internal_error(other)
         }
+    }
+}
+
+/// The Status of a Secret that cannot be encrypted or decrypted.
+fn encryption_failed(error: EncryptionError) -> Status {
+    match error {
+        EncryptionError::Store(error) => store_failed(error),
+        other => Status::internal_error(other),
     }
 }
 

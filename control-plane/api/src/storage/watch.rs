@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::hub::{Change, Cursor, Entry, Event, Query, decode_entry};
 use crate::storage::convert::Converter;
+use crate::storage::encryption::Keyring;
 use crate::storage::fields::SelectableField;
 
 /// One event of a watch.
@@ -108,7 +109,11 @@ enum Source {
     /// The hub's shared history.
     Hub(Cursor),
     /// The store's own history, for a watch that begins before the hub's.
-    Store { watcher: Box<Watcher>, reached: u64 },
+    Store {
+        watcher: Box<Watcher>,
+        reached: u64,
+        keyring: Keyring,
+    },
 }
 
 /// One client's watch.
@@ -168,12 +173,18 @@ impl ObjectWatch {
         }
     }
 
-    pub(crate) fn from_store(filter: Filter, watcher: Watcher, after: u64) -> Self {
+    pub(crate) fn from_store(
+        filter: Filter,
+        watcher: Watcher,
+        after: u64,
+        keyring: Keyring,
+    ) -> Self {
         Self {
             filter,
             source: Source::Store {
                 watcher: Box::new(watcher),
                 reached: after,
+                keyring,
             },
             ready: VecDeque::new(),
             failure: None,
@@ -237,9 +248,19 @@ impl ObjectWatch {
                     };
                     self.accept(change);
                 }
-                Source::Store { watcher, reached } => {
+                Source::Store {
+                    watcher,
+                    reached,
+                    keyring,
+                } => {
                     match retired.run_until_cancelled(watcher.next()).await? {
-                        Some(Ok(batch)) => {
+                        Some(Ok(mut batch)) => {
+                            // History may be older than this server's root keys: the client relists.
+                            let mut events = batch.events.iter_mut();
+                            if events.any(|event| keyring.decrypt_event(event).is_err()) {
+                                self.failure = Some(too_old(*reached, batch.revision));
+                                continue;
+                            }
                             *reached = batch.revision;
                             let prefix = self.filter.prefix;
                             for event in batch.events {

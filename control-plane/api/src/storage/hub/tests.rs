@@ -7,7 +7,7 @@ use pintle_datastore::{Datastore, EtcdAddress, EtcdConfig, EtcdStore};
 use pintle_store::{Op, Txn};
 use tokio_util::sync::CancellationToken;
 
-use super::Hub;
+use super::{Hub, Keyring};
 
 #[path = "../../../../datastore/src/tests/server.rs"]
 mod etcd;
@@ -27,7 +27,11 @@ async fn a_store_that_lags_behind_is_waited_for() {
         })
     };
     let (store, other) = (open().await.unwrap(), open().await.unwrap());
-    let hub = Arc::new(Hub::load(&store.clone().into()).await.unwrap());
+    let hub = Arc::new(
+        Hub::load(&store.clone().into(), Keyring::default())
+            .await
+            .unwrap(),
+    );
     store.shutdown().await;
     let put = Txn {
         success: vec![Op::put("/a", "1")],

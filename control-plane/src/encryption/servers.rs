@@ -1,0 +1,97 @@
+//! Which servers can decrypt with which root key.
+//!
+//! Each server keeps the fingerprints of its root keys in `/pintle/encryption/servers/ID`. The record
+//! has no lease, so a rotation can also account for servers that are down. 0.1.0 writes none.
+
+use std::collections::BTreeMap;
+
+use pintle_api::storage::encryption::{Fingerprint, Keyring};
+use pintle_datastore::Datastore;
+use pintle_store::{Compare, Op, StoreError, Txn};
+
+use super::SecretsError;
+use crate::{api_servers, node_keys, version_skew};
+
+fn record_key(server: &str) -> String {
+    format!("/pintle/encryption/servers/{server}")
+}
+
+/// Whether a server of this version reads encrypted Secrets.
+pub(crate) fn can_decrypt(version: &str) -> bool {
+    version_skew::minor(version) >= Some((0, 2))
+}
+
+/// Writes a server's record, if it has changed.
+pub(super) async fn register(
+    store: &Datastore,
+    server: &str,
+    keyring: &Keyring,
+) -> Result<(), StoreError> {
+    let key = record_key(server);
+    let value: Vec<u8> = keyring.fingerprints().flatten().collect();
+    if store
+        .get(key.as_bytes())?
+        .is_some_and(|old| old.value == value)
+    {
+        return Ok(());
+    }
+    let txn = Txn {
+        success: vec![Op::put(key, value)],
+        ..Txn::default()
+    };
+    store.txn(txn).await.map(drop)
+}
+
+/// Checks that every server, running or not, has `root`. Returns the conditions that it stays so.
+pub(super) async fn ready_for(
+    store: &Datastore,
+    root: Fingerprint,
+) -> Result<Vec<Compare>, SecretsError> {
+    let running = api_servers::others(store, "").await?;
+    // By ID: its name, and how to remove it if it is gone for good.
+    let mut servers = BTreeMap::new();
+    if let Some(group) = store.own() {
+        for member in group.members() {
+            let (id, address) = (member.id, member.address);
+            let removal = format!("pintle member remove {id}");
+            servers.insert(
+                id.to_string(),
+                (format!("member {id} at {address}"), removal),
+            );
+        }
+    } else {
+        let mut known = node_keys::etcd_servers(store).await?;
+        known.extend(
+            running
+                .iter()
+                .map(|(_, it)| (it.server.clone(), it.node.clone())),
+        );
+        for (id, node) in known {
+            let removal = format!("kubectl delete node {node}");
+            servers.insert(id, (format!("server {node}"), removal));
+        }
+    }
+    let (mut compares, mut problems) = (Vec::new(), Vec::new());
+    for (id, (name, removal)) in servers {
+        // A server that was rolled back still has its record.
+        let is_old = running
+            .iter()
+            .any(|(_, it)| it.server == id && !can_decrypt(&it.version));
+        let remedy = match store.get(record_key(&id).as_bytes())?.filter(|_| !is_old) {
+            Some(record) if record.value.as_chunks::<8>().0.contains(&root) => {
+                compares.push(Compare::mod_revision(record.key, record.mod_revision));
+                continue;
+            }
+            Some(_) => "restart it with the same secretsKeyFile",
+            None => "start it with pintle 0.2.0 or later",
+        };
+        problems.push(format!(
+            "{name}: {remedy}, or run `{removal}` if it is gone"
+        ));
+    }
+    if problems.is_empty() {
+        Ok(compares)
+    } else {
+        Err(SecretsError::ServersNotReady(problems))
+    }
+}
