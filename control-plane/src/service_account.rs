@@ -18,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 use crate::clock;
 
 mod legacy;
+mod verified;
 
 /// Kubernetes' bounds for `spec.expirationSeconds` of a TokenRequest.
 const MIN_EXPIRATION: u64 = 600;
@@ -117,6 +118,7 @@ pub struct ServiceAccountTokens {
     issuer: String,
     signing: EncodingKey,
     verifying: DecodingKey,
+    verified: verified::Verified,
     key_id: String,
     jwks: Value,
 }
@@ -146,6 +148,7 @@ impl ServiceAccountTokens {
             issuer: format!("https://kubernetes.default.svc.{cluster_domain}"),
             signing,
             verifying,
+            verified: verified::Verified::default(),
             key_id,
             jwks: json!(JwkSet { keys: vec![jwk] }),
         })
@@ -219,18 +222,25 @@ impl ServiceAccountTokens {
     /// Checks signature, issuer, lifetime and that one of `audiences` is meant (the API's own
     /// when empty).
     pub fn verify(&self, token: &str, audiences: &[&str]) -> Result<Claims, TokenError> {
-        let mut validation = Validation::new(Algorithm::ES256);
-        validation.set_issuer(&[&self.issuer]);
-        if audiences.is_empty() {
-            validation.set_audience(&[&self.issuer]);
+        let own = [self.issuer.as_str()];
+        let audiences = if audiences.is_empty() {
+            &own
         } else {
-            validation.set_audience(audiences);
+            audiences
+        };
+        let now = clock::unix_seconds(clock::now());
+        if let Some(claims) = self.verified.get(token, audiences, now) {
+            return Ok(claims);
         }
+        let mut validation = Validation::new(Algorithm::ES256);
+        validation.set_issuer(&own);
+        validation.set_audience(audiences);
         validation.set_required_spec_claims(&["exp", "nbf", "iss", "aud", "sub"]);
         validation.validate_nbf = true;
         validation.leeway = 10;
         jsonwebtoken::decode::<Claims>(token, &self.verifying, &validation)
             .map(|data| data.claims)
+            .inspect(|claims| self.verified.insert(token, claims.clone()))
             .map_err(TokenError::Invalid)
     }
 }
@@ -285,6 +295,19 @@ mod tests {
         assert_eq!(json["kubernetes.io"]["pod"]["name"], "web-0");
         assert_eq!(json["kubernetes.io"]["serviceaccount"]["uid"], "u1");
         assert_eq!(tokens.jwks()["keys"][0]["crv"], "P-256");
+    }
+
+    #[test]
+    fn a_cached_token_keeps_its_lifetime_audience_and_signature() {
+        let tokens = tokens();
+        let issued = tokens.issue(subject(), vec![], None, clock::now()).unwrap();
+        let claims = tokens.verify(&issued.token, &[]).unwrap();
+        let cached = |now| tokens.verified.get(&issued.token, &[tokens.issuer()], now);
+        assert_eq!(cached(claims.exp - 1).as_ref(), Some(&claims));
+        assert_eq!((cached(claims.nbf - 1), cached(claims.exp)), (None, None));
+        assert!(tokens.verify(&issued.token, &["vault"]).is_err());
+        let (unsigned, _) = issued.token.rsplit_once('.').unwrap();
+        assert!(tokens.verify(&format!("{unsigned}.AAAA"), &[]).is_err());
     }
 
     #[test]
