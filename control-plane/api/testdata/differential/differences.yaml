@@ -1,5 +1,9 @@
-# Gates that 1.34 has off and that 1.36 has on, or whose fields Pintle serves.
 flags:
+  # Otherwise a TokenReview of a malformed token succeeds as the anonymous user.
+  - --anonymous-auth=false
+  # Pintle binds no claims, so it adds no finalizers that protect them.
+  - --disable-admission-plugins=StorageObjectInUseProtection
+  # Gates that 1.34 has off and that 1.36 has on, or whose fields Pintle serves.
   - --feature-gates=ContainerRestartRules=true,EnvFiles=true,HostnameOverride=true,ImageVolume=true
   - --feature-gates=StrictIPCIDRValidation=true,RelaxedServiceNameValidation=true,SELinuxMount=true
   - --feature-gates=DeploymentReplicaSetTerminatingReplicas=true,MaxUnavailableStatefulSet=true,ResourceHealthStatus=true
@@ -14,11 +18,10 @@ differences:
 
   - reason: Both refuse the request, and one of them lists a further error or spells a field in Go's way.
     lines:
-      - "ControllerRevision/* update /data* => 422/422 extra data Required: *"
       - "Job/* update /spec/manualSelector* => 422/422 extra *"
-      - "EndpointSlice/* => 422/422 * endpoints[0].addresses Invalid: *"
-      - "* => 422/422 extra *IPs[*] Duplicate: *"
-      - "Node/* => 422/422 extra spec.podCIDRs[*] Duplicate: *"
+      - "PersistentVolume/* update /spec/nodeAffinity/* => 422/422 extra nodeAffinity Invalid: *"
+      - "PersistentVolumeClaim/* update /spec/dataSource/* => 422/422 extra spec.dataSource.*"
+      - "EndpointSlice/* update /addressType=* => 422/422 extra *"
       - "Pod/* => 422/422 * spec.volumes[0].ceph* Forbidden: *"
       - "Pod/* => 422/422 * spec.volumes[0].downwar*API Forbidden: *"
 
@@ -39,7 +42,6 @@ differences:
   - reason: Pintle applies one set of metadata rules to all kinds, where kube-apiserver has exceptions.
     lines:
       - "Lease/* /metadata/finalizers=* => 422/* extra metadata.finalizers[0] Invalid: *"
-      - "LimitRange/* create /metadata/name* => 422/201 extra metadata.name Required: *"
       - "* create /metadata/resourceVersion=* => 500/201 *"
       - "* update /metadata/selfLink=* => 200/200 object /metadata/selfLink: *"
 
@@ -65,7 +67,7 @@ differences:
   - reason: A default for `maxUnavailable` exists only behind its feature gate, and an absent one means 1.
     lines:
       - "StatefulSet/* object /spec/updateStrategy/rollingUpdate/maxUnavailable: null, expected 1"
-      - "StatefulSet/* update */maxUnavailable removed => 200/200 object /metadata/generation: *"
+      - "StatefulSet/* update /spec/updateStrategy* => 200/200 object /metadata/generation: *"
 
   - reason: >-
       A refused status would stop all reports about a pod. So Pintle restores `qosClass`, lets init containers
@@ -75,10 +77,13 @@ differences:
       - "Pod/status * => 200/422 missing status.initContainerStatuses[0].state Forbidden: *"
       - "Pod/status * => 200/422 missing status.containerStatuses[0].user.linux.*"
 
-  - reason: Pintle has no claim provisioning, Windows nodes or device allocation, and does not validate their settings.
+  - reason: >-
+      Pintle has no claim provisioning, in-tree volume plugins, Windows nodes or device allocation, and does not
+      validate their settings.
     lines:
       - "StatefulSet/* /spec/volumeClaimTemplates=* => 422/422 *"
-      - "Pod/storage create */volumeClaimTemplate={} => 201/422 *"
+      - "PersistentVolume/* /spec/iscsi=* => 422/422 *"
+      - "Pod/storage * */volumeClaimTemplate={} => */422 missing *"
       - "Pod/windows * /spec/securityContext/windowsOptions/* => */422 missing *"
       - "Pod/status * /status/resourceClaimStatuses=* => 200/422 *"
       - "Pod/status * */allocatedResourcesStatus=* => 200/422 *"

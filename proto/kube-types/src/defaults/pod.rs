@@ -145,6 +145,7 @@ fn pull_policy(image: &str) -> &'static str {
     let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"._-".contains(&b);
     let is_valid = repository.starts_with(|c: char| c.is_ascii_alphanumeric())
         && repository.len() <= 255
+        && !(image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit()))
         && repository.bytes().all(is_allowed);
     match (tag, digest) {
         _ if !is_valid => "IfNotPresent",

@@ -22,6 +22,8 @@ mod security;
 
 mod volume;
 
+pub use volume::csi_driver;
+
 /// Rules of a pod spec, in a pod or in a template.
 pub fn spec(spec: &PodSpec, path: &Path, template: bool, errors: &mut ErrorList) {
     let volumes = volume::volumes(

@@ -102,7 +102,7 @@ pub fn percent(value: &IntOrString) -> Option<u64> {
 pub fn is_nothing(value: &IntOrString) -> bool {
     match value {
         IntOrString::Int(number) => *number == 0,
-        IntOrString::String(_) => percent(value).unwrap_or(0) == 0,
+        IntOrString::String(text) => text.trim_end_matches('%').parse::<u64>().unwrap_or(0) == 0,
     }
 }
 

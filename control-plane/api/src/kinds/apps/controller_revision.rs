@@ -26,7 +26,15 @@ impl Strategy for ControllerRevisionStrategy {
 }
 
 const RULES: Rules<ControllerRevision> = Rules {
-    create: |new, errors| revision(new, errors),
+    create: |new, errors| {
+        revision(new, errors);
+        let detail = match &new.data {
+            None => "data is mandatory",
+            Some(data) if !data.0.is_object() => "data must be a valid JSON object",
+            Some(_) => return,
+        };
+        errors.push(FieldError::required(&Path::new("data"), detail));
+    },
     update: |new, old, errors| {
         revision(new, errors);
         immutable(errors, &Path::new("data"), &new.data, &old.data);
@@ -35,12 +43,6 @@ const RULES: Rules<ControllerRevision> = Rules {
 };
 
 fn revision(revision: &ControllerRevision, errors: &mut ErrorList) {
-    if revision.data.is_none() {
-        errors.push(FieldError::required(
-            &Path::new("data"),
-            "data is mandatory",
-        ));
-    }
     not_negative(errors, &Path::new("revision"), revision.revision);
 }
 

@@ -63,7 +63,11 @@ impl Strategy for StatefulSets {
             return counts::validate(new, old, BOUNDS, errors);
         }
         check_selector("statefulset", new, errors);
-        if let Some(spec) = decode::<StatefulSet>(new, errors).and_then(|set| set.spec) {
+        if let Some(mut spec) = decode::<StatefulSet>(new, errors).and_then(|set| set.spec) {
+            if let Change::Update(_) = change {
+                // Any change is refused below.
+                spec.service_name = None;
+            }
             validate_spec(spec, errors);
         }
         if let Change::Update(old) = change

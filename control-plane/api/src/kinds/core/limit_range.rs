@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use crate::admission::limit_ranger::ratio;
 use crate::kinds::resource_names;
 use crate::registry::Resource;
-use crate::registry::strategy::{Change, Strategy};
+use crate::registry::strategy::{Caller, Change, Strategy};
 
 const LISTS: [&str; 5] = [
     "max",
@@ -50,6 +50,13 @@ impl Strategy for LimitRangeStrategy {
                         .or_insert_with(|| amount.clone());
                 }
             }
+        }
+    }
+
+    fn prepare_create(&self, object: &mut Object, _: Caller<'_>) {
+        // In Kubernetes, this kind needs no name.
+        if object.name().is_none() {
+            object.set_name(&uuid::Uuid::new_v4().to_string());
         }
     }
 

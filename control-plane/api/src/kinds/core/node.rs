@@ -135,12 +135,6 @@ fn node(node: &Node, errors: &mut ErrorList) {
     let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
     for (i, range) in cidrs.iter().enumerate() {
         invalid_each(errors, &path.child("podCIDRs").index(i), range, cidr(range));
-        if cidrs[..i].contains(range) {
-            errors.push(FieldError::duplicate(
-                &path.child("podCIDRs").index(i),
-                range,
-            ));
-        }
     }
     if !is_one_per_family(cidrs) {
         errors.push(FieldError::invalid(

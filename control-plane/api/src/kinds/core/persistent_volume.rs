@@ -6,7 +6,8 @@ use pintle_kube_types::defaults::{default, object_at};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::time::format_time;
-use pintle_kube_types::validation::pod::scheduling::node_term;
+use pintle_kube_types::validation::pod::csi_driver;
+use pintle_kube_types::validation::pod::scheduling::node_selector;
 use pintle_kube_types::validation::{immutable, invalid_each, one_of_or_none};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, resource_list};
 use serde_json::{Map, Value, json};
@@ -82,16 +83,7 @@ impl Strategy for VolumeStrategy {
                     &path,
                     "must specify required node constraints",
                 )),
-                Some(Some(selector)) => {
-                    let path = path.child("nodeSelectorTerms");
-                    if selector.node_selector_terms.is_empty() {
-                        let detail = "must have at least one node selector term";
-                        errors.push(FieldError::required(&path, detail));
-                    }
-                    for (index, term) in selector.node_selector_terms.iter().enumerate() {
-                        node_term(term, &path.index(index), errors);
-                    }
-                }
+                Some(Some(selector)) => node_selector(&selector, &path, errors),
                 None => {}
             }
         }
@@ -213,16 +205,7 @@ fn validate_source(spec: &Value, errors: &mut ErrorList) {
 
 fn validate_csi(csi: &CSIPersistentVolumeSource, errors: &mut ErrorList) {
     let path = Path::new("spec.csi");
-    let driver = path.child("driver");
-    if csi.driver.is_empty() {
-        errors.push(FieldError::required(&driver, ""));
-    } else {
-        if csi.driver.len() > 63 {
-            errors.push(FieldError::too_long(&driver, 63));
-        }
-        let faults = names::dns1123_subdomain(&csi.driver.to_lowercase());
-        invalid_each(errors, &driver, &csi.driver, faults);
-    }
+    csi_driver(&csi.driver, &path.child("driver"), errors);
     if csi.volume_handle.is_empty() {
         errors.push(FieldError::required(&path.child("volumeHandle"), ""));
     }

@@ -260,6 +260,16 @@ fn validate_status(claim: &Object, errors: &mut ErrorList) {
             }
         }
     }
+    for list in ["allocatedResources", "allocatedResourceStatuses"] {
+        let path = path.child(list);
+        for (name, _) in entries(&status[list]) {
+            let faults = names::qualified_name(name);
+            if faults.is_empty() && resource_list::is_native(name) && name != "storage" {
+                errors.push(FieldError::not_supported(&path, name, &["storage"]));
+            }
+            invalid_each(errors, &path, name, faults);
+        }
+    }
     for (name, value) in entries(&status["allocatedResourceStatuses"]) {
         if !RESIZE_STATUSES.contains(&text(value)) {
             let path = path.child("allocatedResourceStatuses");

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::{EndpointHints, EndpointSlice};
 use pintle_kube_types::defaults::{default_absent, each};
-use pintle_kube_types::validation::{immutable, invalid_each, one_of, one_of_if_set};
+use pintle_kube_types::validation::{immutable, invalid_each, ip_address, one_of, one_of_if_set};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
@@ -94,7 +94,7 @@ fn endpoint_slice(slice: &EndpointSlice, errors: &mut ErrorList) {
                 "FQDN" => names::dns1123_subdomain(address),
                 _ => continue,
             };
-            if messages.is_empty()
+            if ip_address(address).is_empty()
                 && family != "FQDN"
                 && address.contains(':') != (family == "IPv6")
             {

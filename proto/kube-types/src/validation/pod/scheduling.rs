@@ -3,7 +3,8 @@
 //! The scheduler relies on selectors and operators being valid.
 
 use k8s_openapi::api::core::v1::{
-    Affinity, NodeSelectorTerm, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint,
+    Affinity, NodeSelector, NodeSelectorTerm, PodAffinityTerm, PodSpec, Toleration,
+    TopologySpreadConstraint,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
@@ -56,26 +57,11 @@ fn affinity(affinity: &Affinity, path: &Path, errors: &mut ErrorList) {
     if let Some(node) = &affinity.node_affinity {
         let path = path.child("nodeAffinity");
         if let Some(required) = &node.required_during_scheduling_ignored_during_execution {
-            let path = path
-                .child("requiredDuringSchedulingIgnoredDuringExecution")
-                .child("nodeSelectorTerms");
-            if required.node_selector_terms.is_empty() {
-                errors.push(FieldError::required(
-                    &path,
-                    "must have at least one node selector term",
-                ));
-            }
-            for (i, term) in required.node_selector_terms.iter().enumerate() {
-                let path = path.index(i);
-                node_term(term, &path, errors);
-                // Only a required term is limited to valid label values.
-                for (j, requirement) in term.match_expressions.iter().flatten().enumerate() {
-                    let path = path.child("matchExpressions").index(j).child("values");
-                    for (k, value) in requirement.values.iter().flatten().enumerate() {
-                        invalid_each(errors, &path.index(k), value, names::label_value(value));
-                    }
-                }
-            }
+            node_selector(
+                required,
+                &path.child("requiredDuringSchedulingIgnoredDuringExecution"),
+                errors,
+            );
         }
         let preferred = node
             .preferred_during_scheduling_ignored_during_execution
@@ -135,8 +121,28 @@ fn weight(weight: i32, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// Rules of one term of a node selector.
-pub fn node_term(term: &NodeSelectorTerm, path: &Path, errors: &mut ErrorList) {
+/// Rules of a required node selector. Unlike a preferred term, it is limited to valid label values.
+pub fn node_selector(selector: &NodeSelector, path: &Path, errors: &mut ErrorList) {
+    let path = path.child("nodeSelectorTerms");
+    if selector.node_selector_terms.is_empty() {
+        errors.push(FieldError::required(
+            &path,
+            "must have at least one node selector term",
+        ));
+    }
+    for (i, term) in selector.node_selector_terms.iter().enumerate() {
+        let path = path.index(i);
+        node_term(term, &path, errors);
+        for (j, requirement) in term.match_expressions.iter().flatten().enumerate() {
+            let path = path.child("matchExpressions").index(j).child("values");
+            for (k, value) in requirement.values.iter().flatten().enumerate() {
+                invalid_each(errors, &path.index(k), value, names::label_value(value));
+            }
+        }
+    }
+}
+
+fn node_term(term: &NodeSelectorTerm, path: &Path, errors: &mut ErrorList) {
     for (i, requirement) in term.match_expressions.iter().flatten().enumerate() {
         let path = path.child("matchExpressions").index(i);
         let values = requirement.values.as_deref().unwrap_or_default();

@@ -179,18 +179,24 @@ fn source(volume: &Volume, template: bool, path: &Path, errors: &mut ErrorList) 
     }
 }
 
-fn csi(source: &CSIVolumeSource, path: &Path, errors: &mut ErrorList) {
-    let (driver, messages) = (
-        &source.driver,
-        names::dns1123_subdomain(&source.driver.to_lowercase()),
+/// Rules of the name of a CSI driver.
+pub fn csi_driver(name: &str, path: &Path, errors: &mut ErrorList) {
+    if name.is_empty() {
+        errors.push(FieldError::required(path, ""));
+    }
+    if name.len() > 63 {
+        errors.push(FieldError::too_long(path, 63));
+    }
+    invalid_each(
+        errors,
+        path,
+        name,
+        names::dns1123_subdomain(&name.to_lowercase()),
     );
-    if driver.is_empty() {
-        errors.push(FieldError::required(&path.child("driver"), ""));
-    }
-    invalid_each(errors, &path.child("driver"), driver, messages);
-    if source.driver.len() > 63 {
-        errors.push(FieldError::too_long(&path.child("driver"), 63));
-    }
+}
+
+fn csi(source: &CSIVolumeSource, path: &Path, errors: &mut ErrorList) {
+    csi_driver(&source.driver, &path.child("driver"), errors);
     match source
         .node_publish_secret_ref
         .as_ref()

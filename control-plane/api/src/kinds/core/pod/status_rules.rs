@@ -55,9 +55,6 @@ fn generation(observed: Option<i64>, parent: &Path, errors: &mut ErrorList) {
 fn addresses(list: &[&str], path: &Path, errors: &mut ErrorList) {
     for (i, ip) in list.iter().enumerate() {
         invalid_each(errors, &path.index(i), ip, ip_address(ip));
-        if list[..i].contains(ip) {
-            errors.push(FieldError::duplicate(&path.index(i), ip));
-        }
     }
     if !is_one_per_family(list) {
         let detail = "may specify no more than one IP for each IP family";
