@@ -70,3 +70,52 @@ impl ConfigFile {
         Ok(policy)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::config::tests::resolve;
+
+    #[test]
+    fn settings_are_validated_by_name_and_passwords_are_not_saved() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let settings = |text: &str| {
+            std::fs::write(&file, text).unwrap();
+            resolve(&["--config", file.path().to_str().unwrap()])
+        };
+        for (text, expected) in [
+            (
+                "imageGCHighThresholdPercent: 101",
+                "imageGCHighThresholdPercent: invalid",
+            ),
+            (
+                "imageGCHighThresholdPercent: 80",
+                "imageGCLowThresholdPercent: invalid",
+            ),
+            ("imageMaximumGCAge: 1m", "imageMaximumGCAge: invalid"),
+            (
+                "registries: {'https://r.test': {}}",
+                "invalid registry name",
+            ),
+            (
+                "registries: {r.test: {mirrors: ['ftp://m']}}",
+                "invalid mirror",
+            ),
+            (
+                "registries: {r.test: {username: me}}",
+                "either password or passwordFile",
+            ),
+            (
+                "registries: {r.test: {caFile: /dev/null}}",
+                "caFile /dev/null: expected PEM",
+            ),
+        ] {
+            let error = settings(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+        let text = "imageMinimumGCAge: 1h\nregistries: {r.test: {username: me, password: hunter2}}";
+        let settings = settings(text).unwrap();
+        assert_eq!(settings.images.gc.minimum_age.as_secs(), 3600);
+        let shown = format!("{settings:?} {}", serde_json::to_string(&settings).unwrap());
+        assert!(!shown.contains("hunter2"));
+    }
+}
