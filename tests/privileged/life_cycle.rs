@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use crate::harness::http::{self, Steady};
 use crate::harness::node::{Node, text, workspace};
 
-fn start_web(node: &Node) -> SocketAddr {
+pub fn start_web(node: &Node) -> SocketAddr {
     node.import_images();
     let manifest = workspace().join("tests/manifests/web.yaml");
     node.kubectl(&format!("apply -f {}", manifest.display()));

@@ -25,6 +25,7 @@ mod crash;
 mod datastore;
 mod drain;
 mod etcdctl;
+mod eviction;
 mod host;
 mod images;
 mod journey;
@@ -32,6 +33,7 @@ mod kube_apiserver;
 mod life_cycle;
 mod secrets;
 mod seeing;
+mod shutdown;
 mod starts;
 
 /// What the stories share.

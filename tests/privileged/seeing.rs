@@ -59,7 +59,7 @@ spec:
   podSelector: {matchLabels: {app: wbe}}
 ";
 
-fn apply(node: &Node, objects: &str) {
+pub fn apply(node: &Node, objects: &str) {
     let applied = node.kubectl_stdin("apply -f -", objects);
     assert!(applied.status.success(), "{}", text(&applied.stderr));
 }

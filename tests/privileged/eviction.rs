@@ -1,0 +1,94 @@
+//! A node protects itself and its other pods from those that take too much.
+
+use rustix::process::{Resource, getrlimit, setrlimit};
+use serde_json::{Value, json};
+
+use crate::harness::http::Steady;
+use crate::harness::node::Node;
+use crate::life_cycle::start_web;
+use crate::seeing::apply;
+
+/// A pod that runs a shell script and then sleeps.
+pub fn pod(name: &str, script: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+        "spec": {"containers": [{
+            "name": "app", "image": "busybox:1.36",
+            "command": ["sh", "-c", format!("{script}; sleep 900 & wait")],
+        }]},
+    })
+}
+
+/// The reason of a pod's `DisruptionTarget` condition.
+pub const TARGET: &str = r#"{.status.conditions[?(@.type=="DisruptionTarget")].reason}"#;
+
+/// Waits until the pod is evicted and returns the message.
+fn evicted(node: &Node, name: &str) -> String {
+    let pod = format!("pod/{name}");
+    node.wait(&format!("{pod} to be evicted"), |node| {
+        node.field(&pod, "{.status.phase}/{.status.reason}") == "Failed/Evicted"
+    });
+    node.field(&pod, "{.status.message}")
+}
+
+#[test]
+fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_serve() {
+    let Some(mut node) = Node::prepare("") else {
+        return;
+    };
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = Some(1024);
+    setrlimit(Resource::Nofile, files).expect("a lower limit");
+    node.use_small_disk(512);
+    node.up();
+    let client = Steady::start(start_web(&node));
+
+    let write = |path| format!("head -c 3000000 /dev/zero >{path}");
+    let mut volume = pod("volume", &write("/v/a"));
+    volume["spec"]["volumes"] = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]);
+    volume["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
+    apply(&node, &volume.to_string());
+    for (name, limit) in [("layer", "1Mi"), ("modest", "4Mi")] {
+        let mut pod = pod(name, &format!("ulimit -n; {}", write("/a")));
+        pod["spec"]["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": limit}});
+        apply(&node, &pod.to_string());
+    }
+    assert_eq!(
+        evicted(&node, "volume"),
+        "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\"."
+    );
+    assert_eq!(
+        evicted(&node, "layer"),
+        "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi."
+    );
+    assert_eq!(node.field("pod/layer", TARGET), "");
+    let files_of_pod: u64 = node.kubectl("logs modest").trim().parse().unwrap();
+    assert!(files_of_pod >= files.maximum.unwrap_or(u64::MAX).min(1 << 20));
+
+    apply(&node, &pod("filler", "cat /dev/zero >/a").to_string());
+    let message = evicted(&node, "filler");
+    let low = "The node was low on resource: ephemeral-storage. Threshold quantity: 64Mi, ";
+    assert!(message.starts_with(low), "{message}");
+    assert!(message.contains("Container app was using "), "{message}");
+    assert_eq!(node.field("pod/filler", TARGET), "TerminationByKubelet");
+    node.wait("the taint and the Events", |node| {
+        let reasons = node.fields("events", "{.items[*].reason}");
+        let taints = node.field("node/node1", "{.spec.taints[*].key}");
+        let has = |reason: &str| reasons.iter().any(|it| it == reason);
+        taints == "node.kubernetes.io/disk-pressure"
+            && has("Evicted")
+            && has("EvictionThresholdMet")
+    });
+    let mut late = pod("late", "true");
+    late["spec"]["nodeName"] = "node1".into();
+    apply(&node, &late.to_string());
+    assert_eq!(
+        evicted(&node, "late"),
+        "Pod was rejected: The node had condition: [DiskPressure]."
+    );
+
+    let running = "pods --field-selector=status.phase=Running";
+    let running = node.fields(running, "{.items[*].metadata.name}");
+    assert_eq!(running.len(), 4, "web-api and modest: {running:?}");
+    assert_eq!(client.stop().errors, [""; 0]);
+}
