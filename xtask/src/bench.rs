@@ -97,6 +97,9 @@ pub(crate) fn report_with_details(
         .collect();
     std::fs::write(&path, serde_json::to_vec_pretty(&rows)?)
         .with_context(|| format!("writing {}", path.display()))?;
+    if figures.iter().all(|figure| figure.must.is_none()) {
+        return Ok(());
+    }
     let missed: Vec<_> = figures.iter().filter(|figure| figure.misses()).collect();
     let mut summary = format!("bench {name}:");
     for figure in figures.iter().filter(|figure| figure.must.is_some()) {

@@ -68,12 +68,16 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool) -> Result<()> {
     removed?;
 
     report_with_details(workspace, "api", &figures, &details)?;
+    let targets = figures.iter().filter(|figure| figure.aim.is_some()).count();
+    let mut met = targets;
     for figure in &figures {
         if let Some(aim) = figure.aim.filter(|aim| figure.median() > *aim) {
             let (name, value, unit) = (&figure.name, figure.median(), figure.unit);
             println!("target missed: {name}: {value:.2} {unit}, expected at most {aim}");
+            met -= 1;
         }
     }
+    println!("\nbench api: {met} of {targets} targets met");
     Ok(())
 }
 
