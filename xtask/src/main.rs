@@ -192,12 +192,8 @@ enum Bench {
         /// A binary built before, instead of a fresh release build
         #[arg(long, value_name = "FILE")]
         pintle: Option<PathBuf>,
-        /// How often the pods are created and deleted
-        #[arg(long, value_name = "N", default_value_t = 30)]
-        rounds: usize,
-        /// Pods per round
-        #[arg(long, value_name = "N", default_value_t = 110)]
-        pods: usize,
+        #[command(flatten)]
+        load: bench::churn::Load,
     },
     /// From a lost machine's last heartbeat to its pods' replacements
     NodeFailure {
@@ -278,13 +274,8 @@ fn run(task: Task) -> Result<()> {
             bench::net::run_net(&workspace, &program, quick)
         }
         Task::Bench {
-            bench:
-                Bench::Churn {
-                    pintle,
-                    rounds,
-                    pods,
-                },
-        } => bench::churn::run(&workspace, &binary(&workspace, pintle)?, rounds, pods),
+            bench: Bench::Churn { pintle, load },
+        } => bench::churn::run(&workspace, &binary(&workspace, pintle)?, load),
         Task::Bench {
             bench: Bench::NodeFailure { pintle },
         } => bench::node_failure::run_node_failure(&workspace, &binary(&workspace, pintle)?),

@@ -21,8 +21,23 @@ const SCALE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Lets the allocator return freed memory.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
+/// The size of a run.
+#[derive(Clone, Copy, clap::Args)]
+pub(crate) struct Load {
+    /// How often the pods are created and deleted
+    #[arg(long, value_name = "N", default_value_t = 30)]
+    rounds: usize,
+    /// Pods per round
+    #[arg(long, value_name = "N", default_value_t = 110)]
+    pods: usize,
+    /// Delete each round's Events, which otherwise accumulate for an hour
+    #[arg(long)]
+    delete_events: bool,
+}
+
 /// Measures and reports.
-pub(crate) fn run(workspace: &Path, pintle: &Path, rounds: usize, pods: usize) -> Result<()> {
+pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
+    let Load { rounds, pods, .. } = load;
     ensure!(rounds >= 3, "invalid --rounds: expected at least 3");
     setup::run_setup(workspace)?;
     let mut instance = Instance::new(pintle)?;
@@ -40,6 +55,9 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, rounds: usize, pods: usize) -
         scale(&kubectl, pods)?;
         let peak = pss_mib(pid)?;
         scale(&kubectl, 0)?;
+        if load.delete_events {
+            kubectl.output("delete --raw /api/v1/namespaces/default/events")?;
+        }
         std::thread::sleep(SETTLE_TIME);
         let level = pss_mib(pid)?;
         let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.count();
