@@ -113,7 +113,7 @@ fn run(cli: Cli) -> Result<()> {
         }
         Command::Status { output } => {
             need_root("status", "only root may speak to the instance")?;
-            command_runtime()?.block_on(status::run(&cli.instance.run_dir, output))
+            command_runtime()?.block_on(status::run(&cli.instance, output))
         }
         Command::Snapshot(command) => {
             if !matches!(command, SnapshotCommand::Status { .. }) {

@@ -12,13 +12,13 @@ use anyhow::{Context, Result};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use pintle_agent::observe::view::{Isolation, PolicyRow};
-use pintle_agent::observe::{Outcome, Trace, View};
+use pintle_agent::observe::{Firewall, Outcome, Trace, View};
 use pintle_proto::admin::{Drop, FlowEnd, ListDropsRequest};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::{Instance, NetCommand, NetList, Output};
-use crate::config::instance_id;
+use crate::config::{Settings, instance_id};
 use crate::{admin, table};
 
 /// Runs a command on the node of `instance`.
@@ -50,8 +50,20 @@ pub(crate) async fn run(instance: &Instance, command: NetCommand) -> Result<()> 
             source,
             destination,
             output,
-        } => trace(&view(instance)?.trace(&source, &destination)?, output),
+        } => {
+            let mut view = view(instance)?;
+            if let Some(settings) = Settings::load(instance)? {
+                view = view.with_firewall(firewall(&settings));
+            }
+            trace(&view.trace(&source, &destination)?, output)
+        }
     }
+}
+
+/// The host's firewall rules, as they concern the pods of this cluster.
+pub(crate) fn firewall(settings: &Settings) -> Firewall {
+    let pods = settings.pod_cidr.iter();
+    Firewall::read(pods.filter_map(|it| it.to_string().parse().ok()).collect())
 }
 
 fn view(instance: &Instance) -> Result<View> {

@@ -1,23 +1,25 @@
 //! `pintle status`: component health, suggested fixes and the node's pods.
 
 use std::io::Write;
-use std::path::Path;
+use std::net::SocketAddr;
 
 use anyhow::Result;
-use pintle_proto::admin::{Health, StatusRequest, StatusResponse};
+use pintle_proto::admin::{Check, Health, StatusRequest, StatusResponse};
 
-use crate::cli::Output;
-use crate::{admin, table};
+use crate::cli::{Instance, Output};
+use crate::config::{Role, Settings};
+use crate::{admin, net, table};
 
-/// Prints the status of the instance at `run_dir`; an error (and so a non-zero exit) when it
+/// Prints the status of the instance; an error (and so a non-zero exit) when it
 /// does not run or something in it has failed.
-pub(crate) async fn run(run_dir: &Path, output: Output) -> Result<()> {
-    let mut client = admin::connect_running(run_dir).await?;
-    let status = client
+pub(crate) async fn run(instance: &Instance, output: Output) -> Result<()> {
+    let mut client = admin::connect_running(&instance.run_dir).await?;
+    let mut status = client
         .status(StatusRequest {})
         .await
         .map_err(admin::refused)?
         .into_inner();
+    status.checks.extend(firewall_check(instance));
     match output {
         Output::Json => json(&status)?,
         Output::Text => text(&status)?,
@@ -33,6 +35,15 @@ pub(crate) async fn run(run_dir: &Path, output: Output) -> Result<()> {
         status.checks.len()
     );
     Ok(())
+}
+
+/// Evaluated here and on demand: iptables-legacy has no notifications that the agent could follow.
+fn firewall_check(instance: &Instance) -> Option<Check> {
+    let settings = Settings::load(instance).ok()??;
+    let address = settings.control_plane().advertise_address();
+    let api = (settings.role == Role::Server).then_some(SocketAddr::new(address, settings.port));
+    let dns = settings.control_plane().cluster_dns();
+    net::firewall(&settings).check(&settings.instance_id(), dns, api)
 }
 
 fn text(status: &StatusResponse) -> Result<()> {

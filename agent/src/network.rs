@@ -48,12 +48,13 @@ pub use netlink::NetlinkError;
 pub(crate) use netns::within;
 pub use overlay::overlay_name;
 pub use plugins::{PluginsConfig, PluginsError};
-pub(crate) use pod::is_own_link;
+pub(crate) use pod::{is_own_link, link_name};
 pub(crate) use policy::isolating;
 pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping};
 pub use way::{Way, way_to};
 
+pub(crate) use node::gateway_name;
 pub use node::{Release, Repair};
 
 use netlink::Netlink;

@@ -12,9 +12,11 @@
 //! - [`crowding`]: maps that connections leave hardly any room.
 //! - [`view`]: the data path as tables; [`rules`]: those of policies.
 //! - [`trace`]: what would happen to a connection.
+//! - [`firewall`]: host firewall chains that drop pod traffic.
 //! - [`denials`]: Events of what NetworkPolicies do not allow.
 
 pub mod drops;
+pub mod firewall;
 pub mod flows;
 pub mod maps;
 pub mod metrics;
@@ -27,6 +29,7 @@ pub(crate) mod crowding;
 pub(crate) mod denials;
 
 pub use drops::{Drops, Seen};
+pub use firewall::Firewall;
 pub use flows::{FlowStream, Flows};
 pub use maps::{LiveMaps, MapsError};
 pub use metrics::Metrics;

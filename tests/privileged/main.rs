@@ -26,6 +26,7 @@ mod datastore;
 mod drain;
 mod etcdctl;
 mod eviction;
+mod firewall;
 mod host;
 mod images;
 mod journey;

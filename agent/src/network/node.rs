@@ -628,7 +628,7 @@ fn is_marked(alias: Option<&str>, instance: &str) -> bool {
     alias.is_none_or(|alias| alias.starts_with(&format!("pintle:{instance}:")))
 }
 
-fn gateway_name(instance: &str) -> String {
+pub(crate) fn gateway_name(instance: &str) -> String {
     format!("{}gw", link_prefix(instance))
 }
 

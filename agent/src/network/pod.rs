@@ -74,7 +74,7 @@ pub(crate) fn is_own_link(name: &str) -> bool {
 }
 
 /// Name of the host side of a pod's pair: the same for the same pod, 15 characters at most.
-pub(super) fn link_name(instance: &str, uid: &str) -> String {
+pub(crate) fn link_name(instance: &str, uid: &str) -> String {
     let hash = hex::encode(Sha256::digest(uid.as_bytes()));
     format!("{}{}", link_prefix(instance), &hash[..9])
 }

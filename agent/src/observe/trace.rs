@@ -11,6 +11,7 @@ use pintle_ebpf_abi::{
 };
 use serde::Serialize;
 
+use super::firewall::{Block, Connection, local_addresses};
 use super::maps::MapsError;
 use super::names::{protocol_name, protocol_number};
 use super::rules::RuleSets;
@@ -60,7 +61,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Step {
-    /// `from`, `to`, `service`, `policy` or `route`.
+    /// `from`, `to`, `service`, `policy`, `route` or `firewall`.
     pub part: &'static str,
     /// The endpoint that it is about, where there are several.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -504,9 +505,11 @@ impl View {
         }
         let own = self.state.node();
         let own = own.and_then(|node| node.metadata.name.clone());
-        if own.is_some() && self.names.node(end.address) == own.as_deref() {
+        if (own.is_some() && self.names.node(end.address) == own.as_deref())
+            || local_addresses().any(|(_, address)| address == end.address)
+        {
             trace.step("route", Outcome::Ok, "to this node itself".to_owned());
-            return Ok(());
+            return self.filter(source, end, None, trace);
         }
         let node = self.node_of(end.address);
         let node = node.map_or_else(String::new, |node| format!("to node {node} "));
@@ -520,6 +523,7 @@ impl View {
                 let interface = way.interface.unwrap_or_default();
                 let words = format!("{node}{by} {interface} (route {})", way.range);
                 trace.step("route", Outcome::Ok, words);
+                self.filter(source, end, Some(interface), trace)?;
             }
             Some(way) => {
                 let words = format!(
@@ -532,6 +536,41 @@ impl View {
                 "route",
                 format!("this node has no route to {}", end.address),
             ),
+        }
+        Ok(())
+    }
+
+    /// The host's firewall, for a pod's connection to the node or out of the `output` interface.
+    fn filter(
+        &self,
+        source: &Source,
+        end: &Target,
+        output: Option<String>,
+        trace: &mut Trace,
+    ) -> Result<(), TraceError> {
+        let pod = self.pods()?.remove(&source.address);
+        let input = pod.and_then(|pod| nix::net::if_::if_indextoname(pod.ifindex).ok());
+        let input = input.and_then(|name| name.into_string().ok());
+        // Pods that CNI plugins have connected have no interface that the data path knows.
+        let input = input.filter(|name| !name.is_empty());
+        let (Some(firewall), Some(input)) = (&self.firewall, input) else {
+            return Ok(());
+        };
+        if output.is_some() && firewall.is_pod(end.address) {
+            return Ok(());
+        }
+        let blocks = firewall.blocks(&Connection {
+            source: source.address,
+            input,
+            destination: Some(end.address),
+            output,
+            protocol: end.protocol,
+            port: end.port,
+        });
+        if blocks.iter().any(|block| block.is_certain) {
+            trace.block("firewall", Block::describe(&blocks));
+        } else if !blocks.is_empty() {
+            trace.step("firewall", Outcome::Ok, Block::describe(&blocks));
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use pintle_ebpf_abi::{
 };
 use serde::Serialize;
 
+use super::firewall::Firewall;
 use super::maps::{LiveMaps, MapsError};
 use super::names::{Names, PortOwner, protocol_name};
 use super::rules::{Rule, RuleSets};
@@ -44,6 +45,7 @@ pub struct View {
     pub(super) maps: LiveMaps,
     pub(super) state: ClusterState,
     pub(super) names: Names,
+    pub(super) firewall: Option<Firewall>,
 }
 
 /// One port of a Service, or a host port of a pod.
@@ -140,7 +142,21 @@ impl View {
 
     pub(super) fn new(maps: LiveMaps, state: ClusterState) -> Self {
         let names = Names::of(&state);
-        Self { maps, state, names }
+        Self {
+            maps,
+            state,
+            names,
+            firewall: None,
+        }
+    }
+
+    /// The same view, whose traces also pass the host's firewall.
+    #[must_use]
+    pub fn with_firewall(self, firewall: Firewall) -> Self {
+        Self {
+            firewall: Some(firewall),
+            ..self
+        }
     }
 
     /// The maps behind it.

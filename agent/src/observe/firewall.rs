@@ -1,0 +1,461 @@
+//! Finds the host firewall chain that drops a pod's connection, and the command that opens it.
+//!
+//! An accept in one netfilter table does not override a drop in another, so Pintle cannot open a firewall
+//! from its own table. This module lists the rules of the caller's network namespace with the firewall's own
+//! tools and evaluates them for the first packet of a connection and for its reply. It sends and changes
+//! nothing. A match that it cannot evaluate never causes an alarm.
+
+mod iptables;
+mod nftables;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::process::{Command, Stdio};
+
+use pintle_proto::admin::{Check, Health};
+
+use super::names::protocol_name;
+use crate::network::{IpRange, gateway_name, link_name, way_to};
+
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+/// Stands for a client's port.
+const EPHEMERAL_PORT: u16 = 45_678;
+/// Jumps that are followed. The kernel refuses loops.
+const MAX_DEPTH: usize = 64;
+
+/// The filter rules of this network namespace.
+#[derive(Debug)]
+pub struct Firewall {
+    /// The cluster's pod CIDRs, which the suggested commands allow.
+    pods: Vec<IpRange>,
+    iptables: Vec<iptables::Ruleset>,
+    nftables: Option<nftables::Ruleset>,
+    /// Why some rules could not be listed.
+    errors: Vec<String>,
+}
+
+/// A connection that a pod of this node opens.
+#[derive(Clone, Debug)]
+pub(super) struct Connection {
+    pub(super) source: IpAddr,
+    /// The host side of the pod's interface.
+    pub(super) input: String,
+    /// `None`: an address on the Internet that no rule names.
+    pub(super) destination: Option<IpAddr>,
+    /// The interface by which it leaves; `None`: the destination is the node.
+    pub(super) output: Option<String>,
+    pub(super) protocol: u8,
+    pub(super) port: u16,
+}
+
+/// A chain that drops a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Block {
+    /// Such as `iptables-nft chain FORWARD (policy)`.
+    pub(super) chain: String,
+    /// Lets the packet pass.
+    pub(super) command: String,
+    /// False if a rule that could not be evaluated may accept the packet first.
+    pub(super) is_certain: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Hook {
+    Input,
+    Forward,
+    Output,
+}
+
+impl Hook {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Input => "input",
+            Self::Forward => "forward",
+            Self::Output => "output",
+        }
+    }
+}
+
+/// One end of a packet.
+#[derive(Clone, Copy)]
+struct End<'a> {
+    address: Option<IpAddr>,
+    port: u16,
+    /// The interface on this side; `None`: this end is the node.
+    interface: Option<&'a str>,
+}
+
+impl End<'_> {
+    fn is_in(&self, range: IpRange) -> bool {
+        self.address
+            .map_or(range.prefix() == 0, |address| range.contains(address))
+    }
+
+    /// As the routing table classifies the address.
+    fn address_type(&self) -> &'static str {
+        if self.interface.is_none() {
+            "local"
+        } else {
+            "unicast"
+        }
+    }
+}
+
+struct Packet<'a> {
+    from: End<'a>,
+    to: End<'a>,
+    protocol: u8,
+    is_ipv6: bool,
+    is_reply: bool,
+}
+
+impl Packet<'_> {
+    fn hook(&self) -> Hook {
+        match (self.from.interface, self.to.interface) {
+            (_, None) => Hook::Input,
+            (None, _) => Hook::Output,
+            _ => Hook::Forward,
+        }
+    }
+
+    /// Its conntrack state.
+    fn state(&self) -> &'static str {
+        if self.is_reply { "established" } else { "new" }
+    }
+
+    fn protocol_name(&self) -> String {
+        protocol_name(self.protocol).to_ascii_lowercase()
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Verdict<'a> {
+    Accept,
+    Drop,
+    Return,
+    Jump(&'a str),
+    Goto(&'a str),
+}
+
+/// A rule that matches the packet, or may.
+#[derive(Clone, Copy)]
+struct Rule<'a> {
+    verdict: Verdict<'a>,
+    is_certain: bool,
+}
+
+impl<'a> Rule<'a> {
+    /// `matches` is `None` where that is unknown.
+    fn new(matches: Option<bool>, verdict: Verdict<'a>) -> Option<Self> {
+        (matches != Some(false)).then_some(Self {
+            verdict,
+            is_certain: matches.is_some(),
+        })
+    }
+}
+
+/// Conjunction of conditions that may be unknown.
+fn both(first: Option<bool>, second: Option<bool>) -> Option<bool> {
+    match (first, second) {
+        (Some(false), _) | (_, Some(false)) => Some(false),
+        _ => first.and(second),
+    }
+}
+
+/// Disjunction of conditions that may be unknown.
+fn any(conditions: impl IntoIterator<Item = Option<bool>>) -> Option<bool> {
+    let negated = conditions.into_iter().map(|it| it.map(|holds| !holds));
+    negated.fold(Some(true), both).map(|none| !none)
+}
+
+/// The chains of one table, reduced to the rules that concern one packet.
+#[derive(Default)]
+struct Chains<'a>(HashMap<&'a str, Vec<Rule<'a>>>);
+
+/// Where a packet is dropped.
+struct Dropped<'a> {
+    chain: &'a str,
+    by_policy: bool,
+    is_certain: bool,
+}
+
+impl fmt::Display for Dropped<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let policy = if self.by_policy { " (policy)" } else { "" };
+        write!(f, "{}{policy}", quote(self.chain))
+    }
+}
+
+enum Outcome<'a> {
+    Accepted,
+    DroppedIn(&'a str),
+    Returned,
+}
+
+impl<'a> Chains<'a> {
+    /// Sends the packet through a base chain.
+    fn dropped(&self, base: &'a str, policy_drops: bool) -> Option<Dropped<'a>> {
+        let mut is_certain = true;
+        let (chain, by_policy) = match self.walk(base, 0, &mut is_certain) {
+            Outcome::DroppedIn(chain) => (chain, false),
+            Outcome::Returned if policy_drops => (base, true),
+            Outcome::Returned | Outcome::Accepted => return None,
+        };
+        Some(Dropped {
+            chain,
+            by_policy,
+            is_certain,
+        })
+    }
+
+    /// Skips rules whose match is unknown, and clears `is_certain` if one of them could have saved the packet.
+    fn walk(&self, chain: &'a str, depth: usize, is_certain: &mut bool) -> Outcome<'a> {
+        if depth > MAX_DEPTH {
+            return Outcome::Accepted;
+        }
+        for rule in self.0.get(chain).into_iter().flatten() {
+            let outcome = match rule.verdict {
+                Verdict::Accept => Outcome::Accepted,
+                Verdict::Drop => Outcome::DroppedIn(chain),
+                Verdict::Return => Outcome::Returned,
+                Verdict::Goto(target) => self.walk(target, depth + 1, is_certain),
+                Verdict::Jump(target) => match self.walk(target, depth + 1, is_certain) {
+                    Outcome::Returned => continue,
+                    outcome => outcome,
+                },
+            };
+            if rule.is_certain {
+                return outcome;
+            }
+            *is_certain &= matches!(outcome, Outcome::DroppedIn(_));
+        }
+        Outcome::Returned
+    }
+}
+
+impl Firewall {
+    /// Lists the rules. A tool that is not installed is taken to have none.
+    pub fn read(pods: Vec<IpRange>) -> Self {
+        let mut errors = Vec::new();
+        let has_ipv6 = pods.iter().any(|range| matches!(range, IpRange::V6(_)));
+        let tools = iptables::TOOLS.iter();
+        let mut iptables = Vec::new();
+        for tool in tools.filter(|tool| (has_ipv6 || !tool.is_ipv6) && tool.may_have_rules()) {
+            match list(&format!("{}-save", tool.name), &["-t", "filter"]) {
+                Ok(text) => iptables.extend(text.map(|text| iptables::Ruleset::parse(tool, &text))),
+                Err(error) => errors.push(error),
+            }
+        }
+        let nftables = list("nft", &["--json", "list", "ruleset"]).and_then(|text| {
+            let parsed = text.map(|text| serde_json::from_str(&text)).transpose();
+            parsed.map_err(|error| format!("failed to parse the output of nft: {error}"))
+        });
+        let nftables = nftables.unwrap_or_else(|error| {
+            errors.push(error);
+            None
+        });
+        Self {
+            pods,
+            iptables,
+            nftables,
+            errors,
+        }
+    }
+
+    /// Whether an address is in a pod CIDR. Traffic between pods bypasses netfilter.
+    pub(super) fn is_pod(&self, address: IpAddr) -> bool {
+        self.range_of(address).is_some()
+    }
+
+    fn range_of(&self, address: IpAddr) -> Option<IpRange> {
+        let mut ranges = self.pods.iter().copied();
+        ranges.find(|range| range.contains(address))
+    }
+
+    /// Every base chain that drops the connection's first packet or its reply.
+    pub(super) fn blocks(&self, connection: &Connection) -> Vec<Block> {
+        let Some(pods) = self.range_of(connection.source) else {
+            return Vec::new();
+        };
+        let client = End {
+            address: Some(connection.source),
+            port: EPHEMERAL_PORT,
+            interface: Some(&connection.input),
+        };
+        let server = End {
+            address: connection.destination,
+            port: connection.port,
+            interface: connection.output.as_deref(),
+        };
+        let mut blocks = Vec::new();
+        for (from, to, is_reply) in [(client, server, false), (server, client, true)] {
+            let packet = Packet {
+                from,
+                to,
+                protocol: connection.protocol,
+                is_ipv6: connection.source.is_ipv6(),
+                is_reply,
+            };
+            let rulesets = self.iptables.iter();
+            blocks.extend(rulesets.filter_map(|rules| rules.block(&packet, pods)));
+            // nft lists the chains of iptables-nft too, but not their matches.
+            let is_known = |table: &str, chain: &str| {
+                let mut rulesets = self.iptables.iter();
+                rulesets.any(|rules| rules.is_nft_chain(packet.is_ipv6, table, chain))
+            };
+            let rulesets = self.nftables.iter();
+            blocks.extend(rulesets.flat_map(|rules| rules.blocks(&packet, pods, &is_known)));
+        }
+        blocks
+    }
+
+    /// The `firewall` check of `pintle status`: DNS, egress and, on a server, the API.
+    ///
+    /// `None` if this network namespace has no pod gateway: CNI plugins connect the pods, or the caller is elsewhere.
+    pub fn check(&self, instance_id: &str, dns: IpAddr, api: Option<SocketAddr>) -> Option<Check> {
+        let gateway = gateway_name(instance_id);
+        let gateways = local_addresses().filter(|(name, _)| *name == gateway);
+        let gateways = gateways.filter(|(_, address)| self.is_pod(*address));
+        let mut probes = Vec::new();
+        for (_, gateway) in gateways {
+            // The first pod's address follows the gateway's.
+            let (source, anywhere): (IpAddr, IpAddr) = match gateway {
+                IpAddr::V4(at) => (
+                    Ipv4Addr::from_bits(at.to_bits().wrapping_add(1)).into(),
+                    Ipv4Addr::new(203, 0, 113, 1).into(),
+                ),
+                IpAddr::V6(at) => (
+                    Ipv6Addr::from_bits(at.to_bits().wrapping_add(1)).into(),
+                    Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1).into(),
+                ),
+            };
+            let to = |destination, output, protocol, port| Connection {
+                source,
+                input: link_name(instance_id, ""),
+                destination,
+                output,
+                protocol,
+                port,
+            };
+            if dns.is_ipv4() == source.is_ipv4() {
+                for protocol in [UDP, TCP] {
+                    probes.push(("DNS", to(Some(dns), None, protocol, 53)));
+                }
+            }
+            if let Some(api) = api.filter(|api| api.is_ipv4() == source.is_ipv4()) {
+                probes.push(("API access", to(Some(api.ip()), None, TCP, api.port())));
+            }
+            let route = way_to(anywhere).ok().flatten();
+            if let Some(uplink) = route.and_then(|route| route.interface) {
+                probes.push(("egress", to(None, Some(uplink), TCP, 443)));
+            }
+        }
+        (!probes.is_empty()).then(|| self.summary(&probes))
+    }
+
+    fn summary(&self, probes: &[(&str, Connection)]) -> Check {
+        let (mut details, mut commands) = (Vec::new(), Vec::new());
+        let mut health = Health::Ok;
+        for (what, connection) in probes {
+            for block in self.blocks(connection) {
+                if block.is_certain {
+                    health = Health::Degraded;
+                }
+                push_new(&mut details, format!("pod {what} {}", block.finding()));
+                push_new(&mut commands, block.command);
+            }
+        }
+        details.extend(self.errors.iter().cloned());
+        if details.is_empty() {
+            details.push("no rule drops pod DNS or egress".to_owned());
+        }
+        Check {
+            component: "node".to_owned(),
+            name: "firewall".to_owned(),
+            health: health.into(),
+            detail: details.join("; "),
+            hint: commands.join(" && "),
+        }
+    }
+}
+
+impl Block {
+    fn finding(&self) -> String {
+        if self.is_certain {
+            format!("is dropped by {}", self.chain)
+        } else {
+            format!(
+                "may be dropped by {}, after a rule that Pintle cannot evaluate",
+                self.chain
+            )
+        }
+    }
+
+    /// One sentence on the blocks of one connection, with the commands.
+    pub(super) fn describe(blocks: &[Self]) -> String {
+        let (mut findings, mut commands) = (Vec::new(), Vec::new());
+        for block in blocks {
+            push_new(&mut findings, block.finding());
+            push_new(&mut commands, block.command.clone());
+        }
+        format!(
+            "the connection {}; to allow it: {}",
+            findings.join(" and "),
+            commands.join(" && ")
+        )
+    }
+}
+
+fn push_new(list: &mut Vec<String>, item: String) {
+    if !list.contains(&item) {
+        list.push(item);
+    }
+}
+
+/// The addresses of this network namespace, with their interfaces.
+pub(super) fn local_addresses() -> impl Iterator<Item = (String, IpAddr)> {
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    interfaces.filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
+        let v6 = address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip()));
+        Some((interface.interface_name, v4.or(v6)?))
+    })
+}
+
+/// The output of a tool; `None` if it is not installed. The PATH of cron or `su` has no sbin directories.
+fn list(tool: &str, arguments: &[&str]) -> Result<Option<String>, String> {
+    for directory in ["", "/usr/sbin/", "/sbin/"] {
+        let mut command = Command::new(format!("{directory}{tool}"));
+        match command.args(arguments).stdin(Stdio::null()).output() {
+            Ok(output) if output.status.success() => {
+                return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
+            }
+            Ok(output) => return Err(format!("failed to list rules: {tool}: {}", output.status)),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(format!("failed to run {tool}: {error}")),
+        }
+    }
+    Ok(None)
+}
+
+/// A table or chain name as one word of a shell command, without control characters.
+fn quote(name: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "_-./".contains(letter);
+    if name.chars().all(is_plain) {
+        return name.to_owned();
+    }
+    let name = name.replace(char::is_control, "?").replace('\'', r"'\''");
+    format!("'{name}'")
+}
+
+/// The command of firewalld, with either backend.
+fn firewalld_command(pods: IpRange) -> String {
+    format!("firewall-cmd --permanent --zone=trusted --add-source={pods} && firewall-cmd --reload")
+}
+
+#[cfg(test)]
+mod tests;
