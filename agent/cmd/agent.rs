@@ -19,7 +19,7 @@ use pintle_control_plane::joined::Joined;
 use pintle_proto::token::{JoinToken, TokenFormatError};
 
 use crate::cli::{Agent as Args, Instance};
-use crate::config::{ConfigFile, Settings};
+use crate::config::{ConfigFile, Settings, check};
 use crate::node::{self, RunDir};
 use crate::{notify, ranges};
 
@@ -61,7 +61,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
         .transpose()
         .map_err(AgentError::Token)?;
     let host = pintle_agent::preflight::check(file.cgroup_parent())?;
-    node::check_node_ip(args.node_ip)?;
+    node::check_node_ip(check::before_join(&instance, &args)?.node_ip)?;
     let data_dir = std::path::absolute(&instance.data_dir)?;
     if Joined::is_server(&data_dir) {
         return Err(AgentError::IsServer(data_dir).into());

@@ -4,6 +4,7 @@
 //! `Settings` is also written to `DATA_DIR/instance.json`, so that `pintle down` knows what to
 //! remove when no process is left to ask.
 
+pub(crate) mod check;
 mod cidr_text;
 mod datastore;
 mod images;
@@ -18,7 +19,6 @@ use std::time::Duration;
 
 use pintle_agent::config::{PodPlugins, ResourceConfig, SysctlAllowlist};
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
-use pintle_agent::node::object::may_label;
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
@@ -474,7 +474,7 @@ impl Settings {
             dns_upstreams: file.dns.upstreams,
         };
         settings.control_plane().check()?;
-        check_labels(&settings.node_labels)?;
+        check::all(&settings)?;
         Ok(settings)
     }
 
@@ -513,7 +513,7 @@ impl Settings {
 
     fn check(&self) -> Result<(), ConfigError> {
         self.control_plane().check()?;
-        check_labels(&self.node_labels)?;
+        check::all(self)?;
         if self.pod_cidr.prefix() > 24 {
             return Err(ConfigError::Value {
                 option: "pod-cidr",
@@ -650,19 +650,6 @@ fn data_path_memory(given: Option<&str>) -> Result<Option<u64>, ConfigError> {
     })
 }
 
-/// A node that asks for labels it may not have would be refused by the API for ever.
-fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), ConfigError> {
-    match labels.keys().find(|label| !may_label(label)) {
-        None => Ok(()),
-        Some(label) => Err(ConfigError::Field {
-            field: "nodeLabels",
-            reason: format!(
-                "a node may not give itself the label {label}; an administrator sets it with kubectl label"
-            ),
-        }),
-    }
-}
-
 /// Where settings lie in the data directory.
 pub(crate) const INSTANCE_FILE: &str = "instance.json";
 
@@ -770,13 +757,15 @@ fn read_file(path: &Path) -> Result<ConfigFile, ConfigError> {
         path: path.to_path_buf(),
         source,
     })?;
-    let is_blank = |line: &str| line.is_empty() || line.starts_with('#');
-    if text.lines().map(str::trim).all(is_blank) {
+    let is_blank = |line: &str| matches!(line, "" | "---") || line.starts_with('#');
+    // YAML also ends a line at a lone CR.
+    let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']);
+    if lines.map(str::trim).all(is_blank) {
         return Ok(ConfigFile::default());
     }
     serde_saphyr::from_str(&text).map_err(|error| ConfigError::Parse {
         path: path.to_path_buf(),
-        reason: error.to_string(),
+        reason: error.render_with_formatter(&serde_saphyr::UserMessageFormatter),
     })
 }
 

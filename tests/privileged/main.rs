@@ -34,6 +34,7 @@ mod kube_apiserver;
 mod life_cycle;
 mod secrets;
 mod seeing;
+mod settings;
 mod shutdown;
 mod starts;
 

@@ -1,0 +1,149 @@
+//! Refuses values that parse but cannot work, before anything on the host or in the cluster changes.
+
+use std::net::IpAddr;
+
+use pintle_agent::node::object::may_label;
+use pintle_agent::session::membership::Membership;
+use pintle_control_plane::{Cidr, ControlPlaneConfig};
+use pintle_kube_types::names;
+
+use super::{ConfigError, ConfigFile, Role, Settings};
+use crate::cli::{Agent, Instance};
+
+/// `PID_MAX_LIMIT`, above which the kernel refuses to write `pids.max`.
+const MAX_PIDS: u64 = 1 << 22;
+const HOSTNAME: &str = "kubernetes.io/hostname";
+/// The kernel does not route these.
+const UNROUTABLE: [(&str, &str); 6] = [
+    ("0.0.0.0/8", "reserved"),
+    ("127.0.0.0/8", "loopback"),
+    ("224.0.0.0/4", "multicast"),
+    ("::/127", "loopback"),
+    ("fe80::/10", "link-local"),
+    ("ff00::/8", "multicast"),
+];
+
+fn invalid(field: &'static str, reason: String) -> Result<(), ConfigError> {
+    Err(ConfigError::Field { field, reason })
+}
+
+/// Checks the settings of an agent that may not have joined yet, with defaults for what the cluster decides.
+pub(crate) fn before_join(instance: &Instance, agent: &Agent) -> Result<Settings, ConfigError> {
+    let file = ConfigFile::of_agent(agent.config.as_deref())?;
+    let defaults = ControlPlaneConfig::default();
+    // A member keeps its name when the host's changes.
+    let node_name = match Membership::load(&instance.data_dir.join("agent")) {
+        Ok(Some(membership)) => membership.node_name,
+        _ => file.node_name(agent.node_name.as_deref())?,
+    };
+    let membership = Membership {
+        node_name,
+        cluster_domain: defaults.cluster_domain,
+        service_cidr: defaults.service_cidr.to_string(),
+        pod_cidr: defaults.pod_cidr.to_string(),
+        ..Membership::default()
+    };
+    Settings::of_member(instance, agent, file, &membership)
+}
+
+pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
+    labels(settings)?;
+    addresses(settings)?;
+    if let Some(limit) = settings.pod_pids_limit
+        && !(1..=MAX_PIDS).contains(&limit)
+    {
+        let reason =
+            format!("invalid value {limit}: expected 1 to {MAX_PIDS}; omit it for no limit");
+        return invalid("podPidsLimit", reason);
+    }
+    if settings.role == Role::Server {
+        cluster(settings)?;
+    }
+    Ok(())
+}
+
+/// The API would refuse such a Node for ever.
+fn labels(settings: &Settings) -> Result<(), ConfigError> {
+    let name = settings.node_name.as_str();
+    if let Some(error) = names::label_value(name).first() {
+        let reason =
+            format!("invalid name {name:?}: as the value of the label {HOSTNAME}, it {error}");
+        return invalid("nodeName (--node-name)", reason);
+    }
+    for (key, value) in &settings.node_labels {
+        let reason = if let Some(error) = names::qualified_name(key).first() {
+            format!("invalid key {key:?}: {error}")
+        } else if let Some(error) = names::label_value(value).first() {
+            format!("invalid value {value:?} of {key}: {error}")
+        } else if !may_label(key) {
+            format!(
+                "a node may not give itself the label {key}; an administrator sets it with kubectl label"
+            )
+        } else {
+            continue;
+        };
+        return invalid("nodeLabels", reason);
+    }
+    Ok(())
+}
+
+fn is_unicast(address: IpAddr) -> bool {
+    let is_broadcast = matches!(address, IpAddr::V4(address) if address.is_broadcast());
+    !address.is_unspecified() && !address.is_multicast() && !is_broadcast
+}
+
+/// The kernel lets a socket bind to some of these, so nothing would fail later.
+fn addresses(settings: &Settings) -> Result<(), ConfigError> {
+    let bind = Some(settings.bind).filter(|bind| !bind.is_unspecified());
+    for (field, address) in [
+        ("nodeIp (--node-ip)", settings.node_ip),
+        ("bind (--bind)", bind),
+        ("advertise (--advertise)", settings.advertise),
+        ("raftAdvertise (--raft-advertise)", settings.raft_advertise),
+    ] {
+        if let Some(address) = address.filter(|address| !is_unicast(*address)) {
+            let reason = format!("invalid address {address}: expected a unicast address");
+            return invalid(field, reason);
+        }
+    }
+    for upstream in &settings.dns_upstreams {
+        if upstream.port() == 0 || !is_unicast(upstream.ip()) {
+            let reason = format!(
+                "invalid address {upstream}: expected a unicast address and a port, such as 192.0.2.53:53"
+            );
+            return invalid("dns.upstreams", reason);
+        }
+    }
+    Ok(())
+}
+
+fn cluster(settings: &Settings) -> Result<(), ConfigError> {
+    let ranges: [(&'static str, Vec<Cidr>); 3] = [
+        ("podCidr (--pod-cidr)", settings.pod_cidr.iter().collect()),
+        (
+            "serviceCidr (--service-cidr)",
+            settings.service_cidr.iter().collect(),
+        ),
+        ("loadBalancerRanges", settings.load_balancer_ranges.clone()),
+    ];
+    for (field, ranges) in ranges {
+        for range in ranges {
+            let overlaps = |text: &str| text.parse().is_ok_and(|it: Cidr| it.overlaps(range));
+            if let Some((other, kind)) = UNROUTABLE.iter().find(|(other, _)| overlaps(other)) {
+                let reason = format!("invalid CIDR {range}: it overlaps the {kind} range {other}");
+                return invalid(field, reason);
+            }
+        }
+    }
+    let dns = settings.control_plane().cluster_dns();
+    if settings.dns_upstreams.contains(&(dns, 53).into()) {
+        let reason =
+            format!("invalid address {dns}:53: it is the cluster DNS, so queries would loop");
+        return invalid("dns.upstreams", reason);
+    }
+    if settings.raft_port == Some(settings.port) {
+        let reason = format!("invalid port {}: it is the API's port", settings.port);
+        return invalid("raftPort (--raft-port)", reason);
+    }
+    Ok(())
+}
