@@ -170,6 +170,8 @@ fn need_root(command: &str, why: &str) -> Result<()> {
 
 /// For a node: few threads, since an idle one must cost nothing.
 fn node_runtime() -> Result<tokio::runtime::Runtime> {
+    // Before the control plane derives its connection limits from the open-file limit.
+    pintle_agent::node::process::protect();
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("pintle")

@@ -172,7 +172,6 @@ impl Agent {
             create_directory(path)?;
         }
         formats::record(&config.agent_dir())?;
-        crate::node::process::protect();
         let clock = Clock::system();
         let cgroups = CgroupTree::build(&cgroup_root(&config))?;
         let runtime = Runtime::build(runtime_config(&config, cgroups))?;
