@@ -2,17 +2,15 @@
 
 use std::net::IpAddr;
 
-use pintle_agent::node::object::may_label;
+use pintle_agent::node::object::{label_error, name_error};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::{Cidr, ControlPlaneConfig};
-use pintle_kube_types::names;
 
 use super::{ConfigError, ConfigFile, Role, Settings};
 use crate::cli::{Agent, Instance};
 
 /// `PID_MAX_LIMIT`, above which the kernel refuses to write `pids.max`.
 const MAX_PIDS: u64 = 1 << 22;
-const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The kernel does not route these.
 const UNROUTABLE: [(&str, &str); 6] = [
     ("0.0.0.0/8", "reserved"),
@@ -64,27 +62,14 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
 
 /// The API would refuse such a Node for ever.
 fn labels(settings: &Settings) -> Result<(), ConfigError> {
-    let name = settings.node_name.as_str();
-    if let Some(error) = names::label_value(name).first() {
-        let reason =
-            format!("invalid name {name:?}: as the value of the label {HOSTNAME}, it {error}");
+    if let Some(reason) = name_error(&settings.node_name) {
         return invalid("nodeName (--node-name)", reason);
     }
-    for (key, value) in &settings.node_labels {
-        let reason = if let Some(error) = names::qualified_name(key).first() {
-            format!("invalid key {key:?}: {error}")
-        } else if let Some(error) = names::label_value(value).first() {
-            format!("invalid value {value:?} of {key}: {error}")
-        } else if !may_label(key) {
-            format!(
-                "a node may not give itself the label {key}; an administrator sets it with kubectl label"
-            )
-        } else {
-            continue;
-        };
-        return invalid("nodeLabels", reason);
+    let mut labels = settings.node_labels.iter();
+    match labels.find_map(|(key, value)| label_error(key, value)) {
+        Some(reason) => invalid("nodeLabels", reason),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn is_unicast(address: IpAddr) -> bool {

@@ -78,6 +78,31 @@ pub fn may_label(label: &str) -> bool {
         || within("node.kubernetes.io")
 }
 
+/// Why the API would refuse a Node that registers with this label.
+pub fn label_error(key: &str, value: &str) -> Option<String> {
+    if let Some(error) = pintle_kube_types::names::qualified_name(key).first() {
+        return Some(format!("invalid key {key:?}: {error}"));
+    }
+    if let Some(error) = pintle_kube_types::names::label_value(value).first() {
+        return Some(format!("invalid value {value:?} of {key}: {error}"));
+    }
+    (!may_label(key)).then(|| {
+        format!(
+            "a node may not give itself the label {key}; an administrator sets it with kubectl label"
+        )
+    })
+}
+
+/// Why a node's name cannot be the value of its hostname label.
+pub fn name_error(name: &str) -> Option<String> {
+    let error = pintle_kube_types::names::label_value(name)
+        .into_iter()
+        .next()?;
+    Some(format!(
+        "invalid name {name:?}: as the value of the label kubernetes.io/hostname, it {error}"
+    ))
+}
+
 /// The object to register.
 pub fn node(facts: &NodeFacts, status: NodeStatus) -> Node {
     let mut labels = facts.labels.clone();
