@@ -193,3 +193,117 @@ fn check_resources(share: &Share, node: &Node, others: &[&Share]) -> Result<(), 
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(container: &Value, mut spec: Value) -> Pod {
+        spec["containers"] = json!([container]);
+        Pod::from_json_value(&json!({"metadata": {}, "spec": spec})).unwrap()
+    }
+
+    fn requesting(requests: &Value) -> Pod {
+        let container = json!({"name": "c", "resources": {"requests": requests}});
+        pod(&container, json!({}))
+    }
+
+    fn check(pod: &Pod, others: &[Pod], taints: &Value) -> Result<(), Rejection> {
+        let node = Node::from_json_value(&json!({
+            "metadata": {"name": "n0", "labels": {"disk": "ssd"}},
+            "spec": {"taints": taints},
+            "status": {"allocatable": {
+                "pods": "3", "cpu": "2", "memory": "1Ki", "example.com/gpu": "1",
+            }},
+        }));
+        let shares: Vec<Share> = others.iter().map(Share::of).collect();
+        let others: Vec<&Share> = shares.iter().collect();
+        check_os(pod)?;
+        check_fit(pod, &Share::of(pod), &node.unwrap(), &others)
+    }
+
+    fn reason(pod: &Pod, others: &[Pod]) -> Option<String> {
+        let rejection = check(pod, others, &json!([])).err();
+        rejection.map(|rejection| rejection.reason)
+    }
+
+    #[test]
+    fn requests_must_fit_beside_those_of_the_other_pods() {
+        let other = [requesting(&json!({"cpu": "1500m", "example.com/gpu": "1"}))];
+        for (requests, expected) in [
+            (json!({"cpu": "500m", "memory": "1Ki"}), None),
+            (json!({"cpu": "501m", "memory": "2Ki"}), Some("OutOfcpu")),
+            (json!({"memory": "1025"}), Some("OutOfmemory")),
+            (json!({"hugepages-2Mi": "2Mi"}), Some("OutOfhugepages-2Mi")),
+            (
+                json!({"example.com/gpu": "1"}),
+                Some("OutOfexample.com/gpu"),
+            ),
+            (json!({"example.com/licence": "1"}), None),
+        ] {
+            let found = reason(&requesting(&requests), &other);
+            assert_eq!(found.as_deref(), expected, "{requests}");
+        }
+        let overhead = pod(&json!({"name": "c"}), json!({"overhead": {"cpu": "1"}}));
+        assert_eq!(
+            check(&overhead, &other, &json!([])).unwrap_err().message,
+            "Node didn't have enough resource: cpu, requested: 1000, used: 1500, capacity: 2000"
+        );
+        let empty = requesting(&json!({}));
+        assert_eq!(reason(&empty, &[requesting(&json!({"cpu": "9"}))]), None);
+        let full = vec![empty.clone(); 3];
+        assert_eq!(reason(&empty, &full[..2]), None);
+        assert_eq!(reason(&empty, &full).unwrap(), "OutOfpods");
+    }
+
+    #[test]
+    fn host_ports_conflict_by_number_protocol_and_address() {
+        let with = |number: u16, protocol: &str, address: &str| {
+            let port = json!({
+                "containerPort": 80, "hostPort": number, "protocol": protocol, "hostIP": address,
+            });
+            pod(&json!({"name": "c", "ports": [port]}), json!({}))
+        };
+        let taken = [with(80, "TCP", "192.0.2.1"), with(0, "TCP", "")];
+        for (number, protocol, address, conflicts) in [
+            (80, "TCP", "192.0.2.1", true),
+            (80, "TCP", "", true),
+            (80, "TCP", "0.0.0.0", true),
+            (80, "TCP", "192.0.2.2", false),
+            (80, "UDP", "", false),
+            (81, "TCP", "", false),
+            (0, "TCP", "", false),
+        ] {
+            let found = reason(&with(number, protocol, address), &taken);
+            let expected = conflicts.then_some("NodePorts");
+            assert_eq!(found.as_deref(), expected, "{number} {protocol} {address}");
+        }
+    }
+
+    #[test]
+    fn selectors_the_os_and_no_execute_taints_must_match() {
+        let with = |spec| pod(&json!({"name": "c"}), spec);
+        for (spec, expected) in [
+            (json!({"nodeSelector": {"disk": "ssd"}}), None),
+            (json!({"nodeSelector": {"disk": "x"}}), Some("NodeAffinity")),
+            (json!({"os": {"name": "linux"}}), None),
+            (
+                json!({"os": {"name": "windows"}}),
+                Some("PodOSNotSupported"),
+            ),
+        ] {
+            assert_eq!(reason(&with(spec), &[]).as_deref(), expected);
+        }
+        let taint = |effect: &str| json!([{"key": "k", "effect": effect}]);
+        let plain = with(json!({}));
+        assert_eq!(check(&plain, &[], &taint("NoSchedule")), Ok(()));
+        assert_eq!(
+            check(&plain, &[], &taint("NoExecute")).unwrap_err().message,
+            "Predicate TaintToleration failed: node(s) had taints that the pod didn't tolerate"
+        );
+        let tolerant = with(json!({"tolerations": [{"key": "k", "operator": "Exists"}]}));
+        assert_eq!(check(&tolerant, &[], &taint("NoExecute")), Ok(()));
+    }
+}
