@@ -173,16 +173,27 @@ pub fn container_limits(container: &Container) -> Resources {
     }
 }
 
-/// Limits of a pod as a whole: the sums of its containers', where all of them have one.
+/// Limits of a pod as a whole: the sums of its containers', where all of them have one, and
+/// its overhead.
 pub fn pod_limits(pod: &Pod, pids_max: Option<u64>) -> Resources {
     let spec_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let cpu_request = pod_amount(pod, spec_level, request, "cpu", milli).unwrap_or_default();
-    let cpu_limit = pod_limit(pod, spec_level, "cpu", milli);
+    let overhead = pod.spec.as_ref().and_then(|spec| spec.overhead.as_ref());
+    let extra_cpu = amount(overhead, "cpu").and_then(milli).unwrap_or_default();
+    let extra_memory = amount(overhead, "memory")
+        .and_then(whole)
+        .unwrap_or_default();
+    let cpu_request = cpu_request.saturating_add(extra_cpu);
+    let cpu_limit = pod_limit(pod, spec_level, "cpu", milli)
+        .filter(|limit| *limit > 0)
+        .map(|limit| limit.saturating_add(extra_cpu));
     Resources {
         cpu_shares: Some(shares(cpu_request)),
         cpu_quota: cpu_limit.and_then(quota),
         cpu_period: cpu_limit.map(|_| PERIOD),
-        memory_max: pod_limit(pod, spec_level, "memory", whole).filter(|bytes| *bytes > 0),
+        memory_max: pod_limit(pod, spec_level, "memory", whole)
+            .filter(|bytes| *bytes > 0)
+            .map(|bytes| bytes.saturating_add(extra_memory)),
         pids_max,
     }
 }
@@ -344,6 +355,17 @@ mod tests {
             Some(64 << 20)
         );
         assert_eq!(shares(0), 2);
+    }
+
+    #[test]
+    fn overhead_raises_the_limits_of_the_pod() {
+        let mut pod = pod(r#"[{"name":"a","resources":{"limits":{"cpu":"1","memory":"64Mi"}}}]"#);
+        pod.spec.as_mut().unwrap().overhead =
+            serde_json::from_str(r#"{"cpu":"250m","memory":"1Mi"}"#).unwrap();
+        let limits = pod_limits(&pod, None);
+        assert_eq!(limits.cpu_shares, Some(1280));
+        assert_eq!(limits.cpu_quota, Some(125_000));
+        assert_eq!(limits.memory_max, Some(65 << 20));
     }
 
     #[test]
