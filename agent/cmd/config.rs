@@ -68,6 +68,7 @@ pub(crate) struct ConfigFile {
     pod_pids_limit: Option<u64>,
     #[serde(default)]
     allowed_unsafe_sysctls: SysctlAllowlist,
+    seccomp_default: Option<bool>,
     #[serde(default)]
     eviction_hard: BTreeMap<String, String>,
     #[serde(default)]
@@ -266,6 +267,7 @@ pub(crate) struct Settings {
     pub(crate) pod_pids_limit: Option<u64>,
     #[serde(default)]
     pub(crate) allowed_sysctls: SysctlAllowlist,
+    pub(crate) seccomp_default: Option<bool>,
     /// Where pods' cgroups go and the Service programs attach; `None`: the root of cgroup v2.
     pub(crate) cgroup_parent: Option<PathBuf>,
     /// Not saved: it may hold passwords.
@@ -401,6 +403,7 @@ impl Settings {
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
             allowed_sysctls: file.allowed_unsafe_sysctls,
+            seccomp_default: file.seccomp_default,
             resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
@@ -467,6 +470,7 @@ impl Settings {
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
             allowed_sysctls: file.allowed_unsafe_sysctls,
+            seccomp_default: file.seccomp_default,
             resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,

@@ -263,6 +263,7 @@ pub(crate) fn offline_agent_config(
         max_pods: settings.max_pods,
         pod_pids_limit: settings.pod_pids_limit,
         allowed_sysctls: settings.allowed_sysctls.clone(),
+        seccomp_default: settings.seccomp_default.unwrap_or(true),
         resources: settings.resources.clone(),
     }
 }

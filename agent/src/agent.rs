@@ -32,6 +32,7 @@ use crate::node::{
 };
 use crate::observe::flows::FlowReader;
 use crate::observe::{Drops, Flows, Metrics};
+use crate::pod::confinement::Confinement;
 use crate::pod::manager::{Inputs, Manager};
 use crate::pod::seams::NetworkSlot;
 use crate::pod::worker::{HostFacts, PodTable, Rooms};
@@ -355,7 +356,7 @@ impl Agent {
             },
             pods_dir: inner.config.pods_dir(),
             logs_dir: inner.config.logs_dir(),
-            seccomp_dir: inner.config.agent_dir().join("seccomp"),
+            confinement: Confinement::detect(&inner.config),
             cluster_domain: inner.config.cluster_domain.clone(),
             pod_pids_limit: inner.config.pod_pids_limit,
             allowed_sysctls: inner.config.allowed_sysctls.clone(),

@@ -78,6 +78,8 @@ pub struct AgentConfig {
     pub pod_pids_limit: Option<u64>,
     /// Sysctls that pods may set.
     pub allowed_sysctls: SysctlAllowlist,
+    /// Containers without a `seccompProfile` get `RuntimeDefault`.
+    pub seccomp_default: bool,
     /// Eviction, reserved resources and node shutdown.
     pub resources: ResourceConfig,
     /// CNI plugins that connect pods, in place of Pintle's own network.

@@ -8,6 +8,7 @@
 //! - [`worker`]: one task per pod, which performs what the machine asks for.
 //! - [`manager`]: starts workers, adopts what an earlier agent left, removes orphans.
 //! - [`admission`]: whether a pod fits on this node (pure).
+//! - [`confinement`]: seccomp, AppArmor and SELinux settings of a container.
 //! - [`record`]: the machine's facts on disk.
 //! - [`seams`]: the rooms a worker needs, as traits.
 //! - [`build`], [`environment`], [`resources`]: from a Pod to what the runtime starts (pure).
@@ -15,6 +16,7 @@
 pub mod admission;
 pub mod backoff;
 pub mod build;
+pub mod confinement;
 pub mod env_file;
 pub mod environment;
 pub mod hooks;

@@ -4,6 +4,7 @@
 //! and the sandboxes' directories. The pod worker asks and reacts to
 //! [`RuntimeEvent`]s; nothing else talks to a shim.
 
+mod id_ranges;
 mod link;
 mod output;
 mod sandbox;
@@ -174,7 +175,7 @@ impl Runtime {
 
     async fn start_sandbox(
         &self,
-        spec: SandboxSpec,
+        mut spec: SandboxSpec,
         dir: PathBuf,
     ) -> Result<Arc<Handle>, RuntimeError> {
         let pod_uid = spec.pod_uid.clone();
@@ -185,7 +186,7 @@ impl Runtime {
                 pod_uid: pod_uid.clone(),
                 source,
             })?;
-        sandbox::write_orders(&dir, &cgroup, &spec)?;
+        id_ranges::write_orders(&dir, &cgroup, &mut spec)?;
         sandbox::spawn(&self.inner.config, &dir, &pod_uid).await?;
         let link = sandbox::connect(&dir, &pod_uid).await?;
         self.take_up(spec, cgroup, link).await

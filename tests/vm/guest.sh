@@ -13,6 +13,7 @@ mount -t tmpfs run /run
 mount -t tmpfs -o size=1g lib /var/lib
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 mount -t bpf bpf /sys/fs/bpf
+mount -t securityfs securityfs /sys/kernel/security
 modprobe -a MODULES 2>/tmp/modprobe || cat /tmp/modprobe
 hostname vm
 ln -s /run /var/run
@@ -142,9 +143,11 @@ check fork-bomb-stopped-at-pids-max bomb_stopped
 check node-still-answers k get nodes
 k delete -f /vm/limits.yaml --wait=false --grace-period=1
 
+. /vm/confinement.sh
+
 clean() {
     pintle down && ! ls -d /sys/fs/cgroup/pintle-* 2>/dev/null && ! ls -d /sys/fs/bpf/pintle-* 2>/dev/null &&
-        ! ip -o link | grep ': pt'
+        ! ip -o link | grep ': pt' && ! grep pintle- /sys/kernel/security/apparmor/profiles
 }
 check down-leaves-nothing clean
 echo "vm: done"

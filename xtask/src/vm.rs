@@ -94,8 +94,15 @@ fn initramfs(
             symlink("/bin/busybox", link)?;
         }
     }
+    let apparmor = dir.join("apparmor");
+    setup::unpack(&setup::download(debs, "apparmor")?, &apparmor)?;
+    symlink(
+        "/usr/bin/apparmor_parser",
+        root.join("sbin/apparmor_parser"),
+    )?;
     for (program, name) in [
         (pintle, "pintle"),
+        (&apparmor.join("sbin/apparmor_parser"), "apparmor_parser"),
         (&setup::debian_kubectl(workspace)?, "kubectl"),
         (&find("ip").context("there is no program `ip`")?, "ip"),
     ] {
@@ -106,6 +113,7 @@ fn initramfs(
     for file in [
         "manifests/web.yaml",
         "vm/config.yaml",
+        "vm/confinement.sh",
         "vm/limits.yaml",
         "vm/network.yaml",
         "vm/policy.yaml",

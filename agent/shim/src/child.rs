@@ -14,13 +14,15 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::caps::{self, Caps};
 use crate::channel::{self, Note};
+use crate::lsm;
 use crate::program;
 use crate::protocol::CallError;
 use crate::rootfs;
-use crate::seccomp::{Filters, SeccompError};
-use crate::spec::{ContainerSpec, ExecSpec, SandboxSpec};
+use crate::seccomp::{self, Filter, SeccompError};
+use crate::spec::{ContainerSpec, ExecSpec, IdRange, SandboxSpec};
 use crate::sys;
 use crate::user::{self, Identity, UserError};
+use crate::userns::UserNamespace;
 
 /// Why a process could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -97,6 +99,16 @@ pub(crate) struct Exec<'a> {
     pub(crate) channel: OwnedFd,
 }
 
+/// Adds to a new container's spec what its processes cannot find out themselves. Runs in the shim.
+pub(crate) fn complete_spec(
+    sandbox: &SandboxSpec,
+    spec: &mut ContainerSpec,
+) -> Result<(), SetupError> {
+    spec.user_namespace = sandbox.user_namespace;
+    spec.seccomp = seccomp::load(&spec.seccomp)?;
+    Ok(())
+}
+
 /// Becomes a container's first process.
 pub(crate) fn create(context: &Create<'_>) -> ! {
     let channel = context.channel.as_fd();
@@ -120,6 +132,8 @@ fn prepare_container(context: &Create<'_>) -> Result<Identity, SetupError> {
     let spec = context.spec;
     begin()?;
     set_oom_score(spec);
+    lsm::confine_next_exec(spec)?;
+    let users = UserNamespace::open(spec)?;
     let shm = context
         .shm
         .map(|(holder, host)| {
@@ -129,10 +143,28 @@ fn prepare_container(context: &Create<'_>) -> Result<Identity, SetupError> {
             Ok::<_, SetupError>(tree)
         })
         .transpose()?;
+    lsm::label_new_files(spec, shm.as_ref().map(AsFd::as_fd))?;
+    if let (Some(users), Some(shm)) = (&users, &shm) {
+        users.own(shm.as_fd()).map_err(step("own /dev/shm"))?;
+    }
     let sources = rootfs::collect(context.sandbox, spec, shm)?;
-    unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP)
-        .map_err(step("unshare namespaces"))?;
+    let own_namespaces = || {
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP)
+            .map_err(step("unshare namespaces"))
+    };
+    own_namespaces()?;
+    if let Some(users) = &users {
+        for (mount, tree) in sources.binds(spec) {
+            users.idmap(tree, &mount.source)?;
+        }
+        users.prepare_rootfs(&spec.rootfs)?;
+    }
     rootfs::enter(spec, sources)?;
+    if let Some(users) = users {
+        users.join(context.stdio.as_ref())?;
+        // These copies belong to the user namespace.
+        own_namespaces()?;
+    }
     let identity = identity(spec)?;
     connect_stdio(
         context.stdio.as_ref(),
@@ -166,11 +198,16 @@ pub(crate) fn exec(context: &Exec<'_>) -> ! {
 fn prepare_exec(context: &Exec<'_>) -> Result<Identity, SetupError> {
     begin()?;
     set_oom_score(context.container);
+    lsm::confine_next_exec(context.container)?;
+    let users = UserNamespace::open(context.container)?;
     setns(
         context.target,
         CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP,
     )
     .map_err(step("join the container's namespaces"))?;
+    if let Some(users) = users {
+        users.join(context.stdio.as_ref())?;
+    }
     let identity = identity(context.container)?;
     let tty = context.spec.tty;
     connect_stdio(
@@ -217,11 +254,17 @@ fn identity(spec: &ContainerSpec) -> Result<Identity, SetupError> {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(_) => String::new(),
     };
-    Ok(user::resolve(
-        &spec.user,
-        &text("/etc/passwd"),
-        &text("/etc/group"),
-    )?)
+    let identity = user::resolve(&spec.user, &text("/etc/passwd"), &text("/etc/group"))?;
+    let ids = [&identity.groups[..], &[identity.uid, identity.gid]].concat();
+    if spec.user_namespace.is_some()
+        && let Some(id) = ids.iter().find(|id| **id >= IdRange::LENGTH)
+    {
+        return Err(SetupError::Refused(CallError::Setup {
+            step: "set user".to_owned(),
+            message: format!("invalid ID {id}: expected at most 65535 with hostUsers: false"),
+        }));
+    }
+    Ok(identity)
 }
 
 fn connect_stdio(
@@ -348,10 +391,14 @@ fn drop_privileges(
         &spec.capabilities_add,
         &spec.capabilities_drop,
     )?;
-    let filters = if spec.privileged {
-        Filters::compile(&crate::spec::Seccomp::Unconfined, caps)?
+    let filter = if spec.privileged {
+        None
     } else {
-        Filters::compile(&spec.seccomp, caps)?
+        Filter::compile(&spec.seccomp, caps)?
+    };
+    let install = || {
+        let installed = filter.as_ref().map_or(Ok(()), Filter::install);
+        installed.map_err(step("install seccomp filter"))
     };
     std::env::set_current_dir(cwd).map_err(step("enter the working directory"))?;
     if !std::env::current_dir().is_ok_and(|path| path.is_absolute()) {
@@ -361,15 +408,15 @@ fn drop_privileges(
     }
     rustix::process::umask(Mode::from_raw_mode(0o022));
     caps::limit_bounding(caps).map_err(step("limit capabilities"))?;
-    if !spec.no_new_privs && !filters.is_empty() {
+    if !spec.no_new_privs {
         // Without no_new_privs a filter needs SYS_ADMIN, so it comes first.
-        filters.install().map_err(step("install seccomp filter"))?;
+        install()?;
     }
     sys::set_ids(identity.uid, identity.gid, &identity.groups).map_err(step("set user"))?;
     caps::apply(caps).map_err(step("set capabilities"))?;
     if spec.no_new_privs {
         sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).map_err(step("set no_new_privs"))?;
-        filters.install().map_err(step("install seccomp filter"))?;
+        install()?;
     }
     Ok(())
 }

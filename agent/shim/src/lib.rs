@@ -26,6 +26,7 @@ mod devices;
 mod image_volume;
 mod keeper;
 mod log;
+mod lsm;
 mod program;
 pub mod protocol;
 mod rootfs;
@@ -35,6 +36,7 @@ pub mod spec;
 mod start;
 mod sys;
 mod user;
+mod userns;
 
 use std::ffi::OsString;
 use std::path::PathBuf;

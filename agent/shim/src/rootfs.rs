@@ -23,7 +23,7 @@ use rustix::mount::{
 
 use crate::child::SetupError;
 use crate::devices;
-use crate::spec::{ContainerSpec, Mount, Propagation, RootfsSpec, SandboxSpec};
+use crate::spec::{ContainerSpec, Mount, Propagation, RootfsSpec, SandboxSpec, SeLinuxLabels};
 use crate::sys;
 
 const SET_READONLY: u64 = 0x1;
@@ -43,6 +43,16 @@ pub(crate) struct Sources {
     binds: Vec<OwnedFd>,
     shm: Option<OwnedFd>,
     devices: Vec<(PathBuf, DeviceNode)>,
+}
+
+impl Sources {
+    /// Each bind mount with its detached source.
+    pub(crate) fn binds<'a>(
+        &'a self,
+        spec: &'a ContainerSpec,
+    ) -> impl Iterator<Item = (&'a Mount, BorrowedFd<'a>)> {
+        sorted(&spec.mounts).zip(self.binds.iter().map(AsFd::as_fd))
+    }
 }
 
 struct DeviceNode {
@@ -68,7 +78,8 @@ pub(crate) fn collect(
         shm
     };
     let mut devices = Vec::new();
-    if spec.privileged {
+    // The nodes would belong to the root of a user namespace, and give it the host's disks.
+    if spec.privileged && spec.user_namespace.is_none() {
         host_devices(Path::new("/dev"), &mut devices, 0);
     }
     for device in &spec.devices {
@@ -169,7 +180,7 @@ pub(crate) fn enter(spec: &ContainerSpec, sources: Sources) -> Result<(), SetupE
     // the clones in `sources` keep the propagation they were given.
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", private).map_err(step("make / private"))?;
-    mount_overlay(&spec.rootfs)?;
+    mount_overlay(&spec.rootfs, spec.selinux.as_ref())?;
     let root = rustix::fs::open(
         &spec.rootfs.merged,
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -206,7 +217,7 @@ pub(crate) fn enter(spec: &ContainerSpec, sources: Sources) -> Result<(), SetupE
 
 /// Mounted by relative names from the directory all layers share: mount data
 /// is limited to one page, and this way more than a hundred layers fit.
-fn mount_overlay(rootfs: &RootfsSpec) -> Result<(), SetupError> {
+fn mount_overlay(rootfs: &RootfsSpec, labels: Option<&SeLinuxLabels>) -> Result<(), SetupError> {
     let base = rootfs
         .lowers
         .first()
@@ -246,6 +257,9 @@ fn mount_overlay(rootfs: &RootfsSpec) -> Result<(), SetupError> {
     // The upper layer dies with the container, so it need never be synced
     // (kernel 5.10).
     data.extend_from_slice(b",volatile");
+    if let Some(labels) = labels {
+        data.extend_from_slice(format!(",context=\"{}\"", labels.files).as_bytes());
+    }
     let data = std::ffi::CString::new(data).map_err(|_nul| SetupError::Text {
         what: "path of an image layer",
     })?;
@@ -305,23 +319,29 @@ fn standard_mounts(
     };
     mount(file_system("proc", &[], NOSUID_NODEV_NOEXEC)?, "/proc")?;
     let dev_attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_STRICTATIME;
-    let dev = file_system(
-        "tmpfs",
-        &[("mode", "755"), ("size", "65536k")],
-        dev_attributes,
-    )?;
+    let label = spec
+        .selinux
+        .as_ref()
+        .map(|labels| ("context", labels.files.as_str()));
+    let dev = [&[("mode", "755"), ("size", "65536k")][..], label.as_slice()].concat();
+    let dev = file_system("tmpfs", &dev, dev_attributes)?;
     fill_dev(dev.as_fd(), spec, extra_devices)?;
     mount(dev, "/dev")?;
+    let tty_group = (spec.user_namespace.map_or(0, |ids| ids.first) + 5).to_string();
     let pts = [
         ("newinstance", "1"),
         ("ptmxmode", "0666"),
         ("mode", "0620"),
-        ("gid", "5"),
+        ("gid", tty_group.as_str()),
     ];
     let pts_attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     // `newinstance` is the only behaviour since 4.7 and is a flag there.
     mount(
-        file_system("devpts", &pts[1..], pts_attributes)?,
+        file_system(
+            "devpts",
+            &[&pts[1..], label.as_slice()].concat(),
+            pts_attributes,
+        )?,
         "/dev/pts",
     )?;
     if let Some(shm) = shm {

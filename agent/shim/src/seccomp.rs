@@ -1,19 +1,17 @@
 //! System call filters: the runtime's default allow-list and profile files.
 //!
-//! Pure up to [`Filters::install`]. Compiled in the container's process, so
-//! the shim keeps none of it in memory.
+//! Compiled in the container's process, so the shim keeps only the text of a profile in memory.
 
-mod names;
+mod abi;
+mod default;
+mod filter;
 mod profile;
 
-use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 
-use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule, TargetArch,
-};
-
+use self::filter::{Instruction, Policy};
+use self::profile::{Profile, ProfileError};
 use crate::caps::Caps;
 use crate::spec::Seccomp;
 use crate::sys;
@@ -21,137 +19,55 @@ use crate::sys;
 /// Why no filter could be made.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SeccompError {
-    #[error("this processor has no default seccomp profile")]
-    Architecture,
-    #[error("compile seccomp filter: {0}")]
-    Compile(#[from] seccompiler::BackendError),
-    #[error("read seccomp profile {path}: {source}")]
-    Read { path: String, source: io::Error },
-    #[error("parse seccomp profile {path}: {source}")]
-    Parse {
-        path: String,
-        source: serde_json::Error,
-    },
-    #[error("seccomp profile {path}: unsupported action {action:?}")]
-    Action { path: String, action: String },
+    #[error("cannot load seccomp profile {path}: {source}")]
+    Read { path: PathBuf, source: io::Error },
+    #[error("invalid seccomp profile {path}: {source}")]
+    Invalid { path: PathBuf, source: ProfileError },
 }
 
-/// Compiled filters, in the order they are installed.
-pub(crate) struct Filters(Vec<BpfProgram>);
+/// Reads a profile file, which a container cannot see once it has its root file system. Its exec
+/// processes then get the same filter, whatever becomes of the file.
+pub(crate) fn load(seccomp: &Seccomp) -> Result<Seccomp, SeccompError> {
+    let Seccomp::Localhost(path) = seccomp else {
+        return Ok(seccomp.clone());
+    };
+    let path = path.clone();
+    match std::fs::read_to_string(&path) {
+        Ok(text) => Ok(Seccomp::Loaded { path, text }),
+        Err(source) => Err(SeccompError::Read { path, source }),
+    }
+}
 
-impl Filters {
+/// A compiled filter.
+pub(crate) struct Filter {
+    program: Vec<libc::sock_filter>,
+    flags: libc::c_ulong,
+}
+
+impl Filter {
     /// Compiles what a container asks for.
-    pub(crate) fn compile(seccomp: &Seccomp, caps: Caps) -> Result<Self, SeccompError> {
+    pub(crate) fn compile(seccomp: &Seccomp, caps: Caps) -> Result<Option<Self>, SeccompError> {
         match seccomp {
-            Seccomp::Unconfined => Ok(Self(Vec::new())),
-            Seccomp::RuntimeDefault => runtime_default(caps),
-            Seccomp::Localhost(path) => profile::load(path, caps),
+            Seccomp::Unconfined => Ok(None),
+            Seccomp::RuntimeDefault => Ok(Some(Self::new(&default::policy(caps), 0))),
+            Seccomp::Localhost(_) => Self::compile(&load(seccomp)?, caps),
+            Seccomp::Loaded { path, text } => Profile::parse(text)
+                .and_then(|profile| Ok(Some(Self::new(&profile.policy(caps)?, profile.flags()?))))
+                .map_err(|source| SeccompError::Invalid {
+                    path: path.clone(),
+                    source,
+                }),
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    fn new(policy: &Policy<'_>, flags: libc::c_ulong) -> Self {
+        let raw = |Instruction(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k };
+        let program = policy.compile().into_iter().map(raw).collect();
+        Self { program, flags }
     }
 
-    /// Installs them on this thread, for good.
+    /// Installs it on this thread, for good.
     pub(crate) fn install(&self) -> io::Result<()> {
-        self.0
-            .iter()
-            .try_for_each(|program| sys::install_seccomp(program))
-    }
-}
-
-fn architecture() -> Result<TargetArch, SeccompError> {
-    std::env::consts::ARCH
-        .try_into()
-        .map_err(|_unknown| SeccompError::Architecture)
-}
-
-type Rules = BTreeMap<i64, Vec<SeccompRule>>;
-
-fn compile(
-    rules: Rules,
-    mismatch: SeccompAction,
-    matched: SeccompAction,
-) -> Result<BpfProgram, SeccompError> {
-    Ok(SeccompFilter::new(rules, mismatch, matched, architecture()?)?.try_into()?)
-}
-
-fn condition(
-    index: u8,
-    length: SeccompCmpArgLen,
-    operator: SeccompCmpOp,
-    value: u64,
-) -> Result<SeccompRule, SeccompError> {
-    Ok(SeccompRule::new(vec![SeccompCondition::new(
-        index, length, operator, value,
-    )?])?)
-}
-
-/// Everything not listed fails with EPERM; clone3 fails with ENOSYS, so that C
-/// libraries fall back to clone, whose flags a filter can see.
-fn runtime_default(caps: Caps) -> Result<Filters, SeccompError> {
-    const NAMESPACES: u64 = 0x7E02_0000;
-    const AF_VSOCK: u64 = 40;
-    let mut rules: Rules = BTreeMap::new();
-    for number in names::ALWAYS.iter().chain(&names::NEWER) {
-        rules.insert(*number, Vec::new());
-    }
-    for (capability, numbers) in names::WITH_CAPABILITY {
-        if caps.contains(capability) {
-            rules.extend(numbers.iter().map(|number| (*number, Vec::new())));
-        }
-    }
-    let admin = caps.contains("SYS_ADMIN");
-    rules.insert(libc::SYS_clone3, Vec::new());
-    if !admin {
-        let masked = SeccompCmpOp::MaskedEq(NAMESPACES);
-        rules.insert(
-            libc::SYS_clone,
-            vec![condition(0, SeccompCmpArgLen::Qword, masked, 0)?],
-        );
-    }
-    rules.insert(
-        libc::SYS_socket,
-        vec![condition(
-            0,
-            SeccompCmpArgLen::Dword,
-            SeccompCmpOp::Ne,
-            AF_VSOCK,
-        )?],
-    );
-    let personalities = [0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff]
-        .into_iter()
-        .map(|value| condition(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value))
-        .collect::<Result<_, _>>()?;
-    rules.insert(libc::SYS_personality, personalities);
-    let denied = SeccompAction::Errno(libc::EPERM.cast_unsigned());
-    let mut filters = vec![compile(rules, denied, SeccompAction::Allow)?];
-    // Installed last, so its ENOSYS wins over the other filter's EPERM.
-    let mut absent: Rules = names::FUTURE.map(|number| (number, Vec::new())).collect();
-    if !admin {
-        absent.insert(libc::SYS_clone3, Vec::new());
-    }
-    let missing = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
-    filters.push(compile(absent, SeccompAction::Allow, missing)?);
-    Ok(Filters(filters))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_profile_compiles_with_and_without_admin() {
-        let plain = Caps::of(false, &[], &[]).unwrap();
-        let default = Filters::compile(&Seccomp::RuntimeDefault, plain).unwrap();
-        assert_eq!(default.0.len(), 2);
-        let admin = Filters::compile(&Seccomp::RuntimeDefault, Caps::ALL).unwrap();
-        assert_eq!(admin.0.len(), 2);
-        assert!(
-            Filters::compile(&Seccomp::Unconfined, plain)
-                .unwrap()
-                .is_empty()
-        );
+        sys::install_seccomp(&self.program, self.flags)
     }
 }

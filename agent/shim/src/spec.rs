@@ -33,6 +33,8 @@ pub struct SandboxSpec {
     pub host_ipc: bool,
     /// One PID namespace for all containers of the pod (shareProcessNamespace).
     pub share_process_namespace: bool,
+    /// The pod has a user namespace (`hostUsers: false`). The runtime allocates the range.
+    pub user_namespace: Option<IdRange>,
     /// Size of the pod's /dev/shm in bytes; 64 MiB when absent.
     pub shm_size: Option<u64>,
     /// Sysctls of the pod's namespaces, by dotted name.
@@ -43,6 +45,18 @@ pub struct SandboxSpec {
     pub log_dir: PathBuf,
     /// Free-form labels, given back by `Runtime::list`.
     pub labels: BTreeMap<String, String>,
+}
+
+/// The host's user and group IDs that a user namespace maps its own to.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdRange {
+    /// The host ID of the pod's root. The shim refuses 0.
+    pub first: u32,
+}
+
+impl IdRange {
+    /// Number of IDs.
+    pub const LENGTH: u32 = 65_536;
 }
 
 /// Kubernetes quality-of-service class, which picks the parent cgroup.
@@ -141,8 +155,24 @@ pub enum Seccomp {
     Unconfined,
     /// The runtime's default allow-list.
     RuntimeDefault,
-    /// A profile file on the node, in Docker's JSON form.
+    /// A profile file on the node, in the JSON form of the OCI or Docker.
     Localhost(PathBuf),
+    /// Such a file as the shim has read it. The agent never sends this.
+    Loaded {
+        /// The file.
+        path: PathBuf,
+        /// Its content.
+        text: String,
+    },
+}
+
+/// The SELinux contexts of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeLinuxLabels {
+    /// Of its processes.
+    pub process: String,
+    /// Of its root file system and /dev.
+    pub files: String,
 }
 
 /// Who a process runs as.
@@ -211,6 +241,13 @@ pub struct ContainerSpec {
     pub no_new_privs: bool,
     /// System call filter.
     pub seccomp: Seccomp,
+    /// A loaded AppArmor profile.
+    pub apparmor_profile: Option<String>,
+    /// SELinux labels.
+    pub selinux: Option<SeLinuxLabels>,
+    /// The sandbox's user namespace; set by the shim.
+    #[serde(skip)]
+    pub user_namespace: Option<IdRange>,
     /// Paths that read as empty; see [`default_masked_paths`].
     pub masked_paths: Vec<String>,
     /// Paths made read-only; see [`default_readonly_paths`].

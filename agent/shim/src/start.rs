@@ -14,8 +14,8 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::protocol::{SANDBOX_FILE, SOCKET, Sandbox};
 use crate::server::Server;
-use crate::spec::SandboxSpec;
-use crate::sys;
+use crate::spec::{IdRange, SandboxSpec};
+use crate::{sys, userns};
 
 /// Why a shim did not start.
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +94,10 @@ fn open(path: impl rustix::path::Arg, flags: OFlags) -> rustix::io::Result<Owned
 fn prepare(dir: &Path, sandbox: Sandbox) -> Result<Server, StartError> {
     leave_agent(dir)?;
     let spec = &sandbox.spec;
-    make_namespaces(spec)?;
+    match spec.user_namespace {
+        Some(ids) => userns::create(ids, || make_namespaces(spec))?,
+        None => make_namespaces(spec)?,
+    }
     if spec.share_process_namespace && !spec.host_pid {
         start_pod_init()?;
     }
@@ -139,9 +142,12 @@ fn make_namespaces(spec: &SandboxSpec) -> Result<(), StartError> {
     if !spec.host_network {
         // As container runtimes default to: a pod's ports and pings are its
         // own. Kernels without one of these go on without it.
+        let last_group = spec
+            .user_namespace
+            .map_or(0x7fff_ffff, |_| IdRange::LENGTH - 1);
         for (name, value) in [
             ("ip_unprivileged_port_start", "0"),
-            ("ping_group_range", "0 2147483647"),
+            ("ping_group_range", format!("0 {last_group}").as_str()),
         ] {
             let _absent = fs::write(Path::new("/proc/sys/net/ipv4").join(name), value);
         }

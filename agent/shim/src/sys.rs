@@ -93,6 +93,32 @@ pub(crate) fn mount_setattr(
     let mut attr: libc::mount_attr = unsafe { zeroed() };
     attr.attr_set = set;
     attr.propagation = propagation;
+    set_mount_attr(mount, &attr, recursive)
+}
+
+/// Maps the IDs of a detached mount tree through a user namespace.
+pub(crate) fn mount_idmap(mount: BorrowedFd<'_>, namespace: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: mount_attr is plain integers, for which all zeroes is valid.
+    let mut attr: libc::mount_attr = unsafe { zeroed() };
+    attr.attr_set = libc::MOUNT_ATTR_IDMAP;
+    attr.userns_fd = u64::from(namespace.as_raw_fd().cast_unsigned());
+    set_mount_attr(mount, &attr, true)
+}
+
+/// Opens the user namespace that owns another namespace.
+pub(crate) fn owning_user_namespace(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    // SAFETY: NS_GET_USERNS takes no argument.
+    let fd = unsafe { libc::ioctl(namespace.as_raw_fd(), libc::NS_GET_USERNS) };
+    check(libc::c_long::from(fd))?;
+    // SAFETY: the call succeeded, so it is a new close-on-exec descriptor of ours.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+fn set_mount_attr(
+    mount: BorrowedFd<'_>,
+    attr: &libc::mount_attr,
+    recursive: bool,
+) -> io::Result<()> {
     let flags = libc::AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE } else { 0 };
     // SAFETY: the path is a C string constant and attr lives for the call.
     check(unsafe {
@@ -101,7 +127,7 @@ pub(crate) fn mount_setattr(
             mount.as_raw_fd(),
             c"".as_ptr(),
             flags,
-            std::ptr::from_ref(&attr),
+            std::ptr::from_ref(attr),
             size_of::<libc::mount_attr>(),
         )
     })?;
@@ -181,20 +207,22 @@ pub(crate) fn set_name(name: &CStr) {
 }
 
 /// Installs a seccomp filter on this thread.
-pub(crate) fn install_seccomp(program: &[seccompiler::sock_filter]) -> io::Result<()> {
+pub(crate) fn install_seccomp(
+    program: &[libc::sock_filter],
+    flags: libc::c_ulong,
+) -> io::Result<()> {
     let length = u16::try_from(program.len())
         .map_err(|_too_long| io::Error::from_raw_os_error(libc::E2BIG))?;
     let filter = libc::sock_fprog {
         len: length,
-        filter: program.as_ptr().cast::<libc::sock_filter>().cast_mut(),
+        filter: program.as_ptr().cast_mut(),
     };
-    // SAFETY: seccompiler's sock_filter is repr(C) with the kernel's fields;
-    // the kernel only reads len entries, which live for the call.
+    // SAFETY: the kernel only reads len entries, which live for the call.
     check(unsafe {
         libc::syscall(
             libc::SYS_seccomp,
             libc::SECCOMP_SET_MODE_FILTER,
-            0,
+            flags,
             std::ptr::from_ref(&filter),
         )
     })?;

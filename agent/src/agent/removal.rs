@@ -59,6 +59,7 @@ async fn remove(
     stop_all(runtime, sandboxes).await;
     progress("removing sandboxes and cgroups".to_owned());
     runtime.teardown_all().await?;
+    crate::pod::confinement::apparmor::unload(&config.instance_id);
     progress("removing volumes".to_owned());
     let memory = volume_config(config).memory_dir;
     for directory in [&memory, &config.pods_dir()] {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{
-    Capabilities, Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
+    Capabilities, Container, Pod, PodSecurityContext, SecurityContext,
 };
 use oci_spec::image::ImageConfiguration;
 use pintle_kube_types::sysctl::normalize;
 use pintle_shim::spec::{
-    CgroupSpec, ContainerSpec, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
+    CgroupSpec, ContainerSpec, IdRange, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
     default_masked_paths, default_readonly_paths,
 };
 
@@ -90,6 +90,8 @@ pub fn sandbox(
         host_pid: flag(spec.and_then(|spec| spec.host_pid)),
         host_ipc: flag(spec.and_then(|spec| spec.host_ipc)),
         share_process_namespace: flag(spec.and_then(|spec| spec.share_process_namespace)),
+        user_namespace: (spec.and_then(|spec| spec.host_users) == Some(false))
+            .then(IdRange::default),
         shm_size: None,
         sysctls: security
             .and_then(|security| security.sysctls.as_ref())
@@ -135,13 +137,11 @@ pub struct Run<'a> {
     pub log_path: PathBuf,
     /// Memory of the node.
     pub node_memory: u64,
-    /// Directory of seccomp profiles (`localhostProfile`).
-    pub seccomp_dir: &'a Path,
     /// Host name, for `HOSTNAME`.
     pub hostname: &'a str,
 }
 
-/// One run of a container.
+/// One run of a container, before [`Confinement`](super::confinement::Confinement) completes it.
 pub fn container(
     pod: &Pod,
     container: &Container,
@@ -201,11 +201,10 @@ pub fn container(
         read_only_rootfs: security.and_then(|security| security.read_only_root_filesystem)
             == Some(true),
         no_new_privs: no_new_privs(security),
-        seccomp: if privileged {
-            Seccomp::Unconfined
-        } else {
-            seccomp(pod_security, security, run.seccomp_dir)
-        },
+        seccomp: Seccomp::RuntimeDefault,
+        apparmor_profile: None,
+        selinux: None,
+        user_namespace: None,
         masked_paths: if unmasked {
             Vec::new()
         } else {
@@ -389,23 +388,6 @@ fn no_new_privs(security: Option<&SecurityContext>) -> bool {
     security.allow_privilege_escalation == Some(false)
 }
 
-fn seccomp(
-    pod: Option<&PodSecurityContext>,
-    container: Option<&SecurityContext>,
-    directory: &Path,
-) -> Seccomp {
-    let profile: Option<&SeccompProfile> = container
-        .and_then(|security| security.seccomp_profile.as_ref())
-        .or_else(|| pod.and_then(|security| security.seccomp_profile.as_ref()));
-    match profile.map(|profile| (profile.type_.as_str(), profile.localhost_profile.as_deref())) {
-        Some(("Localhost", Some(name))) => Seccomp::Localhost(directory.join(name)),
-        Some(("Unconfined", _)) => Seccomp::Unconfined,
-        // Stricter than the kubelet, whose default is Unconfined unless `seccompDefault` is
-        // set: here it always is.
-        _ => Seccomp::RuntimeDefault,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -437,7 +419,6 @@ mod tests {
             mounts: Vec::new(),
             log_path: PathBuf::new(),
             node_memory: 1 << 30,
-            seccomp_dir: Path::new("/profiles"),
             hostname: "web",
         };
         container(pod, &pod.spec.as_ref().unwrap().containers[0], run)

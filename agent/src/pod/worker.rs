@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use table::{ContainerEntry, PodEntry, PodTable};
 
+use super::confinement::Confinement;
 use super::environment::Downward;
 use super::machine::{Action, Event, Machine, ProbeKind, Teardown, Termination, terminal_phase};
 use super::record::{self, Record, RecordError};
@@ -78,8 +79,8 @@ pub struct Rooms {
     pub pods_dir: PathBuf,
     /// `agent/logs`.
     pub logs_dir: PathBuf,
-    /// Seccomp profiles (`localhostProfile`).
-    pub seccomp_dir: PathBuf,
+    /// Seccomp, AppArmor and SELinux.
+    pub confinement: Confinement,
     /// Domain of cluster names.
     pub cluster_domain: String,
     /// Processes a pod may have at most.

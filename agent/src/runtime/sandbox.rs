@@ -155,7 +155,10 @@ fn container_state(state: &pintle_shim::protocol::ContainerState) -> ContainerSt
     }
 }
 
-fn directory(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RuntimeError {
+pub(super) fn directory(
+    operation: &'static str,
+    path: &Path,
+) -> impl FnOnce(io::Error) -> RuntimeError {
     let path = path.to_owned();
     move |source| RuntimeError::Directory {
         operation,

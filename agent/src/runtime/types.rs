@@ -158,6 +158,9 @@ pub struct PodStats {
 /// Why a runtime operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
+    /// Every range of host IDs belongs to a pod.
+    #[error("failed to allocate a user namespace: no ID range is free")]
+    NoIdRange,
     /// No such sandbox.
     #[error("no sandbox for pod {pod_uid}")]
     SandboxNotFound {

@@ -118,7 +118,7 @@ impl Machine {
             },
             pods_dir: dir.join("pods"),
             logs_dir: dir.join("logs"),
-            seccomp_dir: dir.join("seccomp"),
+            confinement: pintle_agent::pod::confinement::Confinement::default(),
             cluster_domain: membership.cluster_domain,
             pod_pids_limit: None,
             allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),

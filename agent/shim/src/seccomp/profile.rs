@@ -1,45 +1,60 @@
-//! Profile files in Docker's JSON form (`localhostProfile`).
+//! Profile files (`localhostProfile`): the OCI runtime specification's `linux.seccomp` object, and
+//! Docker's additions `archMap`, `includes` and `excludes`. Pure.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
-
-use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompRule,
-};
 use serde::Deserialize;
 
-use super::{Filters, Rules, SeccompError, compile, names};
+use super::filter::{ALLOW, Condition, Operator, Policy, Rule, errno};
 use crate::caps::Caps;
+
+/// Why a profile cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProfileError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("unsupported {what} {value:?}")]
+    Unsupported { what: &'static str, value: String },
+}
+
+fn unsupported(what: &'static str, value: &str) -> ProfileError {
+    let value = value.to_owned();
+    ProfileError::Unsupported { what, value }
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Profile {
+pub(super) struct Profile {
     default_action: String,
-    default_errno_ret: Option<u32>,
-    #[serde(default)]
-    syscalls: Vec<Group>,
+    default_errno_ret: Option<u16>,
+    architectures: Option<Vec<String>>,
+    arch_map: Option<Vec<Architecture>>,
+    flags: Option<Vec<String>>,
+    syscalls: Option<Vec<Group>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Architecture {
+    sub_architectures: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Group {
-    #[serde(default)]
-    names: Vec<String>,
+    name: Option<String>,
+    names: Option<Vec<String>>,
     action: String,
-    errno_ret: Option<u32>,
-    #[serde(default)]
-    args: Vec<Argument>,
-    #[serde(default)]
-    includes: Condition,
-    #[serde(default)]
-    excludes: Condition,
+    errno_ret: Option<u16>,
+    args: Option<Vec<Argument>>,
+    includes: Option<Selector>,
+    excludes: Option<Selector>,
 }
 
-#[derive(Default, Deserialize)]
-struct Condition {
+#[derive(Deserialize)]
+struct Selector {
     #[serde(default)]
     caps: Vec<String>,
+    #[serde(default)]
+    arches: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -52,161 +67,169 @@ struct Argument {
     op: String,
 }
 
-fn action(path: &str, name: &str, errno: Option<u32>) -> Result<SeccompAction, SeccompError> {
+fn action(name: &str, number: Option<u16>) -> Result<u32, ProfileError> {
+    let number = number.map_or(libc::EPERM, i32::from);
     Ok(match name {
-        "SCMP_ACT_ALLOW" => SeccompAction::Allow,
-        "SCMP_ACT_ERRNO" => SeccompAction::Errno(errno.unwrap_or(libc::EPERM.cast_unsigned())),
-        "SCMP_ACT_KILL" | "SCMP_ACT_KILL_THREAD" => SeccompAction::KillThread,
-        "SCMP_ACT_KILL_PROCESS" => SeccompAction::KillProcess,
-        "SCMP_ACT_LOG" => SeccompAction::Log,
-        "SCMP_ACT_TRAP" => SeccompAction::Trap,
-        "SCMP_ACT_TRACE" => SeccompAction::Trace(errno.unwrap_or_default()),
-        other => {
-            return Err(SeccompError::Action {
-                path: path.to_owned(),
-                action: other.to_owned(),
-            });
-        }
+        "SCMP_ACT_ALLOW" => ALLOW,
+        "SCMP_ACT_ERRNO" => errno(number),
+        "SCMP_ACT_KILL" | "SCMP_ACT_KILL_THREAD" => libc::SECCOMP_RET_KILL_THREAD,
+        "SCMP_ACT_KILL_PROCESS" => libc::SECCOMP_RET_KILL_PROCESS,
+        "SCMP_ACT_LOG" => libc::SECCOMP_RET_LOG,
+        "SCMP_ACT_TRAP" => libc::SECCOMP_RET_TRAP,
+        "SCMP_ACT_TRACE" => libc::SECCOMP_RET_TRACE | number.cast_unsigned(),
+        other => return Err(unsupported("action", other)),
     })
 }
 
-fn conditions(path: &str, args: &[Argument]) -> Result<Vec<SeccompCondition>, SeccompError> {
-    args.iter()
-        .map(|arg| {
-            let (op, value) = match arg.op.as_str() {
-                "SCMP_CMP_EQ" => (SeccompCmpOp::Eq, arg.value),
-                "SCMP_CMP_NE" => (SeccompCmpOp::Ne, arg.value),
-                "SCMP_CMP_LT" => (SeccompCmpOp::Lt, arg.value),
-                "SCMP_CMP_LE" => (SeccompCmpOp::Le, arg.value),
-                "SCMP_CMP_GT" => (SeccompCmpOp::Gt, arg.value),
-                "SCMP_CMP_GE" => (SeccompCmpOp::Ge, arg.value),
-                "SCMP_CMP_MASKED_EQ" => (SeccompCmpOp::MaskedEq(arg.value), arg.value_two),
-                other => {
-                    return Err(SeccompError::Action {
-                        path: path.to_owned(),
-                        action: other.to_owned(),
-                    });
-                }
-            };
-            Ok(SeccompCondition::new(
-                arg.index,
-                SeccompCmpArgLen::Qword,
-                op,
-                value,
-            )?)
+impl Argument {
+    fn condition(&self) -> Result<Condition, ProfileError> {
+        if self.index > 5 {
+            return Err(unsupported("argument index", &self.index.to_string()));
+        }
+        let whole = |operator| (operator, u64::MAX, self.value);
+        let (operator, mask, value) = match self.op.as_str() {
+            "SCMP_CMP_EQ" => whole(Operator::Equal),
+            "SCMP_CMP_NE" => whole(Operator::NotEqual),
+            "SCMP_CMP_LT" => whole(Operator::Less),
+            "SCMP_CMP_LE" => whole(Operator::AtMost),
+            "SCMP_CMP_GT" => whole(Operator::Greater),
+            "SCMP_CMP_GE" => whole(Operator::AtLeast),
+            "SCMP_CMP_MASKED_EQ" => (Operator::Equal, self.value, self.value & self.value_two),
+            other => return Err(unsupported("operator", other)),
+        };
+        Ok(Condition {
+            index: self.index,
+            operator,
+            mask,
+            value,
         })
-        .collect()
-}
-
-/// Whether `SECCOMP_RET_*` of `a` wins over that of `b` when filters stack.
-fn strictness(action: &SeccompAction) -> u8 {
-    match action {
-        SeccompAction::KillProcess => 6,
-        SeccompAction::KillThread => 5,
-        SeccompAction::Trap => 4,
-        SeccompAction::Errno(_) => 3,
-        SeccompAction::Trace(_) => 2,
-        SeccompAction::Log => 1,
-        SeccompAction::Allow => 0,
     }
 }
 
-/// A compiled filter knows two actions, so a profile with more becomes one
-/// filter per action, each allowing what the others decide; the kernel takes
-/// the strictest answer.
-pub(super) fn load(path: &Path, caps: Caps) -> Result<Filters, SeccompError> {
-    let shown = path.display().to_string();
-    let text = fs::read(path).map_err(|source| SeccompError::Read {
-        path: shown.clone(),
-        source,
-    })?;
-    let profile: Profile = serde_json::from_slice(&text).map_err(|source| SeccompError::Parse {
-        path: shown.clone(),
-        source,
-    })?;
-    let default = action(&shown, &profile.default_action, profile.default_errno_ret)?;
-    let mut by_action: Vec<(SeccompAction, Rules)> = Vec::new();
-    for group in &profile.syscalls {
-        let applies = group.includes.caps.iter().all(|cap| caps.contains(cap))
-            && !group.excludes.caps.iter().any(|cap| caps.contains(cap));
-        if !applies {
-            continue;
-        }
-        let decision = action(&shown, &group.action, group.errno_ret)?;
-        if decision == default {
-            continue;
-        }
-        if !by_action.iter().any(|(known, _)| *known == decision) {
-            by_action.push((decision.clone(), BTreeMap::new()));
-        }
-        let Some((_, rules)) = by_action.iter_mut().find(|(known, _)| *known == decision) else {
-            continue;
+impl Selector {
+    fn names_this_processor(&self) -> bool {
+        let native = match std::env::consts::ARCH {
+            "x86_64" => "amd64",
+            "aarch64" => "arm64",
+            other => other,
         };
-        for number in group.names.iter().filter_map(|name| names::number(name)) {
-            let conditions = conditions(&shown, &group.args)?;
-            if conditions.is_empty() {
-                rules.insert(number, Vec::new());
-            } else if rules.get(&number).is_none_or(|present| !present.is_empty()) {
-                rules
-                    .entry(number)
-                    .or_default()
-                    .push(SeccompRule::new(conditions)?);
+        self.arches.iter().any(|name| name == native)
+    }
+}
+
+impl Group {
+    fn applies(&self, caps: Caps) -> bool {
+        let included = self.includes.as_ref().is_none_or(|wanted| {
+            wanted.caps.iter().all(|name| caps.contains(name))
+                && (wanted.arches.is_empty() || wanted.names_this_processor())
+        });
+        let excluded = self.excludes.as_ref().is_some_and(|unwanted| {
+            unwanted.caps.iter().any(|name| caps.contains(name)) || unwanted.names_this_processor()
+        });
+        included && !excluded
+    }
+
+    /// Sets of conditions, of which one must hold. As with runc, the conditions are alternatives if
+    /// two are on the same argument.
+    fn alternatives(&self) -> Result<Vec<Vec<Condition>>, ProfileError> {
+        let all = self.args.iter().flatten().map(Argument::condition);
+        let all: Vec<Condition> = all.collect::<Result<_, _>>()?;
+        let is_repeated = |index| all.iter().filter(|it| it.index == index).count() > 1;
+        Ok(if (0..6).any(is_repeated) {
+            all.into_iter().map(|condition| vec![condition]).collect()
+        } else {
+            vec![all]
+        })
+    }
+}
+
+impl Profile {
+    pub(super) fn parse(text: &str) -> Result<Self, ProfileError> {
+        Ok(serde_json::from_str(text)?)
+    }
+
+    /// The rules for a container with these capabilities.
+    pub(super) fn policy(&self, caps: Caps) -> Result<Policy<'_>, ProfileError> {
+        let mut rules = Vec::new();
+        for group in self.syscalls.iter().flatten() {
+            let action = action(&group.action, group.errno_ret)?;
+            let alternatives = group.alternatives()?;
+            let names = group.names.iter().flatten().chain(&group.name);
+            for name in names.filter(|_| group.applies(caps)) {
+                rules.extend(alternatives.iter().map(|conditions| Rule {
+                    name,
+                    action,
+                    conditions: conditions.clone(),
+                }));
             }
         }
+        let mapped = self.arch_map.iter().flatten();
+        let lists = mapped.map(|entry| &entry.sub_architectures);
+        let mut architectures = lists.chain([&self.architectures]).flatten().flatten();
+        Ok(Policy {
+            default: action(&self.default_action, self.default_errno_ret)?,
+            rules,
+            compat: architectures.any(|name| name == "SCMP_ARCH_X86"),
+        })
     }
-    build(default, by_action).map(Filters)
-}
 
-fn build(
-    default: SeccompAction,
-    by_action: Vec<(SeccompAction, Rules)>,
-) -> Result<Vec<BpfProgram>, SeccompError> {
-    let mut programs = Vec::new();
-    // Looser than the default: the filter that carries the default must let
-    // these through, with the action of the first of them.
-    let (looser, stricter): (Vec<_>, Vec<_>) = by_action
-        .into_iter()
-        .partition(|(action, _)| strictness(action) <= strictness(&default));
-    let mut merged: Rules = BTreeMap::new();
-    let loose_action = looser
-        .iter()
-        .map(|(action, _)| action.clone())
-        .min_by_key(strictness)
-        .unwrap_or(SeccompAction::Allow);
-    for (_, rules) in &looser {
-        for (number, list) in rules {
-            merged.insert(*number, list.clone());
-        }
+    /// The flags of seccomp(2).
+    pub(super) fn flags(&self) -> Result<libc::c_ulong, ProfileError> {
+        let mut names = self.flags.iter().flatten();
+        names.try_fold(0, |flags, name| match name.as_str() {
+            // The process has one thread.
+            "SECCOMP_FILTER_FLAG_TSYNC" => Ok(flags),
+            "SECCOMP_FILTER_FLAG_LOG" => Ok(flags | libc::SECCOMP_FILTER_FLAG_LOG),
+            "SECCOMP_FILTER_FLAG_SPEC_ALLOW" => Ok(flags | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW),
+            other => Err(unsupported("flag", other)),
+        })
     }
-    if default != loose_action {
-        programs.push(compile(merged, default, loose_action.clone())?);
-    }
-    for (action, rules) in looser.into_iter().chain(stricter) {
-        if action != loose_action && action != SeccompAction::Allow {
-            programs.push(compile(rules, SeccompAction::Allow, action)?);
-        }
-    }
-    Ok(programs)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::abi::NATIVE;
+    use super::super::filter::tests::run;
     use super::*;
 
     #[test]
-    fn a_profile_with_three_actions_becomes_stacked_filters() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("p.json");
-        let text = r#"{"defaultAction":"SCMP_ACT_ERRNO","defaultErrnoRet":38,"syscalls":[
-            {"names":["read","write","no_such_call"],"action":"SCMP_ACT_ALLOW"},
-            {"names":["mkdir"],"action":"SCMP_ACT_ERRNO","errnoRet":13},
-            {"names":["chmod"],"action":"SCMP_ACT_KILL_PROCESS"}]}"#;
-        fs::write(&path, text).unwrap();
-        assert_eq!(load(&path, Caps(0)).unwrap().0.len(), 3);
-        fs::write(&path, r#"{"defaultAction":"SCMP_ACT_FLY"}"#).unwrap();
-        assert!(matches!(
-            load(&path, Caps(0)),
-            Err(SeccompError::Action { .. })
-        ));
+    fn each_call_gets_the_action_of_its_rule() {
+        let text = r#"{"defaultAction":"SCMP_ACT_ERRNO","defaultErrnoRet":5,"syscalls":[
+            {"names":["read","no_such_call"],"action":"SCMP_ACT_ALLOW","args":null},
+            {"names":["mkdirat"],"action":"SCMP_ACT_ERRNO","errnoRet":13},
+            {"names":["fchmod"],"action":"SCMP_ACT_KILL_PROCESS"},
+            {"names":["dup"],"action":"SCMP_ACT_LOG","args":[
+                {"index":0,"value":1,"op":"SCMP_CMP_EQ"},{"index":0,"value":2,"op":"SCMP_CMP_EQ"}]},
+            {"names":["mount"],"action":"SCMP_ACT_ALLOW","includes":{"caps":["CAP_SYS_ADMIN"]}},
+            {"names":["clone"],"action":"SCMP_ACT_ALLOW","includes":{"arches":["s390x"]}}]}"#;
+        let profile = Profile::parse(text).unwrap();
+        let code = profile.policy(Caps(0)).unwrap().compile();
+        for (name, argument, expected) in [
+            ("read", 0, ALLOW),
+            ("mkdirat", 0, errno(13)),
+            ("fchmod", 0, libc::SECCOMP_RET_KILL_PROCESS),
+            ("dup", 2, libc::SECCOMP_RET_LOG),
+            ("dup", 3, errno(5)),
+            ("mount", 0, errno(5)),
+            ("clone3", 0, errno(libc::ENOSYS)),
+        ] {
+            let number = (NATIVE.number)(name).unwrap();
+            let found = run(&code, NATIVE.audit, number, [argument; 6]);
+            assert_eq!(found, expected, "{name}({argument})");
+        }
+        let policy = profile.policy(Caps::ALL).unwrap();
+        let has = |name: &str| policy.rules.iter().any(|rule| rule.name == name);
+        assert!(has("mount") && !has("clone") && !policy.compat);
+    }
+
+    #[test]
+    fn what_cannot_be_enforced_is_refused() {
+        let profile = Profile::parse(r#"{"defaultAction":"SCMP_ACT_NOTIFY","flags":["X"]}"#);
+        let profile = profile.unwrap();
+        assert_eq!(
+            profile.policy(Caps(0)).err().unwrap().to_string(),
+            r#"unsupported action "SCMP_ACT_NOTIFY""#
+        );
+        assert!(profile.flags().is_err());
     }
 }

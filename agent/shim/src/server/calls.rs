@@ -59,7 +59,7 @@ impl Server {
         &mut self,
         caller: Caller,
         cgroup: PathBuf,
-        spec: Box<ContainerSpec>,
+        mut spec: Box<ContainerSpec>,
     ) -> Result<(), CallError> {
         let being_made = self.setups.iter_mut().find(
             |setup| matches!(&setup.kind, SetupKind::Container(other) if other.spec.id == spec.id),
@@ -72,6 +72,7 @@ impl Server {
         if self.containers.contains_key(&spec.id) || self.shutdown.is_some() {
             return Err(CallError::Exists { container: spec.id });
         }
+        child::complete_spec(&self.sandbox.spec, &mut spec)?;
         let cgroup_fd = rustix::fs::open(
             &cgroup,
             OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,

@@ -50,6 +50,7 @@ impl Manager {
         }
         let at_once = self
             .check_health(pod)
+            .and_then(|()| self.rooms.confinement.admit(pod))
             .and_then(|()| admission::check_os(pod));
         let rejection = match at_once.map(|()| self.fit(pod, &share)) {
             Ok(Some(Ok(()))) => return Verdict::Admit(share),

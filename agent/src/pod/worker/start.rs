@@ -110,7 +110,7 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         .await
         .map_err(|error| (StartFailure::Create, describe::chain(&error)))?;
     let hostname = rooms.volumes.hostname(pod);
-    let spec = build::container(
+    let mut spec = build::container(
         pod,
         &start.container,
         Run {
@@ -125,11 +125,15 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
                 .join(&start.container.name)
                 .join(format!("{}.log", start.attempt)),
             node_memory: rooms.host.memory,
-            seccomp_dir: &rooms.seccomp_dir,
             hostname: &hostname,
         },
     )
     .map_err(|error| config_error(error.to_string()))?;
+    rooms
+        .confinement
+        .apply(pod, &start.container, &mut spec, &rooms.events)
+        .await
+        .map_err(|error| (StartFailure::Create, describe::chain(&error)))?;
     match rooms.sandboxes.create_container(&uid, spec).await {
         Ok(info) => {
             let shim = rooms

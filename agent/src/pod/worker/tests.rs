@@ -316,7 +316,7 @@ impl Bench {
             },
             pods_dir: directory.path().join("pods"),
             logs_dir: directory.path().join("logs"),
-            seccomp_dir: directory.path().join("seccomp"),
+            confinement: Confinement::default(),
             cluster_domain: "cluster.local".into(),
             pod_pids_limit: None,
             allowed_sysctls: crate::config::SysctlAllowlist::default(),

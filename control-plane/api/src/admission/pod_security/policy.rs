@@ -1,7 +1,7 @@
 //! A namespace's Pod Security labels, and the checks that each level and version selects.
 //!
-//! Kubernetes waives some checks for `os.name: windows` and `hostUsers: false`. Pintle does not: its
-//! nodes run such pods as ordinary Linux pods, so either field would bypass the policy.
+//! Kubernetes waives some checks for `os.name: windows` and `hostUsers: false`. Pintle does not:
+//! 0.1.0 nodes run such pods as ordinary Linux pods, so either field would bypass the policy.
 
 use std::fmt;
 

@@ -1,0 +1,92 @@
+//! Allocates the host IDs of pods that have a user namespace.
+//!
+//! The only record of a range is its sandbox's file, which is written before the shim starts and
+//! removed after the pod's last process has ended. So a crash neither leaks a range nor frees one
+//! that is in use.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::Path;
+
+use pintle_shim::spec::{IdRange, SandboxSpec};
+
+use super::sandbox;
+use super::types::RuntimeError;
+
+/// Above the ranges of subuid(5) and systemd-nspawn, and below 2^31
+/// (<https://systemd.io/UIDS-GIDS/>).
+const FIRST: u32 = 0x7000_0000;
+const RANGES: u32 = 4094;
+
+/// Writes a sandbox's file, with a free range if it has a user namespace.
+pub(super) fn write_orders(
+    dir: &Path,
+    cgroup: &Path,
+    spec: &mut SandboxSpec,
+) -> Result<(), RuntimeError> {
+    let Some(pods) = dir.parent().filter(|_| spec.user_namespace.is_some()) else {
+        return sandbox::write_orders(dir, cgroup, spec);
+    };
+    let _lock = File::open(pods)
+        .and_then(|lock| lock.lock().map(|()| lock))
+        .map_err(sandbox::directory("lock", pods))?;
+    let mut taken = BTreeSet::new();
+    for uid in sandbox::list_dirs(pods)? {
+        match sandbox::read_orders(&pods.join(uid)) {
+            Ok(orders) => taken.extend(orders.spec.user_namespace.map(|range| range.first)),
+            Err(RuntimeError::Directory { source, .. })
+                if source.raw_os_error().is_some_and(|it| it != libc::ENOENT) =>
+            {
+                return Err(sandbox::directory("read", pods)(source));
+            }
+            // A sandbox without a complete file has no processes.
+            Err(_) => {}
+        }
+    }
+    let range = free_range(&spec.pod_uid, &taken).ok_or(RuntimeError::NoIdRange)?;
+    spec.user_namespace = Some(range);
+    sandbox::write_orders(dir, cgroup, spec)
+}
+
+/// The search starts at a hash of the pod's UID, so a range is rarely reused at once.
+fn free_range(pod_uid: &str, taken: &BTreeSet<u32>) -> Option<IdRange> {
+    let mut hasher = DefaultHasher::new();
+    pod_uid.hash(&mut hasher);
+    let start = u32::try_from(hasher.finish() % u64::from(RANGES)).ok()?;
+    (start..start + RANGES)
+        .map(|index| FIRST + index % RANGES * IdRange::LENGTH)
+        .find(|first| !taken.contains(first))
+        .map(|first| IdRange { first })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_taken_while_its_sandbox_has_a_directory() {
+        let pods = tempfile::tempdir().unwrap();
+        let allocate = |name: &str| {
+            let mut spec = SandboxSpec {
+                user_namespace: Some(IdRange::default()),
+                ..SandboxSpec::default()
+            };
+            write_orders(&pods.path().join(name), Path::new("/c"), &mut spec).unwrap();
+            spec.user_namespace.unwrap().first
+        };
+        let first = allocate("a");
+        std::fs::create_dir(pods.path().join("unfinished")).unwrap();
+        assert_ne!(allocate("b"), first);
+        sandbox::remove_dir(&pods.path().join("a")).unwrap();
+        assert_eq!(allocate("c"), first);
+    }
+
+    #[test]
+    fn the_search_wraps_and_ends() {
+        let mut taken: BTreeSet<u32> = (1..RANGES).map(|index| FIRST + (index << 16)).collect();
+        assert_eq!(free_range("u", &taken), Some(IdRange { first: FIRST }));
+        taken.insert(FIRST);
+        assert_eq!(free_range("u", &taken), None);
+    }
+}
