@@ -5,6 +5,7 @@
 //! `shim`. Changes cgroup files only; the runtime decides what goes where.
 
 mod files;
+mod hugetlb;
 mod limits;
 mod qos;
 mod stats;
@@ -233,7 +234,7 @@ impl CgroupTree {
     }
 
     fn enable(&self, path: &Path) -> Result<(), CgroupError> {
-        for controller in WANTED_CONTROLLERS {
+        for controller in WANTED_CONTROLLERS.into_iter().chain([hugetlb::CONTROLLER]) {
             if self.has(controller) {
                 files::enable(path, controller)?;
             }

@@ -30,6 +30,7 @@ pub mod dns;
 mod durable;
 pub mod eviction;
 pub mod formats;
+pub mod huge_pages;
 pub mod image;
 pub mod network;
 pub mod node;

@@ -182,6 +182,11 @@ impl Runtime {
         let cgroups = &self.inner.config.cgroups;
         let cgroup = cgroups
             .create_pod(&pod_uid, &spec.cgroup)
+            .and_then(|path| {
+                cgroups
+                    .limit_huge_pages(&path, &spec.huge_pages)
+                    .map(|()| path)
+            })
             .map_err(|source| RuntimeError::Cgroup {
                 pod_uid: pod_uid.clone(),
                 source,
@@ -243,6 +248,11 @@ impl Runtime {
         };
         let cgroup = cgroups
             .create_container(&handle.cgroup, &id, &spec.resources)
+            .and_then(|path| {
+                cgroups
+                    .limit_huge_pages(&path, &spec.huge_pages)
+                    .map(|()| path)
+            })
             .map_err(failed)?;
         let call = Call::Create {
             cgroup: cgroup.clone(),

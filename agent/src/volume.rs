@@ -15,6 +15,7 @@
 
 pub mod atomic;
 pub mod hosts;
+pub mod hugetlbfs;
 pub mod mounted;
 pub mod nested;
 pub mod payload;
@@ -89,6 +90,9 @@ pub enum VolumeError {
         /// What it should be.
         wanted: &'static str,
     },
+    /// The medium of an `emptyDir` cannot be used.
+    #[error(transparent)]
+    Medium(#[from] hugetlbfs::MediumError),
     /// No plugin.
     #[error("no volume plugin matched: {kind} volumes are not supported by this node")]
     Unsupported {
@@ -291,6 +295,9 @@ impl Volumes {
             make_directory(&directory, 0o777)?;
             let size = memory_size(pod, source, downward.node_memory);
             return mounted::ensure_tmpfs(&directory, size, group);
+        }
+        if source.medium.as_deref().is_some_and(|it| !it.is_empty()) {
+            return hugetlbfs::ensure(pod, source, &directory);
         }
         make_empty(&directory, group)
     }

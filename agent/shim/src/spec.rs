@@ -41,6 +41,8 @@ pub struct SandboxSpec {
     pub sysctls: BTreeMap<String, String>,
     /// QoS class and pod-level limits.
     pub cgroup: CgroupSpec,
+    /// Bytes of huge pages that the pod may use, by page size; applied by the agent.
+    pub huge_pages: BTreeMap<u64, u64>,
     /// Directory of the pod's logs; made by the agent.
     pub log_dir: PathBuf,
     /// Free-form labels, given back by `Runtime::list`.
@@ -227,6 +229,8 @@ pub struct ContainerSpec {
     pub devices: Vec<Device>,
     /// cgroup limits, applied by the agent before the container starts.
     pub resources: Resources,
+    /// Bytes of huge pages that it may use, by page size; applied by the agent.
+    pub huge_pages: BTreeMap<u64, u64>,
     /// oom_score_adj of the container's processes.
     pub oom_score_adj: Option<i32>,
     /// Capabilities added to the default set; `ALL` for all.

@@ -16,6 +16,7 @@ use super::address::NodeAddress;
 use super::health::Health;
 use super::object::{self, NodeFacts};
 use crate::clock::Clock;
+use crate::huge_pages;
 use crate::image::ImageStore;
 use crate::session::{ClusterState, ControlPlane, RequestError};
 use crate::status::EventSink;
@@ -174,13 +175,15 @@ impl Heartbeat {
             .sent
             .as_ref()
             .or_else(|| node.as_ref().and_then(|node| node.status.as_ref()));
-        object::status(
+        let mut status = object::status(
             &self.config.facts,
             &self.health.now(),
             self.container_images(),
             before,
             self.clock.now(),
-        )
+        );
+        huge_pages::advertise(&huge_pages::pools(), &mut status);
+        status
     }
 
     async fn register(&mut self) -> Result<(), RequestError> {

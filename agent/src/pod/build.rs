@@ -15,6 +15,7 @@ use pintle_shim::spec::{
 
 use super::environment::expand;
 use super::resources;
+use crate::huge_pages;
 use crate::volume::nested::clean;
 
 /// Longest host name.
@@ -103,6 +104,7 @@ pub fn sandbox(
             qos: resources::qos(pod),
             resources: resources::pod_limits(pod, pids_max),
         },
+        huge_pages: huge_pages::of_pod(pod),
         log_dir,
         labels: BTreeMap::new(),
     }
@@ -192,6 +194,7 @@ pub fn container(
         mounts: run.mounts,
         devices: Vec::new(),
         resources: resources::container_limits(container),
+        huge_pages: huge_pages::of_container(pod, container),
         oom_score_adj: Some(resources::oom_score_adj(pod, container, run.node_memory)),
         capabilities_add: capability_names(capabilities, |capabilities| capabilities.add.as_ref()),
         capabilities_drop: capability_names(capabilities, |capabilities| {

@@ -148,6 +148,8 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
         if list.contains_key("memory") {
             total.memory = amounts.memory;
         }
+        // The API allows no other resources there but huge pages.
+        total.scalar.extend(amounts.scalar);
     }
     total.add(&Resources::from_list(spec.overhead.as_ref()));
     total
