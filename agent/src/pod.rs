@@ -8,6 +8,7 @@
 //! - [`worker`]: one task per pod, which performs what the machine asks for.
 //! - [`manager`]: starts workers, adopts what an earlier agent left, removes orphans.
 //! - [`admission`]: whether a pod fits on this node (pure).
+//! - [`support`]: the PodSpec fields that this node refuses (pure).
 //! - [`confinement`]: seccomp, AppArmor and SELinux settings of a container.
 //! - [`record`]: the machine's facts on disk.
 //! - [`seams`]: the rooms a worker needs, as traits.
@@ -25,4 +26,5 @@ pub mod manager;
 pub mod record;
 pub mod resources;
 pub mod seams;
+pub mod support;
 pub mod worker;

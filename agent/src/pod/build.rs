@@ -15,6 +15,7 @@ use pintle_shim::spec::{
 
 use super::environment::expand;
 use super::resources;
+use super::support::{self, Unsupported};
 use crate::huge_pages;
 use crate::volume::nested::clean;
 
@@ -24,6 +25,9 @@ const HOST_NAME_MAX: usize = 63;
 /// Why a container cannot be configured; Displayed as the waiting message.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum BuildError {
+    /// The pod sets a field that this node refuses.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
     /// Nothing to run.
     #[error("no command specified")]
     NoCommand,
@@ -62,14 +66,24 @@ pub fn host_names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
         .filter(|subdomain| !subdomain.is_empty())
         .map(|subdomain| format!("{name}.{subdomain}.{namespace}.svc.{cluster_domain}"));
     match &qualified {
-        Some(full)
-            if spec.and_then(|spec| spec.set_hostname_as_fqdn) == Some(true)
-                && full.len() <= HOST_NAME_MAX + 1 =>
-        {
+        // One that is too long fails the sandbox: see `check_host_name`.
+        Some(full) if spec.and_then(|spec| spec.set_hostname_as_fqdn) == Some(true) => {
             (full.clone(), qualified)
         }
         _ => (name, qualified),
     }
+}
+
+/// Refuses an FQDN that the kernel would not take as a host name, in the kubelet's words.
+pub fn check_host_name(sandbox: &SandboxSpec) -> Result<(), String> {
+    let (name, length) = (&sandbox.hostname, sandbox.hostname.len());
+    if length > HOST_NAME_MAX + 1 && !sandbox.host_network {
+        return Err(format!(
+            "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long \
+             (64 characters is the max, {length} characters requested)"
+        ));
+    }
+    Ok(())
 }
 
 /// The sandbox of a pod.
@@ -149,6 +163,7 @@ pub fn container(
     container: &Container,
     run: Run<'_>,
 ) -> Result<ContainerSpec, BuildError> {
+    support::check(pod)?;
     let image = run.config.config().as_ref();
     // `$(NAME)` does not see the image's variables.
     let args = command(container, image, &run.environment)?;
@@ -509,5 +524,10 @@ mod tests {
         let (name, full) = host_names(&pod, "cluster.local");
         assert_eq!(name, "a");
         assert_eq!(full.unwrap(), "a.s.ns.svc.cluster.local");
+        for (length, fits) in [(41, true), (42, false)] {
+            let spec = json!({"hostname": "a".repeat(length), "subdomain": "s", "setHostnameAsFQDN": true});
+            let spec = sandbox(&self::pod(&spec), "cluster.local", PathBuf::new(), None);
+            assert_eq!(check_host_name(&spec).is_ok(), fits, "{}", spec.hostname);
+        }
     }
 }

@@ -16,6 +16,7 @@ use crate::pod::machine::{
     Step, Termination, terminal_phase,
 };
 use crate::pod::resources::qos_name;
+use crate::pod::support;
 
 /// Addresses of the node.
 pub type HostAddresses = [IpAddr];
@@ -300,7 +301,8 @@ fn waiting_status(machine: &Machine, container: &ContainerFacts, status: &mut Co
     } else {
         "ContainerCreating"
     };
-    status.state = Some(waiting(reason, None));
+    let refusal = support::check(machine.pod()).err();
+    status.state = Some(waiting(reason, refusal.map(|it| it.to_string())));
 }
 
 fn full_name(machine: &Machine) -> String {

@@ -462,6 +462,9 @@ async fn start_sandbox(rooms: &Rooms, pod: &Pod, replace: bool) -> Event {
         };
     }
     let spec = build::sandbox(pod, &rooms.cluster_domain, logs, rooms.pod_pids_limit);
+    if let Err(message) = build::check_host_name(&spec) {
+        return Event::SandboxFailed { message };
+    }
     match rooms.sandboxes.run_sandbox(spec).await {
         Ok(sandbox) => Event::SandboxStarted {
             shim_pid: sandbox.shim_pid,

@@ -1,0 +1,97 @@
+//! The PodSpec fields that this node refuses. Pure.
+//!
+//! A pod that sets one stays Pending, with the refusal in its containers' status and in an Event.
+//! `support/fields.txt` declares every field of the schema, and the tests hold it to this code.
+
+#[cfg(test)]
+mod tests;
+
+use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
+use pintle_kube_codec::Codec;
+
+use super::resources::all_containers;
+
+/// A field that is set and cannot be honoured.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{field} is not supported: {reason}")]
+pub struct Unsupported {
+    field: String,
+    reason: &'static str,
+}
+
+const NO_DRA: &str = "Pintle has no dynamic resource allocation";
+const NO_PLUGIN: &str =
+    "Pintle mounts only configMap, downwardAPI, emptyDir, hostPath, projected and secret volumes";
+
+fn refuse(is_set: bool, field: &str, reason: &'static str) -> Result<(), Unsupported> {
+    if is_set {
+        let field = field.to_owned();
+        return Err(Unsupported { field, reason });
+    }
+    Ok(())
+}
+
+fn any<T>(list: Option<&Vec<T>>) -> bool {
+    list.is_some_and(|list| !list.is_empty())
+}
+
+/// Fails with the first field that this node refuses.
+pub fn check(pod: &Pod) -> Result<(), Unsupported> {
+    let Some(spec) = &pod.spec else {
+        return Ok(());
+    };
+    let claims = spec.resource_claims.as_ref();
+    refuse(any(claims), "resourceClaims", NO_DRA)?;
+    let resources = all_containers(pod).map(|container| &container.resources);
+    for resources in resources.chain([&spec.resources]).flatten() {
+        refuse(any(resources.claims.as_ref()), "resources.claims", NO_DRA)?;
+    }
+    refuse(
+        spec.scheduling_group.is_some(),
+        "schedulingGroup",
+        "Pintle has no gang scheduling",
+    )?;
+    refuse(
+        all_containers(pod).any(|container| any(container.volume_devices.as_ref())),
+        "volumeDevices",
+        "Pintle has no block volumes",
+    )?;
+    let host_namespaces = [spec.host_network, spec.host_pid, spec.host_ipc];
+    refuse(
+        spec.host_users == Some(false) && host_namespaces.contains(&Some(true)),
+        "hostUsers: false",
+        "the pod has hostNetwork, hostPID or hostIPC",
+    )?;
+    let mut volumes = spec.volumes.iter().flatten().enumerate();
+    volumes.try_for_each(|(index, volume)| check_volume(spec, index, volume))
+}
+
+fn check_volume(spec: &PodSpec, index: usize, volume: &Volume) -> Result<(), Unsupported> {
+    let field = |source: &str| format!("volumes[{index}].{source}");
+    let projected = volume.projected.iter().flat_map(|it| &it.sources).flatten();
+    for source in projected {
+        refuse(
+            source.cluster_trust_bundle.is_some(),
+            &field("projected.clusterTrustBundle"),
+            "Pintle has no ClusterTrustBundles",
+        )?;
+        refuse(
+            source.pod_certificate.is_some(),
+            &field("projected.podCertificate"),
+            "Pintle has no PodCertificateRequests",
+        )?;
+    }
+    let is_supported = volume.config_map.is_some()
+        || volume.downward_api.is_some()
+        || volume.empty_dir.is_some()
+        || volume.host_path.is_some()
+        || volume.projected.is_some()
+        || volume.secret.is_some();
+    if is_supported {
+        return Ok(());
+    }
+    let json = spec.to_json_value().unwrap_or_default();
+    let mut keys = json["volumes"][index].as_object().into_iter().flatten();
+    let source = keys.find(|(key, _)| *key != "name");
+    source.map_or(Ok(()), |(key, _)| refuse(true, &field(key), NO_PLUGIN))
+}
