@@ -67,5 +67,6 @@ fn interface(route: &RouteMessage) -> Option<String> {
         RouteAttribute::Oif(index) => Some(*index),
         _ => None,
     })?;
-    if_indextoname(index).ok()?.into_string().ok()
+    let name = if_indextoname(index).ok()?.into_string().ok()?;
+    (!name.is_empty()).then_some(name)
 }

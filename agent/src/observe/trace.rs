@@ -494,7 +494,8 @@ impl View {
         if let Some(pod) = self.pods()?.get(&end.address) {
             let name = nix::net::if_::if_indextoname(pod.ifindex).ok();
             let name = name.and_then(|name| name.into_string().ok());
-            match name {
+            // nix returns an empty name for an index that does not exist.
+            match name.filter(|name| !name.is_empty()) {
                 Some(name) => {
                     let words = format!("on this node, straight into the pod's interface ({name})");
                     trace.step("route", Outcome::Ok, words);
