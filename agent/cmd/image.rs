@@ -31,7 +31,7 @@ pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
                 let shown = path.display().to_string();
                 let pipe = Pipe::for_stream(run_dir, &path)?;
                 let path = std::fs::canonicalize(pipe.as_ref().map_or(&path, |pipe| &pipe.0))
-                    .with_context(|| format!("{shown} cannot be opened"))?;
+                    .with_context(|| format!("failed to open {shown}"))?;
                 let request = ImportImageRequest {
                     path: path.display().to_string(),
                 };

@@ -248,6 +248,19 @@ async fn bad_archives_are_refused_and_leave_nothing() {
         store.import(&garbage, quiet()).await,
         Err(ImageError::BadArchive { .. })
     ));
+    let mut whole = tar::Builder::new(Vec::new());
+    let noise: Vec<u8> = (0..100_000_u32).flat_map(u32::to_le_bytes).collect();
+    let mut header = tar::Header::new_gnu();
+    header.set_size(noise.len() as u64);
+    whole.append_data(&mut header, "blob", &noise[..]).unwrap();
+    let whole = gzip(&whole.into_inner().unwrap());
+    for input in [&whole[..whole.len() / 2], &[0x1b; 1024]] {
+        fs::write(&garbage, input).unwrap();
+        let error = store.import(&garbage, quiet()).await.unwrap_err();
+        let message = error.to_string();
+        assert!(message.contains("expected a complete tar"), "{message}");
+        assert!(!message.contains(char::is_control), "{message:?}");
+    }
     let layout = dir.path().join("layout");
     let image = image("tampered");
     image.write_layout(&layout, "demo:1");

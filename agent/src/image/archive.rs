@@ -17,7 +17,7 @@ use super::lease::Lease;
 use super::manifest::{self, Descriptor, DockerImage, Document, Index, Manifest, Platform};
 use super::reference::Reference;
 use super::store::{Temporary, failed, read_document};
-use super::types::ImageError;
+use super::types::{ImageError, printable};
 
 /// An image whose blobs are all in the store.
 #[derive(Debug)]
@@ -64,7 +64,12 @@ fn bad(path: &Path, reason: impl Into<String>) -> ImageError {
 /// Unpacks the regular files and links of an archive.
 fn stage(archive: &Path, staging: &Path) -> Result<(), ImageError> {
     fs::create_dir(staging).map_err(failed("create", staging))?;
-    let unreadable = |error: io::Error| bad(archive, error.to_string());
+    // The tar crate quotes the bytes of a header that it cannot parse.
+    let unreadable = |error: io::Error| {
+        let cause = printable(&error.to_string(), 48);
+        let expected = "expected a complete tar file, plain or compressed with gzip or zstd";
+        bad(archive, format!("{expected} ({cause})"))
+    };
     let file = File::open(archive).map_err(failed("open", archive))?;
     let plain = layer::decompress(file).map_err(unreadable)?;
     let mut tar = tar::Archive::new(plain);
@@ -87,7 +92,10 @@ fn stage(archive: &Path, staging: &Path) -> Result<(), ImageError> {
                     fs::create_dir_all(parent).map_err(failed("create", parent))?;
                 }
                 let mut out = File::create(&target).map_err(failed("create", &target))?;
-                io::copy(&mut entry, &mut out).map_err(failed("write", &target))?;
+                io::copy(&mut entry, &mut out).map_err(|error| match error.raw_os_error() {
+                    Some(_) => failed("write", &target)(error),
+                    None => unreadable(error),
+                })?;
             }
             kind @ (EntryType::Symlink | EntryType::Link) => {
                 let Some(link) = entry.link_name().map_err(unreadable)? else {

@@ -220,7 +220,7 @@ pub enum ImageError {
         digest: String,
     },
     /// An archive or layout that is neither.
-    #[error("{path} is no OCI layout, OCI archive or docker archive: {reason}")]
+    #[error("invalid image archive: {reason}")]
     BadArchive {
         /// Which.
         path: PathBuf,
