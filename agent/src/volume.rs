@@ -94,7 +94,7 @@ pub enum VolumeError {
     #[error(transparent)]
     Medium(#[from] hugetlbfs::MediumError),
     /// No plugin.
-    #[error("no volume plugin matched: {kind} volumes are not supported by this node")]
+    #[error("no volume plugin matched: {kind} volumes are not supported by Pintle")]
     Unsupported {
         /// Which source.
         kind: &'static str,

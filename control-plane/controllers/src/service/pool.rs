@@ -108,7 +108,7 @@ pub(crate) struct AddressPool {
 pub(crate) enum Refused {
     /// There are none.
     #[error(
-        "no addresses for load balancers are known: name some in `loadBalancerRanges` of the servers' config file, or run a controller that gives them"
+        "failed to allocate a LoadBalancer address: set `loadBalancerRanges` in the servers' config file and restart them, or run a load balancer controller"
     )]
     Unmanaged,
     /// There are none of this family.

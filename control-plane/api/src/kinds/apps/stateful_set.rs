@@ -118,7 +118,7 @@ fn validate_spec(mut spec: StatefulSetSpec, errors: &mut ErrorList) {
         // Validating further would only add that the claims' volumeMounts name no volume.
         return errors.push(FieldError::forbidden(
             &path.child("volumeClaimTemplates"),
-            "PersistentVolumeClaims are not supported yet: use a hostPath or emptyDir volume",
+            "persistent storage is not implemented: use a hostPath or emptyDir volume",
         ));
     }
     let policy = spec.pod_management_policy.unwrap_or_default();

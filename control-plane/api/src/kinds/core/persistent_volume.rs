@@ -163,7 +163,7 @@ fn validate_source(spec: &Value, errors: &mut ErrorList) {
         errors.push(FieldError::required(&root, "must specify a volume type"));
     }
     for (name, _) in sources(spec).filter(|(name, _)| !SOURCES.contains(name)) {
-        let detail = "in-tree volume plugins are not supported: use csi, hostPath, local or nfs";
+        let detail = "in-tree volume plugins are not supported: only csi, hostPath, local and nfs are stored";
         errors.push(FieldError::forbidden(&root.child(name), detail));
     }
     let mut given = SOURCES.into_iter().filter(|name| !spec[name].is_null());
