@@ -333,7 +333,12 @@ impl Worker {
 
     fn apply(&mut self, event: Event) {
         tracing::trace!(pod = self.uid, ?event, "event");
+        let generation = self.machine.pod().metadata.generation;
         let actions = self.machine.apply(self.rooms.clock.now(), event);
+        let meta = &self.machine.pod().metadata;
+        if meta.generation != generation && meta.deletion_timestamp.is_none() {
+            self.rooms.status.spec_changed(&self.uid);
+        }
         self.carry_out(actions);
     }
 

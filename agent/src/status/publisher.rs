@@ -11,12 +11,17 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PodStatus;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::session::{ControlPlane, RequestError};
 
 /// Wait after a write that failed for another reason than the session.
 const RETRY: Duration = Duration::from_millis(500);
+/// How long a running pod's status is held back after a change of its spec. The kubelet notices
+/// container changes once a second, and clients that edit a pod twice in a row rely on that pause
+/// to avoid a conflict. It also merges the steps of an in-place restart into one write.
+const SPEC_CHANGE_DELAY: Duration = Duration::from_secs(1);
 
 /// Statuses on their way. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -38,11 +43,17 @@ struct Entry {
     sent: Option<Arc<PodStatus>>,
     /// The control plane has no such pod (any more).
     gone: bool,
+    /// Until when a `Running` status is not sent.
+    held_until: Option<Instant>,
 }
 
 impl Entry {
     fn is_pending(&self) -> bool {
         !self.gone && self.sent.as_ref() != Some(&self.latest)
+    }
+
+    fn is_held(&self) -> bool {
+        self.held_until.is_some() && self.latest.phase.as_deref() == Some("Running")
     }
 }
 
@@ -83,6 +94,7 @@ impl StatusPublisher {
                 latest: status,
                 sent: None,
                 gone: false,
+                held_until: None,
             };
             entries.insert(uid.to_owned(), entry);
         }
@@ -103,7 +115,30 @@ impl StatusPublisher {
                 latest: status.clone(),
                 sent: Some(status),
                 gone: false,
+                held_until: None,
             });
+    }
+
+    /// Holds back the pod's status for a second. Further changes do not extend the delay.
+    pub fn spec_changed(&self, uid: &str) {
+        if let Some(entry) = self.0.entries.lock().get_mut(uid)
+            && entry.held_until.is_none()
+            && entry.latest.phase.as_deref() == Some("Running")
+        {
+            entry.held_until = Some(Instant::now() + SPEC_CHANGE_DELAY);
+        }
+    }
+
+    /// Waits for a new status, or for the end of a delay.
+    async fn changed(&self) {
+        let delays = |entries: &HashMap<String, Entry>| {
+            entries.values().filter_map(|entry| entry.held_until).min()
+        };
+        let due = delays(&self.0.entries.lock());
+        match due {
+            Some(due) => drop(tokio::time::timeout_at(due, self.0.wake.notified()).await),
+            None => self.0.wake.notified().await,
+        }
     }
 
     /// Looks at what the control plane has. When somebody there wrote that the pod does not serve (its
@@ -149,11 +184,7 @@ impl StatusPublisher {
         loop {
             let batch = self.pending();
             if batch.is_empty() {
-                if shutdown
-                    .run_until_cancelled(self.0.wake.notified())
-                    .await
-                    .is_none()
-                {
+                if shutdown.run_until_cancelled(self.changed()).await.is_none() {
                     return;
                 }
                 continue;
@@ -186,11 +217,14 @@ impl StatusPublisher {
     }
 
     fn pending(&self) -> Vec<(String, String, String, Arc<PodStatus>)> {
-        self.0
-            .entries
-            .lock()
+        let now = Instant::now();
+        let mut entries = self.0.entries.lock();
+        for entry in entries.values_mut() {
+            entry.held_until.take_if(|until| *until <= now);
+        }
+        entries
             .iter()
-            .filter(|(_, entry)| entry.is_pending())
+            .filter(|(_, entry)| entry.is_pending() && !entry.is_held())
             .map(|(uid, entry)| {
                 (
                     uid.clone(),
@@ -255,6 +289,29 @@ mod tests {
             }]),
             ..PodStatus::default()
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_the_spec_delays_only_a_running_status() {
+        let status = |phase: &str, ready| PodStatus {
+            phase: Some(phase.to_owned()),
+            ..status(ready)
+        };
+        let publisher = StatusPublisher::new();
+        for (uid, phase) in [("restarts", "Running"), ("ends", "Failed")] {
+            publisher.known("default", uid, uid, status("Running", "True"));
+            publisher.spec_changed(uid);
+            publisher.publish("default", uid, uid, status(phase, "False"));
+        }
+        assert_eq!(publisher.pending().len(), 1);
+        assert_eq!(publisher.pending()[0].0, "ends");
+
+        let start = Instant::now();
+        while publisher.pending().len() < 2 {
+            publisher.changed().await;
+            publisher.spec_changed("restarts");
+        }
+        assert_eq!(start.elapsed(), SPEC_CHANGE_DELAY);
     }
 
     #[test]
