@@ -26,7 +26,7 @@ pub use super::lan::Lan;
 pub const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A test's pods run however full the disk of the machine is, as long as its own files fit.
-const ROOM: &str = "evictionHard: {nodefs.available: 64Mi, nodefs.inodesFree: 0%}\n";
+const ROOM: &str = "evictionHard: {nodefs.available: 64Mi}\n";
 
 /// A node under test.
 pub struct Node {
