@@ -37,7 +37,7 @@ use crate::files;
 const DAY: Duration = Duration::from_hours(24);
 const CA_VALIDITY: Duration = DAY.saturating_mul(3650);
 const LEAF_VALIDITY: Duration = DAY.saturating_mul(365);
-/// A certificate with less than this to live is made anew at start and at the hourly check.
+/// A certificate that expires within this time is renewed at start and at the hourly check.
 const RENEW_BEFORE: Duration = DAY.saturating_mul(30);
 /// Certificates start in the past so that a node whose clock is a little behind accepts them;
 /// short-lived ones only by a tenth of their life.

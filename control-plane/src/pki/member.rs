@@ -93,7 +93,7 @@ impl Pki {
         })
     }
 
-    /// Makes the certificate anew in its last quarter; true if it did.
+    /// Renews the certificate in the last quarter of its validity; true if it did.
     pub(crate) fn renew_member(
         &self,
         certificate: &MemberCertificate,

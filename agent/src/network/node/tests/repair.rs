@@ -1,4 +1,4 @@
-//! What other programs remove comes back, by way of the kernel's notifications alone.
+//! Kernel state that another program removes is restored, triggered only by netlink notifications.
 
 use std::process::Command;
 
