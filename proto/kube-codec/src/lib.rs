@@ -6,6 +6,7 @@
 
 use k8s_openapi::api;
 use k8s_openapi::apimachinery::pkg::apis::meta;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 use serde_json::{Result, Value};
 
 /// A type with a precompiled JSON codec.
@@ -46,6 +47,9 @@ macro_rules! codecs {
     )+};
 }
 
+codecs!(admissionregistration: MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding,
+    MutatingWebhookConfiguration, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+    ValidatingWebhookConfiguration);
 codecs!(apps: ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet);
 codecs!(authentication: SelfSubjectReview, TokenRequest, TokenReview);
 codecs!(authorization: LocalSubjectAccessReview, SelfSubjectAccessReview, SelfSubjectRulesReview,
@@ -59,11 +63,13 @@ codecs!(core: Binding, ComponentStatus, ConfigMap, Endpoints, Event, LimitRange,
     Secret, Service, ServiceAccount);
 codecs!(discovery: EndpointSlice);
 codecs!(events: Event);
+codecs!(flowcontrol: FlowSchema, PriorityLevelConfiguration);
 codecs!(networking: IPAddress, Ingress, IngressClass, NetworkPolicy, ServiceCIDR);
 codecs!(node: RuntimeClass);
 codecs!(policy: Eviction, PodDisruptionBudget);
 codecs!(rbac: ClusterRole, ClusterRoleBinding, Role, RoleBinding);
 codecs!(scheduling: PriorityClass);
+codecs!(apiregistration::v1::APIService);
 
 // Parts of objects that are encoded on their own.
 codecs!(core: Container, EphemeralContainer, NodeStatus, PodSpec, PodStatus, PodTemplateSpec);

@@ -7,6 +7,59 @@
 /// Message → its pointers to numbers, booleans, texts and integers-or-texts. Pointers to structs,
 /// times and quantities need no mark: those have no zero that could be mistaken.
 pub(super) const POINTERS: &[(&str, &[&str])] = &[
+    // --- extensions and flow control
+    ("admissionregistration.v1.MatchResources", &["matchPolicy"]),
+    (
+        "admissionregistration.v1.MutatingAdmissionPolicySpec",
+        &["failurePolicy"],
+    ),
+    (
+        "admissionregistration.v1.MutatingWebhook",
+        &[
+            "failurePolicy",
+            "matchPolicy",
+            "sideEffects",
+            "timeoutSeconds",
+            "reinvocationPolicy",
+        ],
+    ),
+    (
+        "admissionregistration.v1.ParamRef",
+        &["parameterNotFoundAction"],
+    ),
+    ("admissionregistration.v1.Rule", &["scope"]),
+    (
+        "admissionregistration.v1.ServiceReference",
+        &["path", "port"],
+    ),
+    (
+        "admissionregistration.v1.ValidatingAdmissionPolicySpec",
+        &["failurePolicy"],
+    ),
+    (
+        "admissionregistration.v1.ValidatingWebhook",
+        &[
+            "failurePolicy",
+            "matchPolicy",
+            "sideEffects",
+            "timeoutSeconds",
+        ],
+    ),
+    ("admissionregistration.v1.Validation", &["reason"]),
+    ("admissionregistration.v1.WebhookClientConfig", &["url"]),
+    ("apiregistration.v1.ServiceReference", &["port"]),
+    (
+        "flowcontrol.v1.ExemptPriorityLevelConfiguration",
+        &["nominalConcurrencyShares", "lendablePercent"],
+    ),
+    (
+        "flowcontrol.v1.LimitedPriorityLevelConfiguration",
+        &[
+            "nominalConcurrencyShares",
+            "lendablePercent",
+            "borrowingLimitPercent",
+        ],
+    ),
     // --- workloads
     (
         "apps.v1.DeploymentSpec",

@@ -27,6 +27,12 @@ const TABLE: &str = "proto/kube-types/src/schema/numbers.txt";
 
 /// The kinds that come in protobuf: those the API serves and those of their subresources.
 const ROOTS: &[&str] = &[
+    "io.k8s.api.admissionregistration.v1.MutatingAdmissionPolicy",
+    "io.k8s.api.admissionregistration.v1.MutatingAdmissionPolicyBinding",
+    "io.k8s.api.admissionregistration.v1.MutatingWebhookConfiguration",
+    "io.k8s.api.admissionregistration.v1.ValidatingAdmissionPolicy",
+    "io.k8s.api.admissionregistration.v1.ValidatingAdmissionPolicyBinding",
+    "io.k8s.api.admissionregistration.v1.ValidatingWebhookConfiguration",
     "io.k8s.api.apps.v1.ControllerRevision",
     "io.k8s.api.apps.v1.DaemonSet",
     "io.k8s.api.apps.v1.Deployment",
@@ -63,6 +69,8 @@ const ROOTS: &[&str] = &[
     "io.k8s.api.core.v1.ServiceAccount",
     "io.k8s.api.discovery.v1.EndpointSlice",
     "io.k8s.api.events.v1.Event",
+    "io.k8s.api.flowcontrol.v1.FlowSchema",
+    "io.k8s.api.flowcontrol.v1.PriorityLevelConfiguration",
     "io.k8s.api.networking.v1.IPAddress",
     "io.k8s.api.networking.v1.Ingress",
     "io.k8s.api.networking.v1.IngressClass",
@@ -78,15 +86,36 @@ const ROOTS: &[&str] = &[
     "io.k8s.api.scheduling.v1.PriorityClass",
     "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions",
     "io.k8s.apimachinery.pkg.apis.meta.v1.Status",
+    "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1.APIService",
 ];
 
 /// Fields of `k8s-pb`, which models an earlier version, that the served version has no more.
 const GONE: &[(&str, &str)] = &[("core.v1.PodSpec", "workload_ref")];
 
 /// Fields of the served version that are newer than `k8s-pb`, numbered as in its `generated.proto` files: the
-/// package, the message, the number, the field, and the message of the same package that the field holds, if any.
+/// package, the message, the number, the field, and the message that the field holds, if any: of the same
+/// package unless it has dots.
 #[rustfmt::skip]
 const LATER: &[(&str, &str, u32, &str, Option<&str>)] = &[
+    (ADMISSION, "ApplyConfiguration", 1, "expression", None),
+    (ADMISSION, "JSONPatch", 1, "expression", None),
+    (ADMISSION, "MutatingAdmissionPolicy", 1, "metadata", Some(OBJECT_META)),
+    (ADMISSION, "MutatingAdmissionPolicy", 2, "spec", Some("MutatingAdmissionPolicySpec")),
+    (ADMISSION, "MutatingAdmissionPolicyBinding", 1, "metadata", Some(OBJECT_META)),
+    (ADMISSION, "MutatingAdmissionPolicyBinding", 2, "spec", Some("MutatingAdmissionPolicyBindingSpec")),
+    (ADMISSION, "MutatingAdmissionPolicyBindingSpec", 1, "policyName", None),
+    (ADMISSION, "MutatingAdmissionPolicyBindingSpec", 2, "paramRef", Some("ParamRef")),
+    (ADMISSION, "MutatingAdmissionPolicyBindingSpec", 3, "matchResources", Some("MatchResources")),
+    (ADMISSION, "MutatingAdmissionPolicySpec", 1, "paramKind", Some("ParamKind")),
+    (ADMISSION, "MutatingAdmissionPolicySpec", 2, "matchConstraints", Some("MatchResources")),
+    (ADMISSION, "MutatingAdmissionPolicySpec", 3, "variables", Some("Variable")),
+    (ADMISSION, "MutatingAdmissionPolicySpec", 4, "mutations", Some("Mutation")),
+    (ADMISSION, "MutatingAdmissionPolicySpec", 5, "failurePolicy", None),
+    (ADMISSION, "MutatingAdmissionPolicySpec", 6, "matchConditions", Some("MatchCondition")),
+    (ADMISSION, "MutatingAdmissionPolicySpec", 7, "reinvocationPolicy", None),
+    (ADMISSION, "Mutation", 2, "patchType", None),
+    (ADMISSION, "Mutation", 3, "applyConfiguration", Some("ApplyConfiguration")),
+    (ADMISSION, "Mutation", 4, "jsonPatch", Some("JSONPatch")),
     (CORE, "ImageVolumeStatus", 1, "imageRef", None),
     (CORE, "NodeAllocatableResourceClaimStatus", 1, "resourceClaimName", None),
     (CORE, "NodeAllocatableResourceClaimStatus", 2, "containers", None),
@@ -100,6 +129,8 @@ const LATER: &[(&str, &str, u32, &str, Option<&str>)] = &[
     (META, "ListMeta", 5, "shardInfo", Some("ShardInfo")),
     (META, "ShardInfo", 1, "selector", None),
 ];
+const ADMISSION: &str = "io.k8s.api.admissionregistration.v1";
+const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const CORE: &str = "io.k8s.api.core.v1";
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
@@ -172,7 +203,13 @@ fn add_later(messages: &mut BTreeMap<String, Message>) -> Result<()> {
         known.fields.push(Field {
             number,
             name: field.to_owned(),
-            message: inner.map(|inner| folded(&format!("{package}.{inner}"))),
+            message: inner.map(|inner| {
+                if inner.contains('.') {
+                    folded(inner)
+                } else {
+                    folded(&format!("{package}.{inner}"))
+                }
+            }),
         });
     }
     Ok(())
@@ -216,10 +253,10 @@ fn served_version(metadata: &Metadata, package: &Package) -> Result<String> {
         .context("no version of k8s-openapi is selected")
 }
 
-/// The spelling in which both crates agree: small letters without underscores.
+/// The spelling in which both crates agree: small letters without underscores or hyphens.
 fn folded(name: &str) -> String {
     name.chars()
-        .filter(|c| *c != '_')
+        .filter(|c| !matches!(c, '_' | '-'))
         .map(|c| c.to_ascii_lowercase())
         .collect()
 }
@@ -242,7 +279,7 @@ fn rust_files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 fn messages(source: &Path) -> Result<BTreeMap<String, Message>> {
     let mut files = Vec::new();
     // The other folders hold no kinds of ours.
-    for folder in ["api", "apimachinery"] {
+    for folder in ["api", "apimachinery", "kube_aggregator"] {
         rust_files(&source.join(folder), &mut files)?;
     }
     let mut messages = BTreeMap::new();
@@ -347,7 +384,7 @@ fn message_of(package: &[String], mut ty: &syn::Type) -> Result<String> {
 /// Reads every definition of one version of `k8s-openapi`, by folded name.
 fn definitions(source: &Path) -> Result<BTreeMap<String, Definition>> {
     let mut files = Vec::new();
-    for folder in ["api", "apimachinery"] {
+    for folder in ["api", "apimachinery", "kube_aggregator"] {
         rust_files(&source.join(folder), &mut files)?;
     }
     let mut definitions = BTreeMap::new();
@@ -427,11 +464,8 @@ impl Table<'_> {
                         }
                     }
                     Some(Entry::Part(part)) => {
-                        for field in &self.message(part)?.fields {
-                            if let Some(property) = definition.properties.get(&folded(&field.name))
-                            {
-                                found.insert((short(name).to_owned(), property.clone()));
-                            }
+                        for property in self.inlined(definition, part).unwrap_or_default() {
+                            found.insert((short(name).to_owned(), property.to_owned()));
                         }
                         write!(text, " {number}:={}", self.spelled(self.message(part)?))?;
                         let has_own = self.definitions.contains_key(part);
@@ -467,17 +501,26 @@ impl Table<'_> {
     }
 
     fn entry<'a>(&'a self, definition: &'a Definition, field: &'a Field) -> Option<Entry<'a>> {
-        let property = |field: &Field| definition.properties.get(&folded(&field.name));
-        if let Some(property) = property(field) {
+        if let Some(property) = definition.properties.get(&folded(&field.name)) {
             return Some(Entry::Property(property));
         }
         if GONE.contains(&(short(&definition.name), &field.name)) {
             return Some(Entry::Gone);
         }
         let part = field.message.as_deref()?;
-        let fields = &self.messages.get(part)?.fields;
-        let is_part = !fields.is_empty() && fields.iter().all(|field| property(field).is_some());
-        is_part.then_some(Entry::Part(part))
+        self.inlined(definition, part).map(|_| Entry::Part(part))
+    }
+
+    /// The properties of `definition` that hold the fields of `part`, if it is inlined there.
+    fn inlined<'a>(&self, definition: &'a Definition, part: &str) -> Option<Vec<&'a str>> {
+        let mut properties = Vec::new();
+        for field in &self.messages.get(part)?.fields {
+            match definition.properties.get(&folded(&field.name)) {
+                Some(property) => properties.push(property.as_str()),
+                None => properties.extend(self.inlined(definition, field.message.as_deref()?)?),
+            }
+        }
+        (!properties.is_empty()).then_some(properties)
     }
 
     fn message(&self, name: &str) -> Result<&Message> {
@@ -507,6 +550,7 @@ fn is_pointer(message: &str, property: &str) -> bool {
 fn short(name: &str) -> &str {
     name.strip_prefix("io.k8s.apimachinery.pkg.apis.")
         .or_else(|| name.strip_prefix("io.k8s.api."))
+        .or_else(|| name.strip_prefix("io.k8s.kube-aggregator.pkg.apis."))
         .unwrap_or(name)
 }
 

@@ -61,6 +61,7 @@ pub(super) fn short_name(definition: &str) -> &str {
     definition
         .strip_prefix("io.k8s.apimachinery.pkg.apis.")
         .or_else(|| definition.strip_prefix("io.k8s.api."))
+        .or_else(|| definition.strip_prefix("io.k8s.kube-aggregator.pkg.apis."))
         .unwrap_or(definition)
 }
 
