@@ -19,12 +19,16 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("pintle-kube-codec", &[]),
     ("pintle-kube-types", &[]),
     ("pintle-client", &["pintle-kube-codec", "pintle-kube-types"]),
+    ("pintle-cel", &["pintle-kube-types"]),
+    ("pintle-structural", &["pintle-cel", "pintle-kube-types"]),
     ("pintle-shim", &[]),
     ("pintle-store", &["pintle-proto", "pintle-kube-types"]),
     ("pintle-datastore", &["pintle-store", "pintle-proto"]),
     (
         "pintle-api",
         &[
+            "pintle-cel",
+            "pintle-structural",
             "pintle-client",
             "pintle-kube-codec",
             "pintle-datastore",
@@ -81,6 +85,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 const BANNED: &[(&str, &[&str])] = &[
     ("pintle-shim", &["tokio"]),
     ("pintle-kube-types", &["tokio"]),
+    ("pintle-structural", &["tokio"]),
 ];
 
 const MAX_LINES: usize = 1000;
