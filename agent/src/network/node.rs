@@ -229,6 +229,9 @@ impl Node {
             self.connect_pod(netlink, &mut inside, uid, address, pod.bandwidth)
         });
         if connected.is_err() && is_new {
+            if let Some(data_path) = &self.data_path {
+                data_path.detach_pod(&link_name(&self.config.instance_id, uid), address)?;
+            }
             ipam.release(uid)?;
         }
         let sandbox = Sandbox {
@@ -264,9 +267,9 @@ impl Node {
             bandwidth,
             near: &[],
         };
-        let connected = plan.connect(netlink, inside)?;
-        self.attach_data_path(uid, &connected, address)?;
-        Ok(connected)
+        plan.connect(netlink, inside, |connected| {
+            self.attach_data_path(uid, connected, address)
+        })
     }
 
     /// Keeps the pod's ports of the node from the node's own sockets.
@@ -362,14 +365,15 @@ impl Node {
         self.desired.lock().sandboxes.remove(uid);
         let link = netlink.link(&name)?;
         if let Some(address) = ipam.get(uid) {
-            if let Some(data_path) = &self.data_path {
-                data_path.detach_pod(&name, address)?;
-            }
+            // The routes go first: without the programs nothing enforces NetworkPolicy.
             if let Some(link) = &link {
                 netlink.delete_route(&host_route(address, self.gateway, link.index))?;
                 if let Some((second, gateway)) = self.ipv6_of(address) {
                     netlink.delete_route(&host_route(second, gateway, link.index))?;
                 }
+            }
+            if let Some(data_path) = &self.data_path {
+                data_path.detach_pod(&name, address)?;
             }
         }
         ipam.release(uid)?;

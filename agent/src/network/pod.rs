@@ -120,30 +120,33 @@ impl Inside {
 }
 
 impl PodPlan<'_> {
-    /// Connects a namespace.
+    /// Connects a namespace. `guard` attaches the programs that enforce NetworkPolicy; it runs before the link has
+    /// an address or a route, so that no packet passes unchecked.
     pub(super) fn connect(
         &self,
         host: &mut Netlink,
         pod: &mut Inside,
+        guard: impl FnOnce(&Connected) -> Result<(), NetworkError>,
     ) -> Result<Connected, NetworkError> {
-        let link = self.host_link(host, pod)?;
+        let mut connected = Connected {
+            link: self.host_link(host, pod)?,
+            namespace: Some(pod.socket.namespace()?),
+            is_limited: self.bandwidth.ingress.is_some(),
+            routes: Vec::new(),
+        };
+        guard(&connected)?;
         let Inside {
             path,
             netns,
             socket,
         } = pod;
         let set_up = netns::within(netns, || self.set_up_inside(socket));
-        let routes = set_up.map_err(|source| NetworkError::Namespace {
+        connected.routes = set_up.map_err(|source| NetworkError::Namespace {
             path: path.clone(),
             source,
         })??;
-        self.set_up_host(host, &link)?;
-        Ok(Connected {
-            link,
-            namespace: Some(pod.socket.namespace()?),
-            is_limited: self.bandwidth.ingress.is_some(),
-            routes,
-        })
+        self.set_up_host(host, &connected.link)?;
+        Ok(connected)
     }
 
     /// The host side, with its other end in the pod: the one that is there, else a new one.

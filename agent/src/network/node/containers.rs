@@ -121,8 +121,9 @@ impl Node {
             bandwidth,
             near: &near,
         };
-        let connected = plan.connect(netlink, pod)?;
-        self.attach_data_path(uid, &connected, address)?;
+        let connected = plan.connect(netlink, pod, |connected| {
+            self.attach_data_path(uid, connected, address)
+        })?;
         tracing::info!(container = attachment.container, %address, "connected a container of another runtime");
         Ok(Connection {
             address,

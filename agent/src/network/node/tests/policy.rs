@@ -1,7 +1,7 @@
 //! NetworkPolicies on real packets: between pods, from the node and from a machine outside.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, sendto, socket,
@@ -363,4 +363,47 @@ fn egress_and_the_first_packet_of_a_new_pod() {
     bench.check_dropped(&b, (a_ip, 81), a_ip);
     bench.check_dropped(&a, (c_ip, 81), c_ip);
     assert_eq!(a.ask((FAR, 81)).unwrap(), NEAR.to_string());
+}
+
+#[test]
+fn no_packet_passes_while_an_isolated_pod_is_connected() {
+    let Some(mut bench) = Bench::new("policy-gap", DataPath::open) else {
+        return;
+    };
+    let (caller, first) = bench.start("caller");
+    bench.apply(vec![policy(json!({
+        "podSelector": {"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["caller"]}]},
+        "policyTypes": ["Ingress", "Egress"],
+    }))]);
+    let bind = |port: u16| move || UdpSocket::bind(("0.0.0.0", port)).unwrap();
+    for (name, offset) in [("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5)] {
+        let address = Ipv4Addr::from_bits(first.to_bits() + offset);
+        let late = Namespace::new();
+        let (outer, inner) = (caller.run(bind(90)), late.run(bind(90)));
+        let own = typed(pod(name, Ipv4Addr::UNSPECIFIED));
+        bench.apply(vec![PolicyChange::Pod(format!("d/{name}"), own)]);
+        let is_connected = AtomicBool::new(false);
+        let leased = thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_connected.load(Ordering::Relaxed) {
+                    // Both fail until there is a route.
+                    drop(outer.send_to(b"in", (address, 90)));
+                    drop(inner.send_to(b"out", (first, 90)));
+                }
+            });
+            let leased = attach(&bench.host, &bench.node, name, &late);
+            is_connected.store(true, Ordering::Relaxed);
+            leased
+        });
+        assert_eq!(leased, address);
+        for (socket, direction) in [(inner, "ingress"), (outer, "egress")] {
+            socket.set_nonblocking(true).unwrap();
+            let received = socket.recv(&mut [0; 8]).map_err(|error| error.kind());
+            assert_eq!(
+                received,
+                Err(ErrorKind::WouldBlock),
+                "{direction} of {name}"
+            );
+        }
+    }
 }
