@@ -190,6 +190,11 @@ impl Client {
         self.transport.resources()
     }
 
+    /// The aggregated APIs that [`resources`](Self::resources) lacks, each as `GROUP/VERSION: REASON`.
+    pub fn discovery_failures(&self) -> Vec<String> {
+        self.transport.discovery_failures()
+    }
+
     /// Notifies whenever [`resources`](Self::resources) has changed.
     pub fn resource_changes(&self) -> tokio::sync::watch::Receiver<()> {
         self.transport.resource_changes()

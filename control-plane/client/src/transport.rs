@@ -74,6 +74,10 @@ pub trait Transport: Send + Sync {
     ) -> Result<(), Status>;
     /// The served resources.
     fn resources(&self) -> Vec<ResourceInfo>;
+    /// The aggregated APIs whose resources are unknown, each as `GROUP/VERSION: REASON`.
+    fn discovery_failures(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// Notifies of changes to the served resources.
     fn resource_changes(&self) -> tokio::sync::watch::Receiver<()>;
     /// The server's clock.
