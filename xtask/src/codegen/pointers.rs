@@ -350,6 +350,17 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
             "preferredHolder",
         ],
     ),
+    // --- custom resource definitions
+    (
+        "apiextensions.v1.CustomResourceDefinitionVersion",
+        &["deprecationWarning"],
+    ),
+    (
+        "apiextensions.v1.CustomResourceSubresourceScale",
+        &["labelSelectorPath"],
+    ),
+    ("apiextensions.v1.ServiceReference", &["path", "port"]),
+    ("apiextensions.v1.WebhookClientConfig", &["url"]),
     // --- every object
     ("meta.v1.ObjectMeta", &["deletionGracePeriodSeconds"]),
     (

@@ -25,6 +25,14 @@ use super::pointers::POINTERS;
 /// Where the table lies in the workspace.
 const TABLE: &str = "proto/kube-types/src/schema/numbers.txt";
 
+/// The directories of both crates that hold served kinds.
+const FOLDERS: [&str; 4] = [
+    "api",
+    "apiextensions_apiserver",
+    "apimachinery",
+    "kube_aggregator",
+];
+
 /// The kinds that come in protobuf: those the API serves and those of their subresources.
 const ROOTS: &[&str] = &[
     "io.k8s.api.admissionregistration.v1.MutatingAdmissionPolicy",
@@ -84,6 +92,7 @@ const ROOTS: &[&str] = &[
     "io.k8s.api.rbac.v1.Role",
     "io.k8s.api.rbac.v1.RoleBinding",
     "io.k8s.api.scheduling.v1.PriorityClass",
+    "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition",
     "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions",
     "io.k8s.apimachinery.pkg.apis.meta.v1.Status",
     "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1.APIService",
@@ -278,8 +287,7 @@ fn rust_files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 /// Reads every message of `k8s-pb`, by folded name.
 fn messages(source: &Path) -> Result<BTreeMap<String, Message>> {
     let mut files = Vec::new();
-    // The other folders hold no kinds of ours.
-    for folder in ["api", "apimachinery", "kube_aggregator"] {
+    for folder in FOLDERS {
         rust_files(&source.join(folder), &mut files)?;
     }
     let mut messages = BTreeMap::new();
@@ -384,7 +392,7 @@ fn message_of(package: &[String], mut ty: &syn::Type) -> Result<String> {
 /// Reads every definition of one version of `k8s-openapi`, by folded name.
 fn definitions(source: &Path) -> Result<BTreeMap<String, Definition>> {
     let mut files = Vec::new();
-    for folder in ["api", "apimachinery", "kube_aggregator"] {
+    for folder in FOLDERS {
         rust_files(&source.join(folder), &mut files)?;
     }
     let mut definitions = BTreeMap::new();
@@ -458,7 +466,10 @@ impl Table<'_> {
                         if let Some(inner) = &field.message
                             // A wrapper around a list of strings, which has no definition.
                             && !inner.ends_with("extravalue")
-                            && !self.definition(inner)?.properties.is_empty()
+                            // Recursive and with unions: the API has a table of its own.
+                            && !inner.ends_with("jsonschemaprops")
+                            && (!self.definition(inner)?.properties.is_empty()
+                                || inner.ends_with("subresourcestatus"))
                         {
                             open.push_back((inner.clone(), inner.clone()));
                         }
@@ -551,6 +562,7 @@ fn short(name: &str) -> &str {
     name.strip_prefix("io.k8s.apimachinery.pkg.apis.")
         .or_else(|| name.strip_prefix("io.k8s.api."))
         .or_else(|| name.strip_prefix("io.k8s.kube-aggregator.pkg.apis."))
+        .or_else(|| name.strip_prefix("io.k8s.apiextensions-apiserver.pkg.apis."))
         .unwrap_or(name)
 }
 

@@ -62,6 +62,7 @@ pub(super) fn short_name(definition: &str) -> &str {
         .strip_prefix("io.k8s.apimachinery.pkg.apis.")
         .or_else(|| definition.strip_prefix("io.k8s.api."))
         .or_else(|| definition.strip_prefix("io.k8s.kube-aggregator.pkg.apis."))
+        .or_else(|| definition.strip_prefix("io.k8s.apiextensions-apiserver.pkg.apis."))
         .unwrap_or(definition)
 }
 
@@ -149,7 +150,8 @@ impl Builder<'_> {
             "Quantity" => return Shape::Quantity,
             "MicroTime" => return Shape::MicroTime,
             "Time" => return Shape::Time,
-            "FieldsV1" | "RawExtension" => return Shape::Any,
+            "FieldsV1" | "JSONSchemaProps" | "RawExtension" => return Shape::Any,
+            "CustomResourceSubresourceStatus" => return Shape::Struct(BTreeMap::new()),
             _ => {}
         }
         let flag = |name: &str| source.get(name).and_then(Value::as_bool) == Some(true);

@@ -80,6 +80,12 @@ pub(super) const MERGE: &[(&str, &str, &str, &str)] = &[
     ),
     ("admissionregistration.v1.Variable", "", "", "atomic"),
     (
+        "apiextensions.v1.CustomResourceDefinitionStatus",
+        "conditions",
+        "",
+        "map:type",
+    ),
+    (
         "apiregistration.v1.APIServiceStatus",
         "conditions",
         "merge:type",

@@ -157,6 +157,10 @@ fn tidy(name: &str, definition: &mut Value) {
             );
             return;
         }
+        // Unions and arbitrary JSON are published without a type.
+        _ if name.contains(".v1.JSONSchemaPropsOr") || name.ends_with(".v1.JSON") => {
+            map.retain(|key, _| key == "description");
+        }
         _ => {}
     }
     if merge_row(name, "").is_some_and(|(_, list)| list == "atomic") {

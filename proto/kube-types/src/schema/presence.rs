@@ -22,6 +22,7 @@ pub enum Presence {
 /// Optional scalars without `omitempty`, and optional structs that are not pointers, besides
 /// `metadata`, `spec` and `status`.
 const ALWAYS: &[&str] = &[
+    "apiextensions.v1.CustomResourceDefinitionStatus.acceptedNames",
     "apps.v1.DaemonSetSpec.updateStrategy",
     "apps.v1.DeploymentSpec.strategy",
     "apps.v1.ReplicaSetSpec.template",
@@ -66,8 +67,9 @@ const ALWAYS: &[&str] = &[
     "scheduling.v1.PriorityClass.value",
 ];
 
-/// Required scalars with `omitempty`, and required structs that are pointers.
+/// Required scalars with `omitempty`, and structs that are pointers although required or named `status`.
 const OMITTED: &[&str] = &[
+    "apiextensions.v1.CustomResourceSubresources.status",
     "apps.v1.DaemonSetSpec.selector",
     "apps.v1.DeploymentSpec.selector",
     "apps.v1.ReplicaSetSpec.selector",
@@ -109,8 +111,10 @@ pub(super) fn of(definition: &str, field: &str, shape: &Shape, required: bool) -
         return Presence::Given;
     }
     let name = format!("{}.{field}", build::short_name(definition));
-    let always = ALWAYS.contains(&name.as_str()) || (required && !OMITTED.contains(&name.as_str()));
+    let omitted = OMITTED.contains(&name.as_str());
+    let always = ALWAYS.contains(&name.as_str()) || (required && !omitted);
     match shape {
+        Shape::Struct(_) if omitted => Presence::Given,
         Shape::Struct(_) if always || matches!(field, "metadata" | "spec" | "status") => {
             Presence::Always
         }
