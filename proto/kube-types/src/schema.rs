@@ -13,12 +13,15 @@ use crate::gvk::{GroupVersion, GroupVersionKind};
 
 mod build;
 mod check;
+mod custom;
 mod keys;
 mod kind;
 mod normal;
 mod openapi;
 mod presence;
 
+pub use custom::Custom;
+pub(crate) use custom::deduced;
 pub use kind::KindSchema;
 pub use presence::Presence;
 pub use schemars::JsonSchema;
@@ -36,6 +39,8 @@ pub struct Schema {
     pub shape: Shape,
     /// Whether server-side apply treats every value of the type as one.
     pub atomic: bool,
+    /// Set for a value of a custom resource, which has no Go type and is never normalised.
+    pub custom: Option<Box<Custom>>,
 }
 
 /// What a value looks like.
@@ -179,11 +184,6 @@ impl SchemaReport {
 /// The schema of a `k8s-openapi` type, built on first use.
 pub fn of<T: JsonSchema>() -> Arc<Schema> {
     build::from_type(&T::schema_name(), kind::generate::<T>)
-}
-
-/// A schema from the OpenAPI v3 schema of a custom resource, with its `x-kubernetes-*` extensions.
-pub fn from_openapi(source: &Value) -> Arc<Schema> {
-    build::from_openapi(source)
 }
 
 /// Compares a value with its schema.

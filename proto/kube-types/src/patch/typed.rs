@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::fieldset::{Element, FieldSet};
-use crate::schema::{Field, ListType, Schema, Shape, key_default};
+use crate::schema::{Field, ListType, Schema, Shape, deduced, key_default};
 
 /// How a value is divided.
 enum Node<'a> {
@@ -41,9 +41,13 @@ impl<'a> Place<'a> {
         }
     }
 
-    fn untyped() -> Self {
+    /// A member that the schema does not declare.
+    fn undeclared(self) -> Self {
         Self {
-            schema: None,
+            schema: self
+                .schema
+                .filter(|s| s.custom.is_some())
+                .map(|_| deduced()),
             field: None,
         }
     }
@@ -57,10 +61,13 @@ impl<'a> Place<'a> {
             return Node::Leaf;
         };
         let atomic = self.field.map_or(schema.atomic, |f| f.atomic);
+        let custom = schema.custom.as_ref();
+        let list = self.field.map(|f| &f.list).or(custom.map(|c| &c.list));
         match (&schema.shape, value) {
             (Shape::Struct(fields), Value::Object(_)) if !atomic => Node::Struct(fields),
             (Shape::Map(_), Value::Object(_)) if !atomic => Node::Map,
-            (Shape::List(items), Value::Array(_)) => match self.field.map(|f| &f.list) {
+            (Shape::Any, Value::Object(_)) if !atomic && custom.is_some() => Node::Map,
+            (Shape::List(items), Value::Array(_)) => match list {
                 Some(ListType::Set) => Node::Set(items),
                 Some(ListType::Map(keys)) => Node::Keyed(items, keys),
                 _ => Node::Leaf,
@@ -76,20 +83,25 @@ impl<'a> Place<'a> {
                     schema: Some(&field.schema),
                     field: Some(field),
                 },
-                None => Place::untyped(),
+                None => self.undeclared(),
             },
             Some(Shape::Map(values)) => Place::of(values),
-            _ => Place::untyped(),
+            _ => self.undeclared(),
         }
     }
 }
 
 /// What identifies an element of a keyed list; absent keys count as their default.
-fn keyed(item: &Value, keys: &[Box<str>]) -> Element {
+fn keyed(item: &Value, items: &Schema, keys: &[Box<str>]) -> Element {
     let mut found: BTreeMap<&str, &Value> = BTreeMap::new();
     let mut defaults: Vec<(&str, Value)> = Vec::new();
     for key in keys {
-        match item.get(key.as_ref()).filter(|v| !v.is_null()) {
+        let declared = || items.member(key)?.custom.as_ref()?.default.as_ref();
+        match item
+            .get(key.as_ref())
+            .filter(|v| !v.is_null())
+            .or_else(declared)
+        {
             Some(value) => {
                 found.insert(key, value);
             }
@@ -108,7 +120,7 @@ fn keyed(item: &Value, keys: &[Box<str>]) -> Element {
 
 fn element(node: &Node<'_>, item: &Value) -> Element {
     match node {
-        Node::Keyed(_, keys) => keyed(item, keys),
+        Node::Keyed(items, keys) => keyed(item, items, keys),
         _ => Element::Value(item.to_string()),
     }
 }

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::{Map, Value};
 
@@ -41,19 +40,6 @@ pub(super) fn from_type(name: &str, generate: fn(&mut SchemaGenerator)) -> Arc<S
         open: Vec::new(),
     };
     builder.definition(name)
-}
-
-/// Builds a schema from an OpenAPI v3 schema with the `x-kubernetes-*` extensions of CRDs.
-pub(super) fn from_openapi(source: &Value) -> Arc<Schema> {
-    let empty = Map::new();
-    let metadata = super::of::<ObjectMeta>();
-    let mut built = HashMap::from([(metadata.name.to_string(), metadata)]);
-    Builder {
-        source: &empty,
-        built: &mut built,
-        open: Vec::new(),
-    }
-    .anonymous(source)
 }
 
 /// `core.v1.PodSpec` of `io.k8s.api.core.v1.PodSpec`: how `keys` names a definition.
@@ -109,6 +95,7 @@ impl Builder<'_> {
                 name: name.into(),
                 shape: Shape::Any,
                 atomic: true,
+                custom: None,
             })
         };
         if self.open.iter().any(|n| n == name) {
@@ -124,6 +111,7 @@ impl Builder<'_> {
             name: name.into(),
             shape,
             atomic: merge_row(name, "").is_some_and(|(_, list)| list == "atomic"),
+            custom: None,
         });
         self.built.insert(name.to_owned(), Arc::clone(&schema));
         schema
@@ -141,7 +129,8 @@ impl Builder<'_> {
         Arc::new(Schema {
             name: Box::default(),
             shape: self.shape("", source),
-            atomic: extension(source) == "atomic",
+            atomic: false,
+            custom: None,
         })
     }
 
@@ -201,18 +190,15 @@ impl Builder<'_> {
                 .iter()
                 .map(|(field, source)| {
                     let schema = self.anonymous(source);
-                    let (patch, list) = match merge_row(name, field) {
-                        Some((patch, list)) => (patch.to_owned(), list.to_owned()),
-                        None => (String::new(), extension(source)),
-                    };
+                    let (patch, list) = merge_row(name, field).unwrap_or_default();
                     let atomic = list == "atomic" || schema.atomic;
                     let required = required.contains(&field.as_str());
                     let field_schema = Field {
                         presence: presence::of(name, field, &schema.shape, required),
                         schema,
                         required,
-                        patch: parse_patch(&patch),
-                        list: parse_list(&list),
+                        patch: parse_patch(patch),
+                        list: parse_list(list),
                         atomic,
                     };
                     (field.as_str().into(), field_schema)
@@ -224,24 +210,5 @@ impl Builder<'_> {
             Some(values @ Value::Object(_)) => Shape::Map(self.anonymous(values)),
             _ => Shape::Any,
         }
-    }
-}
-
-/// The list or map type of a CRD's schema in the form of the table.
-fn extension(source: &Value) -> String {
-    let text = |name: &str| source.get(name).and_then(Value::as_str).unwrap_or("");
-    if text("x-kubernetes-map-type") == "atomic" {
-        return "atomic".to_owned();
-    }
-    match text("x-kubernetes-list-type") {
-        "map" => {
-            let keys: Vec<&str> = source
-                .get("x-kubernetes-list-map-keys")
-                .and_then(Value::as_array)
-                .map(|list| list.iter().filter_map(Value::as_str).collect())
-                .unwrap_or_default();
-            format!("map:{}", keys.join(","))
-        }
-        other => other.to_owned(),
     }
 }

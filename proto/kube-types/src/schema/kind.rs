@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::Value;
 
-use super::{Schema, build};
+use super::{Schema, build, custom};
 use crate::gvk::GroupVersionKind;
 
 /// A kind and its schema, which is built at first use.
@@ -23,7 +23,19 @@ pub struct KindSchema {
 #[derive(Debug, Clone)]
 pub(super) enum Source {
     Type(fn(&mut SchemaGenerator)),
-    Document(Arc<Value>),
+    Document(Arc<Document>),
+}
+
+pub(super) struct Document {
+    revision: String,
+    load: Box<dyn Fn() -> Value + Send + Sync>,
+    built: OnceLock<Arc<Schema>>,
+}
+
+impl std::fmt::Debug for Document {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Document({})", self.revision)
+    }
 }
 
 pub(super) fn generate<T: JsonSchema>(generator: &mut SchemaGenerator) {
@@ -41,23 +53,28 @@ impl KindSchema {
         }
     }
 
-    /// The schema of a kind defined at run time by an OpenAPI v3 schema. `apiVersion`, `kind` and `metadata`
-    /// are added to its properties.
-    pub fn custom(gvk: GroupVersionKind, mut document: Value) -> Self {
-        if let Value::Object(root) = &mut document {
-            let properties = crate::object::object_entry(root, "properties");
-            for name in ["apiVersion", "kind"] {
-                properties.insert(name.to_owned(), serde_json::json!({"type": "string"}));
-            }
-            let metadata = format!("{}{}.ObjectMeta", build::REFERENCE, super::openapi::META);
-            properties.insert("metadata".to_owned(), serde_json::json!({"$ref": metadata}));
-        }
+    /// The schema of a kind defined at run time by an OpenAPI v3 schema.
+    pub fn custom(gvk: GroupVersionKind, document: Value) -> Self {
+        Self::on_demand(gvk, document.to_string(), move || document.clone())
+    }
+
+    /// As [`custom`](Self::custom), without keeping the document. `revision` must differ between documents.
+    pub fn on_demand(
+        gvk: GroupVersionKind,
+        revision: String,
+        load: impl Fn() -> Value + Send + Sync + 'static,
+    ) -> Self {
         let name: Vec<&str> = gvk
             .group
             .rsplit('.')
             .chain([&*gvk.version, &*gvk.kind])
             .collect();
         let name = name.join(".").into();
+        let document = Document {
+            revision,
+            load: Box::new(load),
+            built: OnceLock::new(),
+        };
         Self {
             gvk,
             name,
@@ -66,19 +83,36 @@ impl KindSchema {
         }
     }
 
-    /// The OpenAPI schema of a kind defined at run time.
-    pub fn document(&self) -> Option<&Value> {
+    /// Whether the kind is defined at run time.
+    pub fn is_custom(&self) -> bool {
+        self.revision().is_some()
+    }
+
+    /// Identifies the [`document`](Self::document) without loading it.
+    pub fn revision(&self) -> Option<&str> {
         match &self.source {
             Source::Type(_) => None,
-            Source::Document(document) => Some(document),
+            Source::Document(document) => Some(&document.revision),
+        }
+    }
+
+    /// Loads the OpenAPI schema of a kind defined at run time, as its author wrote it.
+    pub fn document(&self) -> Option<Value> {
+        match &self.source {
+            Source::Type(_) => None,
+            Source::Document(document) => Some((document.load)()),
         }
     }
 
     /// The schema.
     pub fn get(&self) -> &Arc<Schema> {
-        self.built.get_or_init(|| match &self.source {
-            Source::Type(generate) => build::from_type(&self.name, *generate),
-            Source::Document(document) => build::from_openapi(document),
-        })
+        match &self.source {
+            Source::Type(generate) => self
+                .built
+                .get_or_init(|| build::from_type(&self.name, *generate)),
+            Source::Document(document) => document
+                .built
+                .get_or_init(|| custom::from_openapi(&(document.load)())),
+        }
     }
 }

@@ -38,6 +38,13 @@ pub(super) fn prune(schema: &Schema, value: &mut Value) {
 
 /// Zero values are dropped and filled in only in a `whole` object. Values of the wrong type stay as they are.
 pub(super) fn normalise(schema: &Schema, value: &mut Value, whole: bool) {
+    if schema.custom.is_some() {
+        if let (Some(field), Some(metadata)) = (schema.field("metadata"), value.get_mut("metadata"))
+        {
+            normalise(&field.schema, metadata, whole);
+        }
+        return;
+    }
     if value.is_null() {
         *value = zero(schema);
     }

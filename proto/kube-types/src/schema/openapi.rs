@@ -38,8 +38,14 @@ pub(super) fn definitions(
     }
     for (kind, list_kind) in kinds {
         let KindSchema { name, gvk, .. } = kind;
-        if let Some(document) = kind.document() {
-            definitions.insert(name.to_string(), document.clone());
+        if let Some(Value::Object(mut document)) = kind.document() {
+            let properties = crate::object::object_entry(&mut document, "properties");
+            for name in ["apiVersion", "kind"] {
+                properties.insert(name.to_owned(), json!({"type": "string"}));
+            }
+            let metadata = json!({"$ref": format!("{REFERENCE}{META}.ObjectMeta")});
+            properties.insert("metadata".to_owned(), metadata);
+            definitions.insert(name.to_string(), document.into());
         }
         if let Some(list_kind) = list_kind {
             let description = format!("List of {}.", gvk.kind);

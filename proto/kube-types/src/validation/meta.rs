@@ -97,16 +97,9 @@ fn common(object: &Object, path: &Path, errors: &mut ErrorList) {
         &path.child("ownerReferences"),
         errors,
     );
-    for (i, finalizer) in object.finalizers().into_iter().enumerate() {
+    for finalizer in object.finalizers() {
         let path = path.child("finalizers");
         invalid_each(errors, &path, finalizer, names::qualified_name(finalizer));
-        if !finalizer.contains('/') && !STANDARD_FINALIZERS.contains(&finalizer) {
-            errors.push(FieldError::invalid(
-                &path.index(i),
-                finalizer,
-                "name is neither a standard finalizer name nor is it fully qualified",
-            ));
-        }
     }
     if let Some(fields) = object
         .metadata()
@@ -123,6 +116,24 @@ fn common(object: &Object, path: &Path, errors: &mut ErrorList) {
                     "must be `Apply` or `Update`",
                 ));
             }
+        }
+    }
+}
+
+/// Whether a finalizer is one of Kubernetes' own or has a domain prefix.
+pub fn is_qualified_finalizer(name: &str) -> bool {
+    name.contains('/') || STANDARD_FINALIZERS.contains(&name)
+}
+
+/// The rule of most built-in kinds that finalizers be [qualified](is_qualified_finalizer).
+pub fn qualified_finalizers(object: &Object, errors: &mut ErrorList) {
+    for (i, finalizer) in object.finalizers().into_iter().enumerate() {
+        if !is_qualified_finalizer(finalizer) {
+            errors.push(FieldError::invalid(
+                &Path::new("metadata.finalizers").index(i),
+                finalizer,
+                "name is neither a standard finalizer name nor is it fully qualified",
+            ));
         }
     }
 }

@@ -4,7 +4,10 @@
 
 use serde_json::Value;
 
-use super::{MAX_UPDATERS, Operation, Owner, Write, cap_updaters, owned_changes, zero_object};
+use super::{
+    ApplyError, MAX_UPDATERS, Operation, Owner, Write, cap_updaters, displace, owned_changes,
+    zero_object,
+};
 use crate::object::Object;
 use crate::patch::typed::{self, Place};
 use crate::schema::Schema;
@@ -116,6 +119,51 @@ impl ManagedFields {
             cap_updaters(&mut owners);
             *self = Self::encode(&owners);
         }
+    }
+
+    /// The versions other than the writer's in which other managers own fields.
+    pub fn other_versions(&self, write: &Write<'_>) -> Vec<String> {
+        let versions = self.0.iter().map(|entry| text(entry, "apiVersion"));
+        let mut others: Vec<_> = versions.filter(|it| *it != write.api_version).collect();
+        others.sort_unstable();
+        others.dedup();
+        others.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Takes what a write changed from the managers of another version, whose fields may have other paths.
+    /// `old`, `new` and `schema` are of that version. Without `force`, their fields are conflicts.
+    pub fn displace_in(
+        &mut self,
+        old: &Object,
+        new: &Object,
+        schema: &Schema,
+        write: &Write<'_>,
+        force: bool,
+    ) -> Result<(), ApplyError> {
+        let Some(owners) = self.decode() else {
+            return Ok(());
+        };
+        let (mut affected, others): (Vec<_>, Vec<_>) = owners
+            .into_iter()
+            .partition(|owner| owner.api_version == new.api_version());
+        let changes = typed::compare_members(Place::root(schema), &old.0, &new.0);
+        let changes = owned_changes(changes, write.ignored);
+        let writer = Owner::new(write, Operation::Update);
+        displace(&mut affected, &writer, &changes, force).map_err(ApplyError::Conflicts)?;
+        affected.extend(others);
+        *self = Self::encode(&affected);
+        Ok(())
+    }
+
+    /// The version of the writer's last apply, if it is not the writer's version.
+    pub fn applied_in_other_version<'a>(live: &'a Object, write: &Write<'_>) -> Option<&'a str> {
+        let entries = live.get_path(&["metadata", "managedFields"])?.as_array()?;
+        entries.iter().find_map(|entry| {
+            let [operation, manager, version, subresource] = identity(entry);
+            ([operation, manager, subresource] == ["Apply", write.manager, write.subresource]
+                && version != write.api_version)
+                .then_some(version)
+        })
     }
 
     fn decode(&self) -> Option<Vec<Owner>> {
