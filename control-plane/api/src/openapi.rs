@@ -101,7 +101,7 @@ fn source_hash(registry: &Registry, gv: &GroupVersion) -> String {
                 resource.list_kind,
                 resource.namespaced,
                 resource.verbs,
-                resource.schema.document()
+                resource.schema.revision()
             )
         });
     let source: Vec<String> = std::iter::once(env!("CARGO_PKG_VERSION").to_owned())

@@ -27,6 +27,8 @@ mod manager;
 mod prepare;
 mod read;
 pub(crate) mod scale;
+mod unstructured;
+mod versions;
 pub(crate) mod write;
 
 pub(crate) use delete::Deletion;

@@ -2,6 +2,9 @@
 //!
 //! Pure: the registry in, JSON out.
 
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::registry::{Registry, Resource, Subresource};
@@ -82,20 +85,11 @@ pub(super) fn aggregated(registry: &Registry, core: bool, version: &str) -> Valu
 fn group_names(registry: &Registry) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     for (group, _) in registry.group_versions() {
-        if !group.is_empty() && !names.contains(&group) {
+        if !group.is_empty() && names.last() != Some(&group) {
             names.push(group);
         }
     }
     names
-}
-
-fn versions(registry: &Registry, group: &str) -> Vec<String> {
-    registry
-        .group_versions()
-        .into_iter()
-        .filter(|(of, _)| of == group)
-        .map(|(_, version)| version)
-        .collect()
 }
 
 fn group_version(group: &str, version: &str) -> String {
@@ -107,7 +101,8 @@ fn group_version(group: &str, version: &str) -> String {
 }
 
 fn group_body(registry: &Registry, name: &str) -> Option<Value> {
-    let versions: Vec<Value> = versions(registry, name)
+    let versions: Vec<Value> = registry
+        .versions(name)
         .iter()
         .map(|v| json!({"groupVersion": group_version(name, v), "version": v}))
         .collect();
@@ -121,9 +116,9 @@ fn announced<'a>(
     version: &'a str,
 ) -> impl Iterator<Item = &'a Resource> + 'a {
     registry
-        .resources()
+        .resources_of(group)
         .map(AsRef::<Resource>::as_ref)
-        .filter(move |resource| resource.group == group && resource.version == version)
+        .filter(move |resource| resource.version == version)
 }
 
 fn legacy_resource(resource: &Resource) -> Value {
@@ -139,6 +134,11 @@ fn legacy_resource(resource: &Resource) -> Value {
     }
     if !resource.categories.is_empty() {
         entry["categories"] = json!(resource.categories);
+    }
+    if let Some(converter) = resource.converter.as_ref().filter(|_| resource.is_custom()) {
+        let name = format!("{}/{}", converter.stored, resource.kind);
+        let hash = digest(&SHA256, name.as_bytes());
+        entry["storageVersionHash"] = STANDARD.encode(&hash.as_ref()[..8]).into();
     }
     entry
 }
@@ -159,7 +159,8 @@ fn legacy_subresource(resource: &Resource, subresource: &Subresource) -> Value {
 }
 
 fn aggregated_group(registry: &Registry, group: &str) -> Value {
-    let versions: Vec<Value> = versions(registry, group)
+    let versions: Vec<Value> = registry
+        .versions(group)
         .iter()
         .map(|version| {
             let resources: Vec<Value> = announced(registry, group, version)

@@ -20,7 +20,7 @@ use crate::pipeline::{Deletion, scale};
 use crate::registry::{Action, Attributes, Registry, Resource, Verb};
 use crate::request::body;
 use crate::request::options::{
-    DeleteOptions, ListOptions, WatchOptions, WriteOptions, check_force, json_type,
+    DeleteOptions, ListOptions, PatchKind, WatchOptions, WriteOptions, check_force, json_type,
 };
 use crate::request::path::{Query, ResourcePath};
 use crate::storage::stored::Stored;
@@ -131,7 +131,7 @@ async fn serve_resource(
                 return Err(Status::method_not_allowed());
             }
             let options = write_options(&parts, &query, "CreateOptions")?;
-            let encoding = body::encoding(content_type)?;
+            let encoding = encoding(schema, content_type)?;
             let bytes = body::read(request_body).await?;
             let (object, warnings) = decode(&registry, &attributes, &options, &bytes, encoding)?;
             let stored = core.create(&attributes, &options, object).await?;
@@ -140,7 +140,7 @@ async fn serve_resource(
         Verb::Update => {
             core.authorize(&attributes).await?;
             let options = write_options(&parts, &query, "UpdateOptions")?;
-            let encoding = body::encoding(content_type)?;
+            let encoding = encoding(schema, content_type)?;
             let bytes = body::read(request_body).await?;
             let (object, warnings) = decode(&registry, &attributes, &options, &bytes, encoding)?;
             let stored = core.update(&attributes, &options, object).await?;
@@ -149,7 +149,7 @@ async fn serve_resource(
         Verb::Patch => {
             core.authorize(&attributes).await?;
             let options = write_options(&parts, &query, "PatchOptions")?;
-            let kind = body::patch_kind(content_type)?;
+            let kind = patch_kind(&attributes.resource, content_type)?;
             check_force(&query, kind)?;
             let bytes = body::read(request_body).await?;
             let stored = core.patch(&attributes, &options, kind, &bytes).await?;
@@ -190,6 +190,33 @@ fn response_schema(attributes: &Attributes) -> &KindSchema {
     subresource
         .and_then(|name| resource.subresource(name)?.schema.as_ref())
         .unwrap_or(&resource.schema)
+}
+
+/// The encoding of a body. Custom resources have no protobuf form.
+fn encoding(kind: &KindSchema, content_type: Option<&str>) -> Result<body::Encoding, Status> {
+    match body::encoding(content_type) {
+        Ok(body::Encoding::Protobuf) | Err(_) if kind.is_custom() => {
+            Err(Status::unsupported_media_type(&[
+                "application/json",
+                "application/yaml",
+            ]))
+        }
+        other => other,
+    }
+}
+
+/// The format of a patch. Custom resources have no merge keys for a strategic merge patch.
+fn patch_kind(resource: &Resource, content_type: Option<&str>) -> Result<PatchKind, Status> {
+    match body::patch_kind(content_type) {
+        Ok(PatchKind::Strategic) | Err(_) if resource.is_custom() => {
+            Err(Status::unsupported_media_type(&[
+                "application/json-patch+json",
+                "application/merge-patch+json",
+                "application/apply-patch+yaml",
+            ]))
+        }
+        other => other,
+    }
 }
 
 /// The code of an update or patch.

@@ -5,6 +5,7 @@ use pintle_kube_types::status::Status;
 
 use super::conform::{check_name, conform};
 use super::manager::Manager;
+use super::unstructured;
 use super::write::Missing;
 use crate::pipeline::Core;
 use crate::registry::Attributes;
@@ -22,6 +23,9 @@ impl Core {
         let resource = &attributes.resource;
         let (schema, options) = (resource.schema.get(), manager.options);
         let (value, duplicates) = body::decode_configuration(configuration)?;
+        if resource.is_custom() {
+            unstructured::check_configuration(attributes, &value)?;
+        }
         let (mut configuration, warnings) =
             conform(resource, value, duplicates, options.field_validation)?;
         // Only what is created has to say its name.

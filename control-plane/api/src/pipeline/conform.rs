@@ -7,6 +7,7 @@ use pintle_kube_types::status::Status;
 use pintle_kube_types::{Object, patch, schema};
 use serde_json::Value;
 
+use super::unstructured;
 use crate::registry::{Attributes, Resource};
 use crate::request::options::{FieldValidation, json_type};
 
@@ -30,6 +31,9 @@ pub(crate) fn conform(
         )));
     };
     let mut object = Object(map);
+    if resource.is_custom() {
+        return unstructured::conform(resource, object, duplicates, validation);
+    }
     check_kind(resource, &mut object)?;
 
     let value = object.into_value();
@@ -67,6 +71,10 @@ pub(crate) fn conform_patched(
     if !patched.is_object() {
         return conform(resource, patched, Vec::new(), validation);
     }
+    if resource.is_custom() {
+        let patched = Object::from_value(patched).unwrap_or_default();
+        return unstructured::conform_patched(resource, patched, validation);
+    }
     let mut report = schema::check(resource.schema.get(), &patched);
     if validation == FieldValidation::Ignore {
         report.unknown.clear();
@@ -87,7 +95,8 @@ pub(crate) fn conform_patched(
 
 /// What decoding into Go's types and encoding again does to an object: unknown fields and
 /// zero values go, quantities become canonical. Repeated owner references go too.
-pub(crate) fn normalise(resource: &Resource, object: Object) -> Object {
+pub(crate) fn normalise(resource: &Resource, mut object: Object) -> Object {
+    resource.strategy.prune(&mut object, None);
     let mut value = object.into_value();
     schema::normalise(resource.schema.get(), &mut value);
     let metadata = value.get_mut("metadata");
@@ -165,8 +174,12 @@ pub(crate) fn check_namespace(attributes: &Attributes, object: &mut Object) -> R
             object.set_namespace(Some(&namespace));
             Ok(())
         }
-        namespace if given == namespace.unwrap_or_default() => Ok(()),
-        _ => Err(Status::bad_request(
+        Some(namespace) if given == namespace => Ok(()),
+        None => {
+            object.set_namespace(None);
+            Ok(())
+        }
+        Some(_) => Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         )),
     }
@@ -198,6 +211,8 @@ pub(crate) fn check_name(attributes: &Attributes, object: &mut Object) -> Result
                 )));
             }
         }
+    } else if !attributes.resource.namespaced {
+        object.set_namespace(None);
     }
     Ok(())
 }

@@ -64,13 +64,18 @@ impl Core {
         }
         let filter = super::read::filter(attributes, list)?;
         self.storage.catch_up().await?;
-        let entries = self
+        let mut entries = self
             .hub()
             .resource(&attributes.resource.prefix)
             .snapshot(&filter.scope)
             .entries;
+        entries.retain(|entry| filter.matches(entry));
+        if let (Some(converter), Some(_)) = (&filter.converter, &filter.served_fields) {
+            converter.serve(&mut entries).await?;
+            entries.retain(|entry| filter.matches_served(entry));
+        }
         let mut deleted = Vec::new();
-        for entry in entries.iter().filter(|entry| filter.matches(entry)) {
+        for entry in &entries {
             let (namespace, name) = match entry.object_key().split_once('/') {
                 Some((namespace, name)) => (Some(namespace.to_owned()), name),
                 None => (None, entry.object_key()),

@@ -61,7 +61,7 @@ impl Manager<'_> {
         }
     }
 
-    fn applies(&self) -> bool {
+    pub(super) fn applies(&self) -> bool {
         self.patch == Some(PatchKind::Apply)
     }
 

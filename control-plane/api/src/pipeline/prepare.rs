@@ -48,16 +48,18 @@ pub(super) fn validate_update(
     action: Option<&Action>,
     new: &Object,
     old: &Object,
+    warnings: &mut Vec<String>,
 ) -> ErrorList {
     match action {
-        Some(Action::Status) => resource.validate(new, Change::Status(old)),
+        Some(Action::Status) => resource.validate_and_warn(new, Change::Status(old), warnings),
         Some(Action::Part(part)) => {
             let mut errors = ErrorList::new();
             meta::validate_metadata_update(new, old, &mut errors);
+            meta::qualified_finalizers(new, &mut errors);
             (part.validate)(new, old, &mut errors);
             errors
         }
-        _ => resource.validate(new, Change::Update(old)),
+        _ => resource.validate_and_warn(new, Change::Update(old), warnings),
     }
 }
 

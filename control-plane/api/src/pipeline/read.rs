@@ -55,7 +55,7 @@ impl Core {
         match action {
             None | Some(Action::Status | Action::Part(_)) => Ok(current.stored()),
             Some(Action::Scale(paths)) => Ok(Stored::of(
-                &scale::view(paths, &current.object()?),
+                &scale::read(attributes, paths, &current.object()?)?,
                 current.revision,
             )),
             Some(_) => Err(Status::method_not_allowed()),
@@ -68,11 +68,38 @@ impl Core {
         attributes: &Attributes,
         options: &ListOptions,
     ) -> Result<Page, Status> {
-        let mut page = self.list_unconverted(attributes, options).await?;
-        if let Some(converter) = &attributes.resource.converter {
+        let Some(converter) = &attributes.resource.converter else {
+            return self.list_unconverted(attributes, options).await;
+        };
+        // An invalid selector is reported after authorization.
+        let late = filter(attributes, options)
+            .ok()
+            .filter(|it| it.served_fields.is_some());
+        let Some(filter) = late else {
+            let mut page = self.list_unconverted(attributes, options).await?;
             converter.serve(&mut page.items).await?;
-        }
-        Ok(page)
+            return Ok(page);
+        };
+        let unlimited = ListOptions {
+            limit: 0,
+            ..options.clone()
+        };
+        let Page {
+            items: mut entries,
+            revision,
+            ..
+        } = self.list_unconverted(attributes, &unlimited).await?;
+        converter.serve(&mut entries).await?;
+        entries.retain(|entry| filter.matches_served(entry));
+        let filter = Filter {
+            labels: None,
+            ..filter
+        };
+        Ok(page(
+            &filter,
+            (Snapshot { entries, revision }, 0),
+            options.limit,
+        ))
     }
 
     async fn list_unconverted(
@@ -355,6 +382,17 @@ pub(super) fn filter(attributes: &Attributes, options: &ListOptions) -> Result<F
     if let Some(name) = &exact {
         scope.push_str(name);
     }
+    let is_late = resource.evolution().is_some()
+        && fields
+            .terms
+            .iter()
+            .any(|term| !term.field.starts_with("metadata."));
+    let fields = (!fields.is_everything()).then_some(fields);
+    let (fields, served_fields) = if is_late {
+        (None, fields)
+    } else {
+        (fields, None)
+    };
     Ok(Filter {
         prefix: resource.prefix.len(),
         selectable: resource.fields.clone(),
@@ -363,25 +401,29 @@ pub(super) fn filter(attributes: &Attributes, options: &ListOptions) -> Result<F
         scope,
         exact: exact.is_some(),
         labels: (!labels.is_everything()).then_some(labels),
-        fields: (!fields.is_everything()).then_some(fields),
+        fields,
+        served_fields,
     })
 }
 
 fn check_field(resource: &Resource, field: &str) -> Result<(), Status> {
-    if matches!(field, "metadata.name" | "metadata.namespace")
+    if field == "metadata.name"
+        || (field == "metadata.namespace" && (resource.namespaced || !resource.is_custom()))
         || resource.fields.iter().any(|known| known.name == field)
     {
         return Ok(());
     }
     // Kinds with selectable fields of their own convert them with this message, others with
     // the general one.
-    Err(Status::bad_request(if resource.fields.is_empty() {
-        format!(
-            "{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
-        )
-    } else {
-        format!("field label not supported: {field}")
-    }))
+    Err(Status::bad_request(
+        if resource.fields.is_empty() && !resource.is_custom() {
+            format!(
+                "{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
+            )
+        } else {
+            format!("field label not supported: {field}")
+        },
+    ))
 }
 
 fn parse_version(text: &str) -> Result<Option<u64>, Status> {

@@ -73,6 +73,25 @@ pub(super) fn view(paths: &ScalePaths, workload: &Object) -> Object {
     Object::from_value(scale).unwrap_or_default()
 }
 
+/// The Scale of a read. Only a custom resource can lack its replica count.
+pub(super) fn read(
+    attributes: &Attributes,
+    paths: &ScalePaths,
+    workload: &Object,
+) -> Result<Object, Status> {
+    if lacks_replicas(attributes, paths, workload) {
+        let path = &paths.spec_replicas;
+        return Err(Status::internal_error(format!(
+            "the spec replicas field \".{path}\" does not exist"
+        )));
+    }
+    Ok(view(paths, workload))
+}
+
+fn lacks_replicas(attributes: &Attributes, paths: &ScalePaths, workload: &Object) -> bool {
+    attributes.resource.is_custom() && workload.get_path(&segments(&paths.spec_replicas)).is_none()
+}
+
 fn segments(path: &str) -> Vec<&str> {
     path.split('.').collect()
 }
@@ -137,6 +156,12 @@ impl Core {
         self.scale(paths, attributes, &manager, |old| {
             let value = patch.apply(SCALE.get(), &view(paths, old).into_value())?;
             let (scale, warnings) = conform(attributes, options, value, Vec::new())?;
+            if lacks_replicas(attributes, paths, old) && scale.get_path(REPLICAS).is_none() {
+                let path = &paths.spec_replicas;
+                return Err(Status::bad_request(format!(
+                    "the spec replicas field \".{path}\" cannot be empty"
+                )));
+            }
             Ok((scaled(paths, old, &scale), warnings))
         })
         .await
@@ -206,7 +231,9 @@ fn scaled(paths: &ScalePaths, workload: &Object, scale: &Object) -> Object {
         &segments(&paths.spec_replicas),
         object_number(scale, "/spec/replicas").into(),
     );
-    new.set_resource_version(scale.resource_version());
+    if let Some(version) = scale.resource_version().filter(|it| *it != "0") {
+        new.set_resource_version(Some(version));
+    }
     new.set_uid(scale.uid());
     new
 }

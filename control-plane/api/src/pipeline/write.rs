@@ -14,7 +14,7 @@ use super::manager::Manager;
 use crate::admission::{Operation, Review};
 use crate::auth::authorize::Access;
 use crate::clock::rfc3339;
-use crate::pipeline::{Core, prepare};
+use crate::pipeline::{Core, prepare, versions};
 use crate::registry::strategy::{Change, random_suffix};
 use crate::registry::{Action, Attributes, Handler};
 use crate::request::options::{PatchKind, WriteOptions};
@@ -121,7 +121,7 @@ impl Core {
             self.stamp(&mut new);
             prepare::create(resource, &mut new, self.caller(attributes));
             let name = new.name().unwrap_or_default().to_owned();
-            let errors = resource.validate(&new, Change::Create);
+            let errors = resource.validate_and_warn(&new, Change::Create, &mut review.warnings);
             if !errors.is_empty() {
                 return Err(Status::invalid(&resource.group_kind(), &name, &errors));
             }
@@ -284,14 +284,15 @@ impl Core {
                 }
                 return Err(Status::not_found(&resource.group_resource(), name));
             };
-            let current = resource.served(current).await?;
+            let (stored, current) = (current.clone(), resource.served(current).await?);
             let mut old = current.object()?;
             let detached = if manager.reads_entries() {
                 None
             } else {
                 ManagedFields::take(&mut old)
             };
-            let (mut new, mut warnings) = make(Some(&old))?;
+            let released = versions::release(resource, manager, &old).await?;
+            let (mut new, mut warnings) = make(released.as_ref().or(Some(&old)))?;
             check_version(attributes, name, &new, &current)?;
             let mut fields = detached
                 .or_else(|| ManagedFields::take(&mut old))
@@ -301,7 +302,7 @@ impl Core {
                 same_ownership = replacement.same_ownership(&fields);
                 fields = replacement;
             }
-            let stored_spec = old.0.get("spec").cloned();
+            let stored_spec = old.0.get("spec").filter(|_| !resource.is_custom()).cloned();
             let (mut new, old) = (canonical(resource, new), canonical(resource, old));
             let mut review =
                 Review::new(attributes, Operation::Update, Some(&old), options.dry_run);
@@ -309,7 +310,8 @@ impl Core {
             carry_metadata(attributes, name, &mut new, &old)?;
             prepare::update(resource, action, &mut new, &old, self.caller(attributes));
             manager.record(&mut fields, Some(&old), &new);
-            let errors = prepare::validate_update(resource, action, &new, &old);
+            versions::displace(resource, manager, &mut fields, (&old, &new)).await?;
+            let errors = prepare::validate_update(resource, action, &new, &old, &mut warnings);
             if !errors.is_empty() {
                 return Err(Status::invalid(&resource.group_kind(), name, &errors));
             }
@@ -334,7 +336,7 @@ impl Core {
                         .allocate(&self.storage, &mut new, Some(&old))?,
                 );
             }
-            if same_ownership && new == old {
+            if same_ownership && new == old && !resource.is_outdated(&stored) {
                 return Ok(current.stored().with_warnings(warnings));
             }
             restore_unchanged(&mut new, &old, stored_spec);

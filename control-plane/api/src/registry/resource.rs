@@ -281,17 +281,33 @@ impl Resource {
 
     /// Validates the metadata and applies the kind's own rules.
     pub fn validate(&self, new: &Object, change: Change<'_>) -> ErrorList {
-        let mut errors = self.check(new, change);
+        self.validate_and_warn(new, change, &mut Vec::new())
+    }
+
+    /// As [`validate`](Self::validate), and adds to `warnings`.
+    pub(crate) fn validate_and_warn(
+        &self,
+        new: &Object,
+        change: Change<'_>,
+        warnings: &mut Vec<String>,
+    ) -> ErrorList {
+        let mut errors = self.check(new, change, warnings);
+        // A custom resource's schema ratchets by itself, and never a transition rule.
+        if self.is_custom() {
+            return errors;
+        }
         if let Change::Update(old) = change {
-            sysctl::ratchet(&mut errors, || self.check(old, Change::Create));
+            sysctl::ratchet(&mut errors, || {
+                self.check(old, Change::Create, &mut Vec::new())
+            });
         }
         if let Change::Update(old) | Change::Status(old) = change {
-            ratchet(&mut errors, || self.check(old, change));
+            ratchet(&mut errors, || self.check(old, change, &mut Vec::new()));
         }
         errors
     }
 
-    fn check(&self, new: &Object, change: Change<'_>) -> ErrorList {
+    fn check(&self, new: &Object, change: Change<'_>, warnings: &mut Vec<String>) -> ErrorList {
         let mut errors = ErrorList::new();
         let check_name = |name: &str, prefix| self.strategy.validate_name(name, prefix);
         match change {
@@ -303,8 +319,16 @@ impl Resource {
                 meta::generate_name(new, &check_name, &mut errors);
             }
         }
-        self.strategy.validate(new, change, &mut errors);
+        if self.strategy.requires_qualified_finalizers() {
+            meta::qualified_finalizers(new, &mut errors);
+        }
+        warnings.extend(self.strategy.validate_and_warn(new, change, &mut errors));
         errors
+    }
+
+    /// Whether the kind is defined at run time, and so has no Go type in Kubernetes.
+    pub fn is_custom(&self) -> bool {
+        self.schema.is_custom()
     }
 
     /// Group, version and plural name.

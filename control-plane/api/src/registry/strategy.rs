@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::defaults::each;
 use pintle_kube_types::object::object_entry;
+use pintle_kube_types::schema::SchemaReport;
 use pintle_kube_types::validation::meta;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status, hash, names};
 use serde_json::{Map, Value};
@@ -56,6 +57,25 @@ pub trait Strategy: Send + Sync {
 
     /// Validates everything but the metadata; usually through [`Rules`].
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList);
+
+    /// As [`validate`](Self::validate), for a kind whose rules also produce warnings.
+    fn validate_and_warn(
+        &self,
+        new: &Object,
+        change: Change<'_>,
+        errors: &mut ErrorList,
+    ) -> Vec<String> {
+        self.validate(new, change, errors);
+        Vec::new()
+    }
+
+    /// Drops the fields that a custom resource's schema does not declare. `report` is given for a request body.
+    fn prune(&self, object: &mut Object, report: Option<&mut SchemaReport>) {}
+
+    /// Whether a finalizer must have a domain prefix, unless it is one of Kubernetes' own.
+    fn requires_qualified_finalizers(&self) -> bool {
+        true
+    }
 
     /// The faults of a name or a `generateName` prefix.
     fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {

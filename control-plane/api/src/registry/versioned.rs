@@ -1,6 +1,6 @@
 //! Reads and writes of a resource whose objects may be stored in another version.
 //!
-//! Patches, admission and validation see the requested version. Field selectors see the stored one.
+//! Patches, admission and validation see the requested version. Field selectors of built-in kinds see the stored one.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use pintle_kube_types::{Object, Status};
 
 use crate::registry::Resource;
-use crate::storage::convert::{Conversion, Converter};
+use crate::storage::convert::{Conversion, Converter, Evolution};
 use crate::storage::persist::{Current, Effects, Storage};
 use crate::storage::stored::Stored;
 
@@ -29,9 +29,21 @@ impl Resource {
     /// A stored object in this resource's version.
     pub(crate) async fn served(&self, mut current: Current) -> Result<Current, Status> {
         if let Some(converter) = &self.converter {
-            current.value = converter.to_served(&current.value).await?;
+            current.value = converter
+                .to_served(&current.value, current.revision)
+                .await?;
         }
         Ok(current)
+    }
+
+    pub(crate) fn evolution(&self) -> Option<&dyn Evolution> {
+        self.converter.as_ref()?.conversion.evolution()
+    }
+
+    /// Whether an update without changes still rewrites a stored object, which migrates it to the storage version.
+    pub(crate) fn is_outdated(&self, stored: &Current) -> bool {
+        self.evolution()
+            .is_some_and(|it| it.is_outdated(&stored.value, stored.revision))
     }
 
     /// [`Storage::insert`] for an object in this resource's version.
@@ -40,15 +52,15 @@ impl Resource {
         storage: &Storage,
         key: &Bytes,
         object: &Object,
-        effects: Effects,
+        mut effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        let converted = self.converted(object).await?;
+        let converted = self.converted(object, true, &mut effects).await?;
         let stored = converted.as_ref().unwrap_or(object);
         let written = storage
             .insert(self.ttl, key, stored, effects, dry_run)
             .await?;
-        Ok(written.map(|written| self.response(object, written)))
+        self.response(object, written).await
     }
 
     /// [`Storage::replace`] for an object in this resource's version.
@@ -57,28 +69,45 @@ impl Resource {
         storage: &Storage,
         current: &Current,
         object: &Object,
-        effects: Effects,
+        mut effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        let converted = self.converted(object).await?;
+        let converted = self.converted(object, false, &mut effects).await?;
         let stored = converted.as_ref().unwrap_or(object);
         let written = storage
             .replace(self.ttl, current, stored, effects, dry_run)
             .await?;
-        Ok(written.map(|written| self.response(object, written)))
+        self.response(object, written).await
     }
 
-    async fn converted(&self, object: &Object) -> Result<Option<Object>, Status> {
+    async fn converted(
+        &self,
+        object: &Object,
+        is_new: bool,
+        effects: &mut Effects,
+    ) -> Result<Option<Object>, Status> {
         match &self.converter {
-            Some(converter) => converter.to_stored(object).await.map(Some),
+            Some(converter) => converter.to_stored(object, is_new, effects).await.map(Some),
             None => Ok(None),
         }
     }
 
-    fn response(&self, object: &Object, written: Stored) -> Stored {
-        match self.converter {
-            Some(_) => Stored::of(object, written.revision()),
-            None => written,
-        }
+    async fn response(
+        &self,
+        object: &Object,
+        written: Option<Stored>,
+    ) -> Result<Option<Stored>, Status> {
+        let (Some(converter), Some(stored)) = (&self.converter, &written) else {
+            return Ok(written);
+        };
+        let revision = stored.revision();
+        Ok(Some(match self.evolution() {
+            // The storage version may have pruned or defaulted fields.
+            Some(_) => Stored::new(
+                converter.to_served(stored.value(), revision).await?,
+                revision,
+            ),
+            None => Stored::of(object, revision),
+        }))
     }
 }

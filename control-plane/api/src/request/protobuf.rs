@@ -227,7 +227,7 @@ impl<'a> Wire<'a> {
 
 /// Whether a kind has a protobuf encoding; custom resources have none.
 pub fn supports(kind: &KindSchema) -> bool {
-    kind.document().is_none() && MESSAGES.contains_key(&*kind.get().name)
+    !kind.is_custom() && MESSAGES.contains_key(&*kind.get().name)
 }
 
 /// Finds the schema of a kind.

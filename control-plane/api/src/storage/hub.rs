@@ -23,6 +23,7 @@ use pintle_store::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::storage::convert::Views;
 use crate::storage::encryption::Keyring;
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
@@ -61,6 +62,7 @@ pub struct Entry {
     revision: u64,
     selectable: OnceLock<(Arc<[SelectableField]>, Selectable)>,
     protobuf: OnceLock<Bytes>,
+    pub(super) views: Views,
 }
 
 impl Entry {
@@ -72,11 +74,12 @@ impl Entry {
             revision,
             selectable: OnceLock::new(),
             protobuf: OnceLock::new(),
+            views: Views::default(),
         }
     }
 
     /// The same object at a later revision: how a deletion shows the last state.
-    fn at(&self, revision: u64) -> Self {
+    pub(super) fn at(&self, revision: u64) -> Self {
         Self::new(self.key.clone(), self.prefix, self.value.clone(), revision)
     }
 

@@ -140,6 +140,23 @@ impl Encoded {
         }
     }
 
+    /// Whether the object has this `apiVersion` and `kind`, neither of which may need escaping.
+    pub fn is_of(&self, api_version: &str, kind: &str) -> bool {
+        let parts = [
+            r#"{"kind":""#,
+            kind,
+            r#"","apiVersion":""#,
+            api_version,
+            "\"",
+        ];
+        parts
+            .iter()
+            .try_fold(&self.bytes[HEADER..], |rest, part| {
+                rest.strip_prefix(part.as_bytes())
+            })
+            .is_some()
+    }
+
     /// Whether the object is a `Status`.
     pub fn is_status(&self) -> bool {
         self.bytes[HEADER..].starts_with(br#"{"kind":"Status","apiVersion":"v1","#)

@@ -16,6 +16,10 @@ use crate::storage::convert::Converter;
 use crate::storage::encryption::Keyring;
 use crate::storage::fields::SelectableField;
 
+mod converting;
+
+use converting::Converting;
+
 /// One event of a watch.
 #[derive(Debug, Clone)]
 pub struct ObjectEvent {
@@ -24,6 +28,8 @@ pub struct ObjectEvent {
     /// At which revision; watching from it continues after this event.
     pub revision: u64,
     entry: Option<Arc<Entry>>,
+    /// The object before the change, while the event waits for conversion.
+    before: Option<Arc<Entry>>,
 }
 
 impl ObjectEvent {
@@ -53,6 +59,8 @@ pub struct Filter {
     pub(crate) exact: bool,
     pub(crate) labels: Option<LabelSelector>,
     pub(crate) fields: Option<FieldSelector>,
+    /// Replaces `fields` where the selector applies to converted objects.
+    pub(crate) served_fields: Option<FieldSelector>,
 }
 
 impl Filter {
@@ -87,6 +95,14 @@ impl Filter {
             })
     }
 
+    /// Whether a converted object that [`matches`](Self::matches) in its stored form is selected.
+    pub(crate) fn matches_served(&self, entry: &Entry) -> bool {
+        self.served_fields.as_ref().is_none_or(|fields| {
+            let selectable = entry.selectable(&self.selectable);
+            fields.matches_by(|name| selectable.fields.get(name).map(String::as_str))
+        })
+    }
+
     fn event(&self, event: &Event) -> Option<ObjectEvent> {
         let now = !event.deleted && self.matches(event.entry());
         let before = event.prev().is_some_and(|prev| self.matches(prev));
@@ -100,6 +116,10 @@ impl Filter {
             kind,
             revision: entry.revision(),
             entry: Some(entry),
+            before: event
+                .prev()
+                .filter(|_| before && self.converter.is_some())
+                .cloned(),
         })
     }
 }
@@ -122,6 +142,8 @@ pub struct ObjectWatch {
     filter: Filter,
     source: Source,
     ready: VecDeque<ObjectEvent>,
+    /// Events on their way from `ready` to the client, if the resource has a converter.
+    converting: Converting,
     /// Why the watch ends, once what is ready was delivered.
     failure: Option<Status>,
     ended: bool,
@@ -134,6 +156,7 @@ impl ObjectWatch {
             filter,
             source: Source::Hub(cursor),
             ready: VecDeque::new(),
+            converting: Converting::default(),
             failure: None,
             ended: false,
         }
@@ -150,6 +173,7 @@ impl ObjectWatch {
                 kind: ObjectEventKind::Added,
                 revision: entry.revision(),
                 entry: Some(entry),
+                before: None,
             })
             .collect();
         if mark_end {
@@ -157,6 +181,7 @@ impl ObjectWatch {
                 kind: ObjectEventKind::InitialEventsEnd,
                 revision: snapshot.revision,
                 entry: None,
+                before: None,
             });
         }
         Self {
@@ -187,6 +212,7 @@ impl ObjectWatch {
                 keyring,
             },
             ready: VecDeque::new(),
+            converting: Converting::default(),
             failure: None,
             ended: false,
         }
@@ -196,7 +222,11 @@ impl ObjectWatch {
     ///
     /// `None` while events are waiting: it would then not be true.
     pub fn bookmark(&mut self) -> Option<ObjectEvent> {
-        if !self.ready.is_empty() || self.failure.is_some() || self.ended {
+        if !self.ready.is_empty()
+            || !self.converting.is_empty()
+            || self.failure.is_some()
+            || self.ended
+        {
             return None;
         }
         let revision = match &mut self.source {
@@ -215,6 +245,7 @@ impl ObjectWatch {
             kind: ObjectEventKind::Bookmark,
             revision,
             entry: None,
+            before: None,
         })
     }
 
@@ -222,11 +253,19 @@ impl ObjectWatch {
     /// is the last thing a watch says. Cancelling the future loses nothing.
     pub async fn next(&mut self) -> Option<Result<ObjectEvent, Status>> {
         loop {
-            if let (Some(converter), Some(event)) = (&self.filter.converter, self.ready.front_mut())
-                && let Err(failure) = converter.serve(event.entry.as_mut_slice()).await
-            {
-                self.ready.clear();
-                self.failure = Some(failure);
+            if let Some(converter) = &self.filter.converter {
+                match self
+                    .converting
+                    .next(converter, &self.filter, &mut self.ready)
+                    .await
+                {
+                    Ok(Some(event)) => return Some(Ok(event)),
+                    Ok(None) => {}
+                    Err(failure) => {
+                        self.ready.clear();
+                        self.failure = Some(failure);
+                    }
+                }
             }
             if let Some(event) = self.ready.pop_front() {
                 return Some(Ok(event));

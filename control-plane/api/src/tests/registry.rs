@@ -35,7 +35,10 @@ fn widgets() -> Resource {
 }
 
 fn widget() -> Value {
-    json!({"metadata": {"name": "a"}, "spec": {"size": 1, "color": "red", "unknown": 1}})
+    json!({
+        "apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "a"},
+        "spec": {"size": 1, "color": "red"},
+    })
 }
 
 #[tokio::test]
