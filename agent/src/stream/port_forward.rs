@@ -110,5 +110,7 @@ async fn connect(netns: PathBuf, address: Option<SocketAddr>, port: u16) -> io::
             io::Error::from(io::ErrorKind::Interrupted)
         })??;
     stream.set_nonblocking(true)?;
+    // A request that arrives in several frames must not wait for a delayed ACK.
+    stream.set_nodelay(true)?;
     TcpStream::from_std(stream)
 }
