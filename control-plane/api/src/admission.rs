@@ -1,27 +1,39 @@
 //! Admission: a chain of plugins that may change an object or refuse a request.
 //!
 //! The mutating phase runs after defaults and before prepare; the validating phase runs after validation.
-//! Both run again when a write is retried after a conflict.
+//! If a webhook or policy changes the object, the mutating phase has a second pass. Both phases run again when a
+//! write is retried after a conflict.
+
+use std::sync::OnceLock;
 
 use async_trait::async_trait;
-use pintle_kube_types::{Object, Status};
+use pintle_kube_types::{GroupVersionKind, Object, Status};
 
-use crate::registry::Attributes;
+use crate::registry::{Attributes, Context};
+use crate::request::options::{DeleteOptions, WriteOptions};
 use crate::storage::persist::Effects;
 
 pub(crate) mod certificate;
+pub mod configurations;
 pub(crate) mod escalation;
 pub(crate) mod ingress_class;
 pub(crate) mod limit_ranger;
+pub mod matching;
 pub(crate) mod namespace;
 pub(crate) mod node;
+mod ownership;
 pub(crate) mod pod;
 pub(crate) mod pod_security;
 pub(crate) mod priority;
+mod reinvocation;
+pub mod request;
 pub(crate) mod resource_quota;
 pub(crate) mod runtime_class;
 pub(crate) mod service_account;
 pub(crate) mod service_addresses;
+
+pub(crate) use ownership::Ownership;
+pub use reinvocation::Reinvocation;
 
 /// The operation being admitted. A patch is an update, or a create if it creates the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,20 +42,48 @@ pub enum Operation {
     Create,
     /// A change of an object.
     Update,
-    /// A deletion; it has only the validating phase.
+    /// A deletion; it has no object but the old one.
     Delete,
-    /// A stream or proxy; it has only the validating phase.
+    /// A stream or proxy; the object is its options, such as a `PodExecOptions`.
+    Connect,
+}
+
+impl Operation {
+    /// The name in rules and in an `AdmissionRequest`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "CREATE",
+            Self::Update => "UPDATE",
+            Self::Delete => "DELETE",
+            Self::Connect => "CONNECT",
+        }
+    }
+}
+
+/// An operation with its options.
+#[derive(Debug, Clone, Copy)]
+pub enum Options<'a> {
+    /// Of a create.
+    Create(&'a WriteOptions),
+    /// Of an update.
+    Update(&'a WriteOptions),
+    /// Of a delete.
+    Delete(&'a DeleteOptions),
+    /// A connect has none.
     Connect,
 }
 
 /// A request under admission, and what the plugins add to it.
-#[derive(Debug)]
 pub struct Review<'a> {
+    /// The server's registry, storage and authorizers.
+    pub context: &'a dyn Context,
     /// The user and the target.
     pub attributes: &'a Attributes,
     /// The operation.
     pub operation: Operation,
-    /// The stored object, for an update or delete.
+    /// Its options.
+    pub options: Options<'a>,
+    /// The stored object, for an update or delete; for `scale`, its Scale.
     pub old: Option<&'a Object>,
     /// Whether nothing will be written.
     pub dry_run: bool,
@@ -51,26 +91,66 @@ pub struct Review<'a> {
     pub warnings: Vec<String>,
     /// Joins the transaction of a stored object; a failed condition repeats admission.
     pub effects: Effects,
+    /// Which webhooks and policies run again in the second pass of the mutating phase.
+    pub reinvocation: Reinvocation,
+    /// The `managedFields` that the pipeline detached from the object.
+    pub(crate) ownership: Ownership<'a>,
+    namespace_object: OnceLock<Object>,
     /// Held until the transaction ends, to serialize writes whose conditions would conflict.
     lock: Option<tokio::sync::OwnedMutexGuard<()>>,
 }
 
 impl<'a> Review<'a> {
     pub(crate) fn new(
+        context: &'a dyn Context,
         attributes: &'a Attributes,
-        operation: Operation,
+        options: Options<'a>,
         old: Option<&'a Object>,
-        dry_run: bool,
     ) -> Self {
+        let (operation, dry_run) = match options {
+            Options::Create(options) => (Operation::Create, options.dry_run),
+            Options::Update(options) => (Operation::Update, options.dry_run),
+            Options::Delete(options) => (Operation::Delete, options.dry_run),
+            Options::Connect => (Operation::Connect, false),
+        };
         Self {
+            context,
             attributes,
             operation,
+            options,
             old,
             dry_run,
             warnings: Vec::new(),
             effects: Effects::default(),
+            reinvocation: Reinvocation::default(),
+            ownership: Ownership::default(),
+            namespace_object: OnceLock::new(),
             lock: None,
         }
+    }
+
+    /// The kind of the object: the resource's, or that of the subresource's body.
+    pub fn kind(&self) -> GroupVersionKind {
+        matching::kind(
+            &self.attributes.resource,
+            self.attributes.subresource.as_deref(),
+        )
+    }
+
+    /// The name in the request, else in the object; empty while it is still to be generated.
+    pub fn name<'b>(&'b self, object: Option<&'b Object>) -> &'b str {
+        let name = self.attributes.name.as_deref();
+        name.or(object.and_then(Object::name)).unwrap_or_default()
+    }
+
+    /// The request's namespace. A request for an existing Namespace is inside it.
+    pub fn namespace(&self) -> Option<&'a str> {
+        self.attributes.access().namespace
+    }
+
+    /// Adds an annotation to the request's audit event. The first value of a key stays.
+    pub fn annotate(&self, key: &str, value: &str) {
+        tracing::debug!(key, value, "audit annotation");
     }
 
     /// The 403 that refuses `object`.
@@ -96,7 +176,12 @@ pub trait Plugin: Send + Sync {
         Ok(())
     }
 
-    /// The validating phase; a delete or connect has no object.
+    /// The mutating phase of a delete, which has no object to change.
+    async fn mutate_delete(&self, _review: &mut Review<'_>) -> Result<(), Status> {
+        Ok(())
+    }
+
+    /// The validating phase; a delete has no object.
     async fn validate(
         &self,
         _review: &mut Review<'_>,
@@ -120,7 +205,30 @@ impl Admission {
                 plugin.mutate(review, object).await?;
             }
         }
+        if !review.reinvocation.needed {
+            return Ok(());
+        }
+        review.reinvocation.second_pass = true;
+        for plugin in &self.0 {
+            if plugin.handles(review) {
+                let before = review.reinvocation.is_watching().then(|| object.clone());
+                plugin.mutate(review, object).await?;
+                if before.is_some_and(|before| before != *object) {
+                    review.reinvocation.changed();
+                }
+            }
+        }
         Ok(())
+    }
+
+    /// Both phases of a delete.
+    pub(crate) async fn delete(&self, review: &mut Review<'_>) -> Result<(), Status> {
+        for plugin in &self.0 {
+            if plugin.handles(review) {
+                plugin.mutate_delete(review).await?;
+            }
+        }
+        self.validate(review, None).await
     }
 
     pub(crate) async fn validate(

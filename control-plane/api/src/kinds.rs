@@ -43,7 +43,7 @@ pub(crate) mod core {
     pub(crate) mod persistent_volume_claim;
     pub(crate) mod pod;
     pub(crate) mod pod_template;
-    mod proxy;
+    pub(crate) mod proxy;
     pub(crate) mod replication_controller;
     pub(crate) mod resource_quota;
     pub(crate) mod secret;

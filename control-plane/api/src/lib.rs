@@ -25,6 +25,7 @@ pub mod discovery;
 mod http;
 pub mod kinds;
 pub mod openapi;
+pub mod outbound;
 mod pipeline;
 pub mod registry;
 pub mod request;

@@ -10,10 +10,11 @@ use pintle_datastore::Datastore;
 use pintle_kube_types::status::Status;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::{Admission, Operation, Review};
+use crate::admission::Admission;
 use crate::auth::authorize::{Access, Authorizers};
 use crate::clock::SharedClock;
 use crate::config::ApiConfig;
+use crate::outbound::Outbound;
 use crate::registry::strategy::Caller;
 use crate::registry::{Action, Attributes, Context, Registry, SharedRegistry};
 use crate::request::options::DeleteOptions;
@@ -22,6 +23,7 @@ use crate::storage::persist::Storage;
 
 mod apply;
 pub(crate) mod conform;
+mod connect;
 pub(crate) mod delete;
 mod manager;
 mod prepare;
@@ -49,6 +51,7 @@ pub(crate) struct Core {
     pub(crate) storage: Arc<Storage>,
     pub(crate) authorizers: Authorizers,
     pub(crate) admission: Admission,
+    pub(crate) outbound: Outbound,
     pub(crate) shutdown: CancellationToken,
 }
 
@@ -97,17 +100,6 @@ impl Core {
         attributes.action()
     }
 
-    /// Authorizes and admits a stream or proxy request.
-    pub(crate) async fn admit_connect(&self, attributes: &Attributes) -> Result<(), Status> {
-        self.authorize(attributes).await?;
-        self.admission
-            .validate(
-                &mut Review::new(attributes, Operation::Connect, None, false),
-                None,
-            )
-            .await
-    }
-
     fn caller<'a>(&self, attributes: &'a Attributes) -> Caller<'a> {
         Caller {
             user: &attributes.user,
@@ -130,6 +122,10 @@ impl Context for Core {
         &self.authorizers
     }
 
+    fn outbound(&self) -> &Outbound {
+        &self.outbound
+    }
+
     fn registry(&self) -> Arc<Registry> {
         self.registry.snapshot()
     }
@@ -139,6 +135,6 @@ impl Context for Core {
         attributes: &Attributes,
         options: &DeleteOptions,
     ) -> Result<(), Status> {
-        self.delete_named(attributes, options).await.map(drop)
+        self.delete_named(attributes, options, None).await.map(drop)
     }
 }

@@ -16,6 +16,7 @@ use crate::auth::UserInfo;
 use crate::http;
 use crate::http::Frontend;
 use crate::kinds::core::service::allocation::Pools;
+use crate::outbound::Outbound;
 use crate::pipeline::Core;
 use crate::registry::SharedRegistry;
 use crate::storage::hub::Hub;
@@ -96,9 +97,11 @@ impl ApiServer {
         }));
         let lister = Lister::new(storage.clone(), informers.clone());
         let authorizers = chains::authorizers(&lister, storage.clone());
+        let outbound = Outbound::new(lister.clone(), config.node_proxy.clone());
         let core = Arc::new(Core {
             registry: SharedRegistry::new(crate::kinds::builtin(pools)),
             admission: chains::admission(&config, &lister, &authorizers),
+            outbound,
             authorizers,
             config,
             storage,
@@ -138,6 +141,11 @@ impl ApiServer {
     pub fn set_certificate_expiry(&self, name: &'static str, unix_seconds: i64) {
         let metrics = &self.frontend.metrics;
         metrics.set_certificate_expiry(name, unix_seconds);
+    }
+
+    /// Makes HTTPS clients of Services and URLs.
+    pub fn outbound(&self) -> &Outbound {
+        &self.core.outbound
     }
 
     /// The served resources, which may be changed at run time.

@@ -33,6 +33,7 @@ mod depth;
 mod differential;
 mod evictions;
 mod fencing;
+mod https;
 mod impersonation;
 mod informers;
 mod input;
@@ -40,6 +41,7 @@ mod lists;
 mod managed_fields;
 mod networking;
 mod nodes;
+mod outbound;
 mod protobuf;
 mod rbac;
 mod registry;
@@ -95,6 +97,9 @@ impl NodeProxy for Nodes {
     async fn open(&self, node: &str, target: Target) -> Result<NodeStream, Status> {
         if node == streams::NODE {
             return Ok(streams::open(target));
+        }
+        if node == https::NODE {
+            return https::open(target).await;
         }
         Err(Status::service_unavailable(format!(
             "node {node} has no session"

@@ -80,9 +80,11 @@ async fn serve_resource(
         name: path.name,
     };
     if let Ok(Some(Action::Connect(target))) = attributes.action() {
-        core.admit_connect(&attributes).await?;
+        let (mut request, mut proxied) = (request, path.proxied);
+        core.admit_connect(&attributes, request.uri_mut(), &mut proxied)
+            .await?;
         return target
-            .connect(core, &attributes, path.proxied.as_deref(), request)
+            .connect(core, &attributes, proxied.as_deref(), request)
             .await;
     }
     let _permit = match verb {

@@ -44,7 +44,7 @@ pub(crate) fn conform(
 }
 
 /// Refuses wrong types, and handles unknown and duplicate fields as `validation` asks. Returns the warnings.
-pub(super) fn check_fields(
+pub(crate) fn check_fields(
     kind: &schema::KindSchema,
     value: &Value,
     duplicates: Vec<String>,
@@ -111,7 +111,7 @@ pub(crate) fn normalise(resource: &Resource, mut object: Object) -> Object {
 
 /// The normalised and defaulted object. An update compares the stored object in this form too, so that
 /// the form in which an earlier release stored it is not a change.
-pub(super) fn canonical(resource: &Resource, object: Object) -> Object {
+pub(crate) fn canonical(resource: &Resource, object: Object) -> Object {
     let mut object = normalise(resource, object);
     resource.apply_defaults(&mut object);
     object

@@ -5,7 +5,7 @@ use pintle_client::PropagationPolicy;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path, time};
 
-use crate::admission::{Operation, Review};
+use crate::admission::{Admission, Options, Review};
 use crate::clock::rfc3339;
 use crate::pipeline::Core;
 use crate::pipeline::write::ATTEMPTS;
@@ -49,7 +49,8 @@ impl Core {
             return Err(Status::method_not_allowed());
         }
 
-        self.delete_named(attributes, options).await
+        self.delete_named(attributes, options, Some(&self.admission))
+            .await
     }
 
     /// Deletes the objects a list selects, and answers them.
@@ -85,7 +86,10 @@ impl Core {
                 name: Some(name.to_owned()),
                 ..attributes.clone()
             };
-            match self.delete_named(&one, options).await {
+            match self
+                .delete_named(&one, options, Some(&self.admission))
+                .await
+            {
                 Ok(Deletion::Removed(stored) | Deletion::Pending(stored)) => deleted.push(stored),
                 Err(status) if status.is_not_found() => {}
                 Err(status) => return Err(status),
@@ -98,6 +102,7 @@ impl Core {
         &self,
         attributes: &Attributes,
         options: &DeleteOptions,
+        admission: Option<&Admission>,
     ) -> Result<Deletion, Status> {
         let resource = &attributes.resource;
         let name = attributes.name()?;
@@ -107,20 +112,17 @@ impl Core {
             let current = resource.served(attributes.read(&self.storage)?).await?;
             let object = current.object()?;
             check_preconditions(attributes, name, options, &object, &current)?;
-            let mut review = Review::new(
-                attributes,
-                Operation::Delete,
-                Some(&object),
-                options.dry_run,
-            );
-            self.admission.validate(&mut review, None).await?;
+            let mut review = Review::new(self, attributes, Options::Delete(options), Some(&object));
+            if let Some(admission) = admission {
+                admission.delete(&mut review).await?;
+            }
             let Review {
                 mut effects,
                 warnings,
                 ..
             } = review;
             let done = match decide(&*resource.strategy, &object, options, self.clock().now()) {
-                Step::Wait => return Ok(Deletion::Pending(current.stored())),
+                Step::Wait => Some(Deletion::Pending(current.stored().with_warnings(warnings))),
                 Step::Mark(marked) => resource
                     .replace(&self.storage, &current, &marked, effects, options.dry_run)
                     .await?

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::conform::{check_fields, check_name};
 use super::manager::Manager;
 use super::write::{Missing, ParsedPatch};
+use crate::admission::Review;
 use crate::pipeline::Core;
 use crate::registry::strategy::keep_metadata;
 use crate::registry::{Attributes, ScalePaths};
@@ -167,6 +168,23 @@ impl Core {
         .await
     }
 
+    /// The mutating phase of a write to `scale`: admission sees the Scale, not the workload.
+    pub(super) async fn mutate_scale(
+        &self,
+        paths: &ScalePaths,
+        review: &mut Review<'_>,
+        workload: &mut Object,
+    ) -> Result<(), Status> {
+        let mut scale = view(paths, workload);
+        let requested = object_number(&scale, "/spec/replicas");
+        self.admission.mutate(review, &mut scale).await?;
+        let replicas = object_number(&scale, "/spec/replicas");
+        if replicas != requested {
+            workload.set_path(&segments(&paths.spec_replicas), replicas.into());
+        }
+        Ok(())
+    }
+
     async fn scale(
         &self,
         paths: &ScalePaths,
@@ -174,12 +192,8 @@ impl Core {
         manager: &Manager<'_>,
         make: impl Fn(&Object) -> Result<(Object, Vec<String>), Status> + Send + Sync,
     ) -> Result<Stored, Status> {
-        let workload = Attributes {
-            subresource: None,
-            ..attributes.clone()
-        };
         let stored = self
-            .mutate(&workload, manager, Missing::NotFound, |old| {
+            .mutate(attributes, manager, Missing::NotFound, |old| {
                 make(old.unwrap_or(&Object::default()))
             })
             .await?;

@@ -11,12 +11,12 @@ use super::conform::{
     restore_unchanged,
 };
 use super::manager::Manager;
-use crate::admission::{Operation, Review};
+use crate::admission::{Options, Ownership, Review};
 use crate::auth::authorize::Access;
 use crate::clock::rfc3339;
-use crate::pipeline::{Core, prepare, versions};
+use crate::pipeline::{Core, prepare, scale, versions};
 use crate::registry::strategy::{Change, random_suffix};
-use crate::registry::{Action, Attributes, Handler};
+use crate::registry::{Action, Attributes, Handler, Resource};
 use crate::request::options::{PatchKind, WriteOptions};
 use crate::storage::persist::{Current, plain_failure};
 use crate::storage::stored::Stored;
@@ -64,7 +64,8 @@ impl Core {
             check_namespace(attributes, &mut object)?;
             resource.apply_defaults(&mut object);
         }
-        let mut review = Review::new(attributes, Operation::Create, None, options.dry_run);
+        handler.defaults(&mut object);
+        let mut review = Review::new(self, attributes, Options::Create(options), None);
         self.admission.mutate(&mut review, &mut object).await?;
         if is_own_kind {
             let mut errors = ErrorList::new();
@@ -102,22 +103,19 @@ impl Core {
                 "resourceVersion should not be set on objects to be created",
             ));
         }
-        object.metadata_mut().remove("resourceVersion");
-        let prefix = object
-            .generate_name()
-            .filter(|prefix| !prefix.is_empty() && object.name().is_none_or(str::is_empty))
-            .map(str::to_owned);
-        if let Some(prefix) = &prefix {
-            object.set_name(&names::generate_name(prefix, &random_suffix()));
-        }
-
+        clear_system_fields(&mut object);
         resource.apply_defaults(&mut object);
+        // The manager owns the defaults, but not what admission and the strategy add.
+        let record = |fields: &mut ManagedFields, _: &Object| manager.record(fields, None, &object);
         let mut names_left = GENERATED_NAMES;
         let mut tracked = true;
         for _ in 0..ATTEMPTS {
             let mut new = object.clone();
-            let mut review = Review::new(attributes, Operation::Create, None, options.dry_run);
+            let mut review = Review::new(self, attributes, Options::Create(options), None);
+            review.ownership = Ownership::new(sent.clone().unwrap_or_default(), &record, None);
             self.admission.mutate(&mut review, &mut new).await?;
+            check_namespace(attributes, &mut new)?;
+            let is_generated = generate_name(resource, &mut new);
             self.stamp(&mut new);
             prepare::create(resource, &mut new, self.caller(attributes));
             let name = new.name().unwrap_or_default().to_owned();
@@ -128,9 +126,9 @@ impl Core {
             self.admission.validate(&mut review, Some(&new)).await?;
             let key = attributes.key(&name);
             if self.storage.read(&key)?.is_some() {
-                let Some(prefix) = &prefix else {
+                if !is_generated {
                     return Err(Status::already_exists(&resource.group_resource(), &name));
-                };
+                }
                 names_left -= 1;
                 if names_left == 0 {
                     return Err(Status::generate_name_conflict(
@@ -139,16 +137,12 @@ impl Core {
                         1,
                     ));
                 }
-                object.set_name(&names::generate_name(prefix, &random_suffix()));
                 continue;
             }
             let mut effects = resource.strategy.allocate(&self.storage, &mut new, None)?;
             effects.extend(review.effects);
             if tracked {
-                // The manager owns the defaults, but not what admission and the strategy added.
-                let mut fields = sent.clone().unwrap_or_default();
-                manager.record(&mut fields, None, &object);
-                fields.put(&mut new);
+                review.ownership.attach(&mut new);
             }
             match resource
                 .insert(&self.storage, &key, &new, effects, options.dry_run)
@@ -172,11 +166,9 @@ impl Core {
     /// Metadata that only the server sets.
     fn stamp(&self, object: &mut Object) {
         let now = rfc3339(self.clock().now());
+        clear_system_fields(object);
         object.set_uid(Some(&uuid::Uuid::new_v4().to_string()));
         object.set_creation_timestamp(Some(&now));
-        object.set_deletion_timestamp(None);
-        object.set_deletion_grace_period_seconds(None);
-        object.metadata_mut().remove("selfLink");
     }
 
     /// Replaces an object, or the part of it that a subresource names.
@@ -265,6 +257,10 @@ impl Core {
         let options = manager.options;
         let mut tracked = true;
         let action = attributes.action()?;
+        let scale_paths = match action {
+            Some(Action::Scale(paths)) => Some(paths),
+            _ => None,
+        };
         for _ in 0..ATTEMPTS {
             let Some(current) = self.storage.read(&key)? else {
                 if missing != Missing::NotFound {
@@ -304,18 +300,27 @@ impl Core {
             }
             let stored_spec = old.0.get("spec").filter(|_| !resource.is_custom()).cloned();
             let (mut new, old) = (canonical(resource, new), canonical(resource, old));
-            let mut review =
-                Review::new(attributes, Operation::Update, Some(&old), options.dry_run);
-            self.admission.mutate(&mut review, &mut new).await?;
+            let old_scale = scale_paths.map(|paths| scale::view(paths, &old));
+            let record =
+                |fields: &mut ManagedFields, new: &Object| manager.record(fields, Some(&old), new);
+            let shown = old_scale.as_ref().unwrap_or(&old);
+            let mut review = Review::new(self, attributes, Options::Update(options), Some(shown));
+            review.ownership = Ownership::new(fields, &record, Some(&current));
+            match scale_paths {
+                Some(paths) => self.mutate_scale(paths, &mut review, &mut new).await?,
+                None => self.admission.mutate(&mut review, &mut new).await?,
+            }
             carry_metadata(attributes, name, &mut new, &old)?;
             prepare::update(resource, action, &mut new, &old, self.caller(attributes));
-            manager.record(&mut fields, Some(&old), &new);
-            versions::displace(resource, manager, &mut fields, (&old, &new)).await?;
+            let fields = review.ownership.record(&new);
+            versions::displace(resource, manager, fields, (&old, &new)).await?;
             let errors = prepare::validate_update(resource, action, &new, &old, &mut warnings);
             if !errors.is_empty() {
                 return Err(Status::invalid(&resource.group_kind(), name, &errors));
             }
-            self.admission.validate(&mut review, Some(&new)).await?;
+            let new_scale = scale_paths.map(|paths| scale::view(paths, &new));
+            let shown = new_scale.as_ref().unwrap_or(&new);
+            self.admission.validate(&mut review, Some(shown)).await?;
             warnings.extend(review.warnings);
             let mut effects = review.effects;
             if prepare::ends(resource, &new, &old) {
@@ -336,12 +341,13 @@ impl Core {
                         .allocate(&self.storage, &mut new, Some(&old))?,
                 );
             }
+            same_ownership &= !review.ownership.edited;
             if same_ownership && new == old && !resource.is_outdated(&stored) {
                 return Ok(current.stored().with_warnings(warnings));
             }
             restore_unchanged(&mut new, &old, stored_spec);
             if tracked {
-                fields.put(&mut new);
+                review.ownership.attach(&mut new);
             }
             match resource
                 .replace(&self.storage, &current, &new, effects, options.dry_run)
@@ -355,6 +361,35 @@ impl Core {
         }
         Err(Status::modified(&resource.group_resource(), name))
     }
+}
+
+/// Removes the metadata that neither a client nor admission may set in a new object.
+fn clear_system_fields(object: &mut Object) {
+    let metadata = object.metadata_mut();
+    for field in [
+        "uid",
+        "resourceVersion",
+        "creationTimestamp",
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
+        "selfLink",
+    ] {
+        metadata.remove(field);
+    }
+}
+
+/// Names an object that has only a `generateName`, and returns whether it did.
+fn generate_name(resource: &Resource, object: &mut Object) -> bool {
+    let prefix = object.generate_name().unwrap_or_default();
+    if prefix.is_empty() || object.name().is_some_and(|name| !name.is_empty()) {
+        return false;
+    }
+    object.set_name(&names::generate_name(prefix, &random_suffix()));
+    if !resource.namespaced {
+        // A Namespace has its name as a label.
+        resource.apply_defaults(object);
+    }
+    true
 }
 
 /// What an update does when there is no object to change.

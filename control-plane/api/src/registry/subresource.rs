@@ -10,6 +10,7 @@ use pintle_kube_types::{ErrorList, GroupVersionKind, Object, Status};
 
 use crate::auth::authorize::Authorizers;
 use crate::config::ApiConfig;
+use crate::outbound::Outbound;
 use crate::registry::strategy::Caller;
 use crate::registry::{Attributes, Registry};
 use crate::request::options::{DeleteOptions, WriteOptions};
@@ -138,9 +139,11 @@ pub trait Context: Send + Sync {
     fn storage(&self) -> &Storage;
     /// The authorizer chain.
     fn authorizers(&self) -> &Authorizers;
+    /// Makes HTTPS clients.
+    fn outbound(&self) -> &Outbound;
     /// The served resources.
     fn registry(&self) -> Arc<Registry>;
-    /// Deletes an object with admission but without authorization.
+    /// Deletes an object without authorization or admission, for a request that has passed its own.
     async fn delete_authorized(
         &self,
         attributes: &Attributes,
@@ -152,6 +155,9 @@ pub trait Context: Send + Sync {
 /// kind has also passed its strategy's defaults and validation.
 #[async_trait]
 pub trait Handler: Send + Sync {
+    /// Fills in the unset fields of a subresource's body, before admission.
+    fn defaults(&self, _object: &mut Object) {}
+
     /// The response to a create.
     async fn create(
         &self,

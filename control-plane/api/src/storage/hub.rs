@@ -290,6 +290,11 @@ impl ResourceCache {
         Snapshot { entries, revision }
     }
 
+    /// The revision of the last change of these objects.
+    pub fn last_change(&self) -> u64 {
+        self.inner.read().last
+    }
+
     /// One object.
     pub fn get(&self, key: &[u8]) -> Option<Arc<Entry>> {
         self.inner.read().objects.get(key).cloned()

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::hub::{Change, Cursor};
-use crate::storage::hub::{Entry, Hub, Snapshot};
+use crate::storage::hub::{Entry, Hub, ResourceCache, Snapshot};
 use crate::storage::key;
 use crate::storage::persist::{Current, Storage, store_failed};
 
@@ -79,6 +79,11 @@ impl Lister {
             .hub()
             .resource(&prefix)
             .snapshot(&key::scope(&prefix, namespace))
+    }
+
+    /// The watch cache of a resource.
+    pub fn cache(&self, group: &str, plural: &str) -> Arc<ResourceCache> {
+        self.storage.hub().resource(&key::resource(group, plural))
     }
 
     /// Waits until [`list`](Self::list) reflects every write acknowledged before the call.

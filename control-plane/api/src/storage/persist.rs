@@ -27,6 +27,9 @@ use crate::storage::value::Encoded;
 /// Objects with the same TTL written within this many seconds share a lease.
 const LEASE_SHARED_SECONDS: i64 = 60;
 
+/// Ends the key prefixes of webhook configurations, admission policies and their bindings.
+const ADMISSION: &str = ".admissionregistration.k8s.io/";
+
 /// An object read from the store, to decide on.
 #[derive(Debug, Clone)]
 pub struct Current {
@@ -208,7 +211,17 @@ impl Storage {
             return Ok(None);
         }
         let written = response.map_err(store_failed)?.revision()?;
+        self.publish(key, written).await;
         Ok(written.map(|revision| Stored::new(value, revision)))
+    }
+
+    /// Admission reads its configuration from the watch cache, and a change must apply to the writer's next request.
+    async fn publish(&self, key: &[u8], revision: Option<u64>) {
+        if super::key::resource_of(key).is_some_and(|prefix| prefix.ends_with(ADMISSION))
+            && let Some(revision) = revision
+        {
+            self.hub.reached(revision, FRESH).await;
+        }
     }
 
     /// Removes an object. `None` when somebody else wrote in between; otherwise the last state
@@ -228,6 +241,7 @@ impl Storage {
         success.push(Op::delete(current.key.clone()));
         let committed = self.commit(compares, success).await;
         let removed = committed.map_err(store_failed)?.revision()?;
+        self.publish(&current.key, removed).await;
         Ok(removed.map(|revision| Stored::new(current.value.clone(), revision)))
     }
 

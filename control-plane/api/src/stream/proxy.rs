@@ -14,6 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use pintle_kube_types::{Object, Status};
 use pintle_proto::node::PortForwardTarget;
 use pintle_proto::node::open_stream::Target;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{NodeProxy, node_of, port_forward, upgrade};
 
@@ -88,14 +89,7 @@ async fn exchange(
     parts.headers.insert(HOST, host.parse()?);
     parts.headers.insert("x-forwarded-uri", uri.path().parse()?);
 
-    let node = node_of(&backend.pod).ok_or("the pod has no node")?;
-    // With `port` unset, a 0.1.0 agent fails instead of connecting to the pod's loopback.
-    let target = PortForwardTarget {
-        address: address.clone(),
-        ..port_forward::target(&backend.pod)
-    };
-    let stream = nodes.open(node, Target::PortForward(target)).await?;
-    let tunnel = tunnel::connect(stream, backend).await?;
+    let tunnel = connect(nodes, backend).await?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(tunnel)).await?;
     // Queued before the connection runs, so that a refusal by the agent becomes its error.
@@ -118,6 +112,21 @@ async fn exchange(
         hosts: [&host, &address],
     };
     links.response(response.map(Body::new)).await
+}
+
+/// Connects to a backend through the agent of its node.
+pub(crate) async fn connect(
+    nodes: &dyn NodeProxy,
+    backend: &Backend,
+) -> Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<>, BoxError> {
+    let node = node_of(&backend.pod).ok_or("the pod has no node")?;
+    // With `port` unset, a 0.1.0 agent fails instead of connecting to the pod's loopback.
+    let target = PortForwardTarget {
+        address: backend.address.to_string(),
+        ..port_forward::target(&backend.pod)
+    };
+    let stream = nodes.open(node, Target::PortForward(target)).await?;
+    Ok(tunnel::connect(stream, backend).await?)
 }
 
 /// Splits a path after the `proxy` segment, without decoding it.

@@ -98,7 +98,7 @@ fn pod_port(pod: &Object, requested: &str, tls: bool) -> Option<u16> {
 }
 
 /// The pod's global unicast addresses, the primary one first.
-fn pod_ips(pod: &Object) -> impl Iterator<Item = IpAddr> {
+pub(crate) fn pod_ips(pod: &Object) -> impl Iterator<Item = IpAddr> {
     let others = object_list(pod, "/status/podIPs")
         .iter()
         .map(|entry| text(entry, "/ip"));

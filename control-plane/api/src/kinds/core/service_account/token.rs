@@ -24,6 +24,13 @@ pub(crate) struct Token;
 
 #[async_trait]
 impl Handler for Token {
+    fn defaults(&self, request: &mut Object) {
+        let path = ["spec", "expirationSeconds"];
+        if request.get_path(&path).is_none_or(Value::is_null) {
+            request.set_path(&path, TOKEN_SECONDS_DEFAULT.into());
+        }
+    }
+
     async fn create(
         &self,
         context: &dyn Context,

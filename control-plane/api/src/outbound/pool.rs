@@ -1,0 +1,188 @@
+//! The connections of one client: dialing, reuse and expiry.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use ::http::{Request, Response};
+use axum::body::Body;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::rt::Executor as _;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use rand::seq::IndexedRandom as _;
+use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::resolve::{Endpoint, Resolver, unreadable};
+use super::{Error, Tls, tls};
+use crate::kinds::core::proxy::pod_ips;
+use crate::stream::proxy::{self, Backend};
+
+const MAX_IDLE: usize = 25;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Endpoints tried for one request.
+const MAX_DIALS: usize = 3;
+/// For an endpoint when another one is left to try.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) struct Pool {
+    pub(super) resolver: Resolver,
+    connector: TlsConnector,
+    /// The most recently used connection is last.
+    idle: Mutex<Vec<Idle>>,
+}
+
+struct Connection {
+    endpoint: Endpoint,
+    sender: SendRequest<Body>,
+}
+
+struct Idle {
+    connection: Connection,
+    /// Ends the expiry timer when the connection leaves the pool.
+    _timer: DropGuard,
+    id: uuid::Uuid,
+}
+
+impl Pool {
+    pub(super) fn new(resolver: Resolver, settings: Tls) -> Result<Self, Error> {
+        Ok(Self {
+            resolver,
+            connector: tls::connector(settings)?,
+            idle: Mutex::default(),
+        })
+    }
+
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        mut request: Request<Body>,
+    ) -> Result<Response<Body>, Error> {
+        loop {
+            let endpoints = self.resolver.endpoints();
+            let reused = self.take_idle(endpoints.as_deref().unwrap_or_default());
+            let is_reused = reused.is_some();
+            let mut connection = match reused {
+                Some(connection) => connection,
+                None => self.dial_any(&endpoints?).await?,
+            };
+            match connection.sender.try_send_request(request).await {
+                Ok(response) => {
+                    TokioExecutor::new().execute(keep(Arc::downgrade(self), connection));
+                    return Ok(response.map(Body::new));
+                }
+                Err(mut error) => match error.take_message() {
+                    // The server had closed the connection, and nothing was written.
+                    Some(unsent) if is_reused => request = unsent,
+                    _ => return Err(Error::transport(&error.into_error())),
+                },
+            }
+        }
+    }
+
+    /// Closes the connections to endpoints that are gone, and takes one of the others.
+    fn take_idle(&self, endpoints: &[Endpoint]) -> Option<Connection> {
+        let mut idle = self.idle.lock();
+        idle.retain(|Idle { connection, .. }| {
+            !connection.sender.is_closed() && endpoints.contains(&connection.endpoint)
+        });
+        idle.pop().map(|idle| idle.connection)
+    }
+
+    async fn dial_any(&self, endpoints: &[Endpoint]) -> Result<Connection, Error> {
+        let mut chosen: Vec<&Endpoint> = endpoints
+            .choose_multiple(&mut rand::rng(), MAX_DIALS)
+            .collect();
+        let mut failure = Error::Timeout;
+        while let Some(endpoint) = chosen.pop() {
+            let timeout = if chosen.is_empty() {
+                CONNECT_TIMEOUT
+            } else {
+                FAILOVER_TIMEOUT
+            };
+            match tokio::time::timeout(timeout, self.dial(endpoint)).await {
+                Ok(Ok(sender)) => {
+                    let endpoint = endpoint.clone();
+                    return Ok(Connection { endpoint, sender });
+                }
+                Ok(Err(error)) => failure = error,
+                Err(_) => failure = Error::Timeout,
+            }
+        }
+        Err(failure)
+    }
+
+    async fn dial(&self, endpoint: &Endpoint) -> Result<SendRequest<Body>, Error> {
+        let Endpoint { host, port, pod } = endpoint;
+        let failed = |error: &(dyn std::error::Error + 'static)| {
+            Error::Transport(format!(
+                "dial tcp {host}:{port}: {}",
+                Error::transport(error)
+            ))
+        };
+        if let (Some(outbound), Some(pod), Ok(ip)) =
+            (&self.resolver.outbound, pod, host.parse::<IpAddr>())
+            && let Some(pod) = (outbound.lister)
+                .get("", "pods", Some(&pod.namespace), &pod.name)
+                .map_err(|status| unreadable(&status))?
+            && pod_ips(&pod).any(|own| own == ip)
+        {
+            let backend = Backend {
+                pod,
+                address: SocketAddr::new(ip, *port),
+                tls: false,
+            };
+            let tunnel = proxy::connect(&*outbound.nodes, &backend).await;
+            let tunnel = tunnel.map_err(|error| failed(&*error))?;
+            // One frame for the TLS records of a small request.
+            return self.handshake(BufWriter::new(tunnel)).await;
+        }
+        let stream = TcpStream::connect((host.as_str(), *port)).await;
+        let stream = stream.map_err(|error| failed(&error))?;
+        stream.set_nodelay(true).map_err(|error| failed(&error))?;
+        self.handshake(stream).await
+    }
+
+    async fn handshake(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> Result<SendRequest<Body>, Error> {
+        let name = self.resolver.server_name.clone();
+        let stream = Box::pin(self.connector.connect(name, stream)).await;
+        let stream = stream.map_err(|error| tls::failure(&error))?;
+        let handshake = Box::pin(http1::handshake(TokioIo::new(stream))).await;
+        let (sender, connection) = handshake.map_err(|error| Error::transport(&error))?;
+        TokioExecutor::new().execute(connection.with_upgrades());
+        Ok(sender)
+    }
+}
+
+/// Returns a connection to the pool once its response has been read, and closes it if it stays unused.
+async fn keep(pool: Weak<Pool>, mut connection: Connection) {
+    if connection.sender.ready().await.is_err() {
+        return;
+    }
+    let (taken, id) = (CancellationToken::new(), uuid::Uuid::new_v4());
+    if let Some(pool) = pool.upgrade() {
+        let mut idle = pool.idle.lock();
+        if idle.len() >= MAX_IDLE {
+            idle.remove(0);
+        }
+        idle.push(Idle {
+            connection,
+            _timer: taken.clone().drop_guard(),
+            id,
+        });
+    } else {
+        return;
+    }
+    let expiry = taken.run_until_cancelled(tokio::time::sleep(IDLE_TIMEOUT));
+    if expiry.await.is_some()
+        && let Some(pool) = pool.upgrade()
+    {
+        pool.idle.lock().retain(|idle| idle.id != id);
+    }
+}

@@ -1,0 +1,215 @@
+//! Chains that Go accepts and refuses.
+
+use proptest::prelude::*;
+use rcgen::{
+    BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, date_time_ymd,
+};
+
+use super::*;
+
+const HOST: &str = "hook.default.svc";
+/// 2030-01-01.
+const NOW: i64 = 1_893_456_000;
+
+struct Made {
+    der: CertificateDer<'static>,
+    pem: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+fn make(
+    name: &str,
+    parent: Option<&Made>,
+    key: KeyPair,
+    edit: impl FnOnce(&mut CertificateParams),
+) -> Made {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    edit(&mut params);
+    let certificate = match parent {
+        Some(parent) => params.signed_by(&key, &parent.issuer),
+        None => params.self_signed(&key),
+    };
+    let certificate = certificate.unwrap();
+    Made {
+        der: certificate.der().clone(),
+        pem: certificate.pem(),
+        issuer: Issuer::new(params, key),
+    }
+}
+
+fn ca(name: &str, parent: Option<&Made>, edit: impl FnOnce(&mut CertificateParams)) -> Made {
+    make(name, parent, KeyPair::generate().unwrap(), |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        edit(params);
+    })
+}
+
+fn sans(params: &mut CertificateParams, names: &[&str]) {
+    let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+    params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names;
+}
+
+fn leaf(parent: Option<&Made>, edit: impl FnOnce(&mut CertificateParams)) -> Made {
+    make(HOST, parent, KeyPair::generate().unwrap(), |params| {
+        sans(params, &[HOST]);
+        edit(params);
+    })
+}
+
+/// The error, or empty.
+fn check(chain: &[&Made], roots: &[&Made]) -> String {
+    let ders = |list: &[&Made]| list.iter().map(|it| it.der.clone()).collect::<Vec<_>>();
+    let result = verify(&chain[0].der, &ders(&chain[1..]), &ders(roots), HOST, NOW);
+    result.err().unwrap_or_default()
+}
+
+#[test]
+fn a_leaf_may_be_a_ca_or_its_own_root() {
+    let as_ca = |params: &mut CertificateParams| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    };
+    let root = ca("root", None, |_| {});
+    for own in [leaf(None, as_ca), leaf(None, |_| {})] {
+        assert_eq!(check(&[&own], &[&root, &own]), "");
+        assert_eq!(check(&[&own, &own], &[&root]), UNKNOWN_AUTHORITY);
+    }
+    let issued = leaf(Some(&root), as_ca);
+    assert_eq!(check(&[&issued], &[&root]), "");
+    assert_eq!(check(&[&issued], &[&issued]), "");
+}
+
+#[test]
+fn every_root_of_a_name_is_tried() {
+    let (old, new) = (ca("root", None, |_| {}), ca("root", None, |_| {}));
+    let server = leaf(Some(&new), |_| {});
+    assert_eq!(check(&[&server], &[&old, &new]), "");
+    assert!(check(&[&server], &[&old]).contains("signature verification failure"));
+}
+
+#[test]
+fn all_key_types_sign() {
+    for algorithm in [
+        &rcgen::PKCS_ECDSA_P384_SHA384,
+        &rcgen::PKCS_ECDSA_P521_SHA512,
+        &rcgen::PKCS_ED25519,
+        &rcgen::PKCS_RSA_SHA256,
+    ] {
+        let key = KeyPair::generate_for(algorithm).unwrap();
+        let root = make("root", None, key, |params| {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        });
+        assert_eq!(check(&[&leaf(Some(&root), |_| {})], &[&root]), "");
+    }
+}
+
+#[test]
+fn the_rules_apply_to_roots_and_intermediates() {
+    fn constrain(params: &mut CertificateParams, permitted: &[&str], excluded: &[&str]) {
+        let subtrees = |names: &[&str]| {
+            let names = names.iter().map(|name| (*name).to_owned());
+            names.map(GeneralSubtree::DnsName).collect()
+        };
+        params.name_constraints = Some(NameConstraints {
+            permitted_subtrees: subtrees(permitted),
+            excluded_subtrees: subtrees(excluded),
+        });
+    }
+    type Edit = fn(&mut CertificateParams);
+    let cases: [(Edit, &str); 10] = [
+        (|_| {}, ""),
+        (|it| constrain(it, &["default.svc"], &["other.svc"]), ""),
+        (|it| constrain(it, &["ault.svc"], &[]), "not authorized"),
+        (|it| constrain(it, &[], &["svc"]), "not authorized"),
+        (|it| it.is_ca = IsCa::NoCa, "cannot sign"),
+        (|it| it.is_ca = IsCa::ExplicitNoCa, "cannot sign"),
+        (
+            |it| it.key_usages = vec![KeyUsagePurpose::DigitalSignature],
+            "cannot sign",
+        ),
+        (
+            |it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth],
+            "incompatible key usage",
+        ),
+        (
+            |it| it.not_after = date_time_ymd(2029, 1, 1),
+            "current time 2030-01-01T00:00:00Z is after 2029-01-01T00:00:00Z",
+        ),
+        (
+            |it| {
+                let mut unknown = CustomExtension::from_oid_content(&[1, 2, 3], vec![5, 0]);
+                unknown.set_criticality(true);
+                it.custom_extensions.push(unknown);
+            },
+            "unhandled critical extension",
+        ),
+    ];
+    let root = ca("root", None, |_| {});
+    for (edit, fault) in cases {
+        let issuer = ca("issuer", Some(&root), edit);
+        let server = leaf(Some(&issuer), |_| {});
+        for found in [
+            check(&[&server], &[&issuer]),
+            check(&[&server, &issuer], &[&root]),
+        ] {
+            assert!(found.contains(fault), "{fault}: {found}");
+            assert_eq!(found.is_empty(), fault.is_empty(), "{found}");
+        }
+    }
+}
+
+#[test]
+fn the_path_length_counts_intermediates() {
+    let root = ca("root", None, |params| {
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    });
+    assert_eq!(check(&[&leaf(Some(&root), |_| {})], &[&root]), "");
+    let issuer = ca("issuer", Some(&root), |_| {});
+    let server = leaf(Some(&issuer), |_| {});
+    assert!(check(&[&server, &issuer], &[&root]).contains("too many intermediates"));
+    assert_eq!(check(&[&server], &[&root]), UNKNOWN_AUTHORITY);
+}
+
+#[test]
+fn the_host_must_be_a_subject_alternative_name() {
+    let root = ca("root", None, |_| {});
+    let with = |names: &[&str]| check(&[&leaf(Some(&root), |it| sans(it, names))], &[&root]);
+    assert_eq!(with(&["other", "*.DEFAULT.svc"]), "");
+    assert_eq!(
+        with(&["*.svc", "hook"]),
+        "x509: certificate is valid for *.svc, hook, not hook.default.svc"
+    );
+    assert!(with(&[]).contains("legacy Common Name"));
+    let by_address = leaf(None, |params| sans(params, &["192.0.2.1"]));
+    let roots = [by_address.der.clone()];
+    assert_eq!(verify(&roots[0], &[], &roots, "192.0.2.1", NOW), Ok(()));
+    assert!(verify(&roots[0], &[], &roots, "192.0.2.2", NOW).is_err());
+}
+
+#[test]
+fn a_bundle_may_hold_other_text() {
+    let (first, second) = (ca("first", None, |_| {}), ca("second", None, |_| {}));
+    let broken = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    let pem = format!("\u{feff}{}# note\n{broken}{}", first.pem, second.pem);
+    let found = bundle(pem.replace('\n', "\r\n").as_bytes());
+    assert_eq!(found, Ok(vec![first.der, second.der]));
+    assert!(bundle(broken.as_bytes()).is_err());
+}
+
+#[test]
+fn a_changed_certificate_is_refused() {
+    let root = ca("root", None, |_| {});
+    let (server, roots) = (leaf(Some(&root), |_| {}), [root.der.clone()]);
+    let signed = Certificate::parse(&server.der).unwrap();
+    let length = signed.0.tbs_certificate.as_ref().len();
+    let config = ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    };
+    proptest!(config, |(at in 4..4 + length, bits in 1..=u8::MAX)| {
+        let mut changed = server.der.to_vec();
+        changed[at] ^= bits;
+        prop_assert!(verify(&changed, &[], &roots, HOST, NOW).is_err());
+    });
+}
