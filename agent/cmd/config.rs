@@ -4,6 +4,7 @@
 //! `Settings` is also written to `DATA_DIR/instance.json`, so that `pintle down` knows what to
 //! remove when no process is left to ask.
 
+mod audit;
 pub(crate) mod check;
 mod cidr_text;
 mod datastore;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use pintle_agent::config::{PodPlugins, ResourceConfig, SysctlAllowlist};
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
+use pintle_control_plane::audit::AuditConfig;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
     Cidr, ClusterCidr, ControlPlaneConfig, DatastoreConfig, DefaultTolerations, EtcdAddress,
@@ -104,6 +106,7 @@ pub(crate) struct ConfigFile {
     terminated_pod_gc_threshold: Option<usize>,
     default_not_ready_toleration_seconds: Option<i64>,
     default_unreachable_toleration_seconds: Option<i64>,
+    audit: Option<audit::Audit>,
     pod_network: Option<PodNetwork>,
     cni_conf_dir: Option<PathBuf>,
     #[serde(default)]
@@ -289,6 +292,9 @@ pub(crate) struct Settings {
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     #[serde(skip)]
     pub(crate) forwarding: Forwarding,
+    /// The audit log, with its policy as read at startup.
+    #[serde(skip)]
+    pub(crate) audit: Option<AuditConfig>,
     /// What becomes of nodes that fail; `pintle down` needs none of it.
     #[serde(skip)]
     pub(crate) node_life: NodeLife,
@@ -412,6 +418,7 @@ impl Settings {
             pod_plugins,
             load_balancer_ranges: file.load_balancer_ranges,
             forwarding: file.forwarding.unwrap_or_default(),
+            audit: file.audit.map(|audit| audit.resolve()).transpose()?,
             node_life,
             default_tolerations,
         };
@@ -464,6 +471,7 @@ impl Settings {
             joined: None,
             load_balancer_ranges: Vec::new(),
             forwarding: defaults.forwarding,
+            audit: None,
             node_life: defaults.node_life,
             default_tolerations: defaults.default_tolerations,
             pod_plugins,
@@ -499,6 +507,7 @@ impl Settings {
             pod_cidr: self.pod_cidr,
             load_balancer_ranges: self.load_balancer_ranges.clone(),
             forwarding: self.forwarding,
+            audit: self.audit.clone(),
             cluster_domain: self.cluster_domain.clone(),
             node_name: self.node_name.clone(),
             kubeconfig: self.kubeconfig.clone(),
@@ -687,6 +696,7 @@ impl ConfigFile {
             ("serviceCidr", file.service_cidr.is_some()),
             ("loadBalancerRanges", !file.load_balancer_ranges.is_empty()),
             ("forwarding", file.forwarding.is_some()),
+            ("audit", file.audit.is_some()),
             ("clusterDomain", file.cluster_domain.is_some()),
             ("etcdListen", file.etcd_listen.is_some()),
             ("datastore", file.datastore.is_some()),

@@ -70,6 +70,8 @@ pub struct ControlPlaneConfig {
     pub node_life: NodeLife,
     /// How long pods stay on a lost node that do not say it.
     pub default_tolerations: DefaultTolerations,
+    /// `audit`: the audit log.
+    pub audit: Option<pintle_api::audit::AuditConfig>,
     /// `--etcd-listen`: where the etcd API is served; port 0 takes a free one.
     pub etcd_listen: Option<EtcdListen>,
     /// How the state is written to the disk before it is synced, which takes a call of the kernel's.
@@ -108,6 +110,7 @@ impl Default for ControlPlaneConfig {
             secrets_key_file: None,
             node_life: NodeLife::default(),
             default_tolerations: DefaultTolerations::default(),
+            audit: None,
             etcd_listen: None,
             write_out: None,
             keep_memory: None,

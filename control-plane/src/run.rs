@@ -253,6 +253,7 @@ impl ControlPlane {
             node_proxy: Arc::new(sessions.clone()),
             default_tolerations: config.default_tolerations,
             usual_forwarding: config.forwarding,
+            audit: config.audit.clone(),
             version: version(config.commit),
             clock: Arc::new(SystemClock),
         }))
@@ -356,6 +357,7 @@ impl ControlPlane {
         tasks.close();
         tasks.wait().await;
         inner.state.close().await;
+        inner.api.flush_audit_log().await;
         Ok(())
     }
 

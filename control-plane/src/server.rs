@@ -18,6 +18,7 @@ use http::header::CONTENT_TYPE;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use pintle_api::audit::PeerAddress;
 use pintle_api::auth::authenticate::PeerCertificate;
 use pintle_api::auth::impersonate;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -113,17 +114,25 @@ async fn accept(
 ) {
     loop {
         let accepted = shutdown.run_until_cancelled(services.connections.accept(&listener));
-        let Some((stream, _peer, client)) = accepted.await else {
+        let Some((stream, peer, client)) = accepted.await else {
             return;
         };
         let (acceptor, services) = (acceptor.clone(), services.clone());
-        let serving = connection(stream, client.clone(), acceptor, services, shutdown.clone());
+        let serving = connection(
+            stream,
+            peer,
+            client.clone(),
+            acceptor,
+            services,
+            shutdown.clone(),
+        );
         connections.spawn(client.supervise(Box::pin(serving)));
     }
 }
 
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    peer: SocketAddr,
     client: Connection,
     acceptor: TlsAcceptor,
     services: Services,
@@ -170,6 +179,7 @@ async fn connection(
             (router, client.limit_grpc(request).map(Body::new))
         } else {
             request.extensions_mut().insert(client.clone());
+            request.extensions_mut().insert(PeerAddress(peer.ip()));
             (services.rest.clone(), request.map(Body::new))
         };
         let in_flight = client.request();

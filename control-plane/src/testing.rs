@@ -51,6 +51,7 @@ impl TestApi {
             node_proxy: Arc::new(Sessions::default()),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
+            audit: None,
             version: version(None),
             clock: Arc::new(SystemClock),
         }))

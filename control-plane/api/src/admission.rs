@@ -150,7 +150,7 @@ impl<'a> Review<'a> {
 
     /// Adds an annotation to the request's audit event. The first value of a key stays.
     pub fn annotate(&self, key: &str, value: &str) {
-        tracing::debug!(key, value, "audit annotation");
+        crate::audit::annotate(key, value);
     }
 
     /// The 403 that refuses `object`.

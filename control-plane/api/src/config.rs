@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pintle_datastore::Datastore;
 use pintle_kube_types::balancing::Forwarding;
 
+use crate::audit::AuditConfig;
 use crate::auth::authenticate::{Authenticate, TokenIssuer};
 use crate::clock::SharedClock;
 use crate::storage::encryption::Keyring;
@@ -59,6 +60,8 @@ pub struct ApiConfig {
     pub default_tolerations: DefaultTolerations,
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     pub usual_forwarding: Forwarding,
+    /// The audit log, if there is one.
+    pub audit: Option<AuditConfig>,
     /// What `/version` answers.
     pub version: VersionInfo,
     /// The time.

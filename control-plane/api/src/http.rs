@@ -5,19 +5,23 @@
 //! leaves as a `metav1.Status`.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
 use ::http::request::Parts;
 use ::http::{Method, Request, Response, StatusCode};
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::State;
 use futures_util::FutureExt;
+use http_body_util::BodyExt as _;
 use metrics::Labels;
 use pintle_kube_types::status::Status;
 
-use crate::auth::authenticate::PeerCertificate;
+use self::info::RequestInfo;
+use crate::audit::{self, Record};
+use crate::auth::authenticate::{GROUP_UNAUTHENTICATED, PeerCertificate, USER_ANONYMOUS, is_open};
 use crate::auth::authorize::Access;
 use crate::auth::{UserInfo, impersonate};
 use crate::pipeline::Core;
@@ -27,6 +31,7 @@ use crate::{discovery, openapi};
 
 mod compress;
 mod health;
+mod info;
 pub(crate) mod limits;
 mod list;
 pub(crate) mod metrics;
@@ -44,9 +49,13 @@ pub(crate) struct Frontend {
 
 impl Frontend {
     pub(crate) fn new(core: Arc<Core>) -> Self {
+        let mut metrics = metrics::Metrics::default();
+        if let Some(audit) = &core.audit {
+            audit.register_metrics(&mut metrics.registry);
+        }
         Self {
             core,
-            metrics: metrics::Metrics::default(),
+            metrics,
             limits: limits::Limits::default(),
         }
     }
@@ -57,49 +66,121 @@ pub(crate) fn router(frontend: Arc<Frontend>) -> Router {
     Router::new().fallback(handle).with_state(frontend)
 }
 
-async fn handle(State(frontend): State<Arc<Frontend>>, request: Request<Body>) -> Response<Body> {
+async fn handle(
+    State(frontend): State<Arc<Frontend>>,
+    mut request: Request<Body>,
+) -> Response<Body> {
     let started = Instant::now();
     let path = ResourcePath::parse(request.uri().path());
     let labels = Labels::of(request.method(), path.as_ref());
-    let accepts_gzip = openapi::accepts_gzip(request.headers());
     let failures_in_protobuf = negotiate::failures_in_protobuf(request.headers());
-    let answered = AssertUnwindSafe(dispatch(&frontend, path, request))
+    let is_audited = frontend.core.audit.as_ref();
+    let audit_id = is_audited.and_then(|_| audit::ensure_id(request.headers_mut()));
+    let mut record = None;
+    let answered = AssertUnwindSafe(dispatch(&frontend, path, request, &mut record))
         .catch_unwind()
         .await;
-    let response = match answered {
-        Ok(Ok(response)) if accepts_gzip => compress::gzip(response),
+    let mut response = match answered {
         Ok(Ok(response)) => response,
         Ok(Err(status)) => respond::failure(&status),
         Err(_panic) => {
             // The panic hook has printed it.
-            respond::failure(&Status::internal_error(
-                "the server panicked while handling the request",
-            ))
+            let status = Status::internal_error("the server panicked while handling the request");
+            if let Some(record) = record.take() {
+                record.panicked(&status);
+            }
+            respond::failure(&status)
         }
     };
     frontend
         .metrics
         .observe(labels, response.status().as_u16(), started.elapsed());
+    if let Some(id) = audit_id {
+        response.headers_mut().insert(audit::ID, id);
+    }
+    if let Some(record) = record {
+        response = audited(response, record);
+    }
     if failures_in_protobuf {
         return protobuf::failure(response);
     }
     response
 }
 
+/// Records a response. A streamed one keeps the record open until it ends.
+fn audited(response: Response<Body>, record: Arc<Record>) -> Response<Body> {
+    let failure = response.extensions().get::<protobuf::Failure>();
+    record.responded(response.status().as_u16(), failure.map(|it| &*it.0));
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let _ = &record;
+            frame
+        }))
+    })
+}
+
+/// Authenticates a request and serves it within its audit record.
 async fn dispatch(
     frontend: &Frontend,
     path: Option<ResourcePath>,
     request: Request<Body>,
+    record: &mut Option<Arc<Record>>,
 ) -> Result<Response<Body>, Status> {
     let core = &frontend.core;
     let (parts, body) = request.into_parts();
-    // Impersonation is checked even on the paths that need no credentials.
-    let impersonated = if impersonate::is_requested(&parts.headers) {
-        let requester = authenticate(core, &parts)?;
-        Some(impersonate::effective_user(&core.authorizers, requester, &parts.headers).await?)
-    } else {
-        None
+    let requester = match authenticate(core, &parts) {
+        // Probes are served whatever their credentials, unless they impersonate.
+        Err(_) if is_open(parts.uri.path()) && !impersonate::is_requested(&parts.headers) => {
+            Ok(UserInfo::new(USER_ANONYMOUS, &[GROUP_UNAUTHENTICATED]))
+        }
+        result => result,
     };
+    if let Some(audit) = &core.audit {
+        let info = RequestInfo::of(&parts, path.as_ref());
+        match &requester {
+            Ok(user) => *record = audit.begin(&info.access(user), &parts),
+            Err(status) => {
+                audit.unauthenticated(&info.access(&UserInfo::default()), &parts, status);
+            }
+        }
+    }
+    let serving = pin!(admit(frontend, requester?, path, parts, body));
+    audit::scope(record.clone(), serving).await
+}
+
+/// Applies impersonation and serves the request.
+async fn admit(
+    frontend: &Frontend,
+    mut user: UserInfo,
+    path: Option<ResourcePath>,
+    parts: Parts,
+    body: Body,
+) -> Result<Response<Body>, Status> {
+    if impersonate::is_requested(&parts.headers) {
+        let authorizers = &frontend.core.authorizers;
+        user = impersonate::effective_user(authorizers, user, &parts.headers).await?;
+    }
+    let accepts_gzip = openapi::accepts_gzip(&parts.headers);
+    let response = route(frontend, user, path, parts, body).await?;
+    Ok(if accepts_gzip {
+        compress::gzip(response)
+    } else {
+        response
+    })
+}
+
+/// Passes a request to the handler of its path.
+async fn route(
+    frontend: &Frontend,
+    user: UserInfo,
+    path: Option<ResourcePath>,
+    parts: Parts,
+    body: Body,
+) -> Result<Response<Body>, Status> {
+    let core = &frontend.core;
     if let Some(response) = health::serve(core, &parts) {
         return Ok(response);
     }
@@ -109,7 +190,6 @@ async fn dispatch(
             &serde_json::to_value(&core.config.version).unwrap_or_default(),
         ));
     }
-    let user = impersonated.map_or_else(|| authenticate(core, &parts), Ok)?;
     if let Some(path) = path {
         return resource::serve(frontend, user, path, Request::from_parts(parts, body)).await;
     }

@@ -11,6 +11,7 @@ use pintle_kube_types::status::Status;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
+use crate::audit::Audit;
 use crate::auth::authorize::{Access, Authorizers};
 use crate::clock::SharedClock;
 use crate::config::ApiConfig;
@@ -52,6 +53,7 @@ pub(crate) struct Core {
     pub(crate) authorizers: Authorizers,
     pub(crate) admission: Admission,
     pub(crate) outbound: Outbound,
+    pub(crate) audit: Option<Arc<Audit>>,
     pub(crate) shutdown: CancellationToken,
 }
 

@@ -12,6 +12,7 @@ use pintle_store::StoreError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::audit::{self, Audit};
 use crate::auth::UserInfo;
 use crate::http;
 use crate::http::Frontend;
@@ -47,6 +48,9 @@ pub enum ApiError {
         /// Last port.
         last: u16,
     },
+    /// The audit log cannot be written.
+    #[error(transparent)]
+    Audit(#[from] audit::OpenError),
     /// The store failed.
     #[error("read the store")]
     Store(#[from] StoreError),
@@ -82,6 +86,8 @@ impl ApiServer {
         if first == 0 || first > last {
             return Err(ApiError::NodePorts { first, last });
         }
+        let open_audit = |audit| Audit::open(audit, config.clock.clone());
+        let audit = config.audit.as_ref().map(open_audit).transpose()?;
         let hub = Arc::new(Hub::load(&config.store, config.keyring.clone()).await?);
         let store = config.store.clone();
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
@@ -103,6 +109,7 @@ impl ApiServer {
             admission: chains::admission(&config, &lister, &authorizers),
             outbound,
             authorizers,
+            audit,
             config,
             storage,
             shutdown: shutdown.clone(),
@@ -146,6 +153,18 @@ impl ApiServer {
     /// Makes HTTPS clients of Services and URLs.
     pub fn outbound(&self) -> &Outbound {
         &self.core.outbound
+    }
+
+    /// Completes the audit records of requests in flight and writes all events: the last step of a shutdown.
+    pub async fn flush_audit_log(&self) {
+        if let Some(audit) = self.core.audit.clone() {
+            audit.flush().await;
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn config(&self) -> &ApiConfig {
+        &self.core.config
     }
 
     /// The served resources, which may be changed at run time.

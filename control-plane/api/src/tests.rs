@@ -24,6 +24,7 @@ use crate::server::{ApiConfig, ApiServer, DefaultTolerations, VersionInfo};
 use crate::stream::{NodeProxy, NodeStream};
 
 mod admission;
+mod audit;
 mod bad_input;
 mod batch;
 mod certificates;
@@ -160,6 +161,7 @@ impl Api {
             node_proxy: Arc::new(Nodes),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
+            audit: None,
             version: VersionInfo {
                 major: "1".to_owned(),
                 minor: "36".to_owned(),

@@ -2,6 +2,7 @@
 //!
 //! Like informers, it returns objects without `managedFields`. An update that omits them keeps them.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -10,13 +11,16 @@ use jiff::Timestamp;
 use pintle_client::transport::{Items, Request, Transport};
 use pintle_client::{DeleteParams, ListParams, ObjectEvent, ObjectWatch, Patch, ResourceInfo};
 use pintle_kube_types::{Object, Status};
+use serde_json::json;
 
-use crate::pipeline::Core;
+use crate::audit::{self, Record};
+use crate::pipeline::{Core, Deletion};
 use crate::registry::{Attributes, Verb};
 use crate::request::options::{
     DeleteOptions, ListOptions, PatchKind, VersionMatch, WatchOptions, WriteOptions,
 };
 use crate::storage::fence::Fence;
+use crate::storage::stored::Stored;
 
 pub(crate) struct InProcess(pub(crate) Arc<Core>);
 
@@ -40,6 +44,39 @@ impl InProcess {
             name: request.name.map(str::to_owned),
         })
     }
+
+    /// Begins the audit record of a write; `describe` adds the request's body.
+    fn audit(
+        &self,
+        attributes: &Attributes,
+        describe: impl FnOnce(&Record),
+    ) -> Option<Arc<Record>> {
+        let record = self.0.audit.as_ref()?.begin_in_process(attributes)?;
+        describe(&record);
+        Some(record)
+    }
+}
+
+/// Runs a write behind its client's fence and within its audit record.
+async fn write<T>(
+    request: &Request<'_>,
+    record: Option<Arc<Record>>,
+    work: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    response: fn(&T) -> Option<&Stored>,
+) -> Result<T, Status> {
+    let result = Fence::around(request.fence, audit::scope(record.clone(), work)).await;
+    match (record, result.as_ref().map(response)) {
+        (None, _) => {}
+        (Some(record), Err(status)) => record.failed(status),
+        (Some(record), Ok(stored)) => {
+            if let Some(stored) = stored {
+                record.response_object(stored);
+            }
+            let is_created = stored.is_some_and(Stored::created);
+            record.responded(if is_created { 201 } else { 200 }, None);
+        }
+    }
+    result
 }
 
 #[async_trait]
@@ -85,21 +122,19 @@ impl Transport for InProcess {
     async fn create(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status> {
         let attributes = self.attributes(&request, Verb::Create)?;
         let options = options_of(&attributes);
-        Ok(
-            Fence::around(request.fence, self.0.create(&attributes, &options, object))
-                .await?
-                .json_unmanaged(),
-        )
+        let record = self.audit(&attributes, |record| record.request_object(&object));
+        let work = pin!(self.0.create(&attributes, &options, object));
+        let stored = write(&request, record, work, |stored| Some(stored)).await?;
+        Ok(stored.json_unmanaged())
     }
 
     async fn update(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status> {
         let attributes = self.attributes(&request, Verb::Update)?;
         let options = options_of(&attributes);
-        Ok(
-            Fence::around(request.fence, self.0.update(&attributes, &options, object))
-                .await?
-                .json_unmanaged(),
-        )
+        let record = self.audit(&attributes, |record| record.request_object(&object));
+        let work = pin!(self.0.update(&attributes, &options, object));
+        let stored = write(&request, record, work, |stored| Some(stored)).await?;
+        Ok(stored.json_unmanaged())
     }
 
     async fn patch(&self, request: Request<'_>, patch: &Patch) -> Result<Bytes, Status> {
@@ -109,22 +144,23 @@ impl Transport for InProcess {
             Patch::Merge(value) => (PatchKind::Merge, value),
             Patch::Strategic(value) => (PatchKind::Strategic, value),
         };
+        let record = self.audit(&attributes, |it| it.request_body(|| Some(body.clone())));
         let body = body.to_string();
         let options = options_of(&attributes);
-        Ok(Fence::around(
-            request.fence,
-            self.0.patch(&attributes, &options, kind, body.as_bytes()),
-        )
-        .await?
-        .json_unmanaged())
+        let work = pin!(self.0.patch(&attributes, &options, kind, body.as_bytes()));
+        let stored = write(&request, record, work, |stored| Some(stored)).await?;
+        Ok(stored.json_unmanaged())
     }
 
     async fn delete(&self, request: Request<'_>, params: &DeleteParams) -> Result<(), Status> {
         let attributes = self.attributes(&request, Verb::Delete)?;
-        Fence::around(
-            request.fence,
-            self.0.delete(&attributes, &delete_options(params)),
-        )
+        let record = self.audit(&attributes, |record| describe_delete(record, params));
+        let options = delete_options(params);
+        let work = pin!(self.0.delete(&attributes, &options));
+        write(&request, record, work, |deletion| match deletion {
+            Deletion::Pending(stored) => Some(stored),
+            Deletion::Removed(_) => None,
+        })
         .await
         .map(drop)
     }
@@ -137,12 +173,9 @@ impl Transport for InProcess {
     ) -> Result<(), Status> {
         let attributes = self.attributes(&request, Verb::DeleteCollection)?;
         let (list, options) = (list_options(list), delete_options(params));
-        Fence::around(
-            request.fence,
-            self.0.delete_collection(&attributes, &list, &options),
-        )
-        .await
-        .map(drop)
+        let record = self.audit(&attributes, |record| describe_delete(record, params));
+        let work = pin!(self.0.delete_collection(&attributes, &list, &options));
+        write(&request, record, work, |_| None).await.map(drop)
     }
 
     fn resources(&self) -> Vec<ResourceInfo> {
@@ -210,6 +243,23 @@ fn delete_options(params: &DeleteParams) -> DeleteOptions {
         precondition_resource_version: params.precondition_resource_version.clone(),
         dry_run: false,
     }
+}
+
+fn describe_delete(record: &Record, params: &DeleteParams) {
+    record.request_body(|| {
+        let mut options = json!({
+            "kind": "DeleteOptions",
+            "apiVersion": "meta.k8s.io/v1",
+            "gracePeriodSeconds": params.grace_period_seconds,
+            "propagationPolicy": params.propagation_policy.map(|it| format!("{it:?}")),
+            "preconditions": params.precondition_uid.as_ref().map(|uid| json!({"uid": uid})),
+        });
+        if let Some(version) = &params.precondition_resource_version {
+            options["preconditions"]["resourceVersion"] = json!(version);
+        }
+        options.as_object_mut()?.retain(|_, value| !value.is_null());
+        Some(options)
+    });
 }
 
 /// Names the field manager as Kubernetes names the component; tools select fields by these names.

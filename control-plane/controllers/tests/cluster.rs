@@ -131,6 +131,7 @@ impl Cluster {
             node_proxy: Arc::new(Nobody),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
+            audit: None,
             version: VersionInfo {
                 major: "1".to_owned(),
                 minor: "36".to_owned(),

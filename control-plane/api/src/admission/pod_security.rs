@@ -11,6 +11,7 @@ use pintle_kube_types::{Object, Status};
 use self::pod::Pod;
 use self::policy::{Level, Policy, Standard};
 use crate::admission::{Operation, Plugin, Review};
+use crate::audit;
 use crate::storage::lister::Lister;
 
 mod baseline;
@@ -19,6 +20,9 @@ mod policy;
 mod restricted;
 #[cfg(test)]
 mod tests;
+
+const ENFORCE_POLICY: &str = "pod-security.kubernetes.io/enforce-policy";
+const AUDIT_VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
 
 pub(crate) struct PodSecurity(pub(crate) Lister);
 
@@ -72,7 +76,11 @@ impl PodSecurity {
         let namespace = self.0.get("", "namespaces", None, name)?;
         let policy = Policy::of(&namespace.unwrap_or_default());
         let pod = Pod::new(object, pointer);
+        if is_pod {
+            audit::annotate(ENFORCE_POLICY, policy.enforce);
+        }
         if let Some(report) = policy.audit.report(&pod) {
+            audit::annotate(AUDIT_VIOLATIONS, format_args!("would violate {report}"));
             let attributes = review.attributes;
             tracing::warn!(
                 user = attributes.user.name.as_str(),

@@ -199,7 +199,9 @@ impl Authorizers {
 
     /// Fails with 403 unless the request is allowed.
     pub async fn check(&self, access: &Access<'_>) -> Result<(), Status> {
-        match self.decide(access).await {
+        let decision = self.decide(access).await;
+        crate::audit::authorized(&decision);
+        match decision {
             Decision::Allow(_) => Ok(()),
             Decision::Deny(reason) | Decision::NoOpinion(reason) => Err(access.forbidden(&reason)),
         }

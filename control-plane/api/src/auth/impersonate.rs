@@ -46,6 +46,7 @@ pub(crate) async fn effective_user(
         authorizers.check(&access).await?;
     }
     add_implied_groups(&mut user);
+    crate::audit::impersonated(&user);
     Ok(user)
 }
 

@@ -61,7 +61,7 @@ impl Labels {
 
 /// The API's metrics.
 pub(crate) struct Metrics {
-    registry: Registry,
+    pub(super) registry: Registry,
     requests: Family<CodeLabels, Counter>,
     durations: Family<Labels, Histogram>,
     watches: Gauge,

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::respond::Wanted;
 use super::{list, respond, watch};
+use crate::audit;
 use crate::auth::UserInfo;
 use crate::http::Frontend;
 use crate::pipeline::conform::conform;
@@ -136,6 +137,7 @@ async fn serve_resource(
             let encoding = encoding(schema, content_type)?;
             let bytes = body::read(request_body).await?;
             let (object, warnings) = decode(&registry, &attributes, &options, &bytes, encoding)?;
+            audit::request_object(&object);
             let stored = core.create(&attributes, &options, object).await?;
             one(StatusCode::CREATED, &stored.with_warnings(warnings))
         }
@@ -145,6 +147,7 @@ async fn serve_resource(
             let encoding = encoding(schema, content_type)?;
             let bytes = body::read(request_body).await?;
             let (object, warnings) = decode(&registry, &attributes, &options, &bytes, encoding)?;
+            audit::request_object(&object);
             let stored = core.update(&attributes, &options, object).await?;
             one(written(&stored), &stored.with_warnings(warnings))
         }
@@ -154,6 +157,7 @@ async fn serve_resource(
             let kind = patch_kind(&attributes.resource, content_type)?;
             check_force(&query, kind)?;
             let bytes = body::read(request_body).await?;
+            audit::request_body(|| Some(body::decode_configuration(&bytes).ok()?.0));
             let stored = core.patch(&attributes, &options, kind, &bytes).await?;
             one(written(&stored), &stored)
         }
@@ -231,7 +235,7 @@ fn written(stored: &Stored) -> StatusCode {
 }
 
 /// The verb of a request, or 405.
-fn verb(method: &Method, path: &ResourcePath, watching: bool) -> Result<Verb, Status> {
+pub(super) fn verb(method: &Method, path: &ResourcePath, watching: bool) -> Result<Verb, Status> {
     let named = path.name.is_some();
     Ok(match *method {
         Method::GET if watching && path.subresource.is_none() => Verb::Watch,
@@ -316,6 +320,7 @@ async fn delete_options(
     let (value, _) = body::decode(&bytes, body::encoding(content_type)?, &|gvk| {
         registry.schema(gvk)
     })?;
+    audit::request_body(|| Some(value.clone()));
     let dry_run = options.dry_run;
     options = DeleteOptions::from_body(&value)?;
     options.dry_run |= dry_run;

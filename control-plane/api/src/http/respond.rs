@@ -127,6 +127,7 @@ pub(super) fn object(
     code: StatusCode,
     stored: &Stored,
 ) -> Result<Response<Body>, Status> {
+    crate::audit::response_object(stored);
     let is_status = stored.value().is_status();
     let mut response = if let Some(encoder) = Encoder::of(kind, wanted.form) {
         let encoder = if is_status {

@@ -72,11 +72,11 @@ pub(super) async fn serve_websocket(
             }),
     );
     let upgrade = hyper::upgrade::on(&mut request);
-    TokioExecutor::new().execute(async move {
+    TokioExecutor::new().execute(crate::audit::inherit(async move {
         if let Some(upgraded) = upgrade::upgraded(upgrade).await {
             websocket::serve(TokioIo::new(upgraded), output, None).await;
         }
-    });
+    }));
     Ok(agreement.response)
 }
 

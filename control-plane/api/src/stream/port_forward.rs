@@ -64,15 +64,19 @@ pub(super) fn serve(
     let upgrade = hyper::upgrade::on(&mut request);
     // The connection outlives this response; it ends when the client leaves.
     if agreement.transport == Transport::Spdy || agreement.protocol == TUNNELED_SPDY {
-        TokioExecutor::new().execute(run(upgrade, agreement.transport, forwarder));
+        TokioExecutor::new().execute(crate::audit::inherit(run(
+            upgrade,
+            agreement.transport,
+            forwarder,
+        )));
     } else {
         let encoding = Encoding::of(agreement.protocol);
         let ports = channel::ports(request.uri().query().unwrap_or_default(), encoding)?;
-        TokioExecutor::new().execute(async move {
+        TokioExecutor::new().execute(crate::audit::inherit(async move {
             if let Some(upgraded) = upgrade::upgraded(upgrade).await {
                 channel::serve(TokioIo::new(upgraded), forwarder, ports, encoding).await;
             }
-        });
+        }));
     }
     Ok(agreement.response)
 }

@@ -102,7 +102,8 @@ async fn exchange(
         return Err("unrequested protocol upgrade".into());
     }
     if switches {
-        TokioExecutor::new().execute(splice(client_upgrade, hyper::upgrade::on(&mut response)));
+        let spliced = splice(client_upgrade, hyper::upgrade::on(&mut response));
+        TokioExecutor::new().execute(crate::audit::inherit(spliced));
     }
     // With HTTP/1.0 framing a truncated body would look complete.
     *response.version_mut() = Version::HTTP_11;

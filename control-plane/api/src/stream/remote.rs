@@ -152,7 +152,12 @@ pub(super) async fn serve(
     let upgrade = hyper::upgrade::on(&mut request);
     let stream = proxy.open(node, target).await?;
     // The connection outlives this response; it ends with the node's stream.
-    TokioExecutor::new().execute(run(upgrade, agreement.transport, stream, wanted));
+    TokioExecutor::new().execute(crate::audit::inherit(run(
+        upgrade,
+        agreement.transport,
+        stream,
+        wanted,
+    )));
     Ok(agreement.response)
 }
 

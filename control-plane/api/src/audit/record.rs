@@ -1,0 +1,323 @@
+//! The audit record of one request, and the calls with which the pipeline adds to it.
+//!
+//! Outside an audited request, each of those calls is one look at a task-local.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use ::http::request::Parts;
+use parking_lot::Mutex;
+use pintle_kube_types::{Object, Status};
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, json};
+
+use super::Audit;
+use super::event::Event;
+use super::policy::{Level, Stage, Treatment};
+use crate::auth::UserInfo;
+use crate::auth::authorize::{Access, Decision};
+use crate::clock::rfc3339_micro;
+use crate::registry::{Attributes, Resource};
+use crate::storage::hub::Entry;
+use crate::storage::stored::Stored;
+
+/// A larger list is left out of its event.
+const MAX_LIST_BYTES: usize = 8 << 20;
+const TRUNCATED: &str = "audit.k8s.io/truncated";
+/// The `userAgent` of the controllers, the scheduler and node sessions.
+const IN_PROCESS: &str = "pintle/in-process";
+
+tokio::task_local! {
+    static CURRENT: Option<Arc<Record>>;
+}
+
+pub(crate) struct Record {
+    audit: Arc<Audit>,
+    key: u64,
+    treatment: Treatment,
+    is_long_running: bool,
+    /// `None` after the last stage.
+    event: Mutex<Option<Event>>,
+}
+
+impl Audit {
+    fn record(
+        self: &Arc<Self>,
+        access: &Access<'_>,
+        describe: impl FnOnce(&mut Event),
+    ) -> Option<Arc<Record>> {
+        let treatment = self.policy.evaluate(access)?;
+        let mut event = Event::new(access, treatment.level, rfc3339_micro(self.clock.now()));
+        describe(&mut event);
+        let streams = ["attach", "exec", "log", "portforward", "proxy"];
+        let record = Arc::new(Record {
+            audit: self.clone(),
+            key: self.next_key(),
+            treatment,
+            is_long_running: access.verb == "watch"
+                || access.subresource.is_some_and(|it| streams.contains(&it)),
+            event: Mutex::new(Some(event)),
+        });
+        self.open.lock().insert(record.key, Arc::downgrade(&record));
+        Some(record)
+    }
+
+    /// Begins the record of an authenticated HTTP request, if the policy selects it.
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        access: &Access<'_>,
+        parts: &Parts,
+    ) -> Option<Arc<Record>> {
+        let record = self.record(access, |event| event.describe(parts))?;
+        record.write(Stage::RequestReceived);
+        Some(record)
+    }
+
+    /// Logs a request that failed authentication. As in Kubernetes, its only stage is `ResponseStarted`.
+    pub(crate) fn unauthenticated(
+        self: &Arc<Self>,
+        access: &Access<'_>,
+        parts: &Parts,
+        status: &Status,
+    ) {
+        if let Some(record) = self.record(access, |event| event.describe(parts)) {
+            record.failed(status);
+            record.end(Stage::ResponseStarted);
+        }
+    }
+
+    /// Begins the record of a write by an in-process client, if the policy selects it.
+    pub(crate) fn begin_in_process(
+        self: &Arc<Self>,
+        attributes: &Attributes,
+    ) -> Option<Arc<Record>> {
+        let record = self.record(&attributes.access(), |event| {
+            let resource = &attributes.resource;
+            let version = resource.api_version();
+            let namespace = attributes.namespace.as_deref();
+            let segments = [
+                Some(if resource.group.is_empty() {
+                    "/api"
+                } else {
+                    "/apis"
+                }),
+                Some(version.as_str()),
+                namespace.and(Some("namespaces")),
+                namespace,
+                Some(&*resource.plural),
+                attributes.name.as_deref(),
+                attributes.subresource.as_deref(),
+            ];
+            event.request_uri = segments.into_iter().flatten().collect::<Vec<_>>().join("/");
+            event.audit_id = super::new_id();
+            IN_PROCESS.clone_into(&mut event.user_agent);
+        })?;
+        record.write(Stage::RequestReceived);
+        Some(record)
+    }
+}
+
+impl Record {
+    fn edit(&self, change: impl FnOnce(&mut Event)) {
+        if let Some(event) = &mut *self.event.lock() {
+            change(event);
+        }
+    }
+
+    fn write(&self, stage: Stage) {
+        self.edit(|event| self.write_event(event, stage));
+    }
+
+    fn write_event(&self, event: &mut Event, stage: Stage) {
+        if self.treatment.logs(stage) {
+            event.stage = stage;
+            event.stage_timestamp = rfc3339_micro(self.audit.clock.now());
+            self.audit.log.push(&*event);
+        }
+    }
+
+    fn end(&self, stage: Stage) {
+        let event = self.event.lock().take();
+        if let Some(mut event) = event {
+            // The client left, so a write may or may not have been committed. The words are Kubernetes'.
+            event.response_status.get_or_insert_with(|| {
+                json!({"metadata": {}, "status": "Success", "message": "Connection closed early", "code": 200})
+            });
+            self.write_event(&mut event, stage);
+        }
+    }
+
+    pub(super) fn complete(&self) {
+        self.end(Stage::ResponseComplete);
+    }
+
+    /// Records the head of the response; `failure` is its `Status` as JSON.
+    pub(crate) fn responded(&self, code: u16, failure: Option<&[u8]>) {
+        self.edit(|event| match failure {
+            Some(status) => event.fail(status),
+            None => event.succeed(code),
+        });
+        if self.is_long_running {
+            self.write(Stage::ResponseStarted);
+        }
+    }
+
+    pub(crate) fn failed(&self, status: &Status) {
+        self.edit(|event| event.fail(&serde_json::to_vec(status).unwrap_or_default()));
+    }
+
+    pub(crate) fn panicked(&self, status: &Status) {
+        self.failed(status);
+        self.end(Stage::Panic);
+    }
+
+    pub(crate) fn request_object(&self, object: &Object) {
+        self.edit(|event| {
+            if let Some(target) = &mut event.object_ref {
+                let text = |it: Option<&str>| it.filter(|it| !it.is_empty()).map(str::to_owned);
+                target.name = target.name.take().or_else(|| text(object.name()));
+                target.uid = text(object.uid());
+                target.resource_version = text(object.resource_version());
+            }
+        });
+        self.request_body(|| Some(object.to_value()));
+    }
+
+    pub(crate) fn request_body(&self, body: impl FnOnce() -> Option<Value>) {
+        if self.treatment.level >= Level::Request
+            && let Some(mut body) = body()
+        {
+            if self.treatment.omit_managed_fields
+                && let Some(Value::Object(metadata)) = body.get_mut("metadata")
+            {
+                metadata.remove("managedFields");
+            }
+            self.edit(|event| event.request_object = to_raw_value(&body).ok());
+        }
+    }
+
+    pub(crate) fn response_object(&self, stored: &Stored) {
+        self.edit(|event| {
+            // A generated name.
+            if let Some(target) = event.object_ref.as_mut().filter(|it| it.name.is_none())
+                && stored.created()
+                && let Ok(object) = stored.object()
+            {
+                target.name = object.name().map(str::to_owned);
+            }
+            if self.treatment.level == Level::RequestResponse {
+                event.response_object = self.json(stored);
+            }
+        });
+    }
+
+    fn json(&self, stored: &Stored) -> Option<Box<RawValue>> {
+        let json = if self.treatment.omit_managed_fields {
+            stored.json_unmanaged()
+        } else {
+            stored.json()
+        };
+        serde_json::from_slice(&json).ok()
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        self.complete();
+        self.audit.open.lock().remove(&self.key);
+    }
+}
+
+/// Runs `work` as the request that `record` belongs to.
+pub(crate) fn scope<F: Future>(
+    record: Option<Arc<Record>>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    CURRENT.scope(record, work)
+}
+
+/// Makes a task part of the current request, which then completes when the task ends.
+pub(crate) fn inherit<F: Future>(task: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(current(), task)
+}
+
+fn current() -> Option<Arc<Record>> {
+    CURRENT.try_with(Clone::clone).ok().flatten()
+}
+
+fn edit(change: impl FnOnce(&mut Event)) {
+    if let Some(record) = current() {
+        record.edit(change);
+    }
+}
+
+/// Adds an annotation. The first value of a key stays.
+pub(crate) fn annotate(key: &str, value: impl Display) {
+    edit(|event| {
+        let entry = event.annotations.entry(key.to_owned());
+        entry.or_insert_with(|| value.to_string());
+    });
+}
+
+/// Records an authorization that the request depends on. The last one decided its outcome.
+pub(crate) fn authorized(decision: &Decision) {
+    edit(|event| {
+        let (decision, reason) = match decision {
+            Decision::Allow(reason) => ("allow", reason),
+            Decision::Deny(reason) | Decision::NoOpinion(reason) => ("forbid", reason),
+        };
+        event.annotations.extend([
+            ("authorization.k8s.io/decision".into(), decision.into()),
+            ("authorization.k8s.io/reason".into(), reason.clone()),
+        ]);
+    });
+}
+
+pub(crate) fn impersonated(user: &UserInfo) {
+    edit(|event| event.impersonated_user = Some(user.into()));
+}
+
+/// Records the object of a create or update.
+pub(crate) fn request_object(object: &Object) {
+    if let Some(record) = current() {
+        record.request_object(object);
+    }
+}
+
+/// Records a patch or the options of a delete; `body` is called only if the level asks for it.
+pub(crate) fn request_body(body: impl FnOnce() -> Option<Value>) {
+    if let Some(record) = current() {
+        record.request_body(body);
+    }
+}
+
+pub(crate) fn response_object(stored: &Stored) {
+    if let Some(record) = current() {
+        record.response_object(stored);
+    }
+}
+
+pub(crate) fn response_list(resource: &Resource, metadata: &Value, entries: &[Arc<Entry>]) {
+    #[derive(serde::Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct List<'a> {
+        kind: &'a str,
+        api_version: String,
+        metadata: &'a Value,
+        items: Vec<Option<Box<RawValue>>>,
+    }
+
+    let Some(record) = current().filter(|it| it.treatment.level == Level::RequestResponse) else {
+        return;
+    };
+    if entries.iter().map(|it| it.value().len()).sum::<usize>() > MAX_LIST_BYTES {
+        return annotate(TRUNCATED, "true");
+    }
+    let list = List {
+        kind: &resource.list_kind,
+        api_version: resource.api_version(),
+        metadata,
+        items: entries.iter().map(|it| record.json(&it.stored())).collect(),
+    };
+    record.edit(|event| event.response_object = to_raw_value(&list).ok());
+}
