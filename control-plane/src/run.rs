@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use pintle_api::auth::UserInfo;
+use pintle_api::auth::front_proxy::{FrontProxy, FrontProxyError};
 use pintle_api::clock::SystemClock;
 use pintle_api::server::{ApiConfig, ApiError, ApiServer, VersionInfo};
 use pintle_client::Client;
@@ -119,6 +120,9 @@ pub enum BuildError {
     /// The token signing key cannot be used.
     #[error(transparent)]
     Tokens(#[from] TokenError),
+    /// The identity for extension API servers cannot be created.
+    #[error(transparent)]
+    FrontProxy(#[from] FrontProxyError),
     /// This server could not read the Secrets.
     #[error(transparent)]
     Secrets(#[from] SecretsError),
@@ -231,6 +235,11 @@ impl ControlPlane {
             &config.cluster_domain,
             pki.service_account_key(),
         )?);
+        let ca_key = pki.ca_key().map_err(|source| BuildError::Pki {
+            path: config.data_dir.clone(),
+            source,
+        })?;
+        let front_proxy = FrontProxy::derive(ca_key.secret_der(), pki.ca_pem())?;
         let sessions = Sessions::default();
         let server = state.server();
         let encryption = Box::pin(Encryption::open(&config, &pki, store.clone(), &server)).await;
@@ -250,6 +259,7 @@ impl ControlPlane {
             port: address.port(),
             authenticator: authenticator.authenticator(),
             token_issuer: Arc::new(Minter(Arc::clone(&tokens))),
+            front_proxy,
             node_proxy: Arc::new(sessions.clone()),
             default_tolerations: config.default_tolerations,
             usual_forwarding: config.forwarding,
@@ -588,6 +598,18 @@ impl ControlPlane {
             candidate("secrets", UserInfo::apiserver()),
             shutdown.clone(),
             move |stop, _client| Box::pin(encryption.clone().run(stop)),
+        ));
+        let api = self.inner.api.clone();
+        tasks.spawn(while_leading(
+            candidate("api-services", UserInfo::apiserver()),
+            shutdown.clone(),
+            move |stop, client| {
+                let api = api.clone();
+                async move {
+                    api.register_api_services(&client, stop).await;
+                    Ok::<(), std::convert::Infallible>(())
+                }
+            },
         ));
         let publishing = Publishing {
             store: self.inner.store.clone(),

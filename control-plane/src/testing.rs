@@ -48,6 +48,7 @@ impl TestApi {
             ))
             .authenticator(),
             token_issuer: Arc::new(Minter(tokens)),
+            front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
             node_proxy: Arc::new(Sessions::default()),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),

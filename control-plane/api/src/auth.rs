@@ -10,6 +10,7 @@ pub use pintle_client::user::{
 
 pub mod authenticate;
 pub mod authorize;
+pub mod front_proxy;
 pub mod impersonate;
 pub(crate) mod node;
 pub mod pkcs10;

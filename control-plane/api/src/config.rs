@@ -7,6 +7,7 @@ use pintle_kube_types::balancing::Forwarding;
 
 use crate::audit::AuditConfig;
 use crate::auth::authenticate::{Authenticate, TokenIssuer};
+use crate::auth::front_proxy::FrontProxy;
 use crate::clock::SharedClock;
 use crate::storage::encryption::Keyring;
 use crate::stream::NodeProxy;
@@ -54,6 +55,8 @@ pub struct ApiConfig {
     pub authenticator: Arc<dyn Authenticate>,
     /// Mints service-account tokens.
     pub token_issuer: Arc<dyn TokenIssuer>,
+    /// The identity with which requests are proxied to extension API servers.
+    pub front_proxy: FrontProxy,
     /// Leads to the nodes' agents.
     pub node_proxy: Arc<dyn NodeProxy>,
     /// How long pods stay on a lost node that do not say it.

@@ -20,6 +20,7 @@ use metrics::Labels;
 use pintle_kube_types::status::Status;
 
 use self::info::RequestInfo;
+use crate::aggregator::Aggregator;
 use crate::audit::{self, Record};
 use crate::auth::authenticate::{GROUP_UNAUTHENTICATED, PeerCertificate, USER_ANONYMOUS, is_open};
 use crate::auth::authorize::Access;
@@ -43,18 +44,20 @@ mod watch;
 /// The pipeline with the state that only HTTP requests have.
 pub(crate) struct Frontend {
     core: Arc<Core>,
+    aggregator: Arc<Aggregator>,
     pub(crate) metrics: metrics::Metrics,
     limits: limits::Limits,
 }
 
 impl Frontend {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
+    pub(crate) fn new(core: Arc<Core>, aggregator: Arc<Aggregator>) -> Self {
         let mut metrics = metrics::Metrics::default();
         if let Some(audit) = &core.audit {
             audit.register_metrics(&mut metrics.registry);
         }
         Self {
             core,
+            aggregator,
             metrics,
             limits: limits::Limits::default(),
         }
@@ -190,6 +193,11 @@ async fn route(
             &serde_json::to_value(&core.config.version).unwrap_or_default(),
         ));
     }
+    let aggregator = &frontend.aggregator;
+    if let Some(backend) = aggregator.route(parts.uri.path()) {
+        let request = Request::from_parts(parts, body);
+        return Box::pin(aggregator.proxy(&backend, &user, request)).await;
+    }
     if let Some(path) = path {
         return resource::serve(frontend, user, path, Request::from_parts(parts, body)).await;
     }
@@ -198,8 +206,9 @@ async fn route(
         .check(&Access::path(&user, &verb, parts.uri.path()))
         .await?;
     let registry = core.registry.snapshot();
-    if let Some(response) =
-        discovery::serve(&registry, &parts).or_else(|| openapi::serve(&registry, &parts))
+    if let Some(response) = (aggregator.discovery(&registry, &parts).await)
+        .or_else(|| discovery::serve(&registry, &parts))
+        .or_else(|| openapi::serve_merged(&registry, &aggregator.openapi(), &parts))
     {
         return Ok(response);
     }

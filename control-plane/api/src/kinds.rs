@@ -5,6 +5,9 @@ use pintle_kube_types::validation::resource_names;
 use self::core::service::allocation::Pools;
 use crate::registry::Registry;
 
+pub(crate) mod apiregistration {
+    pub(crate) mod api_service;
+}
 pub(crate) mod apps {
     pub(crate) mod controller_revision;
     pub(crate) mod counts;
@@ -99,6 +102,7 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         core::secret::resource(),
         core::service_account::resource(),
         core::service::resource(pools),
+        apiregistration::api_service::resource(),
         apps::controller_revision::resource(),
         apps::daemon_set::resource(),
         apps::deployment::resource(),

@@ -17,6 +17,7 @@
 //! hub learns of it from the store's own watch.
 
 pub mod admission;
+mod aggregator;
 pub mod audit;
 pub mod auth;
 

@@ -10,6 +10,7 @@
 //! - [`document`]: the same as protobuf, which is the only form those ask for.
 
 mod document;
+mod extension;
 mod operations;
 mod v2;
 mod v3;
@@ -32,6 +33,7 @@ use parking_lot::Mutex;
 use pintle_kube_types::gvk::GroupVersion;
 use pintle_kube_types::status::Status;
 
+pub(crate) use self::extension::Extension;
 use crate::discovery::{content_hash, matches_etag};
 use crate::registry::Registry;
 
@@ -48,6 +50,15 @@ static ENCODED: LazyLock<Mutex<HashMap<String, (String, Bytes)>>> = LazyLock::ne
 
 /// Answers a request below `/openapi`, or `None` when the path is not one of OpenAPI's.
 pub fn serve(registry: &Registry, parts: &Parts) -> Option<Response<Body>> {
+    serve_merged(registry, &[], parts)
+}
+
+/// As [`serve`], with the documents of extension API servers.
+pub(crate) fn serve_merged(
+    registry: &Registry,
+    extensions: &[Extension],
+    parts: &Parts,
+) -> Option<Response<Body>> {
     let path = parts.uri.path().trim_end_matches('/');
     let rest = path.strip_prefix("/openapi/")?;
     let (version, document) = rest.split_once('/').unwrap_or((rest, ""));
@@ -60,7 +71,7 @@ pub fn serve(registry: &Registry, parts: &Parts) -> Option<Response<Body>> {
     if !matches!(parts.method, Method::GET | Method::HEAD) {
         return Some(failure(&Status::method_not_allowed()));
     }
-    Some(respond(registry, &parts.headers, &answer))
+    Some(respond(registry, extensions, &parts.headers, &answer))
 }
 
 enum Answer {
@@ -110,7 +121,12 @@ fn source_hash(registry: &Registry, gv: &GroupVersion) -> String {
     content_hash(source.join("\n").as_bytes())
 }
 
-fn respond(registry: &Registry, request: &HeaderMap, answer: &Answer) -> Response<Body> {
+fn respond(
+    registry: &Registry,
+    extensions: &[Extension],
+    request: &HeaderMap,
+    answer: &Answer,
+) -> Response<Body> {
     let accepted = accepted(request);
     let accepts_json = accepted.is_empty()
         || accepted
@@ -126,7 +142,8 @@ fn respond(registry: &Registry, request: &HeaderMap, answer: &Answer) -> Respons
             let index = v3::index(
                 group_versions
                     .iter()
-                    .map(|gv| (document_path(gv), source_hash(registry, gv))),
+                    .map(|gv| (document_path(gv), source_hash(registry, gv)))
+                    .chain(extension::v3_entries(extensions)),
             );
             let body = index.to_string();
             let etag = content_hash(body.as_bytes());
@@ -143,22 +160,22 @@ fn respond(registry: &Registry, request: &HeaderMap, answer: &Answer) -> Respons
             let hash = group_versions
                 .iter()
                 .map(|gv| source_hash(registry, gv))
+                .chain([extension::v2_hash(extensions)])
                 .collect::<String>();
             let hash = content_hash(hash.as_bytes());
+            let v2 = || extension::merge_v2(v2::document(registry, &group_versions), extensions);
             let preferred = accepted.iter().find(|t| {
                 PROTOBUF_V2_ASKED.contains(&t.as_str()) || t.as_str() == JSON || *t == "*/*"
             });
             match preferred {
                 Some(t) if PROTOBUF_V2_ASKED.contains(&t.as_str()) => {
-                    let body = cached("v2.pb", &hash, || {
-                        gzip(&document::encode(&v2::document(registry, &group_versions)))
-                    });
+                    let body = cached("v2.pb", &hash, || gzip(&document::encode(&v2())));
                     encoded(request, PROTOBUF_V2_ASKED[1], &hash, &body)
                 }
                 None if !accepts_json => not_acceptable(),
                 _ => {
                     let body = cached("v2", &hash, || {
-                        let document = v2::document(registry, &group_versions);
+                        let document = v2();
                         gzip(document.to_string().as_bytes())
                     });
                     encoded(request, JSON, &hash, &body)

@@ -21,6 +21,7 @@ mod versioned;
 pub use attributes::Attributes;
 pub(crate) use attributes::Verb;
 use group::Group;
+pub(crate) use group::version_order;
 pub use resource::Resource;
 pub use subresource::{
     Action, Connect, Context, GET_PATCH_UPDATE, Handler, Part, ScalePaths, Subresource,
@@ -175,6 +176,11 @@ impl SharedRegistry {
     /// Notifies of every later change.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
+    }
+
+    /// Wakes the subscribers, for a change of the aggregated resources.
+    pub(crate) fn notify(&self) {
+        self.changed.send_replace(());
     }
 
     /// Serves a resource. A descriptor with the same group, version and plural is replaced, which ends its watches.

@@ -12,6 +12,8 @@ use pintle_store::StoreError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::aggregator::Aggregator;
+use crate::aggregator::transport::Aggregated;
 use crate::audit::{self, Audit};
 use crate::auth::UserInfo;
 use crate::http;
@@ -63,6 +65,7 @@ pub enum ApiError {
 #[derive(Clone)]
 pub struct ApiServer {
     core: Arc<Core>,
+    aggregator: Arc<Aggregator>,
     frontend: Arc<Frontend>,
     informers: Informers,
     pools: Pools,
@@ -115,8 +118,10 @@ impl ApiServer {
             shutdown: shutdown.clone(),
         });
         tasks.spawn(async move { hub.run(store, shutdown).await });
+        let aggregator = Aggregator::start(core.clone(), lister.clone(), tasks.clone()).await;
         let server = Self {
-            frontend: Arc::new(Frontend::new(core.clone())),
+            frontend: Arc::new(Frontend::new(core.clone(), aggregator.clone())),
+            aggregator,
             core,
             informers,
             pools,
@@ -138,10 +143,16 @@ impl ApiServer {
     /// An in-process client that acts as `user`.
     pub fn client(&self, user: UserInfo) -> Client {
         Client::new(
-            Arc::new(crate::transport::InProcess(self.core.clone())),
+            Arc::new(Aggregated::new(self.aggregator.clone())),
             self.informers.clone(),
             user,
         )
+    }
+
+    /// Maintains the APIServices and `extension-apiserver-authentication` until `stop`. For the leader.
+    pub async fn register_api_services(&self, client: &Client, stop: CancellationToken) {
+        let registering = Box::pin(self.aggregator.register(client));
+        stop.run_until_cancelled(registering).await;
     }
 
     /// Publishes in `/metrics` when a certificate of this server expires.

@@ -18,12 +18,14 @@ use tower::ServiceExt;
 use crate::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
 };
+use crate::auth::front_proxy::FrontProxy;
 use crate::auth::{GROUP_AUTHENTICATED, GROUP_MASTERS, UserInfo};
 use crate::clock::SystemClock;
 use crate::server::{ApiConfig, ApiServer, DefaultTolerations, VersionInfo};
 use crate::stream::{NodeProxy, NodeStream};
 
 mod admission;
+mod aggregation;
 mod audit;
 mod bad_input;
 mod batch;
@@ -158,6 +160,7 @@ impl Api {
             port: 6443,
             authenticator: Arc::new(HeaderUser),
             token_issuer: Arc::new(Issuer),
+            front_proxy: FrontProxy::derive(b"secret", "the cluster CA").unwrap(),
             node_proxy: Arc::new(Nodes),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),

@@ -22,6 +22,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
 };
@@ -128,6 +129,7 @@ impl Cluster {
             port: 6443,
             authenticator: Arc::new(Nobody),
             token_issuer: Arc::new(Nobody),
+            front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
             node_proxy: Arc::new(Nobody),
             default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
@@ -791,6 +793,47 @@ async fn a_namespace_is_furnished_and_emptied() {
         .await
         .unwrap();
     assert!(left.is_empty());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_waits_for_an_api_that_was_never_discovered() {
+    let cluster = Cluster::start().await;
+    let name = "v1.gone.example";
+    let spec = json!({
+        "group": "gone.example", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
+        "service": {"namespace": "default", "name": "gone"},
+    });
+    let service = json!({"metadata": {"name": name}, "spec": spec});
+    cluster.create::<APIService>(service).await;
+    let (client, params) = (&cluster.client, DeleteParams::default());
+    let mut changes = client.resource_changes();
+    while client.discovery_failures().is_empty() {
+        changes.changed().await.unwrap();
+    }
+    let team = json!({"metadata": {"name": "team"}});
+    cluster.create::<Namespace>(team).await;
+    client
+        .delete::<Namespace>(None, "team", &params)
+        .await
+        .unwrap();
+    cluster
+        .until("the condition", || {
+            let status = cluster
+                .get::<Namespace>("team")
+                .and_then(|it| it.status.clone());
+            let conditions = status.and_then(|it| it.conditions).unwrap_or_default();
+            let mut messages = conditions.into_iter().filter_map(|it| it.message);
+            messages.any(|it| it.contains("1 failing") && it.contains("gone.example/v1: "))
+        })
+        .await;
+    client
+        .delete::<APIService>(None, name, &params)
+        .await
+        .unwrap();
+    cluster
+        .until("its end", || cluster.get::<Namespace>("team").is_none())
+        .await;
     cluster.stop().await;
 }
 

@@ -140,7 +140,7 @@ fn split(path: &str) -> (&str, &str) {
 }
 
 /// Removes the headers that are meant for the API server, above all the client's credentials.
-fn prepare_headers(headers: &mut HeaderMap, upgrades: bool) -> Result<(), BoxError> {
+pub(crate) fn prepare_headers(headers: &mut HeaderMap, upgrades: bool) -> Result<(), BoxError> {
     remove_hop_by_hop(headers, upgrades);
     headers.remove(AUTHORIZATION);
     remove_where(headers, &|name| name.starts_with("impersonate-"));
@@ -157,7 +157,7 @@ fn prepare_headers(headers: &mut HeaderMap, upgrades: bool) -> Result<(), BoxErr
     Ok(())
 }
 
-fn remove_hop_by_hop(headers: &mut HeaderMap, keep_upgrade: bool) {
+pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap, keep_upgrade: bool) {
     let upgrade = headers.get(UPGRADE).filter(|_| keep_upgrade).cloned();
     let listed: Vec<String> = headers
         .get_all(CONNECTION)
@@ -186,7 +186,7 @@ fn remove_where(headers: &mut HeaderMap, matches: &dyn Fn(&str) -> bool) {
 }
 
 /// Joins two upgraded connections until both have closed.
-async fn splice(client: OnUpgrade, pod: OnUpgrade) {
+pub(crate) async fn splice(client: OnUpgrade, pod: OnUpgrade) {
     if let (Some(client), Some(pod)) =
         tokio::join!(upgrade::upgraded(client), upgrade::upgraded(pod))
     {

@@ -31,6 +31,8 @@ const NAME: &str = "generic-garbage-collector";
 const WORKERS: usize = 8;
 /// After a watch broke off; the next one begins with a full list.
 const WATCH_RETRY: Duration = Duration::from_millis(200);
+/// How long an unavailable extension server may delay the start, as in Kubernetes.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The controller; see the module documentation.
 pub(crate) struct GarbageCollector {
@@ -74,7 +76,12 @@ impl GarbageCollector {
         host.spawn(async move { controller.follow_all(Some(syncing)).await });
         // The channel closes when every initial watch has dropped its sender.
         host.work(&this, &queue, WORKERS, async move {
-            synced.recv().await;
+            if tokio::time::timeout(SYNC_TIMEOUT, synced.recv())
+                .await
+                .is_err()
+            {
+                tracing::warn!("collecting garbage although some resources are not listed yet");
+            }
         });
     }
 

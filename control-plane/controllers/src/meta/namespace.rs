@@ -55,11 +55,13 @@ struct Remains {
     finalizers: BTreeMap<String, usize>,
     /// What could not be deleted, and why.
     failures: Vec<String>,
+    /// The aggregated APIs whose resources are unknown, and why.
+    undiscovered: Vec<String>,
 }
 
 impl Remains {
     fn is_empty(&self) -> bool {
-        self.objects.is_empty() && self.failures.is_empty()
+        self.objects.is_empty() && self.failures.is_empty() && self.undiscovered.is_empty()
     }
 }
 
@@ -102,9 +104,24 @@ impl Namespaces {
             });
         }
         let controller = Arc::clone(&this);
+        host.spawn(async move { controller.retry_on_new_resources().await });
+        let controller = Arc::clone(&this);
         host.work(&this, &queue, WORKERS, async move {
             controller.cache.synced().await;
         });
+    }
+
+    /// A deletion that waits for an extension server continues when it is back or its APIService is gone.
+    async fn retry_on_new_resources(&self) {
+        let mut changes = self.client.resource_changes();
+        while changes.changed().await.is_ok() {
+            for namespace in self.cache.list() {
+                if namespace.metadata.deletion_timestamp.is_some() {
+                    let name = objects::name(&namespace.metadata);
+                    self.queue.add(name.to_owned());
+                }
+            }
+        }
     }
 
     fn resources(&self) -> (Vec<ResourceInfo>, Vec<ResourceInfo>) {
@@ -121,6 +138,8 @@ impl Namespaces {
 
     /// Pods first, so that they end while what they use is still there; then all the rest.
     async fn empty(&self, namespace: &str) -> (Remains, bool) {
+        // Read first, so that an API that is discovered meanwhile is in one of the two.
+        let undiscovered = self.client.discovery_failures();
         let (pods, rest) = self.resources();
         let mut remains = Remains::default();
         for resource in &pods {
@@ -132,6 +151,7 @@ impl Namespaces {
         for resource in &rest {
             self.empty_of(resource, namespace, &mut remains).await;
         }
+        remains.undiscovered = undiscovered;
         (remains, false)
     }
 
@@ -143,13 +163,21 @@ impl Namespaces {
             format!("{}.{}", gvr.resource, gvr.group)
         };
         let params = ListParams::default();
+        let options = DeleteParams {
+            propagation_policy: Some(PropagationPolicy::Background),
+            ..DeleteParams::default()
+        };
         let deleted = match self.client.dyn_list(gvr, Some(namespace), &params).await {
             Ok((objects, _)) if objects.is_empty() => return,
+            Ok((objects, _)) if !resource.verbs.contains(&"deletecollection") => {
+                let mut result = Ok(());
+                for name in objects.iter().filter_map(Object::name) {
+                    let deleted = self.client.dyn_delete(gvr, Some(namespace), name, &options);
+                    result = result.and(deleted.await);
+                }
+                result
+            }
             Ok(_) => {
-                let options = DeleteParams {
-                    propagation_policy: Some(PropagationPolicy::Background),
-                    ..DeleteParams::default()
-                };
                 self.client
                     .dyn_delete_collection(gvr, Some(namespace), &params, &options)
                     .await
@@ -275,12 +303,25 @@ fn conditions_of(remains: &Remains, now: Timestamp) -> Vec<NamespaceCondition> {
     };
     let failed = !remains.failures.is_empty();
     vec![
-        condition(
-            "NamespaceDeletionDiscoveryFailure",
-            false,
-            "ResourcesDiscovered",
-            "All resources successfully discovered".to_owned(),
-        ),
+        if remains.undiscovered.is_empty() {
+            condition(
+                "NamespaceDeletionDiscoveryFailure",
+                false,
+                "ResourcesDiscovered",
+                "All resources successfully discovered".to_owned(),
+            )
+        } else {
+            condition(
+                "NamespaceDeletionDiscoveryFailure",
+                true,
+                "DiscoveryFailed",
+                format!(
+                    "Discovery failed for some groups, {} failing: unable to retrieve the complete list of server APIs: {}",
+                    remains.undiscovered.len(),
+                    remains.undiscovered.join(", ")
+                ),
+            )
+        },
         condition(
             "NamespaceDeletionGroupVersionParsingFailure",
             false,

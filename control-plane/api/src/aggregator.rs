@@ -1,0 +1,158 @@
+//! The aggregation layer: the API groups that extension API servers serve, as APIServices declare them.
+//!
+//! Every server follows the APIServices and probes their backends itself, so no request waits for a probe. Only the
+//! leader writes objects.
+//!
+//! - [`backend`]: one extension server's client and last known state.
+//! - [`probe`]: its availability, resources and OpenAPI documents.
+//! - [`proxy`], [`transport`]: requests from HTTP, and from controllers.
+//! - [`discovery`], [`openapi`]: the merged documents.
+//! - [`register`]: the leader's writes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
+use parking_lot::RwLock;
+use pintle_client::InformerEvent;
+use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
+
+use self::backend::Backend;
+use self::priority::Priority;
+use crate::kinds::apiregistration::api_service::{AVAILABLE, is_builtin};
+use crate::pipeline::Core;
+use crate::request::path::percent_decode;
+use crate::storage::lister::Lister;
+
+mod backend;
+mod discovery;
+mod openapi;
+mod priority;
+mod probe;
+mod proxy;
+mod register;
+pub(crate) mod transport;
+
+/// The extension servers, as this server sees them.
+pub(crate) struct Aggregator {
+    core: Arc<Core>,
+    lister: Lister,
+    tasks: TaskTracker,
+    /// By the name of the APIService.
+    backends: RwLock<BTreeMap<String, Arc<Backend>>>,
+    /// By the name of the APIService; lacks local ones with the default priority.
+    priorities: RwLock<BTreeMap<String, Priority>>,
+    /// Counts the changes of both maps and of the backends' states.
+    version: watch::Sender<u64>,
+    merged: discovery::Cache,
+}
+
+impl Aggregator {
+    /// Returns once the stored APIServices are routed; their first probes run in the background.
+    pub(crate) async fn start(core: Arc<Core>, lister: Lister, tasks: TaskTracker) -> Arc<Self> {
+        let services = lister.informer::<APIService>();
+        services.synced().await;
+        let this = Arc::new(Self {
+            core,
+            lister,
+            tasks,
+            backends: RwLock::default(),
+            priorities: RwLock::default(),
+            version: watch::Sender::new(0),
+            merged: discovery::Cache::default(),
+        });
+        let mut events = services.subscribe();
+        while let Some(event) = events.try_next() {
+            this.apply(&event);
+        }
+        let follower = this.clone();
+        let follow = async move {
+            while let Some(event) = events.next().await {
+                follower.apply(&event);
+            }
+        };
+        let shutdown = this.core.shutdown().clone();
+        this.tasks.spawn(shutdown.run_until_cancelled_owned(follow));
+        this
+    }
+
+    fn apply(self: &Arc<Self>, event: &InformerEvent<APIService>) {
+        let (service, spec) = match event {
+            InformerEvent::Added(new) | InformerEvent::Updated { new, .. } => {
+                (new, new.spec.as_ref())
+            }
+            InformerEvent::Deleted(old) => (old, None),
+            InformerEvent::Synced => return,
+        };
+        let name = service.metadata.name.as_deref().unwrap_or_default();
+        let (version, group) = name.split_once('.').unwrap_or_default();
+        // Validation refuses a built-in group, but a later release may add the group.
+        let remote = spec.filter(|spec| spec.service.is_some() && !is_builtin(group));
+        let priority = spec.map(Priority::of);
+        let priority =
+            priority.filter(|it| remote.is_some() || *it != Priority::local(group, version));
+        let previous = match priority {
+            Some(priority) => self.priorities.write().insert(name.to_owned(), priority),
+            None => self.priorities.write().remove(name),
+        };
+        if self.set_backend(name, remote) || previous != priority {
+            self.changed(true);
+        }
+        if let Some(backend) = self.backend(name) {
+            let status = service.status.iter();
+            let mut conditions = status.flat_map(|status| status.conditions.iter().flatten());
+            backend.set_reported(conditions.any(|it| it.type_ == AVAILABLE && it.status == "True"));
+        }
+    }
+
+    /// Starts, replaces or stops a backend; false if it stays as it is.
+    fn set_backend(self: &Arc<Self>, name: &str, spec: Option<&APIServiceSpec>) -> bool {
+        let old = self.backend(name);
+        if old.as_ref().map(|old| &old.spec) == spec {
+            return false;
+        }
+        if let Some(spec) = spec {
+            let new = Arc::new(Backend::new(&self.core, name, spec, old.as_deref()));
+            self.backends.write().insert(name.to_owned(), new.clone());
+            let retired = new.retired.clone();
+            let probing = Box::pin(probe::run(self.clone(), new));
+            self.tasks.spawn(retired.run_until_cancelled_owned(probing));
+        } else {
+            self.backends.write().remove(name);
+        }
+        if let Some(old) = old {
+            old.retired.cancel();
+        }
+        true
+    }
+
+    /// Announces a change; to the controllers too if the served resources may differ.
+    fn changed(&self, resources: bool) {
+        self.version.send_modify(|version| *version += 1);
+        if resources {
+            self.core.registry.notify();
+        }
+    }
+
+    fn backend(&self, name: &str) -> Option<Arc<Backend>> {
+        self.backends.read().get(name).cloned()
+    }
+
+    fn backends(&self) -> Vec<Arc<Backend>> {
+        self.backends.read().values().cloned().collect()
+    }
+
+    /// The backend of a path below `/apis/GROUP/VERSION`, or of that version's OpenAPI v3 document.
+    pub(crate) fn route(&self, path: &str) -> Option<Arc<Backend>> {
+        if self.backends.read().is_empty() {
+            return None;
+        }
+        let path = percent_decode(path);
+        let path = path.strip_prefix(openapi::V3_PATH).unwrap_or(&path);
+        let mut segments = path.strip_prefix("/apis/")?.split('/');
+        let (group, version) = (segments.next()?, segments.next()?);
+        let backend = self.backend(&format!("{version}.{group}"))?;
+        (backend.version == version).then_some(backend)
+    }
+}
