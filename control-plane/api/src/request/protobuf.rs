@@ -17,6 +17,7 @@
 //! [`encode`] writes responses by the same table.
 
 pub mod encode;
+mod json_schema;
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -401,6 +402,7 @@ fn single(
         Shape::MicroTime => time(field, rfc3339_micro, wire)?,
         Shape::Quantity => json!(first_text(field, wire)?),
         Shape::IntOrString => int_or_string(field, wire)?,
+        Shape::Any if json_schema::is(schema) => json_schema::decode(field, wire)?,
         Shape::Any => raw(field, wire)?,
         Shape::Struct(_) => {
             let bytes = wire.bytes(field)?;

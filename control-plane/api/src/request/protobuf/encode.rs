@@ -20,7 +20,7 @@ use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::{Entry, MAGIC, MESSAGES};
+use super::{Entry, MAGIC, MESSAGES, json_schema};
 use crate::storage::projection::Key;
 
 const VARINT: u64 = 0;
@@ -45,6 +45,7 @@ enum Type {
     Scalar(Shape),
     /// `RawExtension` or `FieldsV1`: JSON as bytes.
     Json,
+    JsonSchema,
     Message(Arc<Message>),
     Repeated(Box<Type>),
     Map(Box<Type>),
@@ -148,6 +149,7 @@ impl Type {
             Shape::List(items) => Self::Repeated(element(items)),
             Shape::Map(values) => Self::Map(element(values)),
             Shape::Struct(_) => Self::Message(Message::compile(schema, compiled)),
+            Shape::Any if json_schema::is(schema) => Self::JsonSchema,
             Shape::Any => Self::Json,
             scalar => Self::Scalar(scalar.clone()),
         }
@@ -182,13 +184,22 @@ pub fn envelope(api_version: &str, kind: &str, length: usize) -> Vec<u8> {
     out
 }
 
-fn write_integer(number: u64, value: i64, out: &mut Vec<u8>) {
+pub(super) fn write_double(number: u64, value: f64, out: &mut Vec<u8>) {
+    encode_varint((number << 3) | FIXED64, out);
+    out.extend_from_slice(&value.to_le_bytes());
+}
+
+pub(super) fn write_integer(number: u64, value: i64, out: &mut Vec<u8>) {
     encode_varint((number << 3) | VARINT, out);
     encode_varint(value.cast_unsigned(), out);
 }
 
 /// Appends the message that `write` writes.
-fn nested<T>(number: u64, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+pub(super) fn nested<T>(
+    number: u64,
+    out: &mut Vec<u8>,
+    write: impl FnOnce(&mut Vec<u8>) -> T,
+) -> T {
     write_header(number, 0, out);
     let start = out.len();
     let result = write(out);
@@ -256,6 +267,11 @@ impl<'de> DeserializeSeed<'de> for Writer<'_> {
                 }
                 Ok(())
             }
+            Type::JsonSchema => {
+                let schema = serde_json::Value::deserialize(json)?;
+                json_schema::encode(self.number, &schema, self.out);
+                Ok(())
+            }
             Type::Wrapper(field) => nested(self.number, self.out, |out| {
                 Writer::new(field.number, &field.type_, out).deserialize(json)
             }),
@@ -308,8 +324,7 @@ impl<'de> Visitor<'de> for Writer<'_> {
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<(), E> {
         match self.type_ {
             Type::Scalar(Shape::Float) => {
-                encode_varint((self.number << 3) | FIXED64, self.out);
-                self.out.extend_from_slice(&value.to_le_bytes());
+                write_double(self.number, value, self.out);
                 Ok(())
             }
             Type::Scalar(Shape::Quantity) => self.visit_str(&value.to_string()),

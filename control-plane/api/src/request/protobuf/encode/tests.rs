@@ -31,6 +31,7 @@ fn random(schema: &Schema, rng: &mut StdRng, density: f64) -> Value {
             "1969-12-31T23:59:59.250000Z",
             "2026-05-06T07:08:09.123456Z"
         ])),
+        Shape::Any if json_schema::is(schema) => json!({"type": "array", "items": {"minimum": 0}}),
         Shape::Any => json!({"f:a": {".": {}}, "b": [1, null]}),
         Shape::String => text(rng).into(),
         Shape::Bytes => STANDARD.encode(text(rng)).into(),
