@@ -5,6 +5,9 @@ use pintle_kube_types::validation::resource_names;
 use self::core::service::allocation::Pools;
 use crate::registry::Registry;
 
+pub(crate) mod apiextensions {
+    pub(crate) mod definition;
+}
 pub(crate) mod apiregistration {
     pub(crate) mod api_service;
 }
@@ -128,6 +131,7 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         rbac::role::cluster_resource(),
         rbac::binding::resource(),
         rbac::role::resource(),
+        apiextensions::definition::resource(),
         scheduling::priority_class::resource(),
         coordination::lease::resource(),
         node::runtime_class::resource(),

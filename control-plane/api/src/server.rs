@@ -18,6 +18,7 @@ use crate::audit::{self, Audit};
 use crate::auth::UserInfo;
 use crate::http;
 use crate::http::Frontend;
+use crate::kinds::apiextensions::definition;
 use crate::kinds::core::service::allocation::Pools;
 use crate::outbound::Outbound;
 use crate::pipeline::Core;
@@ -119,6 +120,8 @@ impl ApiServer {
         });
         tasks.spawn(async move { hub.run(store, shutdown).await });
         let aggregator = Aggregator::start(core.clone(), lister.clone(), tasks.clone()).await;
+        let definitions = definition::lifecycle::run(core.storage.clone());
+        tasks.spawn(core.shutdown.clone().run_until_cancelled_owned(definitions));
         let server = Self {
             frontend: Arc::new(Frontend::new(core.clone(), aggregator.clone())),
             aggregator,

@@ -37,10 +37,17 @@ pub(crate) fn conform(
     check_kind(resource, &mut object)?;
 
     let value = object.into_value();
-    let mut warnings = check_fields(&resource.schema, &value, duplicates, validation)?;
+    let report = check(resource, &value);
+    let mut warnings = enforce(&resource.schema, report, duplicates, validation)?;
     let object = Object::from_value(value).unwrap_or_default();
     warnings.extend(resource.strategy.warnings(&object));
     Ok((object, warnings))
+}
+
+fn check(resource: &Resource, value: &Value) -> schema::SchemaReport {
+    let mut report = schema::check(resource.schema.get(), value);
+    resource.strategy.check_opaque(value, &mut report);
+    report
 }
 
 /// Refuses wrong types, and handles unknown and duplicate fields as `validation` asks. Returns the warnings.
@@ -50,7 +57,20 @@ pub(crate) fn check_fields(
     duplicates: Vec<String>,
     validation: FieldValidation,
 ) -> Result<Vec<String>, Status> {
-    let mut report = schema::check(kind.get(), value);
+    enforce(
+        kind,
+        schema::check(kind.get(), value),
+        duplicates,
+        validation,
+    )
+}
+
+fn enforce(
+    kind: &schema::KindSchema,
+    mut report: schema::SchemaReport,
+    duplicates: Vec<String>,
+    validation: FieldValidation,
+) -> Result<Vec<String>, Status> {
     report.duplicate.extend(duplicates);
     if validation == FieldValidation::Ignore {
         report.unknown.clear();
@@ -75,7 +95,7 @@ pub(crate) fn conform_patched(
         let patched = Object::from_value(patched).unwrap_or_default();
         return unstructured::conform_patched(resource, patched, validation);
     }
-    let mut report = schema::check(resource.schema.get(), &patched);
+    let mut report = check(resource, &patched);
     if validation == FieldValidation::Ignore {
         report.unknown.clear();
     }

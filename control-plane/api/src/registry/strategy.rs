@@ -52,6 +52,9 @@ pub enum Termination {
     reason = "the default methods name their parameters for implementors"
 )]
 pub trait Strategy: Send + Sync {
+    /// Reports wrong types and unknown fields in the parts of a request body that the kind's schema leaves opaque.
+    fn check_opaque(&self, value: &Value, report: &mut SchemaReport) {}
+
     /// Fills in unset fields. Must be idempotent.
     fn defaults(&self, root: &mut Map<String, Value>);
 

@@ -62,6 +62,11 @@ pub fn node_port(port: u16) -> Bytes {
     format!("/ranges/nodeports/{port}").into()
 }
 
+/// Key that says which CustomResourceDefinition owns a resource name or a kind of an API group.
+pub fn api_name(group: &str, pool: &str, name: &str) -> Bytes {
+    format!("/ranges/apinames/{group}/{pool}/{name}").into()
+}
+
 /// Key that is written with the spec of the ResourceQuota `NAMESPACE/NAME`, but not with its status.
 pub fn quota_spec(quota: &str) -> Bytes {
     format!("/quotaspecs/{quota}").into()

@@ -237,6 +237,23 @@ impl Run {
         }
     }
 
+    /// Waits until kube-apiserver has given a CRD the status that Pintle sets at once, and returns both objects.
+    async fn await_established(&mut self, case: &str, path: &str, ours: &Value) -> [Value; 2] {
+        let count = |crd: &Value| {
+            let conditions = crd["status"]["conditions"].as_array().into_iter().flatten();
+            conditions.filter(|it| it["status"] == "True").count()
+        };
+        for _ in 0..300 {
+            let theirs = self.reference.call(Method::GET, path, &Value::Null).await;
+            if count(&theirs.body) == count(ours) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let answers = self.send(case, Method::GET, path, [&Value::Null; 2]).await;
+        answers.map(|answer| answer.body)
+    }
+
     /// Takes one base object through its life: create, update, status update, delete.
     async fn exercise(&mut self, base: &Base, served: &Served, mutations: Vec<Mutation>) {
         let object = &base.object;
@@ -277,6 +294,11 @@ impl Run {
         };
 
         let path = format!("{collection}/{name}");
+        if object["kind"] == "CustomResourceDefinition" {
+            stored = self
+                .await_established(&case("get"), &path, &stored[0])
+                .await;
+        }
         let both = stored.each_ref();
         self.send_mutations(&update, Method::PUT, &path, both, &of_rest, Tier::Change)
             .await;

@@ -97,6 +97,12 @@ fn masked(response: &Value, request: &Value) -> Value {
         metadata.remove("resourceVersion");
         metadata.remove("managedFields");
     }
+    // Independent controllers of kube-apiserver append them.
+    if response["kind"] == "CustomResourceDefinition"
+        && let Some(Value::Array(conditions)) = object.pointer_mut("/status/conditions")
+    {
+        conditions.sort_by_key(|condition| condition["type"].to_string());
+    }
     if let Some(details) = object.get_mut("details").and_then(Value::as_object_mut) {
         details.remove("uid");
     }
