@@ -31,6 +31,7 @@ pub(crate) mod resource_quota;
 pub(crate) mod runtime_class;
 pub(crate) mod service_account;
 pub(crate) mod service_addresses;
+pub(crate) mod webhook;
 
 pub(crate) use ownership::Ownership;
 pub use reinvocation::Reinvocation;
@@ -153,6 +154,12 @@ impl<'a> Review<'a> {
         crate::audit::annotate(key, value);
     }
 
+    /// Hands the warnings so far to the HTTP response, which has them even if the request fails.
+    fn report(&mut self, result: Result<(), Status>) -> Result<(), Status> {
+        crate::request::warnings::add(std::mem::take(&mut self.warnings));
+        result
+    }
+
     /// The 403 that refuses `object`.
     pub fn refuse(&self, object: &Object, why: &str) -> Status {
         let resource = self.attributes.resource.group_resource();
@@ -202,7 +209,8 @@ impl Admission {
     ) -> Result<(), Status> {
         for plugin in &self.0 {
             if plugin.handles(review) {
-                plugin.mutate(review, object).await?;
+                let result = plugin.mutate(review, object).await;
+                review.report(result)?;
             }
         }
         if !review.reinvocation.needed {
@@ -212,7 +220,8 @@ impl Admission {
         for plugin in &self.0 {
             if plugin.handles(review) {
                 let before = review.reinvocation.is_watching().then(|| object.clone());
-                plugin.mutate(review, object).await?;
+                let result = plugin.mutate(review, object).await;
+                review.report(result)?;
                 if before.is_some_and(|before| before != *object) {
                     review.reinvocation.changed();
                 }
@@ -225,7 +234,8 @@ impl Admission {
     pub(crate) async fn delete(&self, review: &mut Review<'_>) -> Result<(), Status> {
         for plugin in &self.0 {
             if plugin.handles(review) {
-                plugin.mutate_delete(review).await?;
+                let result = plugin.mutate_delete(review).await;
+                review.report(result)?;
             }
         }
         self.validate(review, None).await
@@ -238,7 +248,8 @@ impl Admission {
     ) -> Result<(), Status> {
         for plugin in &self.0 {
             if plugin.handles(review) {
-                plugin.validate(review, object).await?;
+                let result = plugin.validate(review, object).await;
+                review.report(result)?;
             }
         }
         Ok(())

@@ -26,8 +26,8 @@ mod record;
 pub use file::LogFile;
 pub use policy::{Policy, PolicyError};
 pub(crate) use record::{
-    Record, annotate, authorized, impersonated, inherit, request_body, request_object,
-    response_list, response_object, scope,
+    Record, annotate, annotate_content, authorized, impersonated, inherit, request_body,
+    request_object, response_list, response_object, scope,
 };
 
 /// The header that names a request's events. A client may choose the value.

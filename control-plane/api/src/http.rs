@@ -52,6 +52,7 @@ pub(crate) struct Frontend {
 impl Frontend {
     pub(crate) fn new(core: Arc<Core>, aggregator: Arc<Aggregator>) -> Self {
         let mut metrics = metrics::Metrics::default();
+        core.webhook_metrics.register(&mut metrics.registry);
         if let Some(audit) = &core.audit {
             audit.register_metrics(&mut metrics.registry);
         }

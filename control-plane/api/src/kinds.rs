@@ -5,6 +5,9 @@ use pintle_kube_types::validation::resource_names;
 use self::core::service::allocation::Pools;
 use crate::registry::Registry;
 
+pub(crate) mod admissionregistration {
+    pub(crate) mod webhook;
+}
 pub(crate) mod apiextensions {
     pub(crate) mod definition;
 }
@@ -131,6 +134,8 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         rbac::role::cluster_resource(),
         rbac::binding::resource(),
         rbac::role::resource(),
+        admissionregistration::webhook::mutating(),
+        admissionregistration::webhook::validating(),
         apiextensions::definition::resource(),
         scheduling::priority_class::resource(),
         coordination::lease::resource(),

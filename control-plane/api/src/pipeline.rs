@@ -10,7 +10,7 @@ use pintle_datastore::Datastore;
 use pintle_kube_types::status::Status;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::Admission;
+use crate::admission::{Admission, webhook};
 use crate::audit::Audit;
 use crate::auth::authorize::{Access, Authorizers};
 use crate::clock::SharedClock;
@@ -52,6 +52,7 @@ pub(crate) struct Core {
     pub(crate) storage: Arc<Storage>,
     pub(crate) authorizers: Authorizers,
     pub(crate) admission: Admission,
+    pub(crate) webhook_metrics: webhook::Metrics,
     pub(crate) outbound: Outbound,
     pub(crate) audit: Option<Arc<Audit>>,
     pub(crate) shutdown: CancellationToken,

@@ -12,6 +12,7 @@ use pintle_store::StoreError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::admission::webhook;
 use crate::aggregator::Aggregator;
 use crate::aggregator::transport::Aggregated;
 use crate::audit::{self, Audit};
@@ -108,9 +109,11 @@ impl ApiServer {
         let lister = Lister::new(storage.clone(), informers.clone());
         let authorizers = chains::authorizers(&lister, storage.clone());
         let outbound = Outbound::new(lister.clone(), config.node_proxy.clone());
+        let webhook_metrics = webhook::Metrics::default();
         let core = Arc::new(Core {
             registry: SharedRegistry::new(crate::kinds::builtin(pools)),
-            admission: chains::admission(&config, &lister, &authorizers),
+            admission: chains::admission(&config, &lister, &authorizers, &webhook_metrics),
+            webhook_metrics,
             outbound,
             authorizers,
             audit,

@@ -54,6 +54,7 @@ mod streams;
 mod subresources;
 mod views;
 mod watches;
+mod webhooks;
 mod zero_values;
 
 /// Takes the user from a header; nobody is there without one.

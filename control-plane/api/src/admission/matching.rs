@@ -9,15 +9,19 @@ use serde_json::Value;
 
 use super::configurations::GROUP;
 use super::{Operation, Review};
+use crate::auth::GROUP_MASTERS;
 use crate::registry::Resource;
 use crate::storage::key;
 
 pub mod validation;
 mod view;
 
-/// Whether the request is for a webhook configuration, policy or binding; none of these apply to those.
+/// Whether no webhook or policy applies: to their own configuration, so that it can always be deleted, and to the
+/// server's own writes, without which it cannot start or let a node join.
 pub fn is_exempt(review: &Review<'_>) -> bool {
+    let user = &review.attributes.user;
     review.attributes.resource.group == GROUP
+        || (user.name == "system:apiserver" && user.in_group(GROUP_MASTERS))
 }
 
 /// The request's Namespace object; `None` for a cluster-scoped resource, also for a Namespace.
@@ -142,7 +146,15 @@ impl Matcher {
         }
         candidates().find_map(|rule| {
             let registry = review.context.registry();
-            let found = registry.resources().find(|other| {
+            // Only Events have an equivalent in another group, and that has the same version.
+            let mut named = rule.groups.iter().flat_map(|group| {
+                registry.resources_of(if group == "*" {
+                    &own.group
+                } else {
+                    group.as_str()
+                })
+            });
+            let found = named.find(|other| {
                 other.prefix == own.prefix
                     && rule.has_version(other)
                     && (subresource.as_ref()).is_none_or(|name| other.subresource(name).is_some())

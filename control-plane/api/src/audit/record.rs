@@ -259,6 +259,13 @@ pub(crate) fn annotate(key: &str, value: impl Display) {
     });
 }
 
+/// Adds an annotation that quotes the object, unless the level keeps objects out of the log.
+pub(crate) fn annotate_content<T: Display>(key: &str, value: impl FnOnce() -> T) {
+    if current().is_some_and(|record| record.treatment.level >= Level::Request) {
+        annotate(key, value());
+    }
+}
+
 /// Records an authorization that the request depends on. The last one decided its outcome.
 pub(crate) fn authorized(decision: &Decision) {
     edit(|event| {

@@ -1,5 +1,6 @@
 //! Requests for resources: which verb a method and path are, and what each answers.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use ::http::header::{CONTENT_TYPE, USER_AGENT};
@@ -19,11 +20,11 @@ use crate::http::Frontend;
 use crate::pipeline::conform::conform;
 use crate::pipeline::{Deletion, scale};
 use crate::registry::{Action, Attributes, Registry, Resource, Verb};
-use crate::request::body;
 use crate::request::options::{
     DeleteOptions, ListOptions, PatchKind, WatchOptions, WriteOptions, check_force, json_type,
 };
 use crate::request::path::{Query, ResourcePath};
+use crate::request::{body, warnings};
 use crate::storage::stored::Stored;
 use crate::table::Table;
 
@@ -39,9 +40,17 @@ pub(super) async fn serve(
 ) -> Result<Response<Body>, Status> {
     let registry = frontend.core.registry.snapshot();
     let resource = registry.find(&path.group, &path.version, &path.resource)?;
-    let served = serve_resource(frontend, registry, resource.clone(), user, path, request).await;
+    let serving = pin!(serve_resource(
+        frontend,
+        registry,
+        resource.clone(),
+        user,
+        path,
+        request
+    ));
+    let (served, warnings) = warnings::collect(serving).await;
     let mut response = served.unwrap_or_else(|status| respond::failure(&status));
-    if let Some(warning) = &resource.deprecation {
+    for warning in resource.deprecation.iter().chain(&warnings) {
         respond::warn(&mut response, warning);
     }
     Ok(response)

@@ -100,7 +100,7 @@ pub(super) fn json_value(code: StatusCode, value: &Value) -> Response<Body> {
 /// A failure as `metav1.Status`.
 pub(super) fn failure(status: &Status) -> Response<Body> {
     let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    if matches!(status.reason, Reason::InternalError | Reason::Unknown) {
+    if status.code >= 500 && matches!(status.reason, Reason::InternalError | Reason::Unknown) {
         tracing::error!(%status, "a request failed");
     }
     let body = Bytes::from(serde_json::to_vec(status).unwrap_or_default());

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use crate::admission::ingress_class::DefaultIngressClass;
 use crate::admission::service_addresses::ServiceAddresses;
+use crate::admission::webhook::{self, Phase, Webhooks};
 use crate::admission::{Admission, certificate, escalation, namespace, node, pod, service_account};
 use crate::admission::{limit_ranger, pod_security, priority, resource_quota, runtime_class};
 use crate::auth;
 use crate::auth::authorize::{Authorizers, Masters};
 use crate::config::ApiConfig;
+use crate::outbound::Outbound;
 use crate::storage::lister::Lister;
 use crate::storage::persist::Storage;
 
@@ -24,7 +26,10 @@ pub(super) fn admission(
     config: &ApiConfig,
     lister: &Lister,
     authorizers: &Authorizers,
+    webhook_metrics: &webhook::Metrics,
 ) -> Admission {
+    let outbound = Outbound::new(lister.clone(), config.node_proxy.clone());
+    let webhooks = |phase| Webhooks::new(phase, lister, outbound.clone(), webhook_metrics.clone());
     Admission(vec![
         Box::new(namespace::NamespaceLifecycle(lister.clone())),
         Box::new(limit_ranger::LimitRanger(lister.clone())),
@@ -42,6 +47,8 @@ pub(super) fn admission(
         Box::new(runtime_class::RuntimeClass(lister.clone())),
         Box::new(certificate::Certificates(authorizers.clone())),
         Box::new(escalation::Escalation(lister.clone(), authorizers.clone())),
+        Box::new(webhooks(Phase::Mutating)),
+        Box::new(webhooks(Phase::Validating)),
         // Last, because it holds a lock until the write commits.
         Box::new(resource_quota::ResourceQuota::new(
             lister.clone(),

@@ -8,14 +8,14 @@ use pintle_client::{DeleteParams, Patch};
 use super::*;
 use crate::audit::{AuditConfig, LogFile, PeerAddress, Policy};
 
-struct Audited {
-    api: Api,
+pub(super) struct Audited {
+    pub(super) api: Api,
     path: PathBuf,
 }
 
 impl Audited {
     /// A second server on the store of a first, whose bootstrap is therefore not in the log.
-    async fn start(policy: &str) -> Self {
+    pub(super) async fn start(policy: &str) -> Self {
         let mut api = Api::start().await;
         let path = api.directory.as_ref().unwrap().path().join("audit.log");
         let text = format!("{{apiVersion: audit.k8s.io/v1, kind: Policy, {policy}}}");
@@ -37,7 +37,7 @@ impl Audited {
         Self { api, path }
     }
 
-    async fn events(&self) -> Vec<Value> {
+    pub(super) async fn events(&self) -> Vec<Value> {
         self.api.server.flush_audit_log().await;
         let text = std::fs::read_to_string(&self.path).unwrap();
         let events = text.lines().map(|line| serde_json::from_str(line).unwrap());

@@ -130,7 +130,7 @@ async fn website(request: Request<Body>) -> ::http::Response<Body> {
         .unwrap()
 }
 
-async fn with_pod() -> Api {
+pub(super) async fn with_pod() -> Api {
     let api = Api::start().await;
     let mut web = pod("web");
     web["spec"]["nodeName"] = NODE.into();

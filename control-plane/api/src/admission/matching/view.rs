@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Match;
 use crate::admission::Review;
-use crate::pipeline::conform::{canonical, check_fields, check_kind, normalise};
+use crate::pipeline::conform::{canonical, check_fields, check_kind, conform, normalise};
 use crate::registry::{Action, Resource};
 use crate::request::options::FieldValidation;
 
@@ -57,7 +57,7 @@ impl Match {
         }
         let own_kind = has_own_kind(review);
         let schema = if own_kind {
-            Some(&self.resource.schema)
+            Some(&self.resource.schema).filter(|schema| !schema.is_custom())
         } else {
             body_schema(review)
         };
@@ -67,6 +67,12 @@ impl Match {
         }
         let (new, changed) = if own_kind {
             let mut new = Object::from_value(patched).unwrap_or_default();
+            if self.resource.is_custom() {
+                // Checks the metadata; a wrong type elsewhere fails validation.
+                let lenient = FieldValidation::Ignore;
+                let conformed = conform(&self.resource, new.into_value(), Vec::new(), lenient);
+                new = conformed.map_err(undecodable)?.0;
+            }
             check_kind(&self.resource, &mut new).map_err(undecodable)?;
             let entries = ManagedFields::take(&mut new).unwrap_or_default();
             let own = &review.attributes.resource;

@@ -105,6 +105,24 @@ fn all_key_types_sign() {
 }
 
 #[test]
+fn legacy_certificates_are_judged_as_in_go() {
+    let all = bundle(include_bytes!("../../../testdata/outbound/legacy.pem")).unwrap();
+    let (roots, leaves) = all.split_at(2);
+    let faults = ["", "", "", "insecure", "not valid for any names"];
+    assert_eq!(leaves.len(), faults.len());
+    for (leaf, fault) in leaves.iter().zip(faults) {
+        let found = verify(leaf, &[], roots, HOST, NOW).err();
+        assert_eq!(found.is_none(), fault.is_empty(), "{found:?}");
+        assert!(found.unwrap_or_default().contains(fault));
+    }
+    // Version 1 is no CA as an intermediate.
+    let found = verify(&leaves[0], &roots[..1], &roots[1..], HOST, NOW);
+    assert!(found.unwrap_err().contains("cannot sign"));
+    let small = Certificate::parse(&roots[1]).unwrap();
+    assert!(small.check_key().is_err());
+}
+
+#[test]
 fn the_rules_apply_to_roots_and_intermediates() {
     fn constrain(params: &mut CertificateParams, permitted: &[&str], excluded: &[&str]) {
         let subtrees = |names: &[&str]| {
