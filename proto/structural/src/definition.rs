@@ -13,6 +13,7 @@ use crate::report::{At, Errors, MAX_ERRORS};
 
 mod defaults;
 mod keywords;
+mod rules;
 mod structure;
 
 /// The keywords that the root may have with the status subresource, and their names in Go.

@@ -73,7 +73,7 @@ fn resource(fields: &Map<String, Value>, at: &At<'_>, errors: &mut Errors) {
                 errors.invalid(&at, text, "must not be empty");
             }
             Some(Value::String(text)) if name == "kind" => {
-                let problems = dns1035_label(&text.to_lowercase()).join(",");
+                let problems = names::dns1035_label(&text.to_lowercase()).join(",");
                 if !problems.is_empty() {
                     errors.invalid(
                         &at,
@@ -130,21 +130,10 @@ fn metadata(value: &Value, resource: &At<'_>, errors: &mut Errors) {
         &check_name,
         &mut found,
     );
-    // Only built-in kinds require qualified finalizers, and only that rule names one by its index.
-    for error in found
-        .0
-        .into_iter()
-        .filter(|error| !error.field.starts_with("metadata.finalizers["))
-    {
+    for error in found.0 {
         errors.add(resource, |path| FieldError {
             field: path.child(&error.field).to_string(),
             ..error
         });
     }
-}
-
-fn dns1035_label(text: &str) -> Vec<String> {
-    let valid =
-        text.starts_with(|c: char| c.is_ascii_lowercase()) && names::dns1123_label(text).is_empty();
-    Vec::from_iter((!valid).then(|| "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is '[a-z]([-a-z0-9]*[a-z0-9])?')".to_owned()))
 }

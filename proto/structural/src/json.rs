@@ -53,12 +53,7 @@ impl<'a> Json<'a> {
         mut visit: impl FnMut(&'a Node, Self, &At<'_>),
     ) {
         for (name, value) in self.as_object().into_iter().flatten() {
-            let (child, at) = match (node.property(name), &node.values) {
-                (Some(child), _) => (child, at.field(name)),
-                (None, Some(child)) => (&**child, at.key(name)),
-                (None, None) => continue,
-            };
-            if wanted(child) {
+            if let Some((child, at)) = node.locate(name, at).filter(|(child, _)| wanted(child)) {
                 visit(child, Self::Value(value), &at);
             }
         }

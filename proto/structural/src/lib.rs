@@ -22,6 +22,7 @@ mod definition;
 mod embedded;
 mod field_path;
 mod formats;
+pub mod fuzzing;
 mod json;
 mod lists;
 mod node;
@@ -118,8 +119,8 @@ impl Structural {
     /// Fills in defaults. Returns whether the object changed.
     pub fn apply_defaults(&self, object: &mut Object) -> bool {
         let changed = self.has_defaults() && defaults::apply(&self.root, &mut object.0);
-        // Only in the metadata of an embedded resource may a default have unknown fields.
-        if changed && self.root.contains.embedded {
+        // A default may have unknown fields in embedded metadata and below `additionalProperties`.
+        if changed {
             Pruner::new(Malformed::Drop).root(&self.root, &mut object.0);
         }
         changed
@@ -160,7 +161,11 @@ impl Structural {
             }
         }
         errors.extend(found.into_list());
-        Vec::new()
+        if root.contains.rules {
+            rules::validate(root, new, old, errors)
+        } else {
+            Vec::new()
+        }
     }
 
     /// Resolves the `jsonPath` of a selectable field, such as `.spec.color`.

@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::formats::Format;
 use crate::pattern::Pattern;
 use crate::props::Props;
+use crate::report::At;
 use crate::rules::Rules;
 
 /// The `type` keyword.
@@ -219,6 +220,12 @@ impl Node {
     /// The schema of a property or of a map's entry.
     pub(crate) fn member(&self, name: &str) -> Option<&Self> {
         self.property(name).or(self.values.as_deref())
+    }
+
+    /// The same, with its location if this node is at `at`.
+    pub(crate) fn locate<'a>(&self, name: &'a str, at: &'a At<'a>) -> Option<(&Self, At<'a>)> {
+        let property = self.property(name).map(|child| (child, at.field(name)));
+        property.or_else(|| Some((self.values.as_deref()?, at.key(name))))
     }
 
     pub(crate) fn has_additional_properties(&self) -> bool {

@@ -8,6 +8,8 @@ use crate::{DefinitionOptions, Operation, Structural, props, validate_definition
 
 mod definitions;
 mod objects;
+mod properties;
+mod rules;
 
 pub(crate) fn seeded(cases: u32) -> Config {
     Config {

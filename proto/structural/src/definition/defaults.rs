@@ -6,10 +6,16 @@ use crate::json::Json;
 use crate::node::{Node, is_meta_field};
 use crate::prune::Pruner;
 use crate::report::{At, Errors};
+use crate::rules::Evaluator;
 use crate::{Malformed, embedded, values};
 
 pub(super) fn validate(root: &Node, at: &At<'_>, errors: &mut Errors) {
-    Checker { errors }.schema(root, None, at);
+    let mut checker = Checker {
+        errors,
+        rules: Evaluator::new(false),
+        exhausted: false,
+    };
+    checker.schema(root, None, at);
 }
 
 /// A position in the `apiVersion`, `kind` or `metadata` of a resource.
@@ -21,24 +27,34 @@ struct InMeta<'a> {
 
 struct Checker<'e> {
     errors: &'e mut Errors,
+    /// All defaults share one cost budget.
+    rules: Evaluator,
+    exhausted: bool,
 }
 
 impl Checker<'_> {
     fn schema(&mut self, node: &Node, meta: Option<InMeta<'_>>, at: &At<'_>) {
-        if !node.contains.defaults {
+        if !node.contains.defaults || self.exhausted {
             return;
         }
         let is_resource = node.embedded || at.is_base();
         let meta = meta.filter(|_| !is_resource);
         if let Some((default, _)) = node.default() {
             let at = at.field("default");
-            let before = self.errors.count;
+            let (value, before) = (Json::Value(default), self.errors.count);
             match meta {
                 Some(meta) => self.metadata(default, meta, &at),
                 None => self.embedded(node, is_resource, default, &at),
             }
             if self.errors.count == before {
-                values::validate(node, Json::Value(default), None, &at, self.errors);
+                values::validate(node, value, None, &at, self.errors);
+            }
+            // The rules must hold for a default that stays, and for one that is new.
+            for old in [Some(value), None] {
+                if self.errors.count == before {
+                    self.exhausted = self.rules.run(node, value, old, &at).is_break();
+                    self.errors.append(std::mem::take(&mut self.rules.errors));
+                }
             }
         }
         if let Some(items) = &node.items {

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use pintle_kube_types::FieldError;
 use serde_json::Value;
 
+use super::rules::{Placement, RuleChecker};
 use super::{DefinitionOptions, expect_keyword};
 use crate::field_path;
 use crate::node::{Kind, Node, is_meta_field};
@@ -26,28 +27,48 @@ pub(super) fn validate(
     props: Props<'_>,
     node: &Node,
     at: &At<'_>,
-    _options: Option<DefinitionOptions>,
+    options: Option<DefinitionOptions>,
     errors: &mut Errors,
 ) {
-    let mut checker = Checker { errors };
-    checker.schema(props, Some(node), Scope::default(), at);
+    let rules = options.map(|options| RuleChecker::new(!options.unchanged));
+    let mut checker = Checker { errors, rules };
+    let placement = Placement {
+        cardinality: Some(1),
+        uncorrelatable: None,
+    };
+    checker.schema(
+        props,
+        Some(node),
+        Scope {
+            in_meta: false,
+            no_defaults: None,
+            placement,
+        },
+        at,
+    );
+    if let Some(rules) = checker.rules {
+        errors.append(rules.finish(at));
+    }
 }
 
 /// What a schema inherits from those around it.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Scope<'a> {
     in_meta: bool,
     /// Where defaults are forbidden, in two parts of an error's text.
     no_defaults: Option<(&'static str, &'a str)>,
+    placement: Placement<'a>,
 }
 
 struct Checker<'e> {
     errors: &'e mut Errors,
+    rules: Option<RuleChecker>,
 }
 
 impl Checker<'_> {
     /// `node` is the compiled schema, except in a branch.
     fn schema(&mut self, props: Props<'_>, node: Option<&Node>, scope: Scope<'_>, at: &At<'_>) {
+        let before = self.errors.count;
         forbidden(props, scope, at, self.errors);
         self.children(props, node, scope, at);
         extensions(props, at, self.errors);
@@ -59,9 +80,26 @@ impl Checker<'_> {
                 self.errors,
             );
         }
+        // An invalid schema would make the errors of its rules misleading.
+        if let (Some(rules), Some(node)) = (&mut self.rules, node)
+            && self.errors.count == before
+        {
+            rules.schema(props, node, scope.placement, at);
+        }
     }
 
-    fn children(&mut self, props: Props<'_>, node: Option<&Node>, scope: Scope<'_>, at: &At<'_>) {
+    fn children<'a>(
+        &mut self,
+        props: Props<'a>,
+        node: Option<&Node>,
+        mut scope: Scope<'a>,
+        at: &'a At<'a>,
+    ) {
+        scope.placement.cardinality = scope
+            .placement
+            .cardinality
+            .zip(max_children(props))
+            .map(|(outer, own)| outer.saturating_mul(own));
         if let Some(values) = props.schema("additionalProperties") {
             let mut scope = scope;
             if scope.in_meta {
@@ -95,10 +133,23 @@ impl Checker<'_> {
             }
         }
         if let Some(items) = props.schema("items") {
+            if props.text(LIST_TYPE) != "map" {
+                scope.placement.uncorrelatable.get_or_insert(at);
+            }
             let node = node.and_then(|node| node.items.as_deref());
             self.schema(items, node, scope, &at.field("items"));
         }
     }
+}
+
+/// How many values each schema directly below this one describes, if that is bounded.
+fn max_children(props: Props<'_>) -> Option<u64> {
+    let keyword = match props.text("type") {
+        "array" => "maxItems",
+        "object" if props.has("additionalProperties") => "maxProperties",
+        _ => return Some(1),
+    };
+    props.get(keyword).map(|max| max.as_u64().unwrap_or(0))
 }
 
 fn one_of(props: Props<'_>, keyword: &str, supported: &[&str], at: &At<'_>, errors: &mut Errors) {
