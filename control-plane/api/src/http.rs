@@ -207,9 +207,17 @@ async fn route(
         .check(&Access::path(&user, &verb, parts.uri.path()))
         .await?;
     let registry = core.registry.snapshot();
+    if parts.uri.path().starts_with("/openapi/") {
+        let extensions = aggregator.openapi();
+        // The first request after many new definitions takes seconds.
+        let served = tokio::task::spawn_blocking(move || {
+            openapi::serve_merged(&registry, &extensions, &parts)
+        });
+        let response = served.await.map_err(Status::internal_error)?;
+        return Ok(response.unwrap_or_else(respond::page_not_found));
+    }
     if let Some(response) = (aggregator.discovery(&registry, &parts).await)
         .or_else(|| discovery::serve(&registry, &parts))
-        .or_else(|| openapi::serve_merged(&registry, &aggregator.openapi(), &parts))
     {
         return Ok(response);
     }

@@ -2,22 +2,25 @@
 //!
 //! Watches nothing and changes nothing but its own cache. A document is built from the
 //! [`Registry`] and the schemas of `kube-types` when it is first asked for, and kept only as the
-//! gzip bytes that are served; the parsed form, some megabytes, is dropped at once.
+//! compressed bytes that are served; the parsed form, some megabytes, is dropped at once.
 //!
 //! - [`operations`]: what can be done at which path, from the registry.
 //! - [`v3`]: one document per group and version, and the index.
 //! - [`v2`]: one document of everything, for kubectl before 1.27.
 //! - [`document`]: the same as protobuf, which is the only form those ask for.
+//! - [`custom`]: the paths and schemas of a custom resource.
+//! - [`parts`]: the cache, in which each custom resource is a part of its own; [`gzip`] joins them.
 
+mod custom;
 mod document;
 mod extension;
+mod gzip;
 mod operations;
+mod parts;
 mod v2;
 mod v3;
 
-use std::collections::HashMap;
-use std::io::{Read as _, Write as _};
-use std::sync::LazyLock;
+use std::sync::Arc;
 
 use ::http::header::{
     ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, VARY,
@@ -25,17 +28,14 @@ use ::http::header::{
 use ::http::request::Parts;
 use ::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use axum::body::Body;
-use bytes::Bytes;
-use flate2::Compression;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
-use parking_lot::Mutex;
 use pintle_kube_types::gvk::GroupVersion;
 use pintle_kube_types::status::Status;
 
 pub(crate) use self::extension::Extension;
+use self::gzip::Piece;
+use self::parts::{Base, Format};
 use crate::discovery::{content_hash, matches_etag};
-use crate::registry::Registry;
+use crate::registry::{Registry, Resource};
 
 const JSON: &str = "application/json";
 /// `@` is no character of a media type; clients ask with it all the same.
@@ -43,10 +43,6 @@ const PROTOBUF_V2_ASKED: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
-
-/// Encoded documents by name, each with the hash of what it was built from. A document is a
-/// function of that hash, so one memo serves the whole process.
-static ENCODED: LazyLock<Mutex<HashMap<String, (String, Bytes)>>> = LazyLock::new(Mutex::default);
 
 /// Answers a request below `/openapi`, or `None` when the path is not one of OpenAPI's.
 pub fn serve(registry: &Registry, parts: &Parts) -> Option<Response<Body>> {
@@ -98,25 +94,41 @@ fn document_path(gv: &GroupVersion) -> String {
     }
 }
 
-/// Changes whenever the document of `gv` may have changed.
-fn source_hash(registry: &Registry, gv: &GroupVersion) -> String {
-    let resources = registry
-        .resources()
-        .filter(|resource| resource.group == gv.group && resource.version == gv.version)
-        .map(|resource| {
-            let names: Vec<&str> = resource.subresources.iter().map(|s| s.name).collect();
-            format!(
-                "{} {} {} {} {:?} {names:?} {:?}",
-                resource.plural,
-                resource.kind,
-                resource.list_kind,
-                resource.namespaced,
-                resource.verbs,
-                resource.schema.revision()
-            )
-        });
+/// The resources of a group and version.
+fn resources<'a>(
+    registry: &'a Registry,
+    gv: &'a GroupVersion,
+) -> impl Iterator<Item = &'a Arc<Resource>> {
+    let all = registry.resources_of(&gv.group);
+    all.filter(|resource| resource.version == gv.version)
+}
+
+/// Those of them that are not custom resources.
+fn built_in<'a>(
+    registry: &'a Registry,
+    gv: &'a GroupVersion,
+) -> impl Iterator<Item = &'a Arc<Resource>> {
+    resources(registry, gv).filter(|resource| !resource.is_custom())
+}
+
+/// Changes whenever the paths or schemas of a resource may have changed.
+fn fingerprint(resource: &Resource) -> String {
+    let subresources: Vec<&str> = resource.subresources.iter().map(|s| s.name).collect();
+    format!(
+        "{} {} {} {} {:?} {subresources:?} {:?}",
+        resource.gvr(),
+        resource.kind,
+        resource.list_kind,
+        resource.namespaced,
+        resource.verbs,
+        resource.schema.revision()
+    )
+}
+
+/// Changes whenever a document of these resources may have changed.
+fn source_hash<'a>(resources: impl Iterator<Item = &'a Arc<Resource>>) -> String {
     let source: Vec<String> = std::iter::once(env!("CARGO_PKG_VERSION").to_owned())
-        .chain(resources)
+        .chain(resources.map(|resource| fingerprint(resource)))
         .collect();
     content_hash(source.join("\n").as_bytes())
 }
@@ -142,72 +154,56 @@ fn respond(
             let index = v3::index(
                 group_versions
                     .iter()
-                    .map(|gv| (document_path(gv), source_hash(registry, gv)))
+                    .map(|gv| (document_path(gv), source_hash(resources(registry, gv))))
                     .chain(extension::v3_entries(extensions)),
             );
             let body = index.to_string();
             let etag = content_hash(body.as_bytes());
-            encoded(request, JSON, &etag, &gzip(body.as_bytes()))
+            encoded(request, JSON, &etag, || vec![Piece::new(body.as_bytes())])
         }
         Answer::V3(gv) if accepts_json => {
-            let hash = source_hash(registry, gv);
-            let body = cached(&document_path(gv), &hash, || {
-                gzip(v3::document(registry, gv).to_string().as_bytes())
-            });
-            encoded(request, JSON, &hash, &body)
+            let hash = source_hash(resources(registry, gv));
+            encoded(request, JSON, &hash, || {
+                let custom: Vec<_> = resources(registry, gv)
+                    .filter(|it| it.is_custom())
+                    .collect();
+                let base = Base {
+                    name: document_path(gv),
+                    source: format!(
+                        "{} {}",
+                        source_hash(built_in(registry, gv)),
+                        custom.is_empty()
+                    ),
+                    build: &|| v3::document(registry, gv),
+                };
+                parts::join(Format::V3, base, &custom)
+            })
         }
         Answer::V2 => {
-            let hash = group_versions
-                .iter()
-                .map(|gv| source_hash(registry, gv))
-                .chain([extension::v2_hash(extensions)])
-                .collect::<String>();
-            let hash = content_hash(hash.as_bytes());
-            let v2 = || extension::merge_v2(v2::document(registry, &group_versions), extensions);
             let preferred = accepted.iter().find(|t| {
                 PROTOBUF_V2_ASKED.contains(&t.as_str()) || t.as_str() == JSON || *t == "*/*"
             });
-            match preferred {
+            let (format, content_type) = match preferred {
                 Some(t) if PROTOBUF_V2_ASKED.contains(&t.as_str()) => {
-                    let body = cached("v2.pb", &hash, || gzip(&document::encode(&v2())));
-                    encoded(request, PROTOBUF_V2_ASKED[1], &hash, &body)
+                    (Format::V2Protobuf, PROTOBUF_V2_ASKED[1])
                 }
-                None if !accepts_json => not_acceptable(),
-                _ => {
-                    let body = cached("v2", &hash, || {
-                        let document = v2();
-                        gzip(document.to_string().as_bytes())
-                    });
-                    encoded(request, JSON, &hash, &body)
-                }
-            }
+                None if !accepts_json => return not_acceptable(),
+                _ => (Format::V2, JSON),
+            };
+            let (custom, others): (Vec<_>, Vec<_>) =
+                registry.resources().partition(|it| it.is_custom());
+            let base = Base {
+                name: String::new(),
+                source: source_hash(others.into_iter()) + &extension::v2_hash(extensions),
+                build: &|| extension::merge_v2(v2::document(registry, &group_versions), extensions),
+            };
+            let hash = source_hash(custom.iter().copied()) + &base.source;
+            let hash = content_hash(hash.as_bytes());
+            encoded(request, content_type, &hash, || {
+                parts::join(format, base, &custom)
+            })
         }
         _ => not_acceptable(),
-    }
-}
-
-fn cached(name: &str, hash: &str, build: impl FnOnce() -> Bytes) -> Bytes {
-    if let Some((of, body)) = ENCODED.lock().get(name)
-        && of == hash
-    {
-        return body.clone();
-    }
-    // Built without the lock: two first requests at once do the work twice, none waits.
-    let body = build();
-    ENCODED
-        .lock()
-        .insert(name.to_owned(), (hash.to_owned(), body.clone()));
-    body
-}
-
-fn gzip(body: &[u8]) -> Bytes {
-    let mut encoder = GzEncoder::new(Vec::with_capacity(body.len() / 8), Compression::default());
-    match encoder.write_all(body).and_then(|()| encoder.finish()) {
-        Ok(encoded) => Bytes::from(encoded),
-        Err(error) => {
-            tracing::error!(%error, "compress an OpenAPI document");
-            Bytes::new()
-        }
     }
 }
 
@@ -228,7 +224,7 @@ fn encoded(
     request: &HeaderMap,
     content_type: &'static str,
     hash: &str,
-    gzipped: &Bytes,
+    pieces: impl FnOnce() -> Vec<Piece>,
 ) -> Response<Body> {
     let etag = format!("\"{hash}\"");
     let mut response = Response::new(Body::empty());
@@ -238,13 +234,9 @@ fn encoded(
         response
             .headers_mut()
             .insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        *response.body_mut() = Body::from(gzipped.clone());
+        *response.body_mut() = gzip::compressed(pieces());
     } else {
-        let mut plain = Vec::with_capacity(gzipped.len() * 8);
-        if let Err(error) = GzDecoder::new(gzipped.as_ref()).read_to_end(&mut plain) {
-            return failure(&Status::internal_error(error.to_string()));
-        }
-        *response.body_mut() = Body::from(plain);
+        *response.body_mut() = gzip::plain(pieces());
     }
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -284,10 +276,17 @@ fn failure(status: &Status) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use bytes::Bytes;
+    use pintle_kube_types::GroupVersionKind;
+    use pintle_kube_types::schema::KindSchema;
     use prost::Message as _;
     use serde_json::Value;
 
     use super::*;
+    use crate::registry::strategy::Plain;
+    use crate::registry::{ScalePaths, SharedRegistry, Subresource};
 
     fn get(path: &str, headers: &[(&str, &str)]) -> Option<Response<Body>> {
         let mut request = ::http::Request::get(path);
@@ -375,6 +374,58 @@ mod tests {
             e.name == "x-kubernetes-group-version-kind"
                 && e.value.as_ref().unwrap().yaml.contains("Deployment")
         }));
+    }
+
+    #[tokio::test]
+    async fn a_custom_resource_is_loaded_once_for_each_format() {
+        let loads = Arc::new(AtomicUsize::new(0));
+        let registry = SharedRegistry::new(Registry::default());
+        let add = |group: &'static str, kind: &'static str| {
+            let (gvk, loads) = (GroupVersionKind::of(group, "v1", kind), loads.clone());
+            let schema = KindSchema::on_demand(gvk, "1".to_owned(), move || {
+                loads.fetch_add(1, Ordering::Relaxed);
+                serde_json::json!({"type": "object", "description": kind})
+            });
+            let (plural, table) = (kind.to_lowercase(), Box::new(&crate::table::DEFAULT));
+            let resource = Resource::new(schema, &plural, true, Box::new(Plain), table);
+            registry.register(resource.with(Subresource::scale(ScalePaths::default())));
+        };
+        let get = |path: &str, accept: &str| {
+            let request = ::http::Request::get(path).header(ACCEPT, accept).body(());
+            bytes(serve(&registry.snapshot(), &request.unwrap().into_parts().0).unwrap())
+        };
+        let parse = |json: Bytes| serde_json::from_slice::<Value>(&json).unwrap();
+        let pods = crate::kinds::core::pod_template::resource();
+        registry.register(pods.with(Subresource::scale(ScalePaths::default())));
+        for (i, kind) in ["A", "B", "C"].into_iter().enumerate() {
+            add("parts.example.com", kind);
+            let name = format!("com.example.parts.v1.{kind}");
+            let v2 = parse(get("/openapi/v2", JSON).await);
+            assert_eq!(v2["definitions"][&name]["description"], kind);
+            assert_every_reference_resolves(&v2, "#/definitions/", &v2["definitions"]);
+
+            let message = get("/openapi/v2", PROTOBUF_V2_ASKED[0]).await;
+            let message = document::Document::decode(message).unwrap();
+            assert_eq!(message.swagger, "2.0");
+            let count = |field: &str| v2[field].as_object().unwrap().len();
+            assert_eq!(message.paths.unwrap().path.len(), count("paths"));
+            let definitions = message.definitions.unwrap().additional_properties;
+            assert_eq!(definitions.len(), count("definitions"));
+
+            let v3 = parse(get("/openapi/v3/apis/parts.example.com/v1", JSON).await);
+            let schemas = &v3["components"]["schemas"];
+            assert_eq!(schemas[&name]["description"], kind);
+            assert_every_reference_resolves(&v3, "#/components/schemas/", schemas);
+            // kubectl sends a strategic merge patch wherever it is listed.
+            assert!(!v3["paths"].to_string().contains("strategic"));
+            assert_eq!(v3["paths"].as_object().unwrap().len(), 4 * (i + 1));
+            assert_eq!(loads.load(Ordering::Relaxed), 3 * (i + 1));
+        }
+
+        add("core.api.k8s.io", "PodSpec");
+        let v2 = String::from_utf8(get("/openapi/v2", JSON).await.into()).unwrap();
+        assert_eq!(v2.matches(r#""io.k8s.api.core.v1.PodSpec":"#).count(), 1);
+        assert!(!v2.contains("/apis/core.api.k8s.io/"));
     }
 
     fn assert_every_reference_resolves(value: &Value, prefix: &str, definitions: &Value) {

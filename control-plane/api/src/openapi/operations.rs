@@ -165,6 +165,14 @@ static CONNECT: &[Parameter] = &[
 ];
 static PORT_FORWARD: &[Parameter] = &[parameter("ports", "integer", "Ports to forward.")];
 
+/// Custom resources lack the last one.
+static PATCH_TYPES: &[&str] = &[
+    "application/apply-patch+yaml",
+    "application/json-patch+json",
+    "application/merge-patch+json",
+    "application/strategic-merge-patch+json",
+];
+
 /// What a body holds.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Shape {
@@ -174,8 +182,8 @@ pub(super) enum Shape {
         version: String,
         kind: String,
     },
-    /// A patch.
-    Patch,
+    /// A patch, in one of these media types.
+    Patch(&'static [&'static str]),
     /// metav1.DeleteOptions.
     DeleteOptions,
     /// metav1.Status.
@@ -207,13 +215,11 @@ pub(super) struct Endpoint {
     pub(super) operations: Vec<Operation>,
 }
 
-/// The endpoints of one group and version, by path.
+/// The endpoints of the built-in resources of one group and version, by path.
 pub(super) fn endpoints(registry: &Registry, gv: &GroupVersion) -> Vec<Endpoint> {
     let mut endpoints = Vec::new();
-    for resource in registry.resources() {
-        if resource.group == gv.group && resource.version == gv.version {
-            of_resource(resource, &mut endpoints);
-        }
+    for resource in super::built_in(registry, gv) {
+        of_resource(resource, &mut endpoints);
     }
     endpoints.sort_by(|a, b| a.path.cmp(&b.path));
     endpoints
@@ -229,7 +235,7 @@ pub(super) fn tag(gv: &GroupVersion) -> String {
     format!("{group}_{}", gv.version)
 }
 
-fn of_resource(resource: &Resource, endpoints: &mut Vec<Endpoint>) {
+pub(super) fn of_resource(resource: &Resource, endpoints: &mut Vec<Endpoint>) {
     let root = if resource.group.is_empty() {
         format!("/api/{}", resource.version)
     } else {
@@ -441,7 +447,8 @@ impl Context<'_> {
                     suffix,
                 );
                 patch.parameters = WRITE.iter().chain([&FORCE]).collect();
-                patch.body = Some(Shape::Patch);
+                let types = PATCH_TYPES.len() - usize::from(self.resource.is_custom());
+                patch.body = Some(Shape::Patch(&PATCH_TYPES[..types]));
                 patch.codes = &[200, 201];
                 patch
             }

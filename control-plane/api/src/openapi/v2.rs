@@ -14,11 +14,14 @@ const V3_REFERENCE: &str = "#/components/schemas/";
 const REFERENCE: &str = "#/definitions/";
 const GVK: &str = "x-kubernetes-group-version-kind";
 
-/// The document of these groups and versions.
+/// The document of the built-in resources of these groups and versions.
 pub(super) fn document(registry: &Registry, group_versions: &[GroupVersion]) -> Value {
     let mut definitions: Map<String, Value> = Map::new();
     let mut paths: Map<String, Value> = Map::new();
     for gv in group_versions {
+        if super::built_in(registry, gv).next().is_none() {
+            continue;
+        }
         let schemas = v3::definitions(registry, gv);
         for endpoint in operations::endpoints(registry, gv) {
             paths.insert(endpoint.path.clone(), path_item(&endpoint, gv, &schemas));
@@ -111,7 +114,11 @@ fn renamed(reference: &str) -> Value {
     format!("{REFERENCE}{name}").into()
 }
 
-fn path_item(endpoint: &Endpoint, gv: &GroupVersion, schemas: &Map<String, Value>) -> Value {
+pub(super) fn path_item(
+    endpoint: &Endpoint,
+    gv: &GroupVersion,
+    schemas: &Map<String, Value>,
+) -> Value {
     let mut item = Map::new();
     for operation in &endpoint.operations {
         item.insert(
@@ -166,15 +173,9 @@ fn operation_object(
         })
         .collect();
     responses.insert("401".into(), json!({"description": "Unauthorized"}));
-    let consumes: &[&str] = if operation.body == Some(Shape::Patch) {
-        &[
-            "application/json-patch+json",
-            "application/merge-patch+json",
-            "application/strategic-merge-patch+json",
-            "application/apply-patch+yaml",
-        ]
-    } else {
-        &["*/*"]
+    let consumes = match operation.body {
+        Some(Shape::Patch(media_types)) => media_types,
+        _ => &["*/*"],
     };
     json!({
         "tags": [operations::tag(gv)],

@@ -2,8 +2,9 @@
 //!
 //! Pure.
 
+use k8s_openapi::api::autoscaling::v1::Scale;
 use pintle_kube_types::gvk::GroupVersion;
-use pintle_kube_types::schema;
+use pintle_kube_types::schema::{self, KindSchema};
 use serde_json::{Map, Value, json};
 
 use super::operations::{self, Endpoint, Operation, PRETTY, Parameter, Shape};
@@ -23,7 +24,7 @@ pub(super) fn index(documents: impl Iterator<Item = (String, String)>) -> Value 
     json!({ "paths": paths })
 }
 
-/// The document of one group and version.
+/// The document of one group and version, without its custom resources.
 pub(super) fn document(registry: &Registry, gv: &GroupVersion) -> Value {
     let schemas = definitions(registry, gv);
     let paths: Map<String, Value> = operations::endpoints(registry, gv)
@@ -46,20 +47,23 @@ pub(super) fn document(registry: &Registry, gv: &GroupVersion) -> Value {
 
 /// The schemas of a group and version, with those of other groups that its subresources use.
 pub(super) fn definitions(registry: &Registry, gv: &GroupVersion) -> Map<String, Value> {
+    // Custom resources refer to it, and to the metadata in it.
+    let scale = KindSchema::of::<Scale>();
     let mut kinds = Vec::new();
-    for resource in registry.resources() {
-        if resource.group == gv.group && resource.version == gv.version {
-            kinds.push((
-                &resource.schema,
-                resource.supports("list").then_some(&*resource.list_kind),
-            ));
-            kinds.extend(
-                resource
-                    .subresources
-                    .iter()
-                    .filter_map(|subresource| Some((subresource.schema.as_ref()?, None))),
-            );
-        }
+    if super::resources(registry, gv).any(|resource| resource.is_custom()) {
+        kinds.push((&scale, None));
+    }
+    for resource in super::built_in(registry, gv) {
+        kinds.push((
+            &resource.schema,
+            resource.supports("list").then_some(&*resource.list_kind),
+        ));
+        kinds.extend(
+            resource
+                .subresources
+                .iter()
+                .filter_map(|subresource| Some((subresource.schema.as_ref()?, None))),
+        );
     }
     let mut all = schema::openapi_definitions(gv, &kinds);
     all.entry(format!("{META}.Patch")).or_insert_with(|| {
@@ -95,7 +99,11 @@ pub(super) fn find(
         .map(|(name, _)| name.clone())
 }
 
-fn path_item(endpoint: &Endpoint, gv: &GroupVersion, schemas: &Map<String, Value>) -> Value {
+pub(super) fn path_item(
+    endpoint: &Endpoint,
+    gv: &GroupVersion,
+    schemas: &Map<String, Value>,
+) -> Value {
     let mut item = Map::new();
     for operation in &endpoint.operations {
         item.insert(
@@ -154,12 +162,7 @@ fn operation_object(
     });
     if let Some(body) = &operation.body {
         let media_types: &[&str] = match body {
-            Shape::Patch => &[
-                "application/apply-patch+yaml",
-                "application/json-patch+json",
-                "application/merge-patch+json",
-                "application/strategic-merge-patch+json",
-            ],
+            Shape::Patch(media_types) => media_types,
             _ => &["*/*"],
         };
         let mut request = json!({"content": content(body, schemas, media_types)});
@@ -197,7 +200,7 @@ pub(super) fn definition_name(shape: &Shape, schemas: &Map<String, Value>) -> Op
             &GroupVersion::new(group.clone(), version.clone()),
             kind,
         ),
-        Shape::Patch => Some(format!("{META}.Patch")),
+        Shape::Patch(_) => Some(format!("{META}.Patch")),
         Shape::DeleteOptions => Some(format!("{META}.DeleteOptions")),
         Shape::Status => Some(format!("{META}.Status")),
         Shape::Text => None,
