@@ -20,11 +20,22 @@
             status: {}
             scale: {specReplicasPath: .spec.size, statusReplicasPath: .status.size, labelSelectorPath: .status.selector}
           additionalPrinterColumns: [{name: Size, type: integer, format: int32, jsonPath: .spec.size}]
-          selectableFields: [{jsonPath: .spec.color}]
     status:
       acceptedNames: {plural: widgets, singular: widget, kind: Widget, listKind: WidgetList, shortNames: [w], categories: [all]}
       storedVersions: [v1]
-  skip: [/status/conditions]
+  skip: [/status/conditions, /spec/versions/0/selectableFields]
+
+# kube-apiserver panics on selectable fields without a valid schema.
+- object:
+    apiVersion: apiextensions.k8s.io/v1
+    kind: CustomResourceDefinition
+    metadata: {name: selectors.definitions.example.com}
+    spec:
+      group: definitions.example.com
+      scope: Namespaced
+      names: {plural: selectors, kind: Selector}
+      versions: [{name: v1, served: true, storage: true, schema: *schema, selectableFields: [{jsonPath: .spec.color}]}]
+  only: [/spec/versions/0/selectableFields]
 
 - object:
     apiVersion: apiextensions.k8s.io/v1
