@@ -98,7 +98,7 @@ pub struct Review<'a> {
     pub(crate) ownership: Ownership<'a>,
     namespace_object: OnceLock<Object>,
     /// Held until the transaction ends, to serialize writes whose conditions would conflict.
-    lock: Option<tokio::sync::OwnedMutexGuard<()>>,
+    pub(crate) lock: Option<tokio::sync::OwnedMutexGuard<()>>,
 }
 
 impl<'a> Review<'a> {

@@ -206,6 +206,9 @@ async fn route(
     core.authorizers
         .check(&Access::path(&user, &verb, parts.uri.path()))
         .await?;
+    if matches!(parts.uri.path().split('/').nth(1), Some("apis" | "openapi")) {
+        Box::pin(core.custom.catch_up()).await;
+    }
     let registry = core.registry.snapshot();
     if parts.uri.path().starts_with("/openapi/") {
         let extensions = aggregator.openapi();

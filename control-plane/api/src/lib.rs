@@ -23,6 +23,7 @@ pub mod auth;
 
 pub mod clock;
 mod config;
+mod custom;
 pub mod discovery;
 mod http;
 pub mod kinds;

@@ -15,6 +15,7 @@ use crate::audit::Audit;
 use crate::auth::authorize::{Access, Authorizers};
 use crate::clock::SharedClock;
 use crate::config::ApiConfig;
+use crate::custom::Definitions;
 use crate::outbound::Outbound;
 use crate::registry::strategy::Caller;
 use crate::registry::{Action, Attributes, Context, Registry, SharedRegistry};
@@ -48,7 +49,8 @@ pub(crate) struct Page {
 /// The API without HTTP.
 pub(crate) struct Core {
     pub(crate) config: ApiConfig,
-    pub(crate) registry: SharedRegistry,
+    pub(crate) registry: Arc<SharedRegistry>,
+    pub(crate) custom: Arc<Definitions>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) authorizers: Authorizers,
     pub(crate) admission: Admission,

@@ -17,6 +17,7 @@ use crate::aggregator::Aggregator;
 use crate::aggregator::transport::Aggregated;
 use crate::audit::{self, Audit};
 use crate::auth::UserInfo;
+use crate::custom::Definitions;
 use crate::http;
 use crate::http::Frontend;
 use crate::kinds::apiextensions::definition;
@@ -110,8 +111,13 @@ impl ApiServer {
         let authorizers = chains::authorizers(&lister, storage.clone());
         let outbound = Outbound::new(lister.clone(), config.node_proxy.clone());
         let webhook_metrics = webhook::Metrics::default();
+        let registry = Arc::new(SharedRegistry::new(crate::kinds::builtin(pools)));
+        let custom = Definitions::load(storage.clone(), registry.clone(), outbound.clone());
+        let following = custom.clone().run();
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(following));
         let core = Arc::new(Core {
-            registry: SharedRegistry::new(crate::kinds::builtin(pools)),
+            registry,
+            custom,
             admission: chains::admission(&config, &lister, &authorizers, &webhook_metrics),
             webhook_metrics,
             outbound,

@@ -31,6 +31,7 @@ mod bad_input;
 mod batch;
 mod certificates;
 mod crud;
+mod custom;
 mod definitions;
 mod deletion;
 mod depth;

@@ -25,24 +25,23 @@ use crate::storage::stored::Stored;
 pub(crate) struct InProcess(pub(crate) Arc<Core>);
 
 impl InProcess {
-    fn attributes(&self, request: &Request<'_>, verb: Verb) -> Result<Attributes, Status> {
-        let gvr = &request.gvr;
-        let resource = self
-            .0
-            .registry
-            .snapshot()
-            .find(&gvr.group, &gvr.version, &gvr.resource)?;
+    async fn attributes(&self, request: &Request<'_>, verb: Verb) -> Result<Attributes, Status> {
+        let resource = self.0.custom.find_in_process(&request.gvr).await?;
         let namespace = request
             .namespace
             .filter(|namespace| resource.namespaced && !namespace.is_empty());
-        Ok(Attributes {
+        let attributes = Attributes {
             user: request.user.clone(),
             verb,
             resource,
             namespace: namespace.map(str::to_owned),
             subresource: request.subresource.map(str::to_owned),
             name: request.name.map(str::to_owned),
-        })
+        };
+        match verb {
+            Verb::Patch | Verb::Delete => self.0.custom.in_stored_version(attributes),
+            _ => Ok(attributes),
+        }
     }
 
     /// Begins the audit record of a write; `describe` adds the request's body.
@@ -82,7 +81,7 @@ async fn write<T>(
 #[async_trait]
 impl Transport for InProcess {
     async fn get(&self, request: Request<'_>) -> Result<Bytes, Status> {
-        let attributes = self.attributes(&request, Verb::Get)?;
+        let attributes = self.attributes(&request, Verb::Get).await?;
         Ok(self.0.get(&attributes).await?.json_unmanaged())
     }
 
@@ -91,7 +90,7 @@ impl Transport for InProcess {
         request: Request<'_>,
         params: &ListParams,
     ) -> Result<(Items<Bytes>, u64), Status> {
-        let attributes = self.attributes(&request, Verb::List)?;
+        let attributes = self.attributes(&request, Verb::List).await?;
         let page = self.0.list(&attributes, &list_options(params)).await?;
         Ok((
             Box::new(page.items.into_iter().map(|entry| entry.json_unmanaged())),
@@ -104,7 +103,7 @@ impl Transport for InProcess {
         request: Request<'_>,
         params: &ListParams,
     ) -> Result<Box<dyn ObjectWatch>, Status> {
-        let attributes = self.attributes(&request, Verb::Watch)?;
+        let attributes = self.attributes(&request, Verb::Watch).await?;
         let resumed = params.resource_version.is_some();
         let mut list = list_options(params);
         if !resumed {
@@ -120,7 +119,7 @@ impl Transport for InProcess {
     }
 
     async fn create(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status> {
-        let attributes = self.attributes(&request, Verb::Create)?;
+        let attributes = self.attributes(&request, Verb::Create).await?;
         let options = options_of(&attributes);
         let record = self.audit(&attributes, |record| record.request_object(&object));
         let work = pin!(self.0.create(&attributes, &options, object));
@@ -129,7 +128,7 @@ impl Transport for InProcess {
     }
 
     async fn update(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status> {
-        let attributes = self.attributes(&request, Verb::Update)?;
+        let attributes = self.attributes(&request, Verb::Update).await?;
         let options = options_of(&attributes);
         let record = self.audit(&attributes, |record| record.request_object(&object));
         let work = pin!(self.0.update(&attributes, &options, object));
@@ -138,7 +137,7 @@ impl Transport for InProcess {
     }
 
     async fn patch(&self, request: Request<'_>, patch: &Patch) -> Result<Bytes, Status> {
-        let attributes = self.attributes(&request, Verb::Patch)?;
+        let attributes = self.attributes(&request, Verb::Patch).await?;
         let (kind, body) = match patch {
             Patch::Json(value) => (PatchKind::Json, value),
             Patch::Merge(value) => (PatchKind::Merge, value),
@@ -153,7 +152,7 @@ impl Transport for InProcess {
     }
 
     async fn delete(&self, request: Request<'_>, params: &DeleteParams) -> Result<(), Status> {
-        let attributes = self.attributes(&request, Verb::Delete)?;
+        let attributes = self.attributes(&request, Verb::Delete).await?;
         let record = self.audit(&attributes, |record| describe_delete(record, params));
         let options = delete_options(params);
         let work = pin!(self.0.delete(&attributes, &options));
@@ -171,7 +170,7 @@ impl Transport for InProcess {
         list: &ListParams,
         params: &DeleteParams,
     ) -> Result<(), Status> {
-        let attributes = self.attributes(&request, Verb::DeleteCollection)?;
+        let attributes = self.attributes(&request, Verb::DeleteCollection).await?;
         let (list, options) = (list_options(list), delete_options(params));
         let record = self.audit(&attributes, |record| describe_delete(record, params));
         let work = pin!(self.0.delete_collection(&attributes, &list, &options));
@@ -180,9 +179,9 @@ impl Transport for InProcess {
 
     fn resources(&self) -> Vec<ResourceInfo> {
         self.0
-            .registry
-            .snapshot()
+            .custom
             .resources()
+            .iter()
             .map(|resource| ResourceInfo {
                 gvr: resource.gvr(),
                 kind: resource.kind.to_string(),

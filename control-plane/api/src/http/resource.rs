@@ -38,8 +38,11 @@ pub(super) async fn serve(
     path: ResourcePath,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
+    let custom = &frontend.core.custom;
+    let resource = custom
+        .find(&path.group, &path.version, &path.resource)
+        .await?;
     let registry = frontend.core.registry.snapshot();
-    let resource = registry.find(&path.group, &path.version, &path.resource)?;
     let serving = pin!(serve_resource(
         frontend,
         registry,

@@ -86,10 +86,12 @@ impl Core {
                 name: Some(name.to_owned()),
                 ..attributes.clone()
             };
-            match self
-                .delete_named(&one, options, Some(&self.admission))
-                .await
-            {
+            let deletion = async {
+                let one = self.custom.in_stored_version(one)?;
+                self.delete_named(&one, options, Some(&self.admission))
+                    .await
+            };
+            match deletion.await {
                 Ok(Deletion::Removed(stored) | Deletion::Pending(stored)) => deleted.push(stored),
                 Err(status) if status.is_not_found() => {}
                 Err(status) => return Err(status),

@@ -139,6 +139,10 @@ impl Core {
                 }
                 continue;
             }
+            if resource.converts_by_webhook() {
+                // A webhook that hangs must not hold up other writes.
+                review.lock = None;
+            }
             let mut effects = resource.strategy.allocate(&self.storage, &mut new, None)?;
             effects.extend(review.effects);
             if tracked {
@@ -325,12 +329,10 @@ impl Core {
             let mut effects = review.effects;
             if prepare::ends(resource, &new, &old) {
                 effects.extend(resource.strategy.release(&old));
-                if let Some(stored) = self
-                    .storage
-                    .remove(&current, effects, options.dry_run)
-                    .await?
-                {
-                    return Ok(stored.with_warnings(warnings));
+                let removed = self.storage.remove(&current, effects, options.dry_run);
+                if removed.await?.is_some() {
+                    review.ownership.attach(&mut new);
+                    return Ok(Stored::of(&new, current.revision).with_warnings(warnings));
                 }
                 continue;
             }

@@ -40,6 +40,14 @@ impl Resource {
         self.converter.as_ref()?.conversion.evolution()
     }
 
+    /// Whether a write calls a conversion webhook.
+    pub(crate) fn converts_by_webhook(&self) -> bool {
+        let converter = self.converter.as_ref().filter(|it| it.served != it.stored);
+        converter
+            .and_then(|it| self.evolution()?.moved_schema(&it.stored))
+            .is_some()
+    }
+
     /// Whether an update without changes still rewrites a stored object, which migrates it to the storage version.
     pub(crate) fn is_outdated(&self, stored: &Current) -> bool {
         self.evolution()

@@ -322,6 +322,16 @@ impl ResourceCache {
         })
     }
 
+    /// Frees the history of a resource that has no objects left.
+    pub(crate) fn drop_history_if_empty(&self) {
+        let mut cached = self.inner.write();
+        if cached.objects.is_empty() {
+            cached.history = VecDeque::new();
+            cached.history_bytes = 0;
+            cached.floor = cached.last;
+        }
+    }
+
     /// Applies the changes of whole revisions, objects and history under one lock, so that a
     /// snapshot never shows half a transaction.
     fn apply(&self, changes: Vec<WatchEvent>) {
