@@ -109,6 +109,14 @@ event:
   - send: LIFECYCLE /api/v1/~/events
     body: {metadata: {name: a}, involvedObject: {namespace: event}, reason: Test, type: Normal}
 
+flow-control:
+  - send: LIFECYCLE /apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations
+    body: {metadata: {name: a}, spec: {type: Limited, limited: {limitResponse: {type: Reject}}}}
+    status: *status
+  - send: LIFECYCLE /apis/flowcontrol.apiserver.k8s.io/v1/flowschemas
+    body: {metadata: {name: a}, spec: {priorityLevelConfiguration: {name: global-default}}}
+    status: *status
+
 node:
   - {send: LIFECYCLE /api/v1/nodes, body: {metadata: {name: absent}, spec: {unschedulable: true}}}
 

@@ -30,7 +30,7 @@ mod discovery;
 mod openapi;
 mod priority;
 mod probe;
-mod proxy;
+pub(crate) mod proxy;
 mod register;
 pub(crate) mod transport;
 

@@ -25,6 +25,7 @@ use crate::audit::{self, Record};
 use crate::auth::authenticate::{GROUP_UNAUTHENTICATED, PeerCertificate, USER_ANONYMOUS, is_open};
 use crate::auth::authorize::Access;
 use crate::auth::{UserInfo, impersonate};
+use crate::flow_control::{self, Class, FlowControl};
 use crate::pipeline::Core;
 use crate::request::negotiate;
 use crate::request::path::ResourcePath;
@@ -33,7 +34,6 @@ use crate::{discovery, openapi};
 mod compress;
 mod health;
 mod info;
-pub(crate) mod limits;
 mod list;
 pub(crate) mod metrics;
 mod protobuf;
@@ -46,13 +46,16 @@ pub(crate) struct Frontend {
     core: Arc<Core>,
     aggregator: Arc<Aggregator>,
     pub(crate) metrics: metrics::Metrics,
-    limits: limits::Limits,
+    pub(crate) flow_control: Arc<FlowControl>,
 }
 
 impl Frontend {
     pub(crate) fn new(core: Arc<Core>, aggregator: Arc<Aggregator>) -> Self {
         let mut metrics = metrics::Metrics::default();
         core.webhook_metrics.register(&mut metrics.registry);
+        let flow_control = FlowControl::new(&core.storage);
+        let collector = flow_control::Metrics(flow_control.clone());
+        metrics.registry.register_collector(Box::new(collector));
         if let Some(audit) = &core.audit {
             audit.register_metrics(&mut metrics.registry);
         }
@@ -60,7 +63,7 @@ impl Frontend {
             core,
             aggregator,
             metrics,
-            limits: limits::Limits::default(),
+            flow_control,
         }
     }
 }
@@ -80,8 +83,8 @@ async fn handle(
     let failures_in_protobuf = negotiate::failures_in_protobuf(request.headers());
     let is_audited = frontend.core.audit.as_ref();
     let audit_id = is_audited.and_then(|_| audit::ensure_id(request.headers_mut()));
-    let mut record = None;
-    let answered = AssertUnwindSafe(dispatch(&frontend, path, request, &mut record))
+    let (mut record, mut class) = (None, None);
+    let answered = AssertUnwindSafe(dispatch(&frontend, path, request, &mut record, &mut class))
         .catch_unwind()
         .await;
     let mut response = match answered {
@@ -99,6 +102,9 @@ async fn handle(
     frontend
         .metrics
         .observe(labels, response.status().as_u16(), started.elapsed());
+    if let Some(class) = class {
+        class.add_headers(response.headers_mut());
+    }
     if let Some(id) = audit_id {
         response.headers_mut().insert(audit::ID, id);
     }
@@ -132,6 +138,7 @@ async fn dispatch(
     path: Option<ResourcePath>,
     request: Request<Body>,
     record: &mut Option<Arc<Record>>,
+    class: &mut Option<Class>,
 ) -> Result<Response<Body>, Status> {
     let core = &frontend.core;
     let (parts, body) = request.into_parts();
@@ -143,7 +150,7 @@ async fn dispatch(
         result => result,
     };
     if let Some(audit) = &core.audit {
-        let info = RequestInfo::of(&parts, path.as_ref());
+        let info = RequestInfo::of(frontend, &parts, path.as_ref());
         match &requester {
             Ok(user) => *record = audit.begin(&info.access(user), &parts),
             Err(status) => {
@@ -151,29 +158,35 @@ async fn dispatch(
             }
         }
     }
-    let serving = pin!(admit(frontend, requester?, path, parts, body));
+    let serving = pin!(admit(frontend, requester?, path, parts, body, class));
     audit::scope(record.clone(), serving).await
 }
 
-/// Applies impersonation and serves the request.
+/// Applies impersonation, and serves the request once it has its seats.
 async fn admit(
     frontend: &Frontend,
     mut user: UserInfo,
     path: Option<ResourcePath>,
     parts: Parts,
     body: Body,
+    class: &mut Option<Class>,
 ) -> Result<Response<Body>, Status> {
     if impersonate::is_requested(&parts.headers) {
         let authorizers = &frontend.core.authorizers;
         user = impersonate::effective_user(authorizers, user, &parts.headers).await?;
     }
+    let mut permit = {
+        let info = RequestInfo::of(frontend, &parts, path.as_ref());
+        let (access, bytes) = (info.access(&user), || info.response_bytes(&frontend.core));
+        frontend.flow_control.admit(&access, bytes, class).await?
+    };
     let accepts_gzip = openapi::accepts_gzip(&parts.headers);
-    let response = route(frontend, user, path, parts, body).await?;
-    Ok(if accepts_gzip {
-        compress::gzip(response)
-    } else {
-        response
-    })
+    let handler = pin!(route(frontend, user, path, parts, body));
+    let mut response = permit.run(handler).await?;
+    if accepts_gzip {
+        response = compress::gzip(response);
+    }
+    Ok(permit.until_sent(response))
 }
 
 /// Passes a request to the handler of its path.

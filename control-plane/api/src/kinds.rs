@@ -65,6 +65,7 @@ pub(crate) mod discovery {
 pub(crate) mod events {
     pub(crate) mod event;
 }
+pub(crate) mod flowcontrol;
 pub(crate) mod networking {
     pub(crate) mod ingress;
     pub(crate) mod ingress_class;
@@ -141,6 +142,8 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         coordination::lease::resource(),
         node::runtime_class::resource(),
         discovery::endpoint_slice::resource(),
+        flowcontrol::flow_schema::resource(),
+        flowcontrol::priority_level::resource(),
     ])
 }
 

@@ -25,6 +25,7 @@ pub mod clock;
 mod config;
 mod custom;
 pub mod discovery;
+mod flow_control;
 mod http;
 pub mod kinds;
 pub mod openapi;

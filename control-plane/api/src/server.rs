@@ -186,6 +186,11 @@ impl ApiServer {
     }
 
     #[cfg(test)]
+    pub(crate) fn flow_control(&self) -> &crate::flow_control::FlowControl {
+        &self.frontend.flow_control
+    }
+
+    #[cfg(test)]
     pub(crate) fn config(&self) -> &ApiConfig {
         &self.core.config
     }

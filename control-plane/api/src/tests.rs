@@ -38,6 +38,7 @@ mod depth;
 mod differential;
 mod evictions;
 mod fencing;
+mod flow_control;
 mod https;
 mod impersonation;
 mod informers;

@@ -1,5 +1,6 @@
 //! Authorizes a request for an aggregated API and forwards it with the user's identity.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::http::header::{LOCATION, UPGRADE};
@@ -122,7 +123,23 @@ impl Target {
     }
 }
 
+/// A request for an aggregated API, as audit rules and flow schemas match it.
+pub(crate) struct Aggregated(Target, Arc<Backend>);
+
+impl Aggregated {
+    pub(crate) fn access<'a>(&'a self, user: &'a UserInfo) -> Access<'a> {
+        self.0.access(user, &self.1)
+    }
+}
+
 impl Aggregator {
+    /// `None` unless the request would be proxied.
+    pub(crate) fn describe(&self, parts: &Parts) -> Option<Aggregated> {
+        let backend = self.route(parts.uri.path())?;
+        let target = Target::parse(&parts.method, &parts.uri).ok()?;
+        Some(Aggregated(target, backend))
+    }
+
     /// Authorizes a request, and replaces its credentials with the user's identity.
     pub(super) async fn prepare(
         &self,
@@ -172,6 +189,7 @@ impl Aggregator {
             return Err(bad_gateway(backend, "switched protocols unasked"));
         } else if switches {
             let spliced = splice(client_upgrade, hyper::upgrade::on(&mut response));
+            let spliced = crate::audit::inherit(spliced);
             let shutdown = self.core.shutdown().clone();
             self.tasks
                 .spawn(shutdown.run_until_cancelled_owned(spliced));

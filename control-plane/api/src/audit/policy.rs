@@ -6,7 +6,7 @@ use std::path::{Path as FilePath, PathBuf};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, Path, names};
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::auth::authorize::Access;
 
@@ -61,9 +61,9 @@ struct Document {
     kind: String,
     #[serde(default, rename = "metadata")]
     _metadata: IgnoredAny,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     rules: Vec<Rule>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     omit_stages: Vec<Stage>,
     omit_managed_fields: Option<bool>,
 }
@@ -73,19 +73,19 @@ struct Document {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Rule {
     level: Level,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     users: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     user_groups: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     verbs: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     resources: Vec<GroupResources>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     namespaces: Vec<String>,
-    #[serde(default, rename = "nonResourceURLs")]
+    #[serde(default, deserialize_with = "list", rename = "nonResourceURLs")]
     non_resource_urls: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     omit_stages: Vec<Stage>,
     omit_managed_fields: Option<bool>,
 }
@@ -94,10 +94,15 @@ struct Rule {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct GroupResources {
     group: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     resources: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "list")]
     resource_names: Vec<String>,
+}
+
+/// As in Go, a key without a value is an empty list.
+fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(yaml: D) -> Result<Vec<T>, D::Error> {
+    Option::deserialize(yaml).map(Option::unwrap_or_default)
 }
 
 /// What the policy says about one request.
@@ -313,7 +318,7 @@ mod tests {
         let text = "\u{feff}---\r\napiVersion: audit.k8s.io/v1\r\nkind: Policy\r\nmetadata:\r\n  name: p\r\n\
             omitStages: [Panic]\r\nomitManagedFields: true\r\nrules:\r\n- level: None\r\n  verbs: [get]\r\n\
             - level: Request\r\n  verbs: [list]\r\n  omitStages: [RequestReceived]\r\n  omitManagedFields: false\r\n\
-            - level: Metadata\r\n";
+            - level: Metadata\r\n  users:\r\n";
         let (policy, user) = (Policy::parse(text).unwrap(), UserInfo::default());
         let of = |verb| policy.evaluate(&Access::resource(&user, verb, "", "pods"));
         assert!(of("get").is_none());

@@ -6,9 +6,11 @@ use ::http::Method;
 use ::http::request::Parts;
 use pintle_kube_types::FieldSelector;
 
-use super::resource;
+use super::{Frontend, resource};
+use crate::aggregator::proxy::Aggregated;
 use crate::auth::UserInfo;
 use crate::auth::authorize::Access;
+use crate::pipeline::Core;
 use crate::registry::Verb;
 use crate::request::path::{Query, ResourcePath};
 
@@ -18,10 +20,17 @@ pub(super) struct RequestInfo<'a> {
     verb: Cow<'static, str>,
     /// The one name that the field selector of a list or watch requires.
     selected: Option<String>,
+    query: Query,
+    /// An extension server reads more paths as resources than Pintle does.
+    aggregated: Option<Aggregated>,
 }
 
 impl<'a> RequestInfo<'a> {
-    pub(super) fn of(parts: &'a Parts, path: Option<&'a ResourcePath>) -> Self {
+    pub(super) fn of(
+        frontend: &Frontend,
+        parts: &'a Parts,
+        path: Option<&'a ResourcePath>,
+    ) -> Self {
         let query = parts.uri.query().filter(|_| parts.method == Method::GET);
         let query = Query::parse(query.unwrap_or_default());
         let verb = path.and_then(|path| {
@@ -39,10 +48,41 @@ impl<'a> RequestInfo<'a> {
                 None => parts.method.as_str().to_ascii_lowercase().into(),
             },
             selected: selector.and_then(|it| it.required("metadata.name").map(str::to_owned)),
+            query,
+            aggregated: frontend.aggregator.describe(parts),
         }
     }
 
+    /// An estimate of the size of a list, or of the initial events of a watch; 0 for other requests.
+    pub(super) fn response_bytes(&self, core: &Core) -> usize {
+        let query = &self.query;
+        let limit = match &*self.verb {
+            "list" => query.get("limit").and_then(|it| it.parse().ok()),
+            "watch" => {
+                let is_fresh = matches!(query.get("resourceVersion"), None | Some("" | "0"));
+                let initial = query.flag("sendInitialEvents").ok().flatten();
+                if !initial.unwrap_or(is_fresh) {
+                    return 0;
+                }
+                None
+            }
+            _ => return 0,
+        };
+        let path = self
+            .path
+            .filter(|it| it.name.is_none() && self.selected.is_none());
+        let registry = core.registry.snapshot();
+        let resource = path.and_then(|it| registry.lookup(&it.group, &it.version, &it.resource));
+        let limit = limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        resource.map_or(0, |it| {
+            core.hub().resource(&it.prefix).estimate_bytes(limit)
+        })
+    }
+
     pub(super) fn access(&'a self, user: &'a UserInfo) -> Access<'a> {
+        if let Some(aggregated) = &self.aggregated {
+            return aggregated.access(user);
+        }
         let Some(path) = self.path else {
             return Access::path(user, &self.verb, self.url);
         };

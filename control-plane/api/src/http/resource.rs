@@ -100,11 +100,6 @@ async fn serve_resource(
             .connect(core, &attributes, proxied.as_deref(), request)
             .await;
     }
-    let _permit = match verb {
-        Verb::Watch => None,
-        Verb::Get | Verb::List => Some(frontend.limits.read()?),
-        _ => Some(frontend.limits.write()?),
-    };
     let (parts, request_body) = request.into_parts();
     let schema = response_schema(&attributes);
     let is_computed =

@@ -52,12 +52,19 @@ impl ApiServer {
             }
             result => result?,
         }
+        let flow_control = self.frontend.flow_control.clone();
+        let controller = flow_control.run(self.core.storage.clone());
+        let shutdown = self.core.shutdown().clone();
+        self.tasks
+            .spawn(shutdown.run_until_cancelled_owned(controller));
         ensure(&client, &self.own_service()).await
     }
 
     /// Writes the objects that administrators and nodes can do without for a while.
     async fn reconcile_defaults(&self, client: &Client) -> Result<(), Status> {
         super::default_roles::reconcile(&self.core.storage, self.core.clock().now()).await?;
+        let flow_control = &self.frontend.flow_control;
+        flow_control.bootstrap(&self.core.storage).await?;
         for class in crate::kinds::scheduling::priority_class::system_classes() {
             ensure(client, &class).await?;
         }

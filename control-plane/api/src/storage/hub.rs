@@ -295,6 +295,14 @@ impl ResourceCache {
         self.inner.read().last
     }
 
+    /// A constant-time estimate of the bytes in a list of at most `limit` objects.
+    pub(crate) fn estimate_bytes(&self, limit: usize) -> usize {
+        let objects = &self.inner.read().objects;
+        let sample = objects.values().take(8).map(|entry| entry.value.len());
+        let sampled = sample.len().max(1);
+        sample.sum::<usize>() / sampled * objects.len().min(limit)
+    }
+
     /// One object.
     pub fn get(&self, key: &[u8]) -> Option<Arc<Entry>> {
         self.inner.read().objects.get(key).cloned()

@@ -254,6 +254,19 @@ impl Run {
         answers.map(|answer| answer.body)
     }
 
+    /// Waits until both servers have set conditions, with which an update would conflict.
+    async fn await_conditions(&mut self, path: &str) -> [Value; 2] {
+        for _ in 0..300 {
+            let theirs = self.reference.call(Method::GET, path, &Value::Null).await;
+            let both = [self.pintle.get(path).await.body, theirs.body];
+            if both.iter().all(|it| it["status"]["conditions"].is_array()) {
+                return both;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        panic!("{path} got no conditions");
+    }
+
     /// Takes one base object through its life: create, update, status update, delete.
     async fn exercise(&mut self, base: &Base, served: &Served, mutations: Vec<Mutation>) {
         let object = &base.object;
@@ -298,6 +311,8 @@ impl Run {
             stored = self
                 .await_established(&case("get"), &path, &stored[0])
                 .await;
+        } else if object["kind"] == "FlowSchema" {
+            stored = self.await_conditions(&path).await;
         }
         let both = stored.each_ref();
         self.send_mutations(&update, Method::PUT, &path, both, &of_rest, Tier::Change)
