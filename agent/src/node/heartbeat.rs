@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -69,6 +70,24 @@ impl Periods {
     }
 }
 
+/// Renews the Lease every period, and at once after a registration. It does not wait for the Node to be written,
+/// which an admission webhook may delay or refuse.
+async fn renew_leases<F: Future<Output = Result<(), RequestError>>>(
+    renew: impl Fn() -> F,
+    periods: Periods,
+    registered: &Notify,
+    results: mpsc::Sender<Result<(), RequestError>>,
+) {
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep_until(periods.next_lease()) => {}
+            () = registered.notified() => {}
+        }
+        // One unread result is enough.
+        drop(results.try_send(renew().await));
+    }
+}
+
 /// The task.
 pub struct Heartbeat {
     config: HeartbeatConfig,
@@ -111,45 +130,46 @@ impl Heartbeat {
 
     /// Beats until `shutdown`.
     pub async fn run(mut self, shutdown: CancellationToken) {
-        loop {
-            let control_plane = self.control_plane.clone();
-            let Some(()) = shutdown
-                .run_until_cancelled(control_plane.connected())
-                .await
-            else {
-                return;
-            };
-            let Some(error) = shutdown.run_until_cancelled(Box::pin(self.beat())).await else {
-                return;
-            };
-            tracing::debug!(%error, "node status");
-            if !matches!(error, RequestError::Disconnected)
-                && shutdown
-                    .run_until_cancelled(tokio::time::sleep(RETRY))
-                    .await
-                    .is_none()
-            {
-                return;
+        let (control_plane, periods) = (self.control_plane.clone(), self.config.periods);
+        let (registered, (results, mut renewals)) = (Notify::new(), mpsc::channel(1));
+        let renew = || control_plane.renew_lease(LEASE_DURATION_SECONDS);
+        let reporting = async {
+            loop {
+                control_plane.connected().await;
+                let error = Box::pin(self.beat(&registered, &mut renewals)).await;
+                tracing::debug!(%error, "node status");
+                if !matches!(error, RequestError::Disconnected) {
+                    tokio::time::sleep(RETRY).await;
+                }
             }
+        };
+        tokio::select! {
+            () = shutdown.cancelled() => {}
+            () = renew_leases(renew, periods, &registered, results) => {}
+            () = reporting => {}
         }
     }
 
-    /// Registers, then beats until a request fails.
-    async fn beat(&mut self) -> RequestError {
+    /// Registers, then checks the status after each renewal of the Lease, until a request fails.
+    async fn beat(
+        &mut self,
+        registered: &Notify,
+        renewals: &mut mpsc::Receiver<Result<(), RequestError>>,
+    ) -> RequestError {
         let mut health = self.health.watch();
         if let Err(error) = self.register().await {
             return error;
         }
+        while renewals.try_recv().is_ok() {}
+        registered.notify_one();
         let periods = self.config.periods;
-        let mut lease_due = Instant::now();
         let mut status_due = periods.next_status();
         loop {
             let due = tokio::select! {
-                () = tokio::time::sleep_until(lease_due) => {
-                    if let Err(error) = self.control_plane.renew_lease(LEASE_DURATION_SECONDS).await {
+                Some(renewal) = renewals.recv() => {
+                    if let Err(error) = renewal {
                         return error;
                     }
-                    lease_due = periods.next_lease();
                     status_due <= Instant::now()
                 }
                 changed = health.changed() => {
@@ -325,4 +345,32 @@ fn is_true(status: &NodeStatus, type_: &str) -> bool {
         .iter()
         .flatten()
         .any(|condition| condition.type_ == type_ && condition.status == "True")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lease_is_renewed_while_the_node_cannot_be_written() {
+        let (count, registered) = (Cell::new(0), Notify::new());
+        let renew = || {
+            count.set(count.get() + 1);
+            std::future::ready(Ok(()))
+        };
+        let (results, _unread) = mpsc::channel(1);
+        let script = async {
+            tokio::time::sleep(Duration::from_secs(35)).await;
+            assert_eq!(count.get(), 3);
+            registered.notify_one();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        };
+        tokio::select! {
+            () = renew_leases(renew, Periods::default(), &registered, results) => {}
+            () = script => {}
+        }
+        assert_eq!(count.get(), 4);
+    }
 }
