@@ -18,6 +18,8 @@ use crate::session::{ControlPlane, RequestError};
 
 /// Wait after a write that failed for another reason than the session.
 const RETRY: Duration = Duration::from_millis(500);
+/// Wait before a refused status is sent again, as by the kubelet: an admission webhook may accept it later.
+const REFUSED_RETRY: Duration = Duration::from_secs(10);
 /// How long a running pod's status is held back after a change of its spec. The kubelet notices
 /// container changes once a second, and clients that edit a pod twice in a row rely on that pause
 /// to avoid a conflict. It also merges the steps of an in-place restart into one write.
@@ -45,6 +47,8 @@ struct Entry {
     gone: bool,
     /// Until when a `Running` status is not sent.
     held_until: Option<Instant>,
+    /// When `sent` stops counting, because it was refused.
+    refused_until: Option<Instant>,
 }
 
 impl Entry {
@@ -95,6 +99,7 @@ impl StatusPublisher {
                 sent: None,
                 gone: false,
                 held_until: None,
+                refused_until: None,
             };
             entries.insert(uid.to_owned(), entry);
         }
@@ -116,6 +121,7 @@ impl StatusPublisher {
                 sent: Some(status),
                 gone: false,
                 held_until: None,
+                refused_until: None,
             });
     }
 
@@ -132,7 +138,10 @@ impl StatusPublisher {
     /// Waits for a new status, or for the end of a delay.
     async fn changed(&self) {
         let delays = |entries: &HashMap<String, Entry>| {
-            entries.values().filter_map(|entry| entry.held_until).min()
+            let ends = entries.values();
+            ends.flat_map(|entry| [entry.held_until, entry.refused_until])
+                .flatten()
+                .min()
         };
         let due = delays(&self.0.entries.lock());
         match due {
@@ -221,6 +230,9 @@ impl StatusPublisher {
         let mut entries = self.0.entries.lock();
         for entry in entries.values_mut() {
             entry.held_until.take_if(|until| *until <= now);
+            if entry.refused_until.take_if(|until| *until <= now).is_some() {
+                entry.sent = None;
+            }
         }
         entries
             .iter()
@@ -261,12 +273,13 @@ impl StatusPublisher {
     fn finished(&self, uid: &str, status: Arc<PodStatus>, result: &Result<(), RequestError>) {
         if let Some(entry) = self.0.entries.lock().get_mut(uid) {
             match result {
-                Ok(()) => entry.sent = Some(status),
+                Ok(()) => (entry.sent, entry.refused_until) = (Some(status), None),
                 Err(error) if error.is_gone() => entry.gone = true,
                 Err(error) if error.is_retryable() => {}
                 Err(error) => {
                     tracing::warn!(pod = entry.name, %error, "the control plane refuses this pod status");
                     entry.sent = Some(status);
+                    entry.refused_until = Some(Instant::now() + REFUSED_RETRY);
                 }
             }
         }
@@ -312,6 +325,24 @@ mod tests {
             publisher.spec_changed("restarts");
         }
         assert_eq!(start.elapsed(), SPEC_CHANGE_DELAY);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_status_is_sent_again_later() {
+        let publisher = StatusPublisher::new();
+        publisher.publish("default", "web", "u", status("True"));
+        let denied = RequestError::Refused {
+            code: 400,
+            reason: String::new(),
+            message: "denied".to_owned(),
+        };
+        publisher.finished("u", Arc::new(status("True")), &Err(denied));
+        publisher.flushed("u").await;
+        let start = Instant::now();
+        while publisher.pending().is_empty() {
+            publisher.changed().await;
+        }
+        assert_eq!(start.elapsed(), REFUSED_RETRY);
     }
 
     #[test]
