@@ -16,6 +16,7 @@ use crate::storage::persist::Effects;
 pub(crate) mod certificate;
 pub mod configurations;
 pub(crate) mod escalation;
+pub mod expression;
 pub(crate) mod ingress_class;
 pub(crate) mod limit_ranger;
 pub mod matching;
