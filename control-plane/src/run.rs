@@ -593,6 +593,18 @@ impl ControlPlane {
             shutdown.clone(),
             |stop, client| pintle_scheduler::run(SchedulerConfig::new(client), stop),
         ));
+        let api = self.inner.api.clone();
+        tasks.spawn(while_leading(
+            candidate("policy-status", UserInfo::apiserver()),
+            shutdown.clone(),
+            move |stop, client| {
+                let api = api.clone();
+                async move {
+                    api.check_policy_types(client, stop).await;
+                    Ok::<(), std::convert::Infallible>(())
+                }
+            },
+        ));
         let encryption = self.inner.encryption.clone();
         tasks.spawn(while_leading(
             candidate("secrets", UserInfo::apiserver()),

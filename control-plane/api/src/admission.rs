@@ -25,6 +25,7 @@ pub(crate) mod node;
 mod ownership;
 pub(crate) mod pod;
 pub(crate) mod pod_security;
+pub(crate) mod policy;
 pub(crate) mod priority;
 mod reinvocation;
 pub mod request;

@@ -6,6 +6,8 @@ use self::core::service::allocation::Pools;
 use crate::registry::Registry;
 
 pub(crate) mod admissionregistration {
+    pub(crate) mod policy;
+    pub(crate) mod policy_binding;
     pub(crate) mod webhook;
 }
 pub(crate) mod apiextensions {
@@ -135,7 +137,11 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         rbac::role::cluster_resource(),
         rbac::binding::resource(),
         rbac::role::resource(),
+        admissionregistration::policy::mutating_resource(),
+        admissionregistration::policy_binding::mutating_resource(),
         admissionregistration::webhook::mutating(),
+        admissionregistration::policy::validating_resource(),
+        admissionregistration::policy_binding::validating_resource(),
         admissionregistration::webhook::validating(),
         apiextensions::definition::resource(),
         scheduling::priority_class::resource(),

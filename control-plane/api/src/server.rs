@@ -32,6 +32,7 @@ use crate::storage::persist::Storage;
 mod bootstrap;
 mod chains;
 mod default_roles;
+mod policy_status;
 mod service_addresses;
 
 pub use crate::config::{ApiConfig, DefaultTolerations, VersionInfo};

@@ -48,6 +48,7 @@ mod managed_fields;
 mod networking;
 mod nodes;
 mod outbound;
+mod policies;
 mod protobuf;
 mod rbac;
 mod registry;

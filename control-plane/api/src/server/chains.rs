@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use crate::admission::ingress_class::DefaultIngressClass;
+use crate::admission::policy::access::ParamAccess;
+use crate::admission::policy::{mutating::MutatingPolicies, validating::ValidatingPolicies};
 use crate::admission::service_addresses::ServiceAddresses;
 use crate::admission::webhook::{self, Phase, Webhooks};
 use crate::admission::{Admission, certificate, escalation, namespace, node, pod, service_account};
@@ -47,7 +49,10 @@ pub(super) fn admission(
         Box::new(runtime_class::RuntimeClass(lister.clone())),
         Box::new(certificate::Certificates(authorizers.clone())),
         Box::new(escalation::Escalation(lister.clone(), authorizers.clone())),
+        Box::new(ParamAccess(lister.clone())),
+        Box::new(MutatingPolicies::new(lister)),
         Box::new(webhooks(Phase::Mutating)),
+        Box::new(ValidatingPolicies::new(lister)),
         Box::new(webhooks(Phase::Validating)),
         // Last, because it holds a lock until the write commits.
         Box::new(resource_quota::ResourceQuota::new(

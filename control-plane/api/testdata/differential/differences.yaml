@@ -7,6 +7,8 @@ flags:
   - --feature-gates=ContainerRestartRules=true,EnvFiles=true,HostnameOverride=true,ImageVolume=true
   - --feature-gates=StrictIPCIDRValidation=true,RelaxedServiceNameValidation=true,SELinuxMount=true
   - --feature-gates=DeploymentReplicaSetTerminatingReplicas=true,MaxUnavailableStatefulSet=true,ResourceHealthStatus=true
+  - --feature-gates=MutatingAdmissionPolicy=true
+  - --runtime-config=admissionregistration.k8s.io/v1beta1=true
 
 # A line reads `KIND/NAME VERB MUTATION => PINTLE'S/KUBE-APISERVER'S STATUS DIFFERENCE`.
 differences:

@@ -180,7 +180,24 @@ impl KubeApiserver {
 
     /// Sends a request as a member of `system:masters`. A null body is omitted.
     pub(super) async fn call(&mut self, method: Method, path: &str, body: &Value) -> Answer {
-        let answer = self.try_call(method, path, body).await;
+        // 1.34 has the mutating policies of 1.36 only as v1beta1, with the same fields.
+        const GA: &str = "admissionregistration.k8s.io/v1";
+        const BETA: &str = "admissionregistration.k8s.io/v1beta1";
+        let is_beta = path.contains("/mutatingadmissionpolic");
+        let rename = |value: &Value, from: &str, to: &str| -> Value {
+            let text = value.to_string();
+            serde_json::from_str(&text.replace(&format!("{from}\""), &format!("{to}\""))).unwrap()
+        };
+        let answer = if is_beta {
+            let (path, body) = (path.replace(GA, BETA), rename(body, GA, BETA));
+            let answer = self.try_call(method, &path, &body).await;
+            answer.map(|answer| Answer {
+                body: rename(&answer.body, BETA, GA),
+                ..answer
+            })
+        } else {
+            self.try_call(method, path, body).await
+        };
         answer.unwrap_or_else(|error| panic!("failed to request {path} with {body}: {error}"))
     }
 }
