@@ -27,6 +27,10 @@ differences:
       - "Pod/* => 422/422 * spec.volumes[0].ceph* Forbidden: *"
       - "Pod/* => 422/422 * spec.volumes[0].downwar*API Forbidden: *"
 
+  - reason: Pintle refuses two variables with one name, of which the later could refer to itself.
+    lines:
+      - "*AdmissionPolicy/* /spec/variables=* => 422/20* extra spec.variables[1].name Duplicate: *"
+
   - reason: Since 1.35 a suspended Job may change its resources and its start time, which changed these errors.
     lines:
       - "Job/* => 422/422 * status.startTime *"
