@@ -4,12 +4,13 @@
 //! RBAC authorizes. Pintle's cost includes its controllers, scheduler and node; the peer runs none of those.
 //! CPU time, unlike latency, does not depend on the load generator's speed.
 
+mod custom;
 mod http;
 mod loads;
 mod server;
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -30,6 +31,7 @@ const FULL: Size = Size {
     writes: 1000,
     lists: 5,
     watchers: 100,
+    definitions: 500,
     idle: Duration::from_secs(15),
 };
 const QUICK: Size = Size {
@@ -37,8 +39,13 @@ const QUICK: Size = Size {
     writes: 100,
     lists: 3,
     watchers: 10,
+    definitions: 40,
     idle: Duration::from_secs(4),
 };
+
+/// Takes Pintle and the peer, and Pintle's place and process. Returns figures and their details.
+type Measurement<'a> =
+    dyn Fn(&[Server<'_>; 2], &Place, &mut Child) -> Result<(Vec<Figure>, Vec<Figure>)> + 'a;
 
 /// Measures everything and reports. A missed target is printed and is not an error.
 pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool) -> Result<()> {
@@ -53,19 +60,27 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool) -> Result<()> {
         output(Command::new(&apiserver).arg("--version"))?.trim(),
         peers::etcd_version(&etcd)?
     );
-    let place = Place::make(workspace, "api", &std::path::absolute(pintle)?, &kubectl)?;
-    // The Nodes of the load send no heartbeats.
-    let config = place.dir.join("config.yaml");
-    let lines = std::fs::read_to_string(&config)? + "nodeMonitorGracePeriod: 1h\n";
-    std::fs::write(&config, lines)?;
-    let mut process = place.start_server()?;
-    let measured = Server::pintle(&place, &kubectl).and_then(|ours| {
-        let peer = Server::peer(&place, &kubectl, &etcd, &apiserver)?;
-        measure([ours, peer], process.id(), &size)
-    });
-    let removed = place.remove(&mut process);
-    let (figures, details) = measured?;
-    removed?;
+    let on_new_servers = |work: &Measurement<'_>| {
+        let place = Place::make(workspace, "api", &std::path::absolute(pintle)?, &kubectl)?;
+        // The Nodes of the load send no heartbeats.
+        let config = place.dir.join("config.yaml");
+        let lines = std::fs::read_to_string(&config)? + "nodeMonitorGracePeriod: 1h\n";
+        std::fs::write(&config, lines)?;
+        let mut process = place.start_server()?;
+        let measured = Server::pintle(&place, &kubectl).and_then(|ours| {
+            let mut servers = [ours, Server::peer(&place, &kubectl, &etcd, &apiserver)?];
+            Server::measure_idle(&mut servers, size.idle)?;
+            work(&servers, &place, &mut process)
+        });
+        let removed = place.remove(&mut process);
+        measured.and_then(|measured| removed.map(|()| measured))
+    };
+    let (mut figures, mut details) =
+        on_new_servers(&|servers, _, process| measure(servers, process.id(), &size))?;
+    let many =
+        on_new_servers(&|servers, place, process| custom::many(servers, place, process, &size))?;
+    figures.extend(many.0);
+    details.extend(many.1);
 
     report_with_details(workspace, "api", &figures, &details)?;
     let targets = figures.iter().filter(|figure| figure.aim.is_some()).count();
@@ -81,21 +96,23 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool) -> Result<()> {
     Ok(())
 }
 
-/// The ratios and idle figures, and the CPU times behind the ratios.
-fn measure(
-    mut servers: [Server<'_>; 2],
-    pintle: u32,
-    size: &Size,
-) -> Result<(Vec<Figure>, Vec<Figure>)> {
-    let figure = |name: &str, unit, value, aim| Figure {
+fn figure(name: &str, unit: &'static str, value: f64, aim: Option<f64>) -> Figure {
+    Figure {
         name: name.to_owned(),
         unit,
         samples: vec![value],
         aim,
         must: None,
-    };
-    Server::measure_idle(&mut servers, size.idle)?;
-    let [ours, peer] = &servers;
+    }
+}
+
+/// The ratios and idle figures, and the CPU times behind the ratios.
+fn measure(
+    servers: &[Server<'_>; 2],
+    pintle: u32,
+    size: &Size,
+) -> Result<(Vec<Figure>, Vec<Figure>)> {
+    let [ours, peer] = servers;
     let idle_cpu = ours.idle * 100.0;
     let mut figures = vec![
         figure(
@@ -111,7 +128,7 @@ fn measure(
             Some(IDLE_CPU_PERCENT),
         ),
     ];
-    for server in &servers {
+    for server in servers {
         loads::fill(server, size).with_context(|| format!("failed to fill {}", server.name))?;
     }
 

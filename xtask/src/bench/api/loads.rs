@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
+use super::custom;
 use super::http::{Connection, JSON, PROTOBUF, Request};
 use super::server::Server;
 
@@ -16,6 +17,7 @@ const CONNECTIONS: usize = 8;
 const PODS_PER_NODE: usize = 50;
 /// The targets for Pintle's CPU time over the peer's.
 const WRITE: Option<f64> = Some(0.2);
+const CUSTOM_WRITE: Option<f64> = Some(0.3);
 const LIST: Option<f64> = Some(0.3);
 
 pub(super) struct Size {
@@ -25,6 +27,8 @@ pub(super) struct Size {
     /// Repetitions of a list of all pods.
     pub(super) lists: usize,
     pub(super) watchers: usize,
+    /// Large CustomResourceDefinitions.
+    pub(super) definitions: usize,
     /// How long the idle servers are observed.
     pub(super) idle: Duration,
 }
@@ -75,6 +79,16 @@ pub(super) const ROWS: &[Row] = &[
             Request::patch(&format!("{PODS}/o{i}/status"), &running(i))
         })
     }),
+    row(
+        "custom resource create, with CEL",
+        CUSTOM_WRITE,
+        custom::create,
+    ),
+    row(
+        "custom resource apply, with CEL",
+        CUSTOM_WRITE,
+        custom::apply,
+    ),
     row("table of all pods, in pages of 500", LIST, table),
     row("list of a node's pods", LIST, list_by_node),
     row("list of all pods, JSON", None, |server, size| {
@@ -137,7 +151,11 @@ fn call_all(connections: &mut [Connection], requests: &[Request]) -> Result<()> 
 }
 
 /// The cost of each of `count` requests.
-fn each(server: &Server<'_>, count: usize, request: impl Fn(usize) -> Request) -> Result<f64> {
+pub(super) fn each(
+    server: &Server<'_>,
+    count: usize,
+    request: impl Fn(usize) -> Request,
+) -> Result<f64> {
     let requests: Vec<_> = (0..count).map(request).collect();
     let mut connections = connect(server)?;
     server.cost(count, || call_all(&mut connections, &requests))

@@ -38,6 +38,8 @@ rules:
   - apiGroups: [""]
     resources: [configmaps, nodes, pods, pods/status]
     verbs: [create, get, list, patch, watch]
+  - {apiGroups: [apiextensions.k8s.io, bench.example], resources: ["*"], verbs: [create, patch]}
+  - {apiGroups: ["*"], resources: ["*"], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -172,6 +174,15 @@ impl<'a> Server<'a> {
     pub(super) fn connect(&self) -> Result<Connection> {
         let openssl = self.place.inside_cgroup(LOAD, Path::new("openssl"));
         Connection::open(openssl, self.address, &self.token)
+    }
+
+    /// The process ID of the peer's kube-apiserver.
+    pub(super) fn last_process(&self) -> Result<u32> {
+        Ok(self
+            .processes
+            .last()
+            .context("no process was started")?
+            .id())
     }
 
     /// CPU seconds used so far.
