@@ -32,6 +32,7 @@ mod images;
 mod journey;
 mod kube_apiserver;
 mod life_cycle;
+mod operators;
 mod pod_spec;
 mod secrets;
 mod seeing;

@@ -19,14 +19,14 @@ use crate::setup;
 use archive::Layer;
 
 /// One image to build.
-struct Recipe {
+pub(crate) struct Recipe {
     /// Name of the archive, without `.tar`.
-    file: &'static str,
-    reference: &'static str,
-    packages: &'static [&'static str],
+    pub(crate) file: &'static str,
+    pub(crate) reference: &'static str,
+    pub(crate) packages: &'static [&'static str],
     /// What to write besides the packages' files.
-    prepare: Option<fn(&Path, tag: &str) -> Result<()>>,
-    config: fn() -> Value,
+    pub(crate) prepare: Option<fn(&Path, tag: &str) -> Result<()>>,
+    pub(crate) config: fn() -> Value,
 }
 
 const NGINX_PACKAGES: &[&str] = &[
@@ -71,20 +71,22 @@ const RECIPES: [Recipe; 3] = [
 
 /// Builds the archives that are missing and returns the paths of all.
 pub(crate) fn run(workspace: &Path) -> Result<Vec<PathBuf>> {
+    let build = |recipe| build_if_missing(workspace, recipe);
+    RECIPES.iter().map(build).collect()
+}
+
+/// The path of an image's archive, which is built on first use.
+pub(crate) fn build_if_missing(workspace: &Path, recipe: &Recipe) -> Result<PathBuf> {
     let target = crate::target_dir(workspace);
     let out = target.join("images");
     fs::create_dir_all(&out).with_context(|| format!("creating {}", out.display()))?;
-    let mut archives = Vec::new();
-    for recipe in &RECIPES {
-        let archive = out.join(format!("{}.tar", recipe.file));
-        if !archive.exists() {
-            println!("images: building {} from Debian packages", recipe.reference);
-            build(recipe, &target.join("debs"), &archive)
-                .with_context(|| format!("building {}", recipe.reference))?;
-        }
-        archives.push(archive);
+    let archive = out.join(format!("{}.tar", recipe.file));
+    if !archive.exists() {
+        println!("images: building {} from Debian packages", recipe.reference);
+        build(recipe, &target.join("debs"), &archive)
+            .with_context(|| format!("building {}", recipe.reference))?;
     }
-    Ok(archives)
+    Ok(archive)
 }
 
 fn build(recipe: &Recipe, debs: &Path, archive: &Path) -> Result<()> {

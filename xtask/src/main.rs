@@ -21,6 +21,7 @@ mod dist;
 mod fuzz;
 mod images;
 mod journey;
+mod operators;
 mod peers;
 mod released;
 mod setup;

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{build, build_ebpf, images, released, setup, target_dir, tidy, vm};
+use crate::{build, build_ebpf, images, operators, released, setup, target_dir, tidy, vm};
 use report::Report;
 
 /// The product's crates. xtask is built apart, since it would turn on other features of their dependencies.
@@ -76,6 +76,7 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         step("licences and bans", || lint::deny(workspace))?;
         step("clippy and build", || {
             lint::clippy_bpf(workspace)?;
+            lint::clippy_example(workspace)?;
             lint::build_with_clippy(workspace, &XTASK)?;
             lint::build_with_clippy(workspace, &PRODUCT)
         })?;
@@ -86,6 +87,7 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
     if options.full {
         pintle = step("release build", || build::run_build(workspace))?;
         build::check_size(&pintle)?;
+        step("operators", || operators::prepare(workspace))?;
         let released = step("last release", || released::binary(workspace))?;
         env.extend([
             ("PINTLE_BIN", pintle.clone()),

@@ -8,16 +8,17 @@ use anyhow::{Context, Result, ensure};
 use cargo_metadata::Message;
 
 use crate::command::run;
-use crate::{setup, target_dir};
+use crate::{operators, setup, target_dir};
 
 /// Makes clippy the compiler of Pintle's crates, which saves a second pass over them and their dependencies.
 pub(super) const CLIPPY: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
 
 /// The packages that are outside the workspace.
-const EXCLUDED: [&str; 3] = [
+const EXCLUDED: [&str; 4] = [
     "agent-ebpf",
     "control-plane/fuzz",
     "control-plane/store/fuzz",
+    "tests/controller",
 ];
 
 pub(super) fn rustfmt(workspace: &Path) -> Result<()> {
@@ -54,6 +55,12 @@ pub(super) fn clippy_bpf(workspace: &Path) -> Result<()> {
         // The programs use unstable features.
         .env("RUSTC_BOOTSTRAP", "1")
         .current_dir(workspace.join("agent-ebpf")))
+}
+
+/// Lints the example controller.
+pub(super) fn clippy_example(workspace: &Path) -> Result<()> {
+    run(operators::example(workspace)
+        .args(["clippy", "--locked", "--quiet", "--", "--deny", "warnings"]))
 }
 
 /// Builds every target of `packages` with [`CLIPPY`]. A warning is an error.
