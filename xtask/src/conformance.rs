@@ -23,26 +23,14 @@ use suite::Suite;
 
 /// The features that Pintle lacks, and the parts of the names of the tests that need them.
 /// These tests count as not passed. They run only with `--all`.
-const MISSING: [(&str, &[&str]); 4] = [
-    ("admission webhooks", &["] AdmissionWebhook "]),
-    ("APIService", &["] Aggregator "]),
-    (
-        "custom resources",
-        &[
-            "] CustomResourceConversionWebhook ",
-            "] CustomResourceDefinition ",
-            "] CustomResourcePublishOpenAPI ",
-        ],
-    ),
-    (
-        "preemption",
-        &[
-            "PreemptionExecutionPath",
-            "validates basic preemption",
-            "validates lower priority pod preemption",
-        ],
-    ),
-];
+const MISSING: [(&str, &[&str]); 1] = [(
+    "preemption",
+    &[
+        "PreemptionExecutionPath",
+        "validates basic preemption",
+        "validates lower priority pod preemption",
+    ],
+)];
 
 /// Tests that Kubernetes v1.36 fails too, with the reason. They also run only with `--all`.
 const OBSOLETE: [(&str, &str); 2] = [
