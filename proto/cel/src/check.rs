@@ -6,7 +6,7 @@ use crate::lexer::{Literal, Token};
 use crate::library::{self, Function, printf};
 use crate::parser::{self, Expr, Issue, Item, Macro, MacroKind, Selection, Syntax};
 use crate::pattern::Pattern;
-use crate::types::{Kind, Type, unescape};
+use crate::types::{Kind, RESERVED, Type, unescape};
 use crate::unify::{Unifier, most_general};
 use crate::value::Val;
 use crate::{CompileError, Env, Program};
@@ -341,6 +341,7 @@ impl<'e> Checker<'e> {
                 Type::DYN
             }
         };
+        // Kubernetes knows the size of `self.__namespace__`, but not of `self.namespace`.
         let (cost, path) = match selection {
             Selection::Test => (false, Path::Computed),
             Selection::Optional => (true, Path::Computed),
@@ -349,10 +350,11 @@ impl<'e> Checker<'e> {
                     operand.of.kind,
                     Kind::Map(_) | Kind::Object(_) | Kind::Struct(_)
                 ),
-                operand
-                    .estimate
-                    .path
-                    .step(self.root, |whole| whole.field(&property)),
+                operand.estimate.path.step(self.root, |whole| {
+                    whole
+                        .field(&property)
+                        .filter(|_| !RESERVED.contains(&field))
+                }),
             ),
         };
         let of = match selection {
@@ -396,7 +398,9 @@ impl<'e> Checker<'e> {
         args: &'e [Expr<'e>],
     ) -> Output<'e> {
         let qualified = target.and_then(|target| match *target.syntax {
-            Syntax::Ident(namespace) => library::function(&format!("{namespace}.{name}")),
+            Syntax::Ident(namespace) if namespace != "jsonpatch" || self.env.patch_types => {
+                library::function(&format!("{namespace}.{name}"))
+            }
             _ => None,
         });
         let target = target.filter(|_| qualified.is_none());
@@ -475,7 +479,13 @@ impl<'e> Checker<'e> {
         if function.name == "format" {
             self.format_literal(at, &checked[0].node, &args[0]);
         }
-        let nodes = checked.drain(..).map(|arg| arg.node).collect();
+        let zero = (function.name == "sum").then_some(Node::Literal(match of.kind {
+            Kind::Uint => Literal::Uint(0),
+            Kind::Double => Literal::Double(0.0),
+            Kind::Duration => Literal::Duration(0),
+            _ => Literal::Int(0),
+        }));
+        let nodes = checked.drain(..).map(|arg| arg.node).chain(zero).collect();
         output(self.plan(function, args, nodes), of, estimate)
     }
 
@@ -493,13 +503,14 @@ impl<'e> Checker<'e> {
             ("_?_:_", _) => return Node::Conditional(nodes),
             ("or" | "orValue", _) => return Node::Or(name == "orValue", nodes),
             ("matches" | "find" | "findAll", [_, Node::Literal(Literal::String(pattern)), ..]) => {
-                match Pattern::new(pattern) {
-                    Ok(pattern) => return Node::Call(function, nodes, Some(Box::new(pattern))),
+                let pattern = Pattern::shared(pattern);
+                match pattern.cost() {
+                    Ok(_) => return Node::Call(function, nodes, Some(pattern)),
                     Err(error) => refuse(name == "matches" && args.len() == 1, error.to_string()),
                 }
             }
             (
-                "bool" | "int" | "uint" | "double" | "duration" | "timestamp",
+                "bool" | "int" | "uint" | "double" | "string" | "duration" | "timestamp",
                 [Node::Literal(value)],
             ) => match library::constant(function, value) {
                 Ok(Val::Duration(nanos)) => return Node::Literal(Literal::Duration(nanos)),

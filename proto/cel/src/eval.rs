@@ -1,7 +1,8 @@
 //! The evaluator: walks the checked tree within a cost limit.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use crate::estimate::{LIST_COST, MAP_COST, STRUCT_COST};
 use crate::lexer::Literal;
@@ -29,7 +30,7 @@ pub(crate) enum Node {
     /// `orValue` if true, else `or`.
     Or(bool, Box<[Node]>),
     /// With the second argument as a pattern, if it is a constant one.
-    Call(&'static Function, Box<[Node]>, Option<Box<Pattern>>),
+    Call(&'static Function, Box<[Node]>, Option<Arc<Pattern>>),
     /// Items, and whether each is optional.
     List(Box<[(Node, bool)]>),
     /// A map, or an object with the name of its type.
@@ -66,11 +67,11 @@ pub(crate) fn evaluate<'a>(
 ) -> Res<Val<'a>> {
     let mut evaluator = Evaluator {
         bindings,
-        meter: Meter::default(),
+        meter: Meter::within(*budget),
         locals: Vec::new(),
         depth: 0,
         budget: *budget,
-        patterns: None,
+        patterns: BTreeMap::new(),
     };
     let result = evaluator.eval(&program.node);
     if matches!(result, Err(EvalError::Pending(_))) {
@@ -91,8 +92,8 @@ struct Evaluator<'b, 'a> {
     locals: Vec<Val<'a>>,
     depth: usize,
     budget: u64,
-    /// Patterns that were computed by the expression.
-    patterns: Option<HashMap<String, Rc<Pattern>>>,
+    /// Patterns that were computed by the expression, kept so that a loop compiles each once.
+    patterns: BTreeMap<Arc<str>, Arc<Pattern>>,
 }
 
 /// The state of `&&`, `||`, `all` or `exists`, which ignore an error if another term decides the result.
@@ -232,7 +233,7 @@ impl<'a> Evaluator<'_, 'a> {
             "composited variable {name:?} refers to itself"
         )))));
         let outer = (
-            std::mem::take(&mut self.meter),
+            std::mem::replace(&mut self.meter, Meter::within(self.budget)),
             std::mem::take(&mut self.locals),
         );
         // This frame and that of the selection are large.
@@ -271,8 +272,7 @@ impl<'a> Evaluator<'_, 'a> {
         match self.eval(&parts[0])? {
             Val::Optional(None) => self.eval(&parts[1]),
             Val::Optional(Some(value)) if unwraps => Ok(Rc::unwrap_or_clone(value)),
-            value @ Val::Optional(_) => Ok(value),
-            _ => Err(no_overload()),
+            value => Ok(value),
         }
     }
 
@@ -300,30 +300,21 @@ impl<'a> Evaluator<'_, 'a> {
             (Run::Operator(run), ..) => run(name, args, meter),
             (Run::Function(run), ..) => {
                 meter.work(args.iter().map(Val::byte_length).sum())?;
-                run(name, args, meter)
+                run(name, args, meter).map_err(|error| library::name_overload(error, name, args))
             }
             (Run::Authorize, ..) => library::authorizer::check(args, self.bindings.decide, meter),
             (Run::Search, Some(pattern), _) => library::strings::search(name, args, pattern, meter),
             (Run::Search, None, [_, Val::Str(source), ..]) => {
                 meter.work(source.len())?;
-                let patterns = self.patterns.get_or_insert_default();
-                let pattern = if let Some(pattern) = patterns.get(&**source) {
-                    Rc::clone(pattern)
-                } else {
-                    // A short pattern can name large Unicode classes.
+                let pattern = Pattern::shared(source);
+                if self
+                    .patterns
+                    .insert(Arc::clone(&pattern.source), Arc::clone(&pattern))
+                    .is_none()
+                {
+                    // A short pattern can name large Unicode classes, which take long to check.
                     meter.work(10_000 + source.len() * 500)?;
-                    let prefix = if name == "matches" {
-                        ""
-                    } else {
-                        "Illegal regex: "
-                    };
-                    let pattern = Rc::new(
-                        Pattern::new(source).map_err(|why| failed(format!("{prefix}{why}")))?,
-                    );
-                    meter.work(usize::try_from(pattern.size * 200).unwrap_or(usize::MAX))?;
-                    patterns.insert((**source).to_owned(), Rc::clone(&pattern));
-                    pattern
-                };
+                }
                 library::strings::search(name, args, &pattern, meter)
             }
             (Run::Search, ..) => Err(no_overload()),

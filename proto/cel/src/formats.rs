@@ -10,7 +10,7 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// An instant in the years 1 to 9999. `jiff::Timestamp` ends a day early, and `9999-12-31` is a common "never".
 #[derive(Clone, Copy, Debug)]
-pub struct Time {
+pub(crate) struct Time {
     seconds: i64,
     nanos: i32,
     /// Seconds east of UTC, as written.
@@ -82,7 +82,7 @@ fn split_digits(text: &str) -> (&str, &str) {
 }
 
 /// An RFC 3339 time, as Go's `time.Parse` reads it.
-pub fn rfc3339(text: &str) -> Option<Time> {
+pub(crate) fn rfc3339(text: &str) -> Option<Time> {
     let (clock, rest) = text.split_at_checked(19)?;
     if !has_shape(clock, "0000-00-00T00:00:00") || &clock[17..] > "59" {
         return None;
@@ -117,7 +117,7 @@ pub fn rfc3339(text: &str) -> Option<Time> {
 }
 
 /// `format: date`.
-pub fn date(text: &str) -> Option<Time> {
+pub(crate) fn date(text: &str) -> Option<Time> {
     rfc3339(&format!("{text}T00:00:00Z"))
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn date_time(text: &str) -> Option<Time> {
 }
 
 /// Nanoseconds of a duration, as Go's `time.ParseDuration` reads it: `-1h2.5m`.
-pub fn go_duration(text: &str) -> Option<i64> {
+pub(crate) fn go_duration(text: &str) -> Option<i64> {
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     if rest == "0" {
         return Some(0);
@@ -168,7 +168,7 @@ pub fn go_duration(text: &str) -> Option<i64> {
 }
 
 /// Nanoseconds of a `format: duration` string: Go's form, or numbers with units anywhere in it, as in `3 days`.
-pub fn duration(text: &str) -> Option<i64> {
+pub(crate) fn duration(text: &str) -> Option<i64> {
     const UNITS: [(&[&str], &str, i64); 8] = [
         (&["ns"], "nano", 1),
         (&["us", "\u{b5}s"], "micro", 1_000),
@@ -211,7 +211,7 @@ pub(crate) fn bytes(text: &str) -> Option<Vec<u8>> {
 }
 
 /// `format: uuid`: 32 hexadecimal digits, with or without each of the usual dashes.
-pub fn is_uuid(text: &str) -> bool {
+pub(crate) fn is_uuid(text: &str) -> bool {
     let rest = [8, 4, 4, 4, 12].into_iter().try_fold(text, |rest, length| {
         let rest = if length == 8 {
             rest

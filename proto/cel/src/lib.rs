@@ -28,13 +28,14 @@
 mod check;
 mod estimate;
 mod eval;
-pub mod formats;
+mod formats;
 pub mod fuzzing;
 mod lexer;
 mod library;
 mod meter;
 mod parser;
-mod pattern;
+pub mod pattern;
+pub mod re2;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -46,9 +47,7 @@ use std::cell::RefCell;
 
 use library::Opaque;
 use meter::Meter;
-pub use pattern::{Pattern, PatternError};
 pub use types::{ListType, Type, escape};
-pub use url::{Url, UrlError};
 use value::{Res, Val};
 
 /// The most that one evaluation of one expression may cost (`PerCallLimit`).
@@ -85,7 +84,7 @@ impl Env {
         self.variable("variables", Type::variables(declared))
     }
 
-    /// Allows `Object{..}`, `Object.spec{..}` and `JSONPatch{..}`, for mutating policies.
+    /// Allows `Object{..}`, `Object.spec{..}`, `JSONPatch{..}` and `jsonpatch.escapeKey`, for mutating policies.
     #[must_use]
     pub fn with_patch_types(mut self) -> Self {
         self.patch_types = true;

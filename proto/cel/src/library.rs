@@ -24,7 +24,7 @@ use crate::meter::Meter;
 use crate::types::{Kind, Type};
 use crate::url::Url;
 use crate::value::{Res, Val, no_overload};
-use crate::{Check, Decision};
+use crate::{Check, Decision, EvalError};
 
 /// The most parameters of an overload.
 pub(crate) const MAX_ARGS: usize = 4;
@@ -181,10 +181,20 @@ pub(crate) fn function(name: &str) -> Option<&'static Function> {
     FUNCTIONS.get(name)
 }
 
+/// Adds the call to `no such overload`, for the functions for which cel-go does.
+pub(crate) fn name_overload(error: EvalError, name: &str, args: &[Val<'_>]) -> EvalError {
+    if error != no_overload() || matches!(name, "contains" | "startsWith" | "endsWith") {
+        return error;
+    }
+    let types: Vec<&str> = args.iter().map(Val::type_name).collect();
+    EvalError::Failed(format!("{error}: {name}({})", types.join(", ")))
+}
+
 /// The result of a conversion of a constant.
 pub(crate) fn constant<'a>(function: &Function, argument: &'a Literal) -> Res<Val<'a>> {
     match function.run {
         Run::Function(run) => run(function.name, &[argument.into()], &mut Meter::default()),
+
         _ => Err(no_overload()),
     }
 }

@@ -11,20 +11,35 @@ pub(crate) const ITEM: usize = 32;
 ///
 /// cel-go charges one unit for some steps of any size, such as comparing nested objects or joining lists, and charges
 /// for a result after building it. The second count bounds time and memory, and is lower for ordinary expressions.
-#[derive(Default)]
 pub(crate) struct Meter {
     units: u64,
     work: u64,
+    limit: u64,
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        Self::within(PER_CALL_LIMIT)
+    }
 }
 
 impl Meter {
+    /// A meter that stops at the limit of one evaluation, or earlier if the budget is lower.
+    pub(crate) fn within(budget: u64) -> Self {
+        Self {
+            units: 0,
+            work: 0,
+            limit: budget.min(PER_CALL_LIMIT),
+        }
+    }
+
     pub(crate) fn cost(&self) -> u64 {
         self.units.max(self.work / WORK_PER_COST)
     }
 
     pub(crate) fn charge(&mut self, units: u64) -> Result<(), EvalError> {
         self.units = self.units.saturating_add(units);
-        if self.units > PER_CALL_LIMIT {
+        if self.units > self.limit {
             Err(EvalError::CostLimit)
         } else {
             Ok(())
@@ -34,10 +49,10 @@ impl Meter {
     /// Call this before doing the work.
     pub(crate) fn work(&mut self, bytes: usize) -> Result<(), EvalError> {
         self.work = self.work.saturating_add(bytes as u64);
-        if self.work <= PER_CALL_LIMIT * WORK_PER_COST {
+        if self.work / WORK_PER_COST <= self.limit {
             return Ok(());
         }
-        self.work = (PER_CALL_LIMIT + 1) * WORK_PER_COST;
+        self.work = (self.limit + 1) * WORK_PER_COST;
         Err(EvalError::CostLimit)
     }
 }

@@ -411,6 +411,9 @@ impl<'s> Parser<'s> {
         item: fn(&mut Self) -> Result<T, Issue>,
     ) -> Result<Vec<T>, Issue> {
         let mut items = Vec::new();
+        if close != ")" && self.peek(1).text == close {
+            self.take(",");
+        }
         while self.peek(0).text != close || close == ")" && !items.is_empty() {
             items.push(item(self)?);
             if self.take(",").is_none() {
@@ -579,7 +582,9 @@ fn method<'s>(at: usize, name: &'s str, target: Expr<'s>, mut args: Vec<Expr<'s>
     let (kind, count) = match (name, args.len()) {
         ("all", length @ 2..=3) => (MacroKind::All, length - 1),
         ("exists", length @ 2..=3) => (MacroKind::Exists, length - 1),
-        ("exists_one" | "existsOne", length @ 2..=3) => (MacroKind::ExistsOne, length - 1),
+        ("exists_one", length @ 2..=3) | ("existsOne", length @ 3) => {
+            (MacroKind::ExistsOne, length - 1)
+        }
         ("map", 2..=3) | ("filter", 2) => (MacroKind::List, 1),
         ("transformList", 3..=4) => (MacroKind::List, 2),
         ("transformMap", 3..=4) => (MacroKind::TransformMap, 2),

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 /// An absolute URL or an absolute path.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Url {
+pub(crate) struct Url {
     pub(crate) scheme: String,
     user: String,
     pub(crate) host: String,
@@ -17,7 +17,7 @@ pub struct Url {
 /// Why a URL is invalid, in Go's words.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("parse {url:?}: {why}")]
-pub struct UrlError {
+pub(crate) struct UrlError {
     url: String,
     why: String,
 }
@@ -40,7 +40,7 @@ fn is_plain(c: u8, others: &str) -> bool {
 
 impl Url {
     /// Accepts what `ParseRequestURI` accepts, which is `format: uri`.
-    pub fn parse(text: &str) -> Result<Self, UrlError> {
+    pub(crate) fn parse(text: &str) -> Result<Self, UrlError> {
         let parsed = Self::split(text, "").and_then(|whole| {
             text.split_once('#')
                 .map_or(Ok(whole), |(rest, fragment)| Self::split(rest, fragment))

@@ -26,10 +26,8 @@ pub mod fuzzing;
 mod json;
 mod lists;
 mod node;
-mod pattern;
 pub mod props;
 mod prune;
-mod re2;
 mod report;
 mod rules;
 #[cfg(test)]

@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use pintle_cel::pattern::Pattern;
 use serde_json::Value;
 
 use crate::formats::Format;
-use crate::pattern::Pattern;
 use crate::props::Props;
 use crate::report::At;
 use crate::rules::Rules;

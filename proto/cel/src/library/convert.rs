@@ -22,7 +22,10 @@ pub(crate) const CONVERSIONS: Declarations = &[
     ),
     ("string", "Ord -> string; IP -> string; CIDR -> string"),
     ("bytes", "bytes -> bytes; string -> bytes"),
-    ("duration", "duration -> duration; string -> duration"),
+    (
+        "duration",
+        "duration -> duration; string -> duration; int -> duration",
+    ),
     (
         "timestamp",
         "timestamp -> timestamp; string -> timestamp; int -> timestamp",
@@ -141,12 +144,7 @@ pub(crate) fn run<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Res<Va
             Time::from_nanos(i128::from(*seconds) * i128::from(SECOND))
                 .ok_or_else(|| failed("timestamp overflow"))?,
         ),
-        _ => {
-            return Err(failed(format!(
-                "no such overload: {name}({})",
-                value.type_name()
-            )));
-        }
+        _ => return Err(no_overload()),
     })
 }
 
@@ -163,7 +161,7 @@ fn offset(zone: &str, time: Time, meter: &mut Meter) -> Res<i32> {
             + i32::from(minutes) * if zone.starts_with('-') { -60 } else { 60 });
     }
     // The zone's rules are parsed each time.
-    meter.work(10_000)?;
+    meter.work(50_000)?;
     let rules = pintle_kube_types::cron::time_zone(if zone.is_empty() { "UTC" } else { zone })
         .ok_or_else(unknown)?;
     Ok(rules

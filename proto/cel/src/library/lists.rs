@@ -129,9 +129,10 @@ fn of_items<'a>(
                 Ok(so_far && order(&pair[0], &pair[1])?.is_le())
             })
             .map(Val::Bool),
-        ("sum", []) => {
+        // The checker adds the zero of the items' type.
+        ("sum", [zero]) => {
             let mut items = items.into_iter();
-            let first = items.next().unwrap_or(Val::Int(0));
+            let first = items.next().unwrap_or_else(|| zero.clone());
             let is_summable = matches!(
                 first,
                 Val::Int(_) | Val::Uint(_) | Val::Double(_) | Val::Duration(_)

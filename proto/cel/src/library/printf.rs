@@ -176,7 +176,7 @@ fn double(number: f64, precision: usize, letter: char) -> String {
                 .map(|(_, raised)| raised)
         };
         return format!(
-            "{digits}\u{202f}\u{d7}\u{202f}10{}",
+            "{digits}\u{d7}10{}",
             exponent.chars().filter_map(raise).collect::<String>()
         );
     }

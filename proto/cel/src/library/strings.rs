@@ -4,6 +4,7 @@ use super::{Declarations, convert, printf};
 use crate::estimate::{regex_cost, traversal};
 use crate::meter::{ITEM, Meter};
 use crate::pattern::Pattern;
+use crate::re2::SyntaxError;
 use crate::value::{Res, Val, failed, no_overload};
 
 /// `indexOf` and `lastIndexOf` are declared with the functions of lists.
@@ -170,9 +171,17 @@ pub(crate) fn search<'a>(
         return Err(no_overload());
     };
     meter.charge(regex_cost(text.len() as u64, source.size()))?;
-    let states = usize::try_from(pattern.states).unwrap_or(usize::MAX);
+    let prefix = if name == "matches" {
+        ""
+    } else {
+        "Illegal regex: "
+    };
+    let invalid = |error: &SyntaxError| failed(format!("{prefix}{error}"));
+    let cost = pattern.cost().map_err(invalid)?;
+    let [states, size] = [cost.states, cost.size].map(|n| usize::try_from(n).unwrap_or(usize::MAX));
+    meter.work(if pattern.is_compiled() { 0 } else { size })?;
     meter.work(text.len().saturating_mul(states) / 2)?;
-    let regex = pattern.regex().map_err(|error| failed(error.to_string()))?;
+    let regex = pattern.regex().map_err(invalid)?;
     match name {
         "matches" => Ok(Val::Bool(regex.is_match(text))),
         "find" => Ok(Val::string(

@@ -1,12 +1,12 @@
 //! What makes a schema structural: every field has a type, and the branches of `allOf`, `anyOf`, `oneOf` and
 //! `not` only restrict values.
 
+use pintle_cel::re2;
 use pintle_kube_types::FieldError;
 use serde_json::{Value, json};
 
 use super::expect_keyword;
 use crate::props::{COMBINATORS, Props};
-use crate::re2;
 use crate::report::{At, Errors};
 
 /// The keywords that a branch may not have, and what Kubernetes calls their absence.

@@ -26,7 +26,7 @@ const POSIX_CLASSES: [&str; 14] = [
 /// An invalid pattern, in Go's words.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("error parsing regexp: {reason}: `{part}`")]
-pub(crate) struct SyntaxError {
+pub struct SyntaxError {
     reason: &'static str,
     part: String,
 }
@@ -39,12 +39,16 @@ fn fail<T>(reason: &'static str, part: &str) -> Result<T, SyntaxError> {
 }
 
 /// Checks a pattern without building its automaton.
-pub(crate) fn check(pattern: &str) -> Result<(), SyntaxError> {
-    translate(pattern).map(drop)
+pub fn check(pattern: &str) -> Result<(), SyntaxError> {
+    cost(pattern).map(drop)
+}
+
+pub(crate) fn cost(pattern: &str) -> Result<Cost, SyntaxError> {
+    translate(pattern).map(|(_, cost)| cost)
 }
 
 pub(crate) fn compile(pattern: &str) -> Result<Regex, SyntaxError> {
-    RegexBuilder::new(&translate(pattern)?)
+    RegexBuilder::new(&translate(pattern)?.0)
         .size_limit(usize::try_from(2 * MAX_SIZE).unwrap_or(usize::MAX))
         .build()
         .or_else(|_| fail("expression too large", pattern))
@@ -63,9 +67,11 @@ struct Flags {
 }
 
 /// The estimated size of a subexpression, and the largest product of nested repeat counts in it.
-#[derive(Clone, Copy, Default)]
-struct Cost {
-    size: u64,
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cost {
+    pub(crate) size: u64,
+    /// Its atoms, with repetitions written out. Matching takes at most so many steps per character.
+    pub(crate) states: u64,
     repeats: u64,
 }
 
@@ -82,6 +88,7 @@ impl Group {
     fn push(&mut self, next: Option<Cost>) {
         if let Some(last) = std::mem::replace(&mut self.last, next) {
             self.before.size = self.before.size.saturating_add(last.size);
+            self.before.states = self.before.states.saturating_add(last.states);
             self.before.repeats = self.before.repeats.max(last.repeats);
         }
     }
@@ -93,15 +100,18 @@ struct Translator<'a> {
     out: String,
     group: Group,
     outer: Vec<Group>,
+    /// Code points in case-insensitive classes. Compiling visits each, once, so each counts as a byte of size.
+    folded: u64,
 }
 
-fn translate(pattern: &str) -> Result<String, SyntaxError> {
+fn translate(pattern: &str) -> Result<(String, Cost), SyntaxError> {
     let mut this = Translator {
         pattern,
         rest: pattern,
         out: String::new(),
         group: Group::default(),
         outer: Vec::new(),
+        folded: 0,
     };
     let mut previous_repeat = None;
     loop {
@@ -129,10 +139,11 @@ fn translate(pattern: &str) -> Result<String, SyntaxError> {
         return fail("missing closing )", pattern);
     }
     this.group.push(None);
+    this.group.before.size = this.group.before.size.saturating_add(this.folded);
     if this.group.before.size > MAX_SIZE {
         return fail("expression too large", pattern);
     }
-    Ok(this.out)
+    Ok((this.out, this.group.before))
 }
 
 impl<'a> Translator<'a> {
@@ -157,11 +168,19 @@ impl<'a> Translator<'a> {
 
     fn atom(&mut self, text: &str, size: u64) {
         self.out.push_str(text);
-        self.group.push(Some(Cost { size, repeats: 1 }));
+        self.group.push(Some(Cost {
+            size,
+            states: 1,
+            repeats: 1,
+        }));
     }
 
     fn class_atom(&mut self, class: &str, size: u64) {
         if self.group.flags.fold_case {
+            let has_negated_member =
+                class.rfind("[^").is_some_and(|at| at > 0) || class.contains("[:^");
+            let wide = class.matches(r"\p").count() + usize::from(has_negated_member);
+            self.folded += wide as u64 * u64::from(char::MAX);
             self.atom(&format!("(?i:{class})"), size);
         } else {
             self.atom(class, size);
@@ -186,6 +205,7 @@ impl<'a> Translator<'a> {
                 let mut inner = std::mem::replace(&mut self.group, outer);
                 inner.push(Some(Cost {
                     size: CHAR_SIZE,
+                    states: 1,
                     repeats: 1,
                 }));
                 inner.push(None);
@@ -253,7 +273,12 @@ impl<'a> Translator<'a> {
             return fail("invalid repeat count", self.since(start));
         }
         let size = last.size.saturating_mul(count.max(1));
-        self.group.last = Some(Cost { size, repeats });
+        let states = last.states.saturating_mul(count.max(1));
+        self.group.last = Some(Cost {
+            size,
+            states,
+            repeats,
+        });
         let max = max.map(|max| max.to_string()).unwrap_or_default();
         write!(self.out, "{{{min},{max}}}{}", if lazy { "?" } else { "" }).ok();
         Ok(())
@@ -463,6 +488,9 @@ impl<'a> Translator<'a> {
                 }
                 let low = char::from_u32(low).map_or(0xE000, u32::from);
                 let high = char::from_u32(high).map_or(0xD7FF, u32::from);
+                if self.group.flags.fold_case {
+                    self.folded += u64::from(high.saturating_sub(low));
+                }
                 if low <= high {
                     write!(members, r"\x{{{low:X}}}-\x{{{high:X}}}").ok();
                 } else {
@@ -576,6 +604,10 @@ mod tests {
         compile(&nested(MAX_GROUP_DEPTH)).unwrap();
         let reason = |pattern: &str| check(pattern).unwrap_err().reason;
         assert_eq!(reason(&nested(100_000)), "expression nests too deeply");
+        for class in [r"(?i)[\x00-\x{10FFFF}]", r"(?i)[a\S]", r"(?i)\p{Any}"] {
+            check(&format!("{class}{{1000}}")).unwrap();
+            assert_eq!(reason(&class.repeat(200)), "expression too large");
+        }
         assert_eq!(reason(&r"\pL{1000}".repeat(3)), "expression too large");
     }
 
