@@ -15,6 +15,8 @@ use pintle_kube_types::quantity::Quantity;
 use pintle_kube_types::selector::{FieldSelector, LabelSelector};
 use pintle_kube_types::{json, schema};
 
+pub use pintle_cel::fuzzing::expression as cel;
+
 pub use crate::etcd::fuzzing::etcd;
 pub use crate::session::fuzzing::nodes;
 
@@ -93,6 +95,7 @@ mod tests {
             let target = target.unwrap().path();
             let name = target.file_stem().unwrap().to_str().unwrap();
             let attempt: fn(&[u8]) = match name {
+                "cel" => cel,
                 "etcd" => etcd,
                 "kubernetes" => kubernetes,
                 "nodes" => nodes,
