@@ -48,6 +48,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-control-plane",
         &[
+            "pintle-cel",
             "pintle-client",
             "pintle-kube-codec",
             "pintle-store",
