@@ -96,7 +96,10 @@ impl GarbageCollector {
                 let collectable = ["list", "watch", "delete"]
                     .iter()
                     .all(|verb| resource.verbs.contains(verb))
-                    && resource.gvr.resource != "events";
+                    && !matches!(
+                        (&*resource.gvr.group, &*resource.gvr.resource),
+                        ("" | "events.k8s.io", "events")
+                    );
                 if collectable && followed.insert(resource.gvr.clone()) {
                     let (resource, syncing) = (resource.clone(), syncing.clone());
                     watches.push(async move {
@@ -112,7 +115,7 @@ impl GarbageCollector {
             // Owners of a kind that was not served can be looked up now.
             self.add_all(self.graph.lock().unconfirmed());
             tokio::select! {
-                Ok(()) = changes.changed() => {}
+                Some(()) = super::resources_changed(&mut changes) => {}
                 Some(gvr) = watches.next() => drop(followed.remove(&gvr)),
                 else => return,
             }
@@ -122,16 +125,28 @@ impl GarbageCollector {
     /// Carries one resource's changes into the graph for as long as it is served.
     async fn follow(&self, resource: &ResourceInfo, mut syncing: Option<mpsc::Sender<()>>) {
         let mut known: HashMap<String, String> = HashMap::new();
+        // Only custom resources have the empty version.
+        let is_custom = resource.gvr.version.is_empty();
         loop {
-            let watch = self
-                .client
-                .watch_raw(&resource.gvr, None, &ListParams::default())
-                .await;
+            // The CRD may have been recreated with another kind or scope.
+            let served = self.resource(&resource.gvr.api_version(), &resource.kind);
+            let watch = if is_custom && served.as_deref() != Some(resource) {
+                Err(Status::no_such_resource())
+            } else {
+                let params = ListParams::default();
+                self.client.watch_raw(&resource.gvr, None, &params).await
+            };
             let mut watch = match watch {
                 Ok(watch) => watch,
                 Err(error) if error.is_not_found() => {
+                    // Custom resources are deleted with their CRD.
+                    let forget = if is_custom {
+                        Graph::deleted
+                    } else {
+                        Graph::gone
+                    };
                     for uid in known.values() {
-                        self.add_all(self.graph.lock().gone(uid));
+                        self.add_all(forget(&mut self.graph.lock(), uid));
                     }
                     return;
                 }
@@ -161,14 +176,14 @@ impl GarbageCollector {
                                 .map(|(_, uid)| uid)
                                 .collect();
                             for uid in lost {
-                                self.add_all(self.graph.lock().gone(&uid));
+                                self.add_all(self.graph.lock().deleted(&uid));
                             }
                         }
                         drop(syncing.take());
                     }
                     ObjectEventKind::Deleted => {
                         if let Some(uid) = known.remove(&event.key) {
-                            self.add_all(self.graph.lock().gone(&uid));
+                            self.add_all(self.graph.lock().deleted(&uid));
                         }
                     }
                     ObjectEventKind::Added | ObjectEventKind::Modified => {
@@ -182,7 +197,7 @@ impl GarbageCollector {
                         let uid = metadata.uid.clone().unwrap_or_default();
                         let former = known.insert(event.key.clone(), uid.clone());
                         if let Some(former) = former.filter(|former| *former != uid) {
-                            self.add_all(self.graph.lock().gone(&former));
+                            self.add_all(self.graph.lock().deleted(&former));
                         }
                         let seen = observed(resource, metadata);
                         let work = self.graph.lock().observe(seen);
@@ -204,7 +219,11 @@ impl GarbageCollector {
     }
 
     fn resource(&self, api_version: &str, kind: &str) -> Option<Arc<ResourceInfo>> {
-        let group = GroupVersion::parse(api_version)?.group.into_owned();
+        let group = match api_version.strip_suffix('/') {
+            // The empty version of a custom resource.
+            Some(group) if group.contains('.') => group.to_owned(),
+            _ => GroupVersion::parse(api_version)?.group.into_owned(),
+        };
         self.resources
             .lock()
             .get(&(group, kind.to_owned()))
@@ -230,6 +249,12 @@ impl GarbageCollector {
         {
             Ok(object) if object.uid() == Some(&identity.uid) => Ok(Some(object)),
             Ok(_) => Ok(None),
+            // The CRD is gone, and the kind may now have another one: retried with the new resources.
+            Err(error)
+                if resource.gvr.version.is_empty() && error == Status::no_such_resource() =>
+            {
+                Err(error)
+            }
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
         }
@@ -261,7 +286,7 @@ impl GarbageCollector {
         }
         let mut bonds = Vec::with_capacity(owners.len());
         for owner in &owners {
-            bonds.push(self.bond(owner, item.identity.namespace.as_deref()).await?);
+            bonds.push(self.bond(owner, &item).await?);
         }
         let waiting = bonds.contains(&Bond::Waiting);
         if bonds.contains(&Bond::Solid) {
@@ -290,14 +315,16 @@ impl GarbageCollector {
         self.delete(&item, &live, policy).await
     }
 
-    async fn bond(
-        &self,
-        owner: &OwnerReference,
-        namespace: Option<&str>,
-    ) -> Result<Bond, ReconcileError> {
+    async fn bond(&self, owner: &OwnerReference, dependent: &Item) -> Result<Bond, ReconcileError> {
         let Some(resource) = self.resource(&owner.api_version, &owner.kind) else {
-            return Ok(Bond::Solid);
+            let is_deleted = dependent.deleted_owners.contains(&owner.uid);
+            return Ok(if is_deleted {
+                Bond::Dangling
+            } else {
+                Bond::Solid
+            });
         };
+        let namespace = dependent.identity.namespace.as_deref();
         if resource.namespaced && namespace.is_none() {
             // A cluster-wide object cannot be owned by one in a namespace: not ours to judge.
             return Ok(Bond::Solid);

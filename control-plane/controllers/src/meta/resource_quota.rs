@@ -129,7 +129,7 @@ impl ResourceQuotas {
             }
             tokio::select! {
                 () = self.spec_changed.notified() => {}
-                Ok(()) = registry.changed() => {}
+                Some(()) = super::resources_changed(&mut registry) => {}
                 Some(_) = watches.next() => {}
             }
         }

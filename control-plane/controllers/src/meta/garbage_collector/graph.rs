@@ -44,6 +44,8 @@ pub(crate) struct Item {
     pub(crate) identity: Identity,
     pub(crate) owners: Vec<OwnerReference>,
     pub(crate) dependents: BTreeSet<String>,
+    /// Owners that are known to be deleted, even if their kind is no longer served.
+    pub(crate) deleted_owners: Vec<String>,
     /// It waits for its dependents to be deleted.
     pub(crate) deleting_dependents: bool,
     pub(crate) deleting: bool,
@@ -97,6 +99,7 @@ impl Graph {
                     identity: seen.identity,
                     owners: seen.owners.clone(),
                     dependents: BTreeSet::new(),
+                    deleted_owners: Vec::new(),
                     deleting_dependents: false,
                     deleting: false,
                     guessed: false,
@@ -169,6 +172,7 @@ impl Graph {
                     },
                     owners: Vec::new(),
                     dependents: BTreeSet::new(),
+                    deleted_owners: Vec::new(),
                     deleting_dependents: false,
                     deleting: false,
                     guessed: true,
@@ -188,6 +192,20 @@ impl Graph {
                 self.items.remove(owner);
             }
         }
+    }
+
+    /// As [`gone`](Self::gone), for an object that was certainly deleted.
+    pub(crate) fn deleted(&mut self, uid: &str) -> Vec<Work> {
+        let dependents = self.items.get(uid).map(|item| item.dependents.clone());
+        for dependent in dependents.iter().flatten() {
+            if let Some(item) = self.items.get_mut(dependent) {
+                let owners = &item.owners;
+                item.deleted_owners
+                    .retain(|known| owners.iter().any(|it| it.uid == *known));
+                item.deleted_owners.push(uid.to_owned());
+            }
+        }
+        self.gone(uid)
     }
 
     /// An object is gone: its dependents have one owner less, and an owner that waits for its
