@@ -94,6 +94,20 @@ differences:
       - "Pod/status * /status/resourceClaimStatuses=* => 200/422 *"
       - "Pod/status * */allocatedResourcesStatus=* => 200/422 *"
 
+  - reason: >-
+      The write of a CRD accepts its names and sets its conditions, and a client cannot change them. In Kubernetes
+      controllers do that afterwards.
+    lines:
+      - "CustomResourceDefinition/* object /status/acceptedNames/*"
+      - "CustomResourceDefinition/* object /status/conditions: *"
+
+  - reason: >-
+      For a conversion webhook kube-apiserver swaps the Service's name and namespace in its errors. It also reports a
+      repeated storage version as missing.
+    lines:
+      - "CustomResourceDefinition/* */service/name* => 422/422 * spec.conversion.webhookClientConfig.service.name* Required: *"
+      - "CustomResourceDefinition/* /spec/versions=* => 422/422 missing status.storedVersions Invalid: *"
+
   - reason: The API server itself makes a ServiceCIDR ready. In Kubernetes a controller does.
     lines:
       - "ServiceCIDR/* object /status/conditions/0/*"

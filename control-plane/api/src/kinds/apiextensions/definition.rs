@@ -121,6 +121,10 @@ impl Strategy for DefinitionStrategy {
         formats.iter().map(warning).collect()
     }
 
+    fn requires_qualified_finalizers(&self) -> bool {
+        false
+    }
+
     fn prepare_create(&self, object: &mut Object, caller: Caller<'_>) {
         let status = json!({"acceptedNames": {"kind": "", "plural": ""}});
         object.set_path(&["status"], status);

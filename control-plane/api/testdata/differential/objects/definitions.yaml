@@ -23,7 +23,7 @@
     status:
       acceptedNames: {plural: widgets, singular: widget, kind: Widget, listKind: WidgetList, shortNames: [w], categories: [all]}
       storedVersions: [v1]
-  skip: [/status/conditions, /spec/versions/0/selectableFields]
+  skip: [/metadata/generateName, /status/conditions, /spec/versions/0/selectableFields]
 
 # kube-apiserver panics on selectable fields without a valid schema.
 - object:

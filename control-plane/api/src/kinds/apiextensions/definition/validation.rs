@@ -38,11 +38,17 @@ const REVIEW_VERSIONS: &[&str] = &["v1", "v1beta1"];
 pub(super) fn definition(new: &Object, old: Option<&Object>, errors: &mut ErrorList) {
     let spec = new.0.get("spec").unwrap_or(&Value::Null);
     let (group, plural) = (text(spec, "/group"), text(spec, "/names/plural"));
-    if let Some(name) = new.name().filter(|_| old.is_none())
-        && name != format!("{plural}.{group}")
-    {
-        let rule = r#"must be spec.names.plural+"."+spec.group"#;
-        errors.push(FieldError::invalid(&Path::new("metadata.name"), name, rule));
+    for field in ["generateName", "name"] {
+        if let Some(name) = new.str_at(&["metadata", field]).filter(|_| old.is_none())
+            && name != format!("{plural}.{group}")
+        {
+            let rule = r#"must be spec.names.plural+"."+spec.group"#;
+            errors.push(FieldError::invalid(
+                &Path::new("metadata").child(field),
+                name,
+                rule,
+            ));
+        }
     }
     let path = Path::new("spec.group");
     if group.is_empty() {
