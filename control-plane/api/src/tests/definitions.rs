@@ -462,3 +462,46 @@ async fn a_placeholder_ca_bundle_delays_establishing() {
     let refused = api.patch(&path, MERGE, patch(json!("Cg=="))).await;
     assert!(causes(&refused)[0].starts_with("spec.conversion.webhookClientConfig.caBundle"));
 }
+
+#[tokio::test]
+async fn openapi_follows_the_served_versions() {
+    let api = Api::start().await;
+    let path = path("widgets.example.com");
+    let published = async |version: &str| {
+        let name = format!("com.example.{version}.Widget");
+        let v2 = api.get("/openapi/v2").await.body["definitions"][&name].take();
+        let v3 = format!("/openapi/v3/apis/example.com/{version}");
+        let v3 = api.get(&v3).await.body;
+        let v3 = &v3["components"]["schemas"][&name];
+        assert_eq!(v2["properties"]["spec"], v3["properties"]["spec"]);
+        v2
+    };
+    let mut sent = widgets();
+    sent["spec"]["versions"][0]["selectableFields"] = json!([{"jsonPath": ".spec.size"}]);
+    let mut first = sent["spec"]["versions"][0].clone();
+    api.create(CRDS, sent).await;
+    let v1 = published("v1").await;
+    let written = &first["schema"]["openAPIV3Schema"]["properties"]["spec"];
+    assert_eq!(&v1["properties"]["spec"], written);
+    assert_eq!(
+        v1["x-kubernetes-selectable-fields"],
+        json!([{"fieldPath": "spec.size"}])
+    );
+
+    first["served"] = json!(false);
+    let open = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let second = json!({"name": "v2", "served": true, "storage": false, "schema": {"openAPIV3Schema": open}});
+    let versions = json!({"spec": {"versions": [first, second]}});
+    assert_eq!(api.patch(&path, MERGE, versions).await.code, 200);
+    assert_eq!(published("v1").await, Value::Null);
+    let gvk = json!([{"group": "example.com", "version": "v2", "kind": "Widget"}]);
+    assert_eq!(
+        published("v2").await,
+        json!({"type": "object", "x-kubernetes-group-version-kind": gvk})
+    );
+
+    api.delete(&path).await;
+    api.await_definition("widgets.example.com", |it| it.code == 404)
+        .await;
+    assert_eq!(published("v2").await, Value::Null);
+}
