@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 use crate::storage::value::Encoded;
 
-const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub(super) const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const MERGE: &str = "merge-patch+json";
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
@@ -25,7 +25,7 @@ fn definition(plural: &str, group: &str, kind: &str) -> Value {
     })
 }
 
-fn widgets() -> Value {
+pub(super) fn widgets() -> Value {
     definition("widgets", "example.com", "Widget")
 }
 

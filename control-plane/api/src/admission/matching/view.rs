@@ -66,6 +66,9 @@ impl Match {
                 .map_err(undecodable)?;
         }
         let (new, changed) = if own_kind {
+            let mut opaque = schema::SchemaReport::default();
+            self.resource.strategy.check_opaque(&patched, &mut opaque);
+            opaque.into_result(&self.kind, false).map_err(undecodable)?;
             let mut new = Object::from_value(patched).unwrap_or_default();
             if self.resource.is_custom() {
                 // Checks the metadata; a wrong type elsewhere fails validation.

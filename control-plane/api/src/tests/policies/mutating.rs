@@ -1,6 +1,7 @@
 //! MutatingAdmissionPolicy in admission.
 
 use super::*;
+use crate::tests::definitions;
 
 async fn install(api: &Api, name: &str, resource: &str, spec: &Value) {
     let spec = with(&json!({"reinvocationPolicy": "Never"}), spec);
@@ -49,6 +50,17 @@ async fn mutations_are_merged_in_order_and_defaulted() {
     let patched = api.patch(&path, "merge-patch+json", patch).await.body;
     assert_eq!(patched["metadata"].get("annotations"), None, "{patched}");
     assert_eq!(api.delete(&path).await.code, 200);
+}
+
+#[tokio::test]
+async fn a_mutation_cannot_put_a_wrong_type_into_the_schema_of_a_crd() {
+    let api = Api::start().await;
+    let patch = "[JSONPatch{op: 'add', path: '/spec/versions/0/schema/openAPIV3Schema/required', value: 'a'}]";
+    let spec = json!({"mutations": [patches(patch)]});
+    install(&api, "p", "customresourcedefinitions", &spec).await;
+    let refused = api.post(definitions::CRDS, definitions::widgets()).await;
+    let message = refused.body["message"].as_str().unwrap();
+    assert!(message.contains("cannot unmarshal string"), "{message}");
 }
 
 #[tokio::test]
