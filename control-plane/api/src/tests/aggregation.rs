@@ -329,6 +329,26 @@ async fn discovery_and_openapi_are_merged() {
 }
 
 #[tokio::test]
+async fn flow_schemas_match_a_request_as_its_backend_reads_it() {
+    let (api, _mock, _leader) = wardle().await;
+    let schemas = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
+    let rule = json!({"verbs": ["get"], "apiGroups": ["*"], "resources": ["flunders/x"], "namespaces": ["*"]});
+    let rule =
+        json!({"subjects": [{"kind": "User", "user": {"name": "jane"}}], "resourceRules": [rule]});
+    let spec = json!({"priorityLevelConfiguration": {"name": "system"}, "rules": [rule]});
+    let schema = json!({"metadata": {"name": "s"}, "spec": spec});
+    let uid = api.create(schemas, schema).await["metadata"]["uid"].take();
+    let (schema, reason) = (format!("{schemas}/s"), "/status/conditions/0/reason");
+    api.until_at(&schema, reason, "Found".into()).await;
+    let path = format!("{FLUNDERS}/a/x/more");
+    let headers = api.as_user("jane").get(&path).await.headers;
+    assert_eq!(
+        uid,
+        headers["x-kubernetes-pf-flowschema-uid"].to_str().unwrap()
+    );
+}
+
+#[tokio::test]
 async fn the_condition_names_what_is_missing() {
     let (api, mock, _leader) = wardle().await;
     let client = api.server.client(UserInfo::apiserver());

@@ -5,6 +5,7 @@ use std::task::Poll;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::https::Mock;
 use super::*;
 
 const ROOT: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
@@ -210,6 +211,38 @@ async fn stalled_requests_give_way_to_a_queued_one() {
     assert_eq!(other.status(), 200);
     api.wait_for_metric("current_executing_requests", "small", 3)
         .await;
+}
+
+#[tokio::test]
+async fn a_webhook_can_call_back_at_the_level_that_waits_for_it() {
+    let api = Arc::new(Api::with_small_level("Queue").await);
+    let (caller, all_seated) = (api.clone(), Arc::new(tokio::sync::Barrier::new(3)));
+    let webhook = move |axum::Json(mut review): axum::Json<Value>| async move {
+        all_seated.wait().await;
+        let allowed = caller.get_as(OTHER, PODS).await.status() == 200;
+        review["response"] = json!({"uid": review["request"]["uid"], "allowed": allowed});
+        axum::Json(review)
+    };
+    let mock = Mock::start(axum::Router::new().fallback(webhook)).await;
+    let rule = json!({"operations": ["*"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["configmaps"]});
+    let webhook = json!({
+        "name": "back.example.org", "clientConfig": mock.client_config("/"), "rules": [rule],
+        "admissionReviewVersions": ["v1"], "sideEffects": "None", "timeoutSeconds": 30,
+    });
+    let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
+    let configuration = json!({"metadata": {"name": "back"}, "webhooks": [webhook]});
+    api.create(path, configuration).await;
+
+    let creates = ["a", "b", "c"].map(|name| {
+        let (headers, body) = (&[("impersonate-user", OTHER)], config_map(name).to_string());
+        api.call(Method::POST, CONFIG_MAPS, headers, body)
+    });
+    let (answers, ()) = tokio::join!(futures_util::future::join_all(creates), async {
+        api.wait_for_metric("current_inqueue_requests", "small", 3)
+            .await;
+        api.server.flow_control().set_lease(Duration::ZERO);
+    });
+    assert!(answers.iter().all(|it| it.code == 201), "{answers:?}");
 }
 
 #[tokio::test]
