@@ -42,6 +42,8 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 const BYTES_PER_SEAT: usize = 100_000;
 const RETRY_AFTER_SECONDS: i32 = 1;
+/// Rejections beyond a schema's rate are answered this late.
+const REJECTION_DELAY: Duration = Duration::from_secs(1);
 /// Rejections are logged at most this often per schema.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -117,7 +119,17 @@ impl FlowControl {
         bytes: impl FnOnce() -> usize,
         class: &mut Option<Class>,
     ) -> Result<Permit, Status> {
-        let (mut permit, queued) = self.arrive(access, bytes, class)?;
+        let (mut permit, queued) = match self.arrive(access, bytes, class) {
+            Ok(arrived) => arrived,
+            Err(status) => {
+                // A client that ignores `Retry-After` would spend the server's CPU on authentication.
+                let stats = class.as_ref().map(|class| &class.0.stats);
+                if stats.is_some_and(|stats| stats.exceeds_rejection_rate(Instant::now())) {
+                    Box::pin(tokio::time::sleep(REJECTION_DELAY)).await;
+                }
+                return Err(status);
+            }
+        };
         let mut started = permit.since;
         if let Some(dispatched) = queued {
             permit.enter_queue();

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -22,6 +22,9 @@ const BUCKETS: [f64; 12] = [
 /// In the order of [`Rejection`].
 const REASONS: [&str; 4] = ["concurrency-limit", "queue-full", "time-out", "cancelled"];
 
+/// Rejections per second and schema that are answered at once.
+const REJECTION_RATE: u32 = 50;
+
 /// The metrics of one schema at one level.
 pub(super) struct Stats {
     pub(super) dispatched: Counter,
@@ -32,6 +35,8 @@ pub(super) struct Stats {
     /// Of the requests that were not served, and of those that were.
     pub(super) waited: [Histogram; 2],
     pub(super) executed: Histogram,
+    /// The start of the current second, and the rejections in it.
+    recent: Mutex<(Instant, u32)>,
     /// When a rejection was last logged.
     pub(super) logged: Mutex<Option<Instant>>,
 }
@@ -46,6 +51,7 @@ impl Default for Stats {
             seats: Gauge::default(),
             waited: [Histogram::new(BUCKETS), Histogram::new(BUCKETS)],
             executed: Histogram::new(BUCKETS),
+            recent: Mutex::new((Instant::now(), 0)),
             logged: Mutex::default(),
         }
     }
@@ -56,6 +62,16 @@ impl Stats {
     pub(super) fn reject(&self, rejection: Rejection) -> &'static str {
         self.rejected[rejection as usize].inc();
         REASONS[rejection as usize]
+    }
+
+    /// Counts a rejection towards [`REJECTION_RATE`].
+    pub(super) fn exceeds_rejection_rate(&self, now: Instant) -> bool {
+        let mut recent = self.recent.lock();
+        if now.duration_since(recent.0) >= Duration::from_secs(1) {
+            *recent = (now, 0);
+        }
+        recent.1 += 1;
+        recent.1 > REJECTION_RATE
     }
 }
 
@@ -178,5 +194,20 @@ impl Collector for Metrics {
         out.by_level("current_limit_seats", "Seats available now", |it| {
             self.0.seats.lock().current_limit(&it.name)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rejection_rate_starts_anew_each_second() {
+        let (stats, start) = (Stats::default(), Instant::now());
+        for second in [1, 2] {
+            let now = start + Duration::from_secs(second);
+            let late = (0..60).filter(|_| stats.exceeds_rejection_rate(now));
+            assert_eq!(late.count(), 10);
+        }
     }
 }
