@@ -156,8 +156,16 @@ impl Event {
     /// Sets the response to a `Status`, given as JSON.
     pub(super) fn fail(&mut self, status: &[u8]) {
         self.response_status = serde_json::from_slice(status).ok();
+        // The message of an invalid Secret may quote its data.
+        let is_secret = |it: &ObjectRef| it.api_group.is_empty() && it.resource == "secrets";
+        let hides_data =
+            self.level < Level::Request && self.object_ref.as_ref().is_some_and(is_secret);
         if let Some(Value::Object(fields)) = &mut self.response_status {
-            fields.retain(|name, _| name != "kind" && name != "apiVersion");
+            fields.retain(|name, _| match name.as_str() {
+                "kind" | "apiVersion" => false,
+                "message" | "details" => !hides_data,
+                _ => true,
+            });
         }
         if self.level == Level::RequestResponse && self.object_ref.is_some() {
             self.response_object = serde_json::from_slice(status).ok();

@@ -204,6 +204,21 @@ async fn refusals_are_logged_with_their_reasons() {
 }
 
 #[tokio::test]
+async fn the_metadata_level_has_no_data_of_a_refused_secret() {
+    let audited = Audited::start("omitStages: [RequestReceived], rules: [{level: Metadata}]").await;
+    let (api, secrets) = (&audited.api, "/api/v1/namespaces/default/secrets");
+    let secret = json!({"metadata": {"name": "s"}, "data": {"password": "aHVudGVyMg=="}});
+    api.create(secrets, secret).await;
+    let patch = json!({"data": {"other": "not base64"}});
+    api.patch(&format!("{secrets}/s"), "merge-patch+json", patch)
+        .await;
+
+    let events = audited.events().await;
+    let expected = json!({"metadata": {}, "status": "Failure", "reason": "Invalid", "code": 422});
+    assert_eq!(events[1]["responseStatus"], expected);
+}
+
+#[tokio::test]
 async fn a_request_completes_when_its_client_leaves_or_the_server_stops() {
     let audited = Audited::start("rules: [{level: Metadata}]").await;
     let api = &audited.api;
