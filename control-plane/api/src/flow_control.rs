@@ -185,7 +185,9 @@ impl FlowControl {
 
     /// False if the request is not dispatched in time.
     async fn wait(&self, mut dispatched: oneshot::Receiver<()>) -> bool {
-        let deadline = tokio::time::Instant::now() + QUEUE_TIMEOUT;
+        // At least until the leases of the requests ahead of it can expire.
+        let patience = QUEUE_TIMEOUT.max(self.seats.lock().lease());
+        let deadline = tokio::time::Instant::now() + patience;
         while tokio::time::Instant::now() < deadline {
             if let Ok(result) = tokio::time::timeout(EXPIRY_INTERVAL, &mut dispatched).await {
                 return result.is_ok();

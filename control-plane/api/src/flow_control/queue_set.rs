@@ -113,6 +113,10 @@ impl<W> QueueSet<W> {
         }
     }
 
+    pub(super) fn lease(&self) -> Duration {
+        self.lease
+    }
+
     #[cfg(test)]
     pub(super) fn set_lease(&mut self, lease: Duration) {
         (self.lease, self.next_expiry) = (lease, None);
