@@ -72,10 +72,6 @@ impl Aggregated {
         let backends = self.aggregator.backends.read();
         let mut all = backends.values();
         let backend = all.find(|it| it.group == *group && it.version == *version)?;
-        let registry = self.aggregator.core.registry.snapshot();
-        if registry.lookup(group, version, resource).is_some() {
-            return None;
-        }
         let listed = backend.state.borrow().resources.clone()?;
         let listed = listed.iter().find(|it| it.name == *resource)?;
         let namespace = request.namespace;
@@ -197,6 +193,17 @@ impl Transport for Aggregated {
             return resources;
         }
         backends.sort_by_key(|backend| -backend.spec.version_priority);
+        // A backend hides the custom resources of its version, as it does over HTTP.
+        let registry = self.aggregator.core.registry.snapshot();
+        resources.retain(|it| {
+            let hides = |backend: &Arc<Backend>| {
+                backend.group == it.gvr.group
+                    && registry
+                        .lookup(&backend.group, &backend.version, &it.gvr.resource)
+                        .is_some()
+            };
+            !backends.iter().any(hides)
+        });
         let mut seen: HashSet<_> = resources.iter().map(|it| it.gvr.group_resource()).collect();
         for backend in backends {
             let listed = backend.state.borrow().resources.clone();

@@ -392,6 +392,28 @@ async fn the_condition_names_what_is_missing() {
 }
 
 #[tokio::test]
+async fn a_backend_hides_a_custom_resource_from_controllers_too() {
+    let (api, _mock, _leader) = wardle().await;
+    let definition = super::definitions::definition("flunders", "wardle.example", "Flunder");
+    api.create(
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+        definition,
+    )
+    .await;
+    // Discovery waits until the definition is served.
+    api.get("/apis").await;
+    let client = api
+        .server
+        .client(UserInfo::controller("generic-garbage-collector"));
+    let gvr = GroupVersionResource::of("wardle.example", "v1", "flunders");
+    let listed = client.resources().into_iter().map(|it| it.gvr);
+    let listed: Vec<_> = listed.filter(|it| it.group == gvr.group).collect();
+    assert_eq!(listed, std::slice::from_ref(&gvr));
+    let seen = client.dyn_get(&gvr, Some("default"), "a").await.unwrap();
+    assert_eq!(seen.0["request"], format!("GET {FLUNDERS}/a?"));
+}
+
+#[tokio::test]
 async fn controllers_reach_aggregated_resources() {
     let (api, _mock, _leader) = wardle().await;
     let collector = UserInfo::controller("generic-garbage-collector");

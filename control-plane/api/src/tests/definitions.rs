@@ -11,7 +11,7 @@ pub(super) const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefin
 const MERGE: &str = "merge-patch+json";
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-fn definition(plural: &str, group: &str, kind: &str) -> Value {
+pub(super) fn definition(plural: &str, group: &str, kind: &str) -> Value {
     let size = json!({"size": {"type": "integer"}});
     let schema =
         json!({"type": "object", "properties": {"spec": {"type": "object", "properties": size}}});

@@ -148,6 +148,8 @@ impl GarbageCollector {
                     for uid in known.values() {
                         self.add_all(forget(&mut self.graph.lock(), uid));
                     }
+                    // A resource that is still listed is followed again.
+                    tokio::time::sleep(WATCH_RETRY).await;
                     return;
                 }
                 Err(error) => {
@@ -249,12 +251,8 @@ impl GarbageCollector {
         {
             Ok(object) if object.uid() == Some(&identity.uid) => Ok(Some(object)),
             Ok(_) => Ok(None),
-            // The CRD is gone, and the kind may now have another one: retried with the new resources.
-            Err(error)
-                if resource.gvr.version.is_empty() && error == Status::no_such_resource() =>
-            {
-                Err(error)
-            }
+            // Its CRD or APIService is gone, which says nothing of the object: retried with the new resources.
+            Err(error) if error == Status::no_such_resource() => Err(error),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
         }
