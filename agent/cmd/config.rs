@@ -5,6 +5,7 @@
 //! remove when no process is left to ask.
 
 mod audit;
+mod authentication;
 pub(crate) mod check;
 mod cidr_text;
 mod datastore;
@@ -25,7 +26,7 @@ use pintle_control_plane::audit::AuditConfig;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
     Cidr, ClusterCidr, ControlPlaneConfig, DatastoreConfig, DefaultTolerations, EtcdAddress,
-    EtcdListen, Forwarding, NodeLife,
+    EtcdListen, Forwarding, JwtAuthenticators, NodeLife,
 };
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +45,8 @@ pub(crate) struct ConfigFile {
     tls_sans: Vec<String>,
     node_certificate_life: Option<String>,
     secrets_key_file: Option<PathBuf>,
+    #[serde(rename = "authenticationConfigFile")]
+    authentication: Option<PathBuf>,
     port: Option<u16>,
     node_name: Option<String>,
     node_ip: Option<IpAddr>,
@@ -292,6 +295,9 @@ pub(crate) struct Settings {
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     #[serde(skip)]
     pub(crate) forwarding: Forwarding,
+    /// The OIDC issuers, as read at startup.
+    #[serde(skip)]
+    pub(crate) jwt: JwtAuthenticators,
     /// The audit log, with its policy as read at startup.
     #[serde(skip)]
     pub(crate) audit: Option<AuditConfig>,
@@ -418,6 +424,7 @@ impl Settings {
             pod_plugins,
             load_balancer_ranges: file.load_balancer_ranges,
             forwarding: file.forwarding.unwrap_or_default(),
+            jwt: authentication::load(file.authentication.as_deref())?,
             audit: file.audit.map(|audit| audit.resolve()).transpose()?,
             node_life,
             default_tolerations,
@@ -471,6 +478,7 @@ impl Settings {
             joined: None,
             load_balancer_ranges: Vec::new(),
             forwarding: defaults.forwarding,
+            jwt: JwtAuthenticators::default(),
             audit: None,
             node_life: defaults.node_life,
             default_tolerations: defaults.default_tolerations,
@@ -507,6 +515,7 @@ impl Settings {
             pod_cidr: self.pod_cidr,
             load_balancer_ranges: self.load_balancer_ranges.clone(),
             forwarding: self.forwarding,
+            jwt: self.jwt.clone(),
             audit: self.audit.clone(),
             cluster_domain: self.cluster_domain.clone(),
             node_name: self.node_name.clone(),
@@ -696,6 +705,7 @@ impl ConfigFile {
             ("serviceCidr", file.service_cidr.is_some()),
             ("loadBalancerRanges", !file.load_balancer_ranges.is_empty()),
             ("forwarding", file.forwarding.is_some()),
+            ("authenticationConfigFile", file.authentication.is_some()),
             ("audit", file.audit.is_some()),
             ("clusterDomain", file.cluster_domain.is_some()),
             ("etcdListen", file.etcd_listen.is_some()),

@@ -70,6 +70,8 @@ pub struct ControlPlaneConfig {
     pub node_life: NodeLife,
     /// How long pods stay on a lost node that do not say it.
     pub default_tolerations: DefaultTolerations,
+    /// `authenticationConfigFile`: the OIDC issuers.
+    pub jwt: crate::JwtAuthenticators,
     /// `audit`: the audit log.
     pub audit: Option<pintle_api::audit::AuditConfig>,
     /// `--etcd-listen`: where the etcd API is served; port 0 takes a free one.
@@ -110,6 +112,7 @@ impl Default for ControlPlaneConfig {
             secrets_key_file: None,
             node_life: NodeLife::default(),
             default_tolerations: DefaultTolerations::default(),
+            jwt: crate::JwtAuthenticators::default(),
             audit: None,
             etcd_listen: None,
             write_out: None,

@@ -193,11 +193,8 @@ impl Authenticate for BoundAuthenticator {
         peer: Option<&PeerCertificate>,
     ) -> Result<UserInfo, Status> {
         let user = self.inner.authenticate(parts, peer)?;
-        if user.name != USER_ANONYMOUS
-            && let Some(connection) = parts.extensions.get::<Connection>()
-        {
-            let admitted = connection.authenticate();
-            admitted.map_err(|error| Status::too_many_requests(error.to_string(), 1))?;
+        if user.name != USER_ANONYMOUS {
+            self.admit_connection(parts)?;
         }
         let of_node = peer.filter(|_| user.node_name().is_some());
         if of_node.map_or(Ok(true), |peer| self.verifier.is_of_its_node(peer))? {
@@ -210,6 +207,12 @@ impl Authenticate for BoundAuthenticator {
                 user.name
             ),
         ))
+    }
+
+    fn admit_connection(&self, parts: &Parts) -> Result<(), Status> {
+        let connection = parts.extensions.get::<Connection>();
+        let admitted = connection.map_or(Ok(()), Connection::authenticate);
+        admitted.map_err(|error| Status::too_many_requests(error.to_string(), 1))
     }
 
     fn review_token(&self, token: &str, audiences: &[String]) -> Option<(UserInfo, Vec<String>)> {

@@ -52,6 +52,7 @@ pub use config::{Cidr, ClusterCidr, ControlPlaneConfig, GivenRange, Joins};
 pub use datastore::DatastoreConfig;
 pub use etcd::EtcdListen;
 pub use pintle_api::audit;
+pub use pintle_api::auth::jwt::JwtAuthenticators;
 pub use pintle_api::server::DefaultTolerations;
 pub use pintle_controllers::NodeLife;
 pub use pintle_datastore::{EtcdAddress, EtcdTls};

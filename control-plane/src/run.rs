@@ -120,6 +120,9 @@ pub enum BuildError {
     /// The token signing key cannot be used.
     #[error(transparent)]
     Tokens(#[from] TokenError),
+    /// An OIDC issuer conflicts with the cluster's own.
+    #[error("invalid authenticationConfigFile")]
+    Jwt(#[from] pintle_api::auth::jwt::ConfigError),
     /// The identity for extension API servers cannot be created.
     #[error(transparent)]
     FrontProxy(#[from] FrontProxyError),
@@ -235,6 +238,7 @@ impl ControlPlane {
             &config.cluster_domain,
             pki.service_account_key(),
         )?);
+        let jwt = config.jwt.beside(tokens.issuer())?;
         let ca_key = pki.ca_key().map_err(|source| BuildError::Pki {
             path: config.data_dir.clone(),
             source,
@@ -258,6 +262,7 @@ impl ControlPlane {
             cluster_domain: config.cluster_domain.clone(),
             port: address.port(),
             authenticator: authenticator.authenticator(),
+            jwt,
             token_issuer: Arc::new(Minter(Arc::clone(&tokens))),
             front_proxy,
             node_proxy: Arc::new(sessions.clone()),

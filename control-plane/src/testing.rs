@@ -47,6 +47,7 @@ impl TestApi {
                 Keyring::default(),
             ))
             .authenticator(),
+            jwt: pintle_api::auth::jwt::JwtAuthenticators::default(),
             token_issuer: Arc::new(Minter(tokens)),
             front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
             node_proxy: Arc::new(Sessions::default()),

@@ -12,6 +12,7 @@ pub mod authenticate;
 pub mod authorize;
 pub mod front_proxy;
 pub mod impersonate;
+pub mod jwt;
 pub(crate) mod node;
 pub mod pkcs10;
 pub mod rbac;

@@ -8,6 +8,7 @@ use pintle_kube_types::balancing::Forwarding;
 use crate::audit::AuditConfig;
 use crate::auth::authenticate::{Authenticate, TokenIssuer};
 use crate::auth::front_proxy::FrontProxy;
+use crate::auth::jwt::JwtAuthenticators;
 use crate::clock::SharedClock;
 use crate::storage::encryption::Keyring;
 use crate::stream::NodeProxy;
@@ -53,6 +54,8 @@ pub struct ApiConfig {
     pub port: u16,
     /// Turns certificates and tokens into users.
     pub authenticator: Arc<dyn Authenticate>,
+    /// Verifies the tokens of OIDC issuers, which `authenticator` refuses.
+    pub jwt: JwtAuthenticators,
     /// Mints service-account tokens.
     pub token_issuer: Arc<dyn TokenIssuer>,
     /// The identity with which requests are proxied to extension API servers.

@@ -22,7 +22,9 @@ use pintle_kube_types::status::Status;
 use self::info::RequestInfo;
 use crate::aggregator::Aggregator;
 use crate::audit::{self, Record};
-use crate::auth::authenticate::{GROUP_UNAUTHENTICATED, PeerCertificate, USER_ANONYMOUS, is_open};
+use crate::auth::authenticate::{
+    GROUP_UNAUTHENTICATED, PeerCertificate, USER_ANONYMOUS, bearer_token, is_open,
+};
 use crate::auth::authorize::Access;
 use crate::auth::{UserInfo, impersonate};
 use crate::flow_control::{self, Class, FlowControl};
@@ -142,7 +144,7 @@ async fn dispatch(
 ) -> Result<Response<Body>, Status> {
     let core = &frontend.core;
     let (parts, body) = request.into_parts();
-    let requester = match authenticate(core, &parts) {
+    let requester = match authenticate(core, &parts).await {
         // Probes are served whatever their credentials, unless they impersonate.
         Err(_) if is_open(parts.uri.path()) && !impersonate::is_requested(&parts.headers) => {
             Ok(UserInfo::new(USER_ANONYMOUS, &[GROUP_UNAUTHENTICATED]))
@@ -249,8 +251,16 @@ async fn route(
     }
 }
 
-fn authenticate(core: &Core, parts: &Parts) -> Result<UserInfo, Status> {
-    core.config
-        .authenticator
-        .authenticate(parts, parts.extensions.get::<PeerCertificate>())
+/// The cluster's own credentials come first, so they never wait for an OIDC issuer.
+async fn authenticate(core: &Core, parts: &Parts) -> Result<UserInfo, Status> {
+    let own = &core.config.authenticator;
+    let result = own.authenticate(parts, parts.extensions.get::<PeerCertificate>());
+    if result.as_ref().is_err_and(|status| status.code == 401)
+        && let Some(token) = bearer_token(parts)
+        && let Some(Ok(user)) =
+            Box::pin(core.config.jwt.authenticate(token, core.clock().now())).await
+    {
+        return own.admit_connection(parts).map(|()| user);
+    }
+    result
 }

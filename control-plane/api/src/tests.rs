@@ -47,6 +47,7 @@ mod lists;
 mod managed_fields;
 mod networking;
 mod nodes;
+mod oidc;
 mod outbound;
 mod policies;
 mod protobuf;
@@ -164,6 +165,7 @@ impl Api {
             cluster_domain: "cluster.local".to_owned(),
             port: 6443,
             authenticator: Arc::new(HeaderUser),
+            jwt: crate::auth::jwt::JwtAuthenticators::default(),
             token_issuer: Arc::new(Issuer),
             front_proxy: FrontProxy::derive(b"secret", "the cluster CA").unwrap(),
             node_proxy: Arc::new(Nodes),

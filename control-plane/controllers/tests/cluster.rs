@@ -130,6 +130,7 @@ impl Cluster {
             cluster_domain: "cluster.local".to_owned(),
             port: 6443,
             authenticator: Arc::new(Nobody),
+            jwt: pintle_api::auth::jwt::JwtAuthenticators::default(),
             token_issuer: Arc::new(Nobody),
             front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
             node_proxy: Arc::new(Nobody),

@@ -38,6 +38,11 @@ pub trait Authenticate: Send + Sync {
         peer: Option<&PeerCertificate>,
     ) -> Result<UserInfo, Status>;
 
+    /// Counts the request's connection as authenticated, or 429 if there are too many.
+    fn admit_connection(&self, _parts: &Parts) -> Result<(), Status> {
+        Ok(())
+    }
+
     /// The user of a bearer token, and those of the audiences that it is valid for. No audience means the API's.
     fn review_token(&self, _token: &str, _audiences: &[String]) -> Option<(UserInfo, Vec<String>)> {
         None
@@ -108,7 +113,7 @@ pub fn certificate_user(peer: &PeerCertificate) -> Option<UserInfo> {
 }
 
 /// The token of `Authorization: Bearer TOKEN`.
-fn bearer_token(parts: &Parts) -> Option<&str> {
+pub(crate) fn bearer_token(parts: &Parts) -> Option<&str> {
     let header = parts.headers.get(AUTHORIZATION)?.to_str().ok()?;
     let (scheme, token) = header.split_once(' ')?;
     let token = token.trim();

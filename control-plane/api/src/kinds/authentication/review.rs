@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::auth::UserInfo;
 use crate::auth::rbac::strings;
 use crate::clock::rfc3339;
+use crate::config::ApiConfig;
 use crate::registry::strategy::Plain;
 use crate::registry::{Attributes, Context, Handler, Resource};
 use crate::request::options::WriteOptions;
@@ -60,19 +61,33 @@ impl Handler for ReviewToken {
             ));
         }
         let audiences = strings(review.pointer("/spec/audiences"));
-        let status = match context
-            .config()
-            .authenticator
-            .review_token(token, &audiences)
-        {
-            Some((user, audiences)) => {
+        let status = match review_token(context.config(), token, &audiences).await {
+            Ok((user, audiences)) => {
                 json!({"authenticated": true, "user": user_fields(&user), "audiences": audiences})
             }
-            None => json!({"user": {}, "error": "invalid bearer token"}),
+            Err(error) => json!({"user": {}, "error": error}),
         };
         review.set_path(&["status"], status);
         Ok(review)
     }
+}
+
+/// The user of a token and those of `audiences` that it is valid for, or why it is refused.
+async fn review_token(
+    config: &ApiConfig,
+    token: &str,
+    audiences: &[String],
+) -> Result<(UserInfo, Vec<String>), String> {
+    if let Some(found) = config.authenticator.review_token(token, audiences) {
+        return Ok(found);
+    }
+    let api = config.jwt.api_audience().to_owned();
+    if (audiences.is_empty() || audiences.contains(&api))
+        && let Some(result) = config.jwt.authenticate(token, config.clock.now()).await
+    {
+        return Ok((result.map_err(|error| error.to_string())?, vec![api]));
+    }
+    Err("invalid bearer token".to_owned())
 }
 
 /// A user as the API shows it, without empty fields.
