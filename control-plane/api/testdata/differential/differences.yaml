@@ -48,6 +48,7 @@ differences:
   - reason: Pintle applies one set of metadata rules to all kinds, where kube-apiserver has exceptions.
     lines:
       - "Lease/* /metadata/finalizers=* => 422/* extra metadata.finalizers[0] Invalid: *"
+      - "APIService/* /metadata/finalizers=* => 422/* extra metadata.finalizers[0] Invalid: *"
       - "* create /metadata/resourceVersion=* => 500/201 *"
       - "* update /metadata/selfLink=* => 200/200 object /metadata/selfLink: *"
 
