@@ -23,6 +23,7 @@ pub(crate) use attributes::Verb;
 use group::Group;
 pub(crate) use group::version_order;
 pub use resource::Resource;
+pub(crate) use resource::STANDARD as STANDARD_VERBS;
 pub use subresource::{
     Action, Connect, Context, GET_PATCH_UPDATE, Handler, Part, ScalePaths, Subresource,
 };

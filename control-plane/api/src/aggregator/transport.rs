@@ -26,6 +26,7 @@ use super::Aggregator;
 use super::backend::Backend;
 use crate::auth::UserInfo;
 use crate::outbound;
+use crate::registry::STANDARD_VERBS;
 use crate::request::path::percent_encode;
 use crate::transport::InProcess;
 
@@ -38,16 +39,6 @@ const MAX_BYTES: usize = 64 << 20;
 const WATCH_DURATION: Duration = Duration::from_mins(30);
 /// The pause before the end of a watch is reported, and so before its client lists again.
 const RELIST_PAUSE: Duration = Duration::from_secs(2);
-const VERBS: [&str; 8] = [
-    "create",
-    "delete",
-    "deletecollection",
-    "get",
-    "list",
-    "patch",
-    "update",
-    "watch",
-];
 
 /// Sends a request to the pipeline if the registry has its resource, else to its APIService.
 pub(crate) struct Aggregated {
@@ -216,7 +207,7 @@ impl Transport for Aggregated {
                         gvr,
                         kind: resource.kind.clone(),
                         namespaced: resource.namespaced,
-                        verbs: VERBS.into_iter().filter(has).collect(),
+                        verbs: STANDARD_VERBS.iter().copied().filter(has).collect(),
                     });
                 }
             }

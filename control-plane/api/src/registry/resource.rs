@@ -19,7 +19,7 @@ use crate::storage::fields::SelectableField;
 use crate::storage::key;
 use crate::table::{Printer, Projected, Table};
 
-const STANDARD: &[&str] = &[
+pub(crate) const STANDARD: &[&str] = &[
     "create",
     "delete",
     "deletecollection",
