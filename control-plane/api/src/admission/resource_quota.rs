@@ -70,7 +70,7 @@ impl Plugin for ResourceQuota {
             {
                 continue;
             }
-            if review.lock.is_none() {
+            if review.lock.is_none() && !converts_by_webhook(review) {
                 let stripe = usize::from(self.hasher.hash_one(namespace).to_le_bytes()[0]);
                 review.lock = Some(self.locks[stripe].clone().lock_owned().await);
             }
@@ -181,6 +181,14 @@ impl ResourceQuota {
         });
         Ok(())
     }
+}
+
+/// Whether the write may call a conversion webhook, which must not hold up the namespace's other writes. Without
+/// the lock, a conflicting charge is retried.
+fn converts_by_webhook(review: &Review<'_>) -> bool {
+    let resource = &review.attributes.resource;
+    let evolution = resource.evolution();
+    evolution.is_some_and(|it| it.moved_schema(&resource.api_version()).is_some())
 }
 
 /// A quota on CPU or memory requires every container to state it, unless the pod as a whole does.
