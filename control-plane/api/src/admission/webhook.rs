@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use k8s_openapi::api::admissionregistration::v1::MatchCondition;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::patch::json::apply_json_patch;
 use pintle_kube_types::{Object, Status, names};
 use serde_json::{Value, json};
 
 use super::configurations::Configurations;
+use super::expression::{Input, MatchConditions};
 use super::matching::{self, Match, Matcher};
 use super::{Plugin, Review, request};
 use crate::audit;
@@ -48,6 +50,7 @@ struct Webhook {
     name: String,
     phase: Phase,
     matcher: Matcher,
+    conditions: MatchConditions,
     client: Client,
     /// The `apiVersion` of the `AdmissionReview`.
     api_version: String,
@@ -64,6 +67,17 @@ struct View {
     old: Option<Object>,
 }
 
+/// The `matchConditions` of a webhook in JSON.
+pub(crate) fn match_conditions(webhook: &Value) -> Vec<MatchCondition> {
+    let conditions = items(&webhook["matchConditions"]).iter();
+    conditions
+        .map(|condition| MatchCondition {
+            name: text(&condition["name"]).to_owned(),
+            expression: text(&condition["expression"]).to_owned(),
+        })
+        .collect()
+}
+
 impl Webhook {
     fn compile(configuration: &Object, webhook: &Value, phase: Phase, outbound: &Outbound) -> Self {
         let mut versions = items(&webhook["admissionReviewVersions"]).iter().map(text);
@@ -73,6 +87,7 @@ impl Webhook {
             name: text(&webhook["name"]).to_owned(),
             phase,
             matcher: Matcher::webhook(webhook),
+            conditions: MatchConditions::compile(&match_conditions(webhook)),
             client: outbound.webhook(&webhook["clientConfig"]),
             api_version: format!("admission.k8s.io/{}", version.unwrap_or("v1")),
             timeout: Duration::from_secs(webhook["timeoutSeconds"].as_u64().unwrap_or(10)),
@@ -107,7 +122,35 @@ impl Webhook {
             views.push(view.clone());
             view
         };
-        Ok(Some(view))
+        if self.conditions.is_empty() {
+            return Ok(Some(view));
+        }
+        let input = Input {
+            attributes: review.attributes,
+            authorizers: review.context.authorizers(),
+            request: &view.request,
+            object: view.object.as_ref(),
+            old: view.old.as_ref(),
+        };
+        match self.conditions.matches(input).await {
+            Ok(holds) => Ok(holds.then_some(view)),
+            Err(error) if self.fails_open => {
+                tracing::warn!(
+                    webhook = self.name,
+                    error,
+                    "failed to evaluate match conditions; skipping"
+                );
+                Ok(None)
+            }
+            Err(error) => Err(Status::forbidden(
+                &review.attributes.resource.group_resource(),
+                review.name(object),
+                format!(
+                    "{error} (in the match conditions of webhook {:?})",
+                    self.name
+                ),
+            )),
+        }
     }
 
     /// Applies a patch to the object, and returns whether that changed it.

@@ -234,6 +234,40 @@ async fn rules_and_selectors_choose_the_requests() {
 }
 
 #[tokio::test]
+async fn match_conditions_filter_requests_under_the_failure_policy() {
+    let (api, hooks) = (Api::start().await, Hooks::start(|_, _| Value::Null).await);
+    let conditional = |path, expression: &str, policy: &str| {
+        let conditions = json!([{"name": "c", "expression": expression}]);
+        let more = json!({"matchConditions": conditions, "failurePolicy": policy});
+        hooks.webhook(path, &["configmaps"], &more)
+    };
+    let allowed = "authorizer.group('').resource('pods').check('get').allowed()";
+    let webhooks = [
+        conditional("named", "request.name == 'a' && oldObject == null", "Fail"),
+        conditional("allowed", allowed, "Fail"),
+        conditional("ignored", "object.data.missing == ''", "Ignore"),
+    ];
+    configure(&api, MUTATING, "a", &webhooks).await;
+    for name in ["a", "b"] {
+        api.create(CONFIG_MAPS, config_map(name)).await;
+    }
+    assert_eq!(hooks.take_paths(), "named allowed allowed");
+
+    let failing = [conditional("fails", "object.data.missing == ''", "Fail")];
+    configure(&api, VALIDATING, "a", &failing).await;
+    let answer = api.post(CONFIG_MAPS, config_map("c")).await;
+    assert_eq!(answer.code, 403);
+    for part in ["no such key: missing", "fails.example.org"] {
+        assert!(message(&answer).contains(part), "{}", answer.body);
+    }
+    let malformed = [conditional("b", "params.x", "Fail")];
+    let configuration = json!({"metadata": {"name": "b"}, "webhooks": malformed});
+    let answer = api.post(VALIDATING, configuration).await;
+    let field = &answer.body["details"]["causes"][0]["field"];
+    assert_eq!(field, "webhooks[0].matchConditions[0].expression");
+}
+
+#[tokio::test]
 async fn validating_webhooks_are_called_in_parallel_through_a_service() {
     let (api, barrier) = (Api::start().await, Arc::new(Barrier::new(2)));
     let meet = move |Json(mut review): Json<Value>| {

@@ -31,6 +31,14 @@ differences:
     lines:
       - "*AdmissionPolicy/* /spec/variables=* => 422/20* extra spec.variables[1].name Duplicate: *"
 
+  - reason: kube-apiserver reports a webhook's missing Service name as a missing namespace, and the reverse.
+    lines:
+      - "*WebhookConfiguration/* => 422/422 * webhooks[*].clientConfig.service.name* Required: *"
+
+  - reason: kube-apiserver counts an empty value in a webhook as a change, although it does not store it.
+    lines:
+      - "*WebhookConfiguration/* update * => 200/200 object /metadata/generation: 1, expected 2"
+
   - reason: Since 1.35 a suspended Job may change its resources and its start time, which changed these errors.
     lines:
       - "Job/* => 422/422 * status.startTime *"

@@ -11,8 +11,9 @@ use pintle_kube_types::validation::{invalid_each, one_of_if_set};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
+use crate::admission::expression::validate_match_conditions;
 use crate::admission::matching::validation as matching;
-use crate::admission::webhook::REVIEW_VERSIONS;
+use crate::admission::webhook::{REVIEW_VERSIONS, match_conditions};
 use crate::outbound;
 use crate::registry::Resource;
 use crate::registry::strategy::{Change, Strategy};
@@ -123,13 +124,8 @@ fn validate_webhook(webhook: &Value, path: &Path, errors: &mut ErrorList) {
     }
     let client = &webhook["clientConfig"];
     outbound::validation::client_config(client, &path.child("clientConfig"), errors);
-    if !items(&webhook["matchConditions"]).is_empty() {
-        let detail = "match conditions are not supported";
-        errors.push(FieldError::forbidden(
-            &path.child("matchConditions"),
-            detail,
-        ));
-    }
+    let conditions = match_conditions(webhook);
+    validate_match_conditions(errors, &path.child("matchConditions"), &conditions);
 }
 
 fn validate_versions(webhook: &Value, path: &Path, errors: &mut ErrorList) {

@@ -27,6 +27,7 @@
         failurePolicy: Ignore
         matchPolicy: Exact
         timeoutSeconds: 5
+        matchConditions: [{name: named, expression: "object.metadata.name != ''"}]
         clientConfig: {url: "https://127.0.0.1:1/validate"}
         rules: *rules
 - refused: true
