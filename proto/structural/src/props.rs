@@ -4,7 +4,7 @@ use pintle_kube_types::json::whole_floats_to_integers;
 use pintle_kube_types::schema::SchemaReport;
 use serde_json::{Map, Value};
 
-use crate::report::{At, MAX_ERRORS};
+use crate::report::{At, MAX_ERRORS, has_room};
 
 /// The Go type of a field.
 #[derive(Clone, Copy, PartialEq)]
@@ -142,7 +142,7 @@ impl<'a> Checker<'a> {
                         self.fields.push(name);
                         self.value(go, value, &at.field(name));
                         self.fields.pop();
-                    } else if self.strict && self.report.unknown.len() < MAX_ERRORS {
+                    } else if self.strict && has_room(&self.report.unknown) {
                         self.report
                             .unknown
                             .push(format!("unknown field {:?}", at.field(name).dotted()));

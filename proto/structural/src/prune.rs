@@ -4,7 +4,7 @@ use pintle_kube_types::FieldError;
 use serde_json::{Map, Value};
 
 use crate::node::{Node, is_meta_field};
-use crate::report::{At, MAX_ERRORS};
+use crate::report::{At, has_room};
 use crate::{Malformed, embedded};
 
 pub(crate) struct Pruner {
@@ -98,7 +98,7 @@ impl Pruner {
             }
             _ if preserve => return true,
             _ => {
-                if self.unknown.len() < MAX_ERRORS {
+                if has_room(&self.unknown) {
                     self.unknown.push(at.field(name).dotted());
                 }
                 self.changed = true;
@@ -118,12 +118,11 @@ impl Pruner {
         let result = if name == "metadata" {
             embedded::normalise_metadata(value, self.malformed).map(|(changed, unknown)| {
                 self.changed |= changed;
-                let room = MAX_ERRORS - self.unknown_metadata.len();
-                let paths = unknown
-                    .iter()
-                    .take(room)
-                    .map(|field| format!("{}.{field}", at.path()));
-                self.unknown_metadata.extend(paths);
+                for field in unknown {
+                    if has_room(&self.unknown_metadata) {
+                        self.unknown_metadata.push(format!("{}.{field}", at.path()));
+                    }
+                }
             })
         } else if value.is_string() {
             Ok(())

@@ -6,6 +6,8 @@ use pintle_kube_types::{ErrorList, FieldError, Path};
 
 /// The most errors, warnings or unknown fields that one check reports.
 pub(crate) const MAX_ERRORS: usize = 100;
+/// Errors quote paths and values, so the length of their text is limited too.
+const MAX_BYTES: usize = 1 << 20;
 
 /// A location in a value or a schema, as a list on the stack.
 #[derive(Clone, Copy)]
@@ -62,22 +64,62 @@ impl At<'_> {
     }
 }
 
-/// Counts errors and keeps the first [`MAX_ERRORS`].
+/// Whether another path may be added to those of the unknown fields.
+pub(crate) fn has_room(paths: &[String]) -> bool {
+    paths.len() < MAX_ERRORS
+        && paths
+            .last()
+            .is_none_or(|last| last.len() < MAX_BYTES / MAX_ERRORS)
+}
+
+/// Counts errors and keeps the first ones.
 #[derive(Default)]
 pub(crate) struct Errors {
     pub(crate) kept: Vec<FieldError>,
     pub(crate) count: usize,
+    bytes: usize,
+}
+
+/// An earlier state of [`Errors`].
+#[derive(Clone, Copy)]
+pub(crate) struct Mark {
+    pub(crate) count: usize,
+    kept: usize,
+    bytes: usize,
 }
 
 impl Errors {
     pub(crate) fn is_full(&self) -> bool {
-        self.kept.len() >= MAX_ERRORS
+        self.kept.len() >= MAX_ERRORS || self.bytes >= MAX_BYTES
+    }
+
+    pub(crate) fn mark(&self) -> Mark {
+        Mark {
+            count: self.count,
+            kept: self.kept.len(),
+            bytes: self.bytes,
+        }
+    }
+
+    pub(crate) fn roll_back(&mut self, mark: Mark) {
+        self.kept.truncate(mark.kept);
+        (self.count, self.bytes) = (mark.count, mark.bytes);
+    }
+
+    /// Keeps an error that was counted, unless it is a repetition. Returns the length of its text.
+    pub(crate) fn keep(&mut self, error: FieldError) -> usize {
+        let bytes = error.to_string().len();
+        self.bytes += bytes;
+        if !self.kept.contains(&error) {
+            self.kept.push(error);
+        }
+        bytes
     }
 
     pub(crate) fn add(&mut self, at: &At<'_>, error: impl FnOnce(&Path) -> FieldError) {
         self.count += 1;
         if !self.is_full() {
-            self.kept.push(error(&at.path()));
+            self.keep(error(&at.path()));
         }
     }
 
@@ -93,12 +135,13 @@ impl Errors {
         self.add(at, |path| FieldError::forbidden(path, detail));
     }
 
-    pub(crate) fn append(&mut self, mut other: Self) {
-        other
-            .kept
-            .truncate(MAX_ERRORS.saturating_sub(self.kept.len()));
-        self.kept.append(&mut other.kept);
+    pub(crate) fn append(&mut self, other: Self) {
         self.count += other.count;
+        for error in other.kept {
+            if !self.is_full() {
+                self.keep(error);
+            }
+        }
     }
 
     pub(crate) fn into_list(self) -> ErrorList {

@@ -81,9 +81,8 @@ impl Validator<'_> {
             },
             &name,
         );
-        if !self.errors.kept.contains(&error) {
-            self.errors.kept.push(error);
-        }
+        // Ratcheting may drop any number of errors again.
+        self.steps += self.errors.keep(error) / BYTES_PER_STEP;
     }
 
     fn should(&mut self, at: &At<'_>, value: impl serde::Serialize, what: impl Display) {
@@ -120,7 +119,7 @@ impl Validator<'_> {
         if self.steps > MAX_STEPS {
             return 0;
         }
-        let (count, kept) = (self.errors.count, self.errors.kept.len());
+        let before = self.errors.mark();
         let details = node.details();
         let mut score = self.type_of(node, value, at);
         if !value.is_null() {
@@ -141,14 +140,13 @@ impl Validator<'_> {
             _ => 0,
         };
         if let Some(choices) = details.and_then(|details| details.choices.as_ref()) {
-            self.choice(choices, &value.to_value(), at);
+            self.choice(choices, value, at);
         }
         if let Some(fields) = value.as_object() {
             score += 1 + self.object(node, fields, old, at);
         }
-        if self.errors.count > count && old.is_some_and(|old| unchanged(node, value, old)) {
-            self.errors.count = count;
-            self.errors.kept.truncate(kept);
+        if self.errors.count > before.count && old.is_some_and(|old| unchanged(node, value, old)) {
+            self.errors.roll_back(before);
         }
         score
     }
@@ -365,14 +363,21 @@ impl Validator<'_> {
         }
     }
 
-    fn choice(&mut self, choices: &Choices, value: &Value, at: &At<'_>) {
+    fn choice(&mut self, choices: &Choices, value: Json<'_>, at: &At<'_>) {
         let valid = match value {
             // Kubernetes refuses a null even if the enum lists it.
-            Value::Null => false,
-            Value::Number(number) => {
-                choices.contains(&as_integer(number).map_or_else(|| value.clone(), Value::from))
+            Json::Value(Value::Null) => false,
+            Json::Value(scalar @ Value::Number(number)) => {
+                choices.contains(&as_integer(number).map_or_else(|| scalar.clone(), Value::from))
             }
-            _ => choices.contains(value),
+            Json::Value(scalar @ (Value::Bool(_) | Value::String(_))) => choices.contains(scalar),
+            _ => {
+                self.steps += choices.values.len();
+                let is_same = |choice: Json<'_>| {
+                    choice.as_object() == value.as_object() && choice.as_array() == value.as_array()
+                };
+                choices.values.iter().map(Json::Value).any(is_same)
+            }
         };
         if !valid {
             self.fail(at, |path, _| {
@@ -384,7 +389,7 @@ impl Validator<'_> {
                 let texts: Vec<String> = choices.values.iter().map(text).collect();
                 FieldError::not_supported(
                     path,
-                    value,
+                    value.to_value(),
                     &texts.iter().map(String::as_str).collect::<Vec<_>>(),
                 )
             });

@@ -136,8 +136,13 @@ impl Evaluator {
             self.fail(site, "rule compiler initialization error: failed to convert to declType for CEL validation rules");
             return Continue(());
         };
-        let old_value = OnceCell::new();
+        // Converting a value can take time, as for `format: byte`, so all rules share the result.
+        let new = pintle_cel::Value::typed(site.value, &declared.cel);
+        let (old_json, old_value) = (OnceCell::new(), OnceCell::new());
         for rule in &rules.list {
+            if self.errors.is_full() {
+                return Break(());
+            }
             let program = match rule.program(declared) {
                 Ok(program) => program,
                 Err(error) => {
@@ -150,13 +155,14 @@ impl Evaluator {
                 continue;
             }
             let bindings = |program: &Program| {
-                let bindings = Bindings::new()
-                    .bind("self", pintle_cel::Value::typed(site.value, &declared.cel));
+                let bindings = Bindings::new().bind("self", new.clone());
                 if !program.references("oldSelf") {
                     return bindings;
                 }
-                let old = old.map(|old| &**old_value.get_or_init(|| visible(old)));
-                match old.map(|old| pintle_cel::Value::typed(old, &declared.cel)) {
+                let old = old.map(|old| &**old_json.get_or_init(|| visible(old)));
+                let typed =
+                    |old| old_value.get_or_init(|| pintle_cel::Value::typed(old, &declared.cel));
+                match old.map(typed).cloned() {
                     old if rule.optional_old_self => {
                         bindings.bind("oldSelf", pintle_cel::Value::optional(old))
                     }
@@ -220,11 +226,7 @@ impl Evaluator {
             _ => (format!("{error} evaluating rule: {label}"), Continue(())),
         };
         self.fail(site, &detail);
-        if self.errors.is_full() {
-            Break(())
-        } else {
-            flow
-        }
+        flow
     }
 
     /// Reports a rule that evaluated to false, given the result of its `messageExpression`.

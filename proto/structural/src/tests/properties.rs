@@ -97,3 +97,25 @@ proptest! {
         fuzzing::exercise(with_spec(&json!({"type": "object", keyword: value})), [object(&value)].into_iter());
     }
 }
+
+#[test]
+fn the_deepest_schema_fits_the_stack() {
+    let (mut schema, mut value) = (json!({"type": "integer", "minimum": 1}), json!(0));
+    for _ in 0..120 {
+        let rules = json!([{"rule": "true"}]);
+        schema = json!({"type": "array", "maxItems": 1, "items": schema, "x-kubernetes-validations": rules});
+        value = json!([value]);
+    }
+    assert_eq!(create(&compile(&with_spec(&schema)), &value).len(), 1);
+}
+
+#[test]
+fn branches_cannot_multiply_the_work_without_bound() {
+    let items =
+        json!({"type": "string", "allOf": vec![json!({"enum": [""], "maxLength": 1}); 2000]});
+    let schema = compile(&with_spec(&json!({"type": "array", "items": items})));
+    assert_eq!(
+        create(&schema, &json!(["a".repeat(100_000)])),
+        ["<nil>: Invalid value: validation against the schema takes more than 10000000 steps"]
+    );
+}
