@@ -139,6 +139,12 @@ impl Structural {
             Operation::Update(old) | Operation::UpdateStatus(old) => Some(Json::Root(&old.0)),
         };
         let mut found = Errors::default();
+        let is_too_large = |object| defaults::size(object) > defaults::MAX_SIZE;
+        if self.has_defaults() && is_too_large(new) && !old.is_some_and(is_too_large) {
+            found.add(&At::ROOT, |path| {
+                FieldError::too_long(path, defaults::MAX_SIZE)
+            });
+        }
         if !matches!(operation, Operation::UpdateStatus(_)) {
             values::validate(root, new, old, &At::ROOT, &mut found);
             embedded::validate(root, false, new, &At::ROOT, &mut found);

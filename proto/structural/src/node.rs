@@ -6,7 +6,9 @@ use std::sync::Arc;
 use pintle_cel::pattern::Pattern;
 use serde_json::Value;
 
+use crate::defaults;
 use crate::formats::Format;
+use crate::json::Json;
 use crate::props::Props;
 use crate::report::At;
 use crate::rules::Rules;
@@ -86,7 +88,7 @@ pub(crate) struct Contains {
 /// The keywords that most nodes lack.
 #[derive(Debug, Default)]
 pub(crate) struct Details {
-    /// The default and its size as JSON.
+    /// The default and its [size](defaults::size).
     pub(crate) default: Option<(Value, usize)>,
     /// Indexes of the properties that have a default.
     pub(crate) defaulted: Box<[usize]>,
@@ -291,7 +293,7 @@ impl Details {
         Some(Box::new(Self {
             default: props
                 .get("default")
-                .map(|value| (value.clone(), value.to_string().len())),
+                .map(|value| (value.clone(), defaults::size(Json::Value(value)))),
             defaulted,
             list_type: match props.text("x-kubernetes-list-type") {
                 "set" => ListType::Set,

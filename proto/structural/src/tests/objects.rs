@@ -96,6 +96,10 @@ fn defaults_cannot_exhaust_the_memory() {
             .count(),
         4
     );
+    assert_eq!(
+        errors(&schema, &value, Operation::Create)[0],
+        "<nil>: Too long: may not be more than 4194304 bytes"
+    );
 }
 
 #[test]
