@@ -168,7 +168,7 @@ pub(crate) fn go_duration(text: &str) -> Option<i64> {
 }
 
 /// Nanoseconds of a `format: duration` string: Go's form, or numbers with units anywhere in it, as in `3 days`.
-pub(crate) fn duration(text: &str) -> Option<i64> {
+pub fn duration(text: &str) -> Option<i64> {
     const UNITS: [(&[&str], &str, i64); 8] = [
         (&["ns"], "nano", 1),
         (&["us", "\u{b5}s"], "micro", 1_000),
@@ -211,7 +211,7 @@ pub(crate) fn bytes(text: &str) -> Option<Vec<u8>> {
 }
 
 /// `format: uuid`: 32 hexadecimal digits, with or without each of the usual dashes.
-pub(crate) fn is_uuid(text: &str) -> bool {
+pub fn is_uuid(text: &str) -> bool {
     let rest = [8, 4, 4, 4, 12].into_iter().try_fold(text, |rest, length| {
         let rest = if length == 8 {
             rest
@@ -231,7 +231,7 @@ pub(crate) fn go_exponent(rust: &str) -> String {
 }
 
 /// Go's `%g`.
-pub(crate) fn go_double(number: f64) -> String {
+pub fn go_double(number: f64) -> String {
     match number.abs() {
         size if size.is_infinite() => if number > 0.0 { "+Inf" } else { "-Inf" }.to_owned(),
         size if size >= 1e6 || size > 0.0 && size < 1e-4 => go_exponent(&format!("{number:e}")),

@@ -28,7 +28,7 @@
 mod check;
 mod estimate;
 mod eval;
-mod formats;
+pub mod formats;
 pub mod fuzzing;
 mod lexer;
 mod library;

@@ -3,6 +3,7 @@
 use std::net::Ipv6Addr;
 use std::sync::LazyLock;
 
+use pintle_cel::formats::{duration, is_uuid};
 use pintle_kube_types::names;
 use regex::Regex;
 
@@ -49,10 +50,10 @@ fn text_format(name: &str) -> Option<fn(&str) -> bool> {
         "ipv6" => |text| text.parse::<Ipv6Addr>().is_ok(),
         "cidr" => cidr,
         "mac" => mac,
-        "uuid" => |text| uuid(text, None),
-        "uuid3" => |text| uuid(text, Some(b'3')),
-        "uuid4" => |text| uuid(text, Some(b'4')),
-        "uuid5" => |text| uuid(text, Some(b'5')),
+        "uuid" => is_uuid,
+        "uuid3" => |text| uuid(text, b'3'),
+        "uuid4" => |text| uuid(text, b'4'),
+        "uuid5" => |text| uuid(text, b'5'),
         "isbn" => |text| isbn10(text) || isbn13(text),
         "isbn10" => isbn10,
         "isbn13" => isbn13,
@@ -63,7 +64,7 @@ fn text_format(name: &str) -> Option<fn(&str) -> bool> {
         "byte" => base64,
         "password" => |_| true,
         "date" => date,
-        "duration" => duration,
+        "duration" => |text| duration(text).is_some(),
         "datetime" => date_time,
         "k8sshortname" => |text| names::dns1123_label(text).is_empty(),
         "k8slongname" => |text| names::dns1123_subdomain(text).is_empty(),
@@ -141,15 +142,11 @@ fn mac(text: &str) -> bool {
         })
 }
 
-fn uuid(text: &str, version: Option<u8>) -> bool {
+fn uuid(text: &str, version: u8) -> bool {
     let digit = |index| text.bytes().filter(|b| *b != b'-').nth(index);
-    is_match!(
-        text,
-        "^[[:xdigit:]]{8}(-?[[:xdigit:]]{4}){3}-?[[:xdigit:]]{12}$"
-    ) && version.is_none_or(|version| {
-        digit(12) == Some(version)
-            && (version == b'3' || digit(16).is_some_and(|variant| b"89abAB".contains(&variant)))
-    })
+    is_uuid(text)
+        && digit(12) == Some(version)
+        && (version == b'3' || digit(16).is_some_and(|variant| b"89abAB".contains(&variant)))
 }
 
 /// The digits of an ISBN. An `X` in tenth place is 10.
@@ -238,15 +235,6 @@ fn date_time(text: &str) -> bool {
                 "^([01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](.[0-9]+)?([zZ]|[+-][0-9]{2}:[0-9]{2})$",
             )
     })
-}
-
-/// A Go duration, or any text with a number and a unit such as `3 days` in it.
-fn duration(text: &str) -> bool {
-    is_match!(
-        text,
-        r"(?x) ^[-+]? ( 0 | ( ([0-9]+\.?[0-9]* | \.[0-9]+) ([nuµμm]?s|m|h) )+ )$
-          | [0-9] [[:space:]]* (?i: ([nuµm]?s|m|hr?|d|wk?) ([^a-zµ]|$) | nano|micro|milli|sec|min|hour|day|week )",
-    )
 }
 
 #[cfg(test)]

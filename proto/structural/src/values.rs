@@ -6,6 +6,7 @@
 use std::cmp::Ordering;
 use std::fmt::Display;
 
+use pintle_cel::formats::go_double;
 use pintle_kube_types::{FieldError, Path};
 use serde_json::{Map, Number, Value};
 
@@ -338,7 +339,7 @@ impl Validator<'_> {
                 |(value, factor)| value % factor == 0,
             ) {
                 let factor =
-                    exact.map_or_else(|| go_float(factor), |(_, factor)| factor.to_string());
+                    exact.map_or_else(|| go_double(factor), |(_, factor)| factor.to_string());
                 self.should(at, number, format_args!("be a multiple of {factor}"));
             }
         }
@@ -356,7 +357,7 @@ impl Validator<'_> {
                 |(value, bound)| Some(value.cmp(&bound)),
             );
             if order == Some(outside) || (exclusive && order == Some(Ordering::Equal)) {
-                let bound = exact.map_or_else(|| go_float(bound), |(_, bound)| bound.to_string());
+                let bound = exact.map_or_else(|| go_double(bound), |(_, bound)| bound.to_string());
                 let or_equal = if exclusive { "" } else { " or equal to" };
                 self.should(at, number, format_args!("be {word} than{or_equal} {bound}"));
             }
@@ -501,18 +502,4 @@ fn as_integer(number: &Number) -> Option<i64> {
     number
         .as_i64()
         .or_else(|| truncate(number.as_f64().filter(|float| float.fract() == 0.0)?))
-}
-
-/// Go's `%v`.
-fn go_float(float: f64) -> String {
-    let scientific = format!("{float:e}");
-    match scientific
-        .split_once('e')
-        .map(|(digits, exponent)| (digits, exponent.parse::<i32>()))
-    {
-        Some((digits, Ok(exponent))) if !(-4..6).contains(&exponent) => {
-            format!("{digits}e{exponent:+03}")
-        }
-        _ => float.to_string(),
-    }
 }
