@@ -1,5 +1,6 @@
 //! Every default must be pruned and valid. Kubernetes does not check those below `additionalProperties`.
 
+use pintle_kube_types::FieldError;
 use serde_json::{Map, Value};
 
 use crate::json::Json;
@@ -41,10 +42,17 @@ impl Checker<'_> {
         let meta = meta.filter(|_| !is_resource);
         if let Some((default, _)) = node.default() {
             let at = at.field("default");
-            let (value, before) = (Json::Value(default), self.errors.count);
-            match meta {
-                Some(meta) => self.metadata(default, meta, &at),
-                None => self.embedded(node, is_resource, default, &at),
+            let (value, mut before) = (Json::Value(default), self.errors.count);
+            if let Some(meta) = meta {
+                self.metadata(default, meta, &at);
+            } else {
+                let malformed = self.prune(node, is_resource, default, &at);
+                // Unknown fields do not end the checks.
+                before = self.errors.count;
+                match malformed {
+                    Some(error) => self.errors.add(&at, |_| error),
+                    None => embedded::validate(node, is_resource, value, &at, self.errors),
+                }
             }
             if self.errors.count == before {
                 values::validate(node, value, None, &at, self.errors);
@@ -79,8 +87,14 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks that a default is pruned, and the resources embedded in it.
-    fn embedded(&mut self, node: &Node, is_resource: bool, default: &Value, at: &At<'_>) {
+    /// Checks that a default is pruned. Returns the error of a malformed resource in it.
+    fn prune(
+        &mut self,
+        node: &Node,
+        is_resource: bool,
+        default: &Value,
+        at: &At<'_>,
+    ) -> Option<FieldError> {
         let mut pruner = Pruner::new(Malformed::Reject);
         match &mut default.clone() {
             Value::Object(fields) if is_resource => {
@@ -92,10 +106,7 @@ impl Checker<'_> {
             self.errors
                 .invalid(at, default, "must not have unknown fields");
         }
-        match pruner.error {
-            Some(error) => self.errors.add(at, |_| error),
-            None => embedded::validate(node, is_resource, Json::Value(default), at, self.errors),
-        }
+        pruner.error
     }
 
     /// Checks a default as part of a resource that has nothing else.
