@@ -19,7 +19,7 @@
   object:
     apiVersion: admissionregistration.k8s.io/v1
     kind: ValidatingWebhookConfiguration
-    metadata: {name: url}
+    metadata: {name: direct}
     webhooks:
       - name: first.example.org
         admissionReviewVersions: [v1]
