@@ -224,6 +224,21 @@ async fn bad_requests_are_refused() {
 }
 
 #[tokio::test]
+async fn a_transition_rule_is_not_ratcheted() {
+    let rule = json!([{"rule": "self > oldSelf", "message": "must grow"}]);
+    let mut version = v1();
+    version["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["size"]["x-kubernetes-validations"] =
+        rule;
+    let api = serving(version).await;
+    api.create(GADGETS, gadget("a", &json!({"size": 1}))).await;
+    let same_size = api
+        .patch(GADGET, MERGE, json!({"spec": {"color": "red"}}))
+        .await;
+    assert_refused(&same_size, 422, "must grow");
+    accepted(api.patch(GADGET, MERGE, json!({"spec": {"size": 2}})).await);
+}
+
+#[tokio::test]
 async fn a_changed_schema_applies_to_stored_objects() {
     let api = serving(v1()).await;
     let created = api.create(GADGETS, gadget("a", &json!({"size": 1}))).await;
