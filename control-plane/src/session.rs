@@ -62,7 +62,7 @@ use feed::Feed;
 pub(crate) use outage::Outage;
 pub(crate) use relay::{Cluster, Relay, RelayServer};
 pub(crate) use replaced::end_replaced;
-use requests::Requests;
+use requests::{LANES, Requests};
 pub use table::Sessions;
 use view::View;
 
@@ -70,10 +70,9 @@ use view::View;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages to an agent in flight; a slow agent gets fewer and bigger deltas.
 const OUTBOUND: usize = 32;
-/// Requests of one node performed side by side.
-const LANES: usize = 8;
-/// Requests waiting per lane before the session's stream is no longer read.
-const LANE_DEPTH: usize = 64;
+/// Waiting requests before the session's stream is no longer read. An agent has only a few for each pod, so
+/// a stalled lane does not keep its heartbeats from being read.
+const MAX_WAITING: usize = 1024;
 
 /// Serves the NodeSession service.
 pub struct SessionServer {
@@ -330,7 +329,7 @@ struct Lanes {
 
 impl Lanes {
     fn have_room(&self) -> bool {
-        self.waiting.iter().all(|lane| lane.len() < LANE_DEPTH)
+        self.waiting.iter().map(VecDeque::len).sum::<usize>() < MAX_WAITING
     }
 
     fn put(
@@ -339,7 +338,7 @@ impl Lanes {
         requests: &Requests,
         outbound: &Outbox,
     ) {
-        let lane = usize::try_from(Requests::lane(&request) % LANES as u64).unwrap_or_default();
+        let lane = Requests::lane(&request);
         if self.busy[lane] {
             self.waiting[lane].push_back(request);
         } else {

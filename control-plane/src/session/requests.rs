@@ -34,6 +34,10 @@ use crate::service_account::{Reference, ServiceAccountTokens, TokenSubject};
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// How often a read-modify-write that lost a race is tried again.
 const CONFLICT_RETRIES: usize = 5;
+/// Writes of one node's pods that run concurrently.
+const POD_LANES: usize = 8;
+/// The number of lanes; see [`Requests::lane`].
+pub(super) const LANES: usize = POD_LANES + 3;
 
 /// Performs one node's requests.
 #[derive(Clone)]
@@ -66,20 +70,22 @@ impl Requests {
         }
     }
 
-    /// Requests with the same lane have to be performed in order.
-    pub(super) fn lane(request: &Request) -> u64 {
-        let mut hasher = DefaultHasher::new();
+    /// Requests with the same lane are performed in order. Heartbeats, tokens and Events never wait behind a write
+    /// that an admission webhook holds up.
+    pub(super) fn lane(request: &Request) -> usize {
+        let of_pod = |namespace: &str, name: &str| {
+            let mut hasher = DefaultHasher::new();
+            (namespace, name).hash(&mut hasher);
+            usize::from(hasher.finish().to_le_bytes()[0]) % POD_LANES
+        };
         match &request.request {
-            Some(Body::UpdatePodStatus(r)) => (&r.namespace, &r.name).hash(&mut hasher),
-            Some(Body::FinalizePod(r)) => (&r.namespace, &r.name).hash(&mut hasher),
-            Some(Body::CreateToken(r)) => r.pod_uid.hash(&mut hasher),
-            Some(Body::RecordEvent(_)) => 1.hash(&mut hasher),
-            Some(Body::RenewLease(_)) => 2.hash(&mut hasher),
-            Some(Body::RegisterNode(_) | Body::UpdateNodeStatus(_)) => 3.hash(&mut hasher),
-            Some(Body::CreateMirrorPod(_)) => 4.hash(&mut hasher),
-            None => {}
+            Some(Body::UpdatePodStatus(r)) => of_pod(&r.namespace, &r.name),
+            Some(Body::FinalizePod(r)) => of_pod(&r.namespace, &r.name),
+            Some(Body::CreateMirrorPod(_)) => 0,
+            Some(Body::RenewLease(_)) => POD_LANES,
+            Some(Body::RegisterNode(_) | Body::UpdateNodeStatus(_)) => POD_LANES + 1,
+            Some(Body::CreateToken(_) | Body::RecordEvent(_)) | None => POD_LANES + 2,
         }
-        hasher.finish()
     }
 
     /// Performs a request and gives its answer.
@@ -172,6 +178,10 @@ impl Requests {
             ));
             match self.client.update_status(&pod).await {
                 Err(error) if error.is_conflict() && attempt < CONFLICT_RETRIES => attempt += 1,
+                // An agent takes these codes to mean that the pod is gone, which only `own_pod` can tell.
+                Err(error) if matches!(error.code, 404 | 409) => {
+                    return Err(Status::service_unavailable(error.message));
+                }
                 result => return encode(&result?),
             }
         }
@@ -501,5 +511,29 @@ mod tests {
             })),
         };
         assert_eq!(Requests::lane(&status), Requests::lane(&finalize));
+    }
+
+    #[test]
+    fn heartbeats_and_tokens_share_no_lane_with_other_writes() {
+        use pintle_proto::node::{RenewLease, UpdateNodeStatus};
+
+        let lane = |body| {
+            Requests::lane(&Request {
+                id: 1,
+                request: Some(body),
+            })
+        };
+        let mut lanes: std::collections::BTreeSet<_> = (0..200)
+            .map(|i| {
+                lane(Body::UpdatePodStatus(UpdatePodStatus {
+                    name: i.to_string(),
+                    ..UpdatePodStatus::default()
+                }))
+            })
+            .collect();
+        assert!(lanes.insert(lane(Body::RenewLease(RenewLease::default()))));
+        assert!(lanes.insert(lane(Body::UpdateNodeStatus(UpdateNodeStatus::default()))));
+        assert!(lanes.insert(lane(Body::CreateToken(CreateToken::default()))));
+        assert!(lanes.into_iter().eq(0..LANES));
     }
 }
