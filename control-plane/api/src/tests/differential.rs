@@ -22,6 +22,7 @@ use self::mutation::{Generator, Mutation, Tier};
 use super::{Answer, Api};
 
 mod compare;
+mod custom;
 mod kube_apiserver;
 mod mutation;
 
@@ -30,7 +31,7 @@ const SAMPLE_PERCENT: u64 = 5;
 
 /// An entry of a file in `objects`.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Base {
     object: Value,
     /// JSON pointers of the parts to mutate; by default the whole object.
@@ -43,6 +44,8 @@ struct Base {
     /// kube-apiserver refuses the object, so it is sent once and not mutated.
     #[serde(default)]
     refused: bool,
+    /// The object is created in this version of its CRD, whose schema is less strict, and then updated in its own.
+    created_in: Option<String>,
 }
 
 impl Base {
@@ -144,6 +147,9 @@ async fn discover(api: &Api) -> BTreeMap<TypeMeta, Served> {
 
 fn load<T: DeserializeOwned>(path: &Path) -> T {
     let yaml = fs::read_to_string(path).unwrap();
+    if path.extension().is_some_and(|it| it == "json") {
+        return serde_json::from_str(&yaml).unwrap();
+    }
     serde_saphyr::from_str(&yaml).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
@@ -158,6 +164,8 @@ struct Run {
     reference: KubeApiserver,
     seed: u64,
     percent: u64,
+    /// Whether messages, warnings and field ownership are compared too.
+    exact: bool,
     requests: usize,
     report: Vec<String>,
 }
@@ -178,7 +186,7 @@ impl Run {
             self.reference.call(method, path, bodies[1]),
         );
         self.requests += 1;
-        let differences = compare::differences(&ours, &theirs, bodies[1]);
+        let differences = compare::differences(&ours, &theirs, bodies[1], self.exact);
         let codes = format!("{}/{}", ours.code, theirs.code);
         for difference in differences {
             self.report.push(format!("{case} => {codes} {difference}"));
@@ -267,6 +275,30 @@ impl Run {
         panic!("{path} got no conditions");
     }
 
+    /// Creates a custom resource in another version, and reads it in its own.
+    async fn create_in(
+        &mut self,
+        version: &str,
+        case: &str,
+        collection: &str,
+        object: &Value,
+    ) -> Option<[Value; 2]> {
+        let own = text(&object["apiVersion"]);
+        let other = format!("{}/{version}", own.split_once('/')?.0);
+        let mut body = object.clone();
+        body["apiVersion"] = other.as_str().into();
+        self.write(
+            case,
+            Method::POST,
+            &collection.replace(own, &other),
+            [&body; 2],
+        )
+        .await?;
+        let path = format!("{collection}/{}", text(&object["metadata"]["name"]));
+        self.write(case, Method::GET, &path, [&Value::Null; 2])
+            .await
+    }
+
     /// Takes one base object through its life: create, update, status update, delete.
     async fn exercise(&mut self, base: &Base, served: &Served, mutations: Vec<Mutation>) {
         let object = &base.object;
@@ -289,19 +321,23 @@ impl Run {
             .into_iter()
             .partition(|it| served.has_status && is_within(&it.pointer, "/status"));
 
-        self.await_admission(&dry_run, object).await;
-        let both = [object; 2];
-        self.send_mutations(
-            &create,
-            Method::POST,
-            &collection,
-            both,
-            &of_rest,
-            Tier::Validity,
-        )
-        .await;
-        let target = if served.stored { &collection } else { &dry_run };
-        let created = self.write(&create, Method::POST, target, both).await;
+        let created = if let Some(version) = &base.created_in {
+            self.create_in(version, &create, &collection, object).await
+        } else {
+            self.await_admission(&dry_run, object).await;
+            let both = [object; 2];
+            self.send_mutations(
+                &create,
+                Method::POST,
+                &collection,
+                both,
+                &of_rest,
+                Tier::Validity,
+            )
+            .await;
+            let target = if served.stored { &collection } else { &dry_run };
+            self.write(&create, Method::POST, target, both).await
+        };
         let Some(mut stored) = created.filter(|_| served.stored) else {
             return;
         };
@@ -340,11 +376,11 @@ impl Run {
     }
 }
 
-/// The base objects, in the order of their files' names.
-fn base_objects(directory: &Path) -> Vec<Base> {
+/// The entries of the lists in a directory, in the order of their files' names.
+fn load_all<T: DeserializeOwned>(directory: &Path) -> Vec<T> {
     let entries = fs::read_dir(directory).unwrap();
     let files: BTreeSet<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
-    files.iter().flat_map(|it| load::<Vec<Base>>(it)).collect()
+    files.iter().flat_map(|it| load::<Vec<T>>(it)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -352,7 +388,10 @@ fn base_objects(directory: &Path) -> Vec<Base> {
 async fn responses_match_kube_apiserver() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/differential");
     let expected: Expected = load(&data.join("differences.yaml"));
-    let bases = base_objects(&data.join("objects"));
+    let other_custom = env::var_os("PINTLE_DIFF_CUSTOM").map(PathBuf::from);
+    let custom = other_custom.clone().unwrap_or_else(|| data.join("custom"));
+    let mut bases: Vec<Base> = load_all(&data.join("objects"));
+    bases.extend(load_all(&custom.join("objects")));
     let Some(reference) = KubeApiserver::start(&expected.flags).await else {
         println!("skipped: no kube-apiserver");
         return;
@@ -360,14 +399,30 @@ async fn responses_match_kube_apiserver() {
     let kinds = env::var("PINTLE_DIFF_KINDS").ok();
     let seed = number_from_env("PINTLE_DIFF_SEED");
     let percent = number_from_env("PINTLE_DIFF_PERCENT");
+    let always_exact = env::var_os("PINTLE_DIFF_EXACT").is_some();
     let mut run = Run {
         pintle: Api::start().await,
         reference,
         seed: seed.unwrap_or(0),
         percent: percent.unwrap_or(SAMPLE_PERCENT),
+        exact: always_exact,
         requests: 0,
         report: Vec::new(),
     };
+    let is_selected = |kind: &str| {
+        kinds
+            .as_deref()
+            .is_none_or(|list| list.split(',').any(|it| it == kind))
+    };
+    let keywords = custom.join("keywords.yaml");
+    if is_selected("CustomResourceDefinition") && keywords.exists() {
+        run.mutate_keywords(&load(&keywords)).await;
+    }
+    for definition in load_all::<Value>(&custom.join("definitions")) {
+        if is_selected(text(&definition["spec"]["names"]["kind"])) {
+            run.install(&definition).await;
+        }
+    }
     let served = discover(&run.pintle).await;
     for fixture in load::<Vec<Value>>(&data.join("fixtures.yaml")) {
         let path = served[&type_meta(&fixture)].collection(&fixture);
@@ -381,22 +436,35 @@ async fn responses_match_kube_apiserver() {
     let registry = run.pintle.server.registry().snapshot();
     for (meta, resource) in &served {
         let (api_version, kind) = meta;
-        let is_selected = |list: &str| list.split(',').any(|it| it == kind.as_str());
-        if !kinds.as_deref().is_none_or(is_selected) {
-            continue;
-        }
         let (group, version) = api_version
             .split_once('/')
             .unwrap_or(("", api_version.as_str()));
         let descriptor = registry.lookup_kind(group, version, kind).unwrap();
-        let openapi = format!("/openapi/v3{}", resource.root);
-        let openapi = run.reference.call(Method::GET, &openapi, &Value::Null);
-        let openapi = openapi.await.body;
-        let mut generator = Generator::new(&openapi["components"]["schemas"]);
+        let is_custom = descriptor.schema.is_custom();
+        run.exact = is_custom || always_exact;
+        let has_base = bases.iter().any(|it| type_meta(&it.object) == *meta);
+        let is_skipped = if is_custom {
+            !has_base
+        } else {
+            other_custom.is_some()
+        };
+        if is_skipped || !is_selected(kind) {
+            continue;
+        }
+        let mut sources = Value::Null;
+        let schema = if let Some(document) = descriptor.schema.document() {
+            custom::typed(&document, kind, &mut sources)
+        } else {
+            let openapi = format!("/openapi/v3{}", resource.root);
+            let openapi = run.reference.call(Method::GET, &openapi, &Value::Null);
+            sources = openapi.await.body["components"]["schemas"].take();
+            descriptor.schema.get().clone()
+        };
+        let mut generator = Generator::new(&sources);
         let before = run.requests;
         for base in bases.iter().filter(|it| type_meta(&it.object) == *meta) {
             let covers = |pointer: &str| !base.refused && base.covers(pointer);
-            let mutations = generator.mutations(descriptor.schema.get(), &base.object, &covers);
+            let mutations = generator.mutations(&schema, &base.object, &covers);
             run.exercise(base, resource, mutations).await;
         }
         if run.requests == before {
@@ -406,7 +474,8 @@ async fn responses_match_kube_apiserver() {
         println!("{kind}: {} requests", run.requests - before);
     }
 
-    let is_default_run = kinds.is_none() && seed.is_none() && percent.is_none();
+    let is_default_run =
+        kinds.is_none() && other_custom.is_none() && seed.is_none() && percent.is_none();
     let failures = unexplained(&run.report, &expected.differences, is_default_run);
     if let Some(file) = env::var_os("PINTLE_DIFF_REPORT") {
         fs::write(file, failures.join("\n")).unwrap();

@@ -26,6 +26,30 @@ differences:
       - "EndpointSlice/* update /addressType=* => 422/422 extra *"
       - "Pod/* => 422/422 * spec.volumes[0].ceph* Forbidden: *"
       - "Pod/* => 422/422 * spec.volumes[0].downwar*API Forbidden: *"
+      - "Structure/* /spec=* => 422/422 missing *.spec.replicas accessor error: *"
+      - "CustomResourceDefinition/keywords */anyOf/0/x-kubernetes-validations=* => 422/422 missing *fieldPath Invalid: *"
+      - "CustomResourceDefinition/keywords */list/items=* => 422/422 missing *.items Invalid: *"
+      - "CustomResourceDefinition/keywords */map/default=* => 422/422 extra *.default.labels TypeInvalid: *"
+
+  - reason: Since 1.35 or 1.36 a number in a custom resource must fit its type and format, and lengths are in bytes.
+    lines:
+      - "* => 422/422 extra *: Checked value must be of type integer *"
+      - "Scalar/* /spec/small=* => 422/422 * message spec.small: *must be of type int*"
+      - "* => 422/422 * message spec.*.kind: *must be no more than 63 *"
+
+  - reason: >-
+      kube-apiserver truncates `multipleOf` to check an integer and a fraction to look it up in `enum`. It tracks
+      no field of an object that has a set of objects.
+    lines:
+      - "Scalar/* /spec/step=* => */422 *ultiple*"
+      - "Scalar/* /spec/small=1.5 => 422/422 extra *Unsupported value*"
+      - "Structure/* /spec/setOfObjects=* extra owner *"
+
+  - reason: >-
+      A manager keeps a list that is atomic in its version when an update in another version, where the list has
+      keys, only removes or reorders items.
+    lines:
+      - "Rule/ratcheted update /spec/members* => 200/200 * owner /f:spec/f:members*"
 
   - reason: Pintle refuses two variables with one name, of which the later could refer to itself.
     lines:
@@ -78,6 +102,7 @@ differences:
       - "Pod/* create /spec/overhead={} => 201/403 *"
       - "Pod/* create /spec/resources={} => 201/201 object /status/qosClass: *"
       - "EndpointSlice/* update */deprecatedTopology=* => 200/200 object /metadata/generation: *"
+      - "CustomResourceDefinition/keywords *Schema/properties/metadata/required=[] => 201/422 *"
 
   - reason: A default for `maxUnavailable` exists only behind its feature gate, and an absent one means 1.
     lines:

@@ -7,9 +7,26 @@ use serde_json::Value;
 
 use super::{Answer, text};
 
-/// One line per difference.
-pub(super) fn differences(ours: &Answer, theirs: &Answer, request: &Value) -> Vec<String> {
+/// One line per difference. `exact` adds messages, warnings and field ownership.
+pub(super) fn differences(
+    ours: &Answer,
+    theirs: &Answer,
+    request: &Value,
+    exact: bool,
+) -> Vec<String> {
     let mut lines = Vec::new();
+    if exact && ours.code == theirs.code {
+        let [ours, theirs] = [ours, theirs].map(details);
+        lines.extend(
+            ours.difference(&theirs)
+                .map(|it| format!("extra {}", shorten(it))),
+        );
+        lines.extend(
+            theirs
+                .difference(&ours)
+                .map(|it| format!("missing {}", shorten(it))),
+        );
+    }
     if ours.code < 300 && theirs.code < 300 {
         let [ours, theirs] = [ours, theirs].map(|it| masked(&it.body, request));
         values("", &ours, &theirs, &mut lines);
@@ -30,6 +47,62 @@ pub(super) fn differences(ours: &Answer, theirs: &Answer, request: &Value) -> Ve
         lines.push("status".to_owned());
     }
     lines
+}
+
+/// What only an exact comparison looks at. The rules of metadata are those of the built-in kinds.
+fn details(answer: &Answer) -> BTreeSet<String> {
+    let list = |pointer| {
+        answer
+            .body
+            .pointer(pointer)
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+    };
+    let causes =
+        list("/details/causes").map(|cause| [&cause["field"], &cause["message"]].map(text));
+    let messages = causes
+        .filter(|[field, _]| !field.contains("metadata"))
+        .map(|[field, message]| format!("message {field}: {message}"));
+    let warnings = answer
+        .headers
+        .get_all("warning")
+        .into_iter()
+        .filter(|_| answer.code < 300);
+    let warnings = warnings.map(|header| {
+        let quoted = String::from_utf8_lossy(header.as_bytes());
+        format!(
+            "warning {}",
+            quoted.replace(r#"\""#, "\"").replace(r"\\", r"\")
+        )
+    });
+    let mut details: BTreeSet<String> = messages
+        .chain(warnings)
+        .map(|it| without_value(&it))
+        .collect();
+    for entry in list("/metadata/managedFields") {
+        owned("owner ", &entry["fieldsV1"], &mut details);
+    }
+    details
+}
+
+/// Removes the quoted value from an error: for a failed rule, 1.34 shows the type where 1.36 shows the value.
+fn without_value(error: &str) -> String {
+    let stripped = error.split_once(" value: ").and_then(|(start, rest)| {
+        let mut values = serde_json::Deserializer::from_str(rest).into_iter::<Value>();
+        values.next()?.ok()?;
+        let end = &rest[values.byte_offset()..];
+        (end.is_empty() || end.starts_with(':')).then(|| format!("{start} value{end}"))
+    });
+    stripped.unwrap_or_else(|| error.to_owned())
+}
+
+fn owned(path: &str, fields: &Value, paths: &mut BTreeSet<String>) {
+    for (name, children) in fields.as_object().into_iter().flatten() {
+        let path = format!("{path}/{name}");
+        owned(&path, children, paths);
+        paths.insert(path);
+    }
 }
 
 /// The messages of a failure, by cause field and type, or by the reason of a status without causes.

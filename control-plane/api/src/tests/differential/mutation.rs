@@ -26,7 +26,7 @@ pub(super) struct Mutation {
     pub(super) pointer: String,
     pub(super) tier: Tier,
     /// `None` removes the field or list entry.
-    value: Option<Value>,
+    pub(super) value: Option<Value>,
 }
 
 impl Mutation {
@@ -164,6 +164,19 @@ impl<'a> Generator<'a> {
         walk: &mut Walk<'_>,
     ) {
         let mut values = replacements(schema, current.unwrap_or(&Value::Null), pointer);
+        let definitions = self.definitions;
+        let property = if schema.custom.is_some() {
+            &definitions[&*schema.name]
+        } else {
+            property
+        };
+        if schema.custom.is_some() {
+            values.extend(
+                boundaries(property, current)
+                    .into_iter()
+                    .map(|it| (Tier::Validity, it)),
+            );
+        }
         let choices = property["enum"].as_array().into_iter().flatten();
         for (i, choice) in choices.enumerate() {
             let tier = if i < 8 { Tier::Change } else { Tier::Sampled };
@@ -282,6 +295,35 @@ fn replacements(schema: &Schema, current: &Value, pointer: &str) -> Vec<(Tier, V
         let list = list.as_array().into_iter().flatten();
         values.extend(list.map(|value| (tier, value.clone())));
     }
+    values
+}
+
+/// The values at and next to the limits in the schema of a custom resource, and those that its `example` lists.
+fn boundaries(property: &Value, current: Option<&Value>) -> Vec<Value> {
+    let around = |keywords: [&str; 2]| {
+        let limits = keywords
+            .map(|keyword| property[keyword].as_i64())
+            .into_iter()
+            .flatten();
+        limits.flat_map(|limit| [limit.saturating_sub(1), limit, limit.saturating_add(1)])
+    };
+    let sizes = |keywords| {
+        around(keywords).filter_map(|it| usize::try_from(it).ok().filter(|it| *it < 300))
+    };
+    let mut values: Vec<Value> = around(["minimum", "maximum"]).map(Value::from).collect();
+    values.extend(sizes(["minLength", "maxLength"]).map(|size| Value::from("a".repeat(size))));
+    if let Some(item) = current.and_then(|it| it.get(0)) {
+        values.extend(
+            sizes(["minItems", "maxItems"]).map(|size| Value::from(vec![item.clone(); size])),
+        );
+    }
+    values.extend(
+        property["example"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .cloned(),
+    );
     values
 }
 
