@@ -104,7 +104,7 @@ async fn edit_crd(api: &Api, operation: &str, path: &str, value: Value) {
 #[tokio::test]
 async fn unknown_fields_are_pruned_and_other_values_are_kept_exactly() {
     let api = serving(v1()).await;
-    let free = json!({"max": i64::MAX, "half": 0.5, "null": null, "empty": {}, "list": [], "zero": 0, "text": ""});
+    let free = json!({"max": i64::MAX, "long": 51.248_178_375_505_404, "null": null, "empty": {}, "list": [], "zero": 0, "text": ""});
     let mut sent = gadget(
         "a",
         &json!({"size": 2.0, "color": null, "note": null, "free": free, "x": 1}),
