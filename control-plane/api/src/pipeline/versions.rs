@@ -26,7 +26,12 @@ pub(super) async fn displace(
             continue;
         };
         let mut objects = [old.clone(), new.clone()];
-        converter.conversion.convert(&mut objects, &version).await?;
+        match converter.conversion.convert(&mut objects, &version).await {
+            Ok(()) => {}
+            // Only an apply depends on ownership. Other writes, such as removing a finalizer, must not need the webhook.
+            Err(_) if !manager.applies() => continue,
+            Err(error) => return Err(error),
+        }
         let force = manager.options.force || !manager.applies();
         fields.displace_in(&objects[0], &objects[1], schema.get(), &write, force)?;
     }

@@ -239,6 +239,25 @@ async fn managers_own_a_field_across_versions() {
 }
 
 #[tokio::test]
+async fn only_an_apply_needs_the_webhook_for_a_manager_of_another_version() {
+    let (api, converter, _mock) = with_webhook("v1").await;
+    api.create(V2, gadget_v2("a", &json!({"count": 1}))).await;
+    *converter.lie.lock() = Some(("/response", Value::Null));
+    let patch = json!({"spec": {"size": 2}});
+    let patched = accepted(api.patch(GADGET, "merge-patch+json", patch).await);
+    assert_eq!(patched["spec"]["size"], 2);
+    let (path, applied) = (
+        format!("{GADGET}?fieldManager=m"),
+        gadget("a", &json!({"color": "red"})),
+    );
+    assert_refused(
+        &api.patch(&path, APPLY, applied).await,
+        500,
+        "no response provided",
+    );
+}
+
+#[tokio::test]
 async fn a_wrong_response_fails_the_request_by_name() {
     let (api, converter, mock) = with_webhook("v1").await;
     let mut sent = gadget("a", &json!({"size": 1}));
