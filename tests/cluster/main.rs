@@ -41,6 +41,7 @@ mod survival;
 mod traffic;
 mod upgrade;
 mod virtual_machine;
+mod webhooks;
 mod workloads;
 
 /// What the stories share.

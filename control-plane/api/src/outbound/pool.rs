@@ -123,6 +123,7 @@ impl Pool {
                 Error::transport(error)
             ))
         };
+        let mut no_tunnel = String::new();
         if let (Some(outbound), Some(pod), Ok(ip)) =
             (&self.resolver.outbound, pod, host.parse::<IpAddr>())
             && let Some(pod) = (outbound.lister)
@@ -135,13 +136,16 @@ impl Pool {
                 address: SocketAddr::new(ip, *port),
                 tls: false,
             };
-            let tunnel = proxy::connect(&*outbound.nodes, &backend).await;
-            let tunnel = tunnel.map_err(|error| failed(&*error))?;
-            // One frame for the TLS records of a small request.
-            return self.handshake(BufWriter::new(tunnel)).await;
+            match proxy::connect(&*outbound.nodes, &backend).await {
+                // One frame for the TLS records of a small request.
+                Ok(tunnel) => return self.handshake(BufWriter::new(tunnel)).await,
+                // Pods keep running while their agent restarts, and this host may have a route to them.
+                Err(error) => no_tunnel = format!(" ({})", Error::transport(&*error)),
+            }
         }
         let stream = TcpStream::connect((host.as_str(), *port)).await;
-        let stream = stream.map_err(|error| failed(&error))?;
+        let stream =
+            stream.map_err(|error| Error::Transport(format!("{}{no_tunnel}", failed(&error))))?;
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
         self.handshake(stream).await
     }
