@@ -99,7 +99,15 @@ impl Error {
     /// The innermost cause of an error of the connection.
     fn transport(error: &(dyn std::error::Error + 'static)) -> Self {
         let cause = std::iter::successors(Some(error), |error| error.source()).last();
-        Self::Transport(cause.unwrap_or(error).to_string())
+        let cause = cause.unwrap_or(error);
+        match cause
+            .downcast_ref::<std::io::Error>()
+            .map(std::io::Error::kind)
+        {
+            // rustls words this as a fault of TLS.
+            Some(std::io::ErrorKind::UnexpectedEof) => Self::Transport("unexpected EOF".to_owned()),
+            _ => Self::Transport(cause.to_string()),
+        }
     }
 }
 

@@ -174,7 +174,10 @@ impl Webhook {
             ))
         };
         let patched = apply_json_patch(&shown.to_value(), patch);
-        let patched = patched.map_err(|error| failed(&error.to_string()))?;
+        let patched = patched.map_err(|error| {
+            let cause = std::error::Error::source(&error).unwrap_or(&error);
+            failed(&cause.to_string())
+        })?;
         let changed = view.matched.replace(review, object, patched).await;
         changed.map_err(|status| failed(&status.message))
     }

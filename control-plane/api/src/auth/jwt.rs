@@ -38,8 +38,8 @@ pub(crate) enum TokenError {
     Expired,
     #[error("oidc: token is not valid yet")]
     NotYetValid,
-    #[error("oidc: expected audience in {0:?}")]
-    Audience(Vec<String>),
+    #[error("oidc: expected audience in {0:?}, got {1}")]
+    Audience(Vec<String>, String),
     #[error("oidc: invalid claim {0:?}: expected {1}")]
     Claim(String, String),
     #[error("oidc: failed to evaluate {0:?}: {1}")]
@@ -141,7 +141,10 @@ impl Issuer {
         if audiences.iter().any(|it| self.audiences.contains(it)) {
             Ok(())
         } else {
-            Err(TokenError::Audience(self.audiences.clone()))
+            Err(TokenError::Audience(
+                self.audiences.clone(),
+                claims["aud"].to_string(),
+            ))
         }
     }
 }

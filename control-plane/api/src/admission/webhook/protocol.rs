@@ -96,7 +96,7 @@ pub(super) async fn call(webhook: &Webhook, view: &View) -> Result<Verdict, Erro
         error,
     })?;
     let review = serde_json::from_slice(&response);
-    let review = review.map_err(|error| Error::Invalid(error.to_string()))?;
+    let review = review.map_err(|error| Error::Invalid(format!("json parse error: {error}")))?;
     let response = check(webhook, &uid, review).map_err(Error::Invalid)?;
     let result = match (response.allowed, webhook.phase, &response.patch) {
         (Some(true), Phase::Mutating, Some(patch)) => Ok(decode_patch(patch)?),

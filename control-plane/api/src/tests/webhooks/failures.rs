@@ -48,7 +48,7 @@ async fn only_a_failed_call_can_be_ignored() {
         (
             "missing",
             [500, 500],
-            "patch of admission webhook \"missing.example.org\"",
+            "patch of admission webhook \"missing.example.org\": operation '/0' failed at path '/spec/a/b'",
         ),
         ("wrong-type", [500, 500], "cannot unmarshal number"),
         ("kind", [500, 500], "cannot be handled as a ConfigMap"),
