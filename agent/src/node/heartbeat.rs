@@ -28,6 +28,7 @@ const LEASE_JITTER: f64 = 0.04;
 /// A status is sent by this part earlier or later, at most.
 const STATUS_JITTER: f64 = 0.5;
 const RETRY: Duration = Duration::from_millis(500);
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the heartbeat is told once.
 #[derive(Clone, Debug)]
@@ -134,11 +135,16 @@ impl Heartbeat {
         let (registered, (results, mut renewals)) = (Notify::new(), mpsc::channel(1));
         let renew = || control_plane.renew_lease(LEASE_DURATION_SECONDS);
         let reporting = async {
+            let mut warned: Option<Instant> = None;
             loop {
                 control_plane.connected().await;
                 let error = Box::pin(self.beat(&registered, &mut renewals)).await;
                 tracing::debug!(%error, "node status");
                 if !matches!(error, RequestError::Disconnected) {
+                    if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+                        warned = Some(Instant::now());
+                        tracing::warn!(%error, "failed to write the Node or its Lease; retrying");
+                    }
                     tokio::time::sleep(RETRY).await;
                 }
             }
