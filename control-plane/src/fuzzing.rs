@@ -16,6 +16,7 @@ use pintle_kube_types::selector::{FieldSelector, LabelSelector};
 use pintle_kube_types::{json, schema};
 
 pub use pintle_cel::fuzzing::expression as cel;
+pub use pintle_structural::fuzzing::schema;
 
 pub use crate::etcd::fuzzing::etcd;
 pub use crate::session::fuzzing::nodes;
@@ -99,6 +100,7 @@ mod tests {
                 "etcd" => etcd,
                 "kubernetes" => kubernetes,
                 "nodes" => nodes,
+                "schema" => schema,
                 _ => panic!("{name} is a new target, whose corpus is to be tried here"),
             };
             let mut inputs = 0;
