@@ -49,6 +49,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "pintle-control-plane",
         &[
             "pintle-cel",
+            "pintle-structural",
             "pintle-client",
             "pintle-kube-codec",
             "pintle-store",
