@@ -599,8 +599,6 @@ async fn checkpoints_let_the_log_go() {
         )
         .await;
     }
-    let health = store.health();
-    assert!(health.durable_index > 10, "{health:?}");
     tokio::time::timeout(LIMIT, async {
         while store.health().log_bytes > 200_000 {
             tokio::task::yield_now().await;
@@ -608,6 +606,8 @@ async fn checkpoints_let_the_log_go() {
     })
     .await
     .expect("the log was not purged");
+    let health = store.health();
+    assert!(health.durable_index > 10, "{health:?}");
     store.shutdown().await;
     let store = Store::open(small).await.unwrap();
     assert_eq!(store.revision(), 2_000);
