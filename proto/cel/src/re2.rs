@@ -1,7 +1,7 @@
 //! Go's regular expression syntax (RE2), translated for the `regex` crate.
 //!
 //! The two differ in what they accept (`[\w-.]`, `\_`, `a{,3}`, `\Q..\E`, `[a&&b]`) and in what it means
-//! (`\w`, `\d`, `\s` and `\b` are ASCII in Go), so the pattern is parsed by Go's rules and written anew.
+//! (`\w`, `\d`, `\s` and `\b` are ASCII in Go), so the pattern is parsed by Go's rules and re-emitted.
 
 use std::fmt::Write as _;
 

@@ -1,6 +1,6 @@
 //! The audit log's file and its rotation.
 //!
-//! The file is opened anew for each batch, so other tools may move, truncate or delete it. Backups are named
+//! The file is reopened for each batch, so other tools may move, truncate or delete it. Backups are named
 //! as kube-apiserver names them: `audit-2026-01-31T23-59-59.999.log`.
 
 use std::ffi::{OsStr, OsString};

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rejection_rate_starts_anew_each_second() {
+    fn the_rejection_rate_resets_each_second() {
         let (stats, start) = (Stats::default(), Instant::now());
         for second in [1, 2] {
             let now = start + Duration::from_secs(second);
