@@ -68,7 +68,14 @@ codecs!(networking: IPAddress, Ingress, IngressClass, NetworkPolicy, ServiceCIDR
 codecs!(node: RuntimeClass);
 codecs!(policy: Eviction, PodDisruptionBudget);
 codecs!(rbac: ClusterRole, ClusterRoleBinding, Role, RoleBinding);
+codecs!(resource: DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice);
 codecs!(scheduling: PriorityClass);
+codecs!(storage: CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+    VolumeAttributesClass);
+codecs!(
+    api::scheduling::v1alpha2::PodGroup,
+    api::scheduling::v1alpha2::Workload
+);
 codecs!(apiregistration::v1::APIService);
 
 // Parts of objects that are encoded on their own.

@@ -361,6 +361,81 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
     ),
     ("apiextensions.v1.ServiceReference", &["path", "port"]),
     ("apiextensions.v1.WebhookClientConfig", &["url"]),
+    // --- storage, pod groups and devices
+    (
+        "storage.v1.StorageClass",
+        &["reclaimPolicy", "allowVolumeExpansion", "volumeBindingMode"],
+    ),
+    (
+        "storage.v1.VolumeAttachmentSource",
+        &["persistentVolumeName"],
+    ),
+    ("storage.v1.VolumeError", &["errorCode"]),
+    (
+        "storage.v1.CSIDriverSpec",
+        &[
+            "attachRequired",
+            "podInfoOnMount",
+            "storageCapacity",
+            "fsGroupPolicy",
+            "requiresRepublish",
+            "seLinuxMount",
+            "nodeAllocatableUpdatePeriodSeconds",
+            "serviceAccountTokenInSecrets",
+            "preventPodSchedulingIfMissing",
+        ],
+    ),
+    ("storage.v1.TokenRequest", &["expirationSeconds"]),
+    ("storage.v1.VolumeNodeResources", &["count"]),
+    (
+        "scheduling.v1alpha2.PodGroupTemplate",
+        &["disruptionMode", "priority"],
+    ),
+    (
+        "scheduling.v1alpha2.PodGroupResourceClaim",
+        &["resourceClaimName", "resourceClaimTemplateName"],
+    ),
+    (
+        "scheduling.v1alpha2.PodGroupSpec",
+        &["disruptionMode", "priority"],
+    ),
+    (
+        "scheduling.v1alpha2.PodGroupResourceClaimStatus",
+        &["resourceClaimName"],
+    ),
+    (
+        "resource.v1.ResourceSliceSpec",
+        &["nodeName", "allNodes", "perDeviceNodeSelection"],
+    ),
+    (
+        "resource.v1.Device",
+        &[
+            "nodeName",
+            "allNodes",
+            "bindsToNode",
+            "allowMultipleAllocations",
+        ],
+    ),
+    (
+        "resource.v1.NodeAllocatableResourceMapping",
+        &["capacityKey"],
+    ),
+    (
+        "resource.v1.DeviceAttribute",
+        &["int", "bool", "string", "version"],
+    ),
+    ("resource.v1.ExactDeviceRequest", &["adminAccess"]),
+    (
+        "resource.v1.DeviceConstraint",
+        &["matchAttribute", "distinctAttribute"],
+    ),
+    ("resource.v1.DeviceToleration", &["tolerationSeconds"]),
+    (
+        "resource.v1.DeviceRequestAllocationResult",
+        &["adminAccess", "shareID"],
+    ),
+    ("resource.v1.DeviceClassSpec", &["extendedResourceName"]),
+    ("resource.v1.AllocatedDeviceStatus", &["shareID"]),
     // --- every object
     ("meta.v1.ObjectMeta", &["deletionGracePeriodSeconds"]),
     (

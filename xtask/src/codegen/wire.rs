@@ -91,7 +91,19 @@ const ROOTS: &[&str] = &[
     "io.k8s.api.rbac.v1.ClusterRoleBinding",
     "io.k8s.api.rbac.v1.Role",
     "io.k8s.api.rbac.v1.RoleBinding",
+    "io.k8s.api.resource.v1.DeviceClass",
+    "io.k8s.api.resource.v1.ResourceClaim",
+    "io.k8s.api.resource.v1.ResourceClaimTemplate",
+    "io.k8s.api.resource.v1.ResourceSlice",
     "io.k8s.api.scheduling.v1.PriorityClass",
+    "io.k8s.api.scheduling.v1alpha2.PodGroup",
+    "io.k8s.api.scheduling.v1alpha2.Workload",
+    "io.k8s.api.storage.v1.CSIDriver",
+    "io.k8s.api.storage.v1.CSINode",
+    "io.k8s.api.storage.v1.CSIStorageCapacity",
+    "io.k8s.api.storage.v1.StorageClass",
+    "io.k8s.api.storage.v1.VolumeAttachment",
+    "io.k8s.api.storage.v1.VolumeAttributesClass",
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition",
     "io.k8s.apimachinery.pkg.apis.meta.v1.DeleteOptions",
     "io.k8s.apimachinery.pkg.apis.meta.v1.Status",
@@ -137,10 +149,60 @@ const LATER: &[(&str, &str, u32, &str, Option<&str>)] = &[
     (CORE, "VolumeStatus", 1, "image", Some("ImageVolumeStatus")),
     (META, "ListMeta", 5, "shardInfo", Some("ShardInfo")),
     (META, "ShardInfo", 1, "selector", None),
+    (STORAGE, "CSIDriverSpec", 11, "preventPodSchedulingIfMissing", None),
+    (SCHEDULING, "GangSchedulingPolicy", 1, "minCount", None),
+    (SCHEDULING, "PodGroup", 1, "metadata", Some(OBJECT_META)),
+    (SCHEDULING, "PodGroup", 2, "spec", Some("PodGroupSpec")),
+    (SCHEDULING, "PodGroup", 3, "status", Some("PodGroupStatus")),
+    (SCHEDULING, "PodGroupResourceClaim", 1, "name", None),
+    (SCHEDULING, "PodGroupResourceClaim", 2, "resourceClaimName", None),
+    (SCHEDULING, "PodGroupResourceClaim", 3, "resourceClaimTemplateName", None),
+    (SCHEDULING, "PodGroupResourceClaimStatus", 1, "name", None),
+    (SCHEDULING, "PodGroupResourceClaimStatus", 2, "resourceClaimName", None),
+    (SCHEDULING, "PodGroupSchedulingConstraints", 1, "topology", Some("TopologyConstraint")),
+    (SCHEDULING, "PodGroupSchedulingPolicy", 1, "basic", Some("BasicSchedulingPolicy")),
+    (SCHEDULING, "PodGroupSchedulingPolicy", 2, "gang", Some("GangSchedulingPolicy")),
+    (SCHEDULING, "PodGroupSpec", 1, "podGroupTemplateRef", Some("PodGroupTemplateReference")),
+    (SCHEDULING, "PodGroupSpec", 2, "schedulingPolicy", Some("PodGroupSchedulingPolicy")),
+    (SCHEDULING, "PodGroupSpec", 3, "schedulingConstraints", Some("PodGroupSchedulingConstraints")),
+    (SCHEDULING, "PodGroupSpec", 4, "resourceClaims", Some("PodGroupResourceClaim")),
+    (SCHEDULING, "PodGroupSpec", 5, "disruptionMode", None),
+    (SCHEDULING, "PodGroupSpec", 6, "priorityClassName", None),
+    (SCHEDULING, "PodGroupSpec", 7, "priority", None),
+    (SCHEDULING, "PodGroupStatus", 1, "conditions", Some("io.k8s.apimachinery.pkg.apis.meta.v1.Condition")),
+    (SCHEDULING, "PodGroupStatus", 2, "resourceClaimStatuses", Some("PodGroupResourceClaimStatus")),
+    (SCHEDULING, "PodGroupTemplate", 1, "name", None),
+    (SCHEDULING, "PodGroupTemplate", 2, "schedulingPolicy", Some("PodGroupSchedulingPolicy")),
+    (SCHEDULING, "PodGroupTemplate", 3, "schedulingConstraints", Some("PodGroupSchedulingConstraints")),
+    (SCHEDULING, "PodGroupTemplate", 4, "resourceClaims", Some("PodGroupResourceClaim")),
+    (SCHEDULING, "PodGroupTemplate", 5, "disruptionMode", None),
+    (SCHEDULING, "PodGroupTemplate", 6, "priorityClassName", None),
+    (SCHEDULING, "PodGroupTemplate", 7, "priority", None),
+    (SCHEDULING, "PodGroupTemplateReference", 1, "workload", Some("WorkloadPodGroupTemplateReference")),
+    (SCHEDULING, "TopologyConstraint", 1, "key", None),
+    (SCHEDULING, "TypedLocalObjectReference", 1, "apiGroup", None),
+    (SCHEDULING, "TypedLocalObjectReference", 2, "kind", None),
+    (SCHEDULING, "TypedLocalObjectReference", 3, "name", None),
+    (SCHEDULING, "Workload", 1, "metadata", Some(OBJECT_META)),
+    (SCHEDULING, "Workload", 2, "spec", Some("WorkloadSpec")),
+    (SCHEDULING, "WorkloadPodGroupTemplateReference", 1, "workloadName", None),
+    (SCHEDULING, "WorkloadPodGroupTemplateReference", 2, "podGroupTemplateName", None),
+    (SCHEDULING, "WorkloadSpec", 1, "controllerRef", Some("TypedLocalObjectReference")),
+    (SCHEDULING, "WorkloadSpec", 2, "podGroupTemplates", Some("PodGroupTemplate")),
+    (RESOURCE, "Device", 13, "nodeAllocatableResourceMappings", Some("NodeAllocatableResourceMapping")),
+    (RESOURCE, "DeviceAttribute", 6, "ints", None),
+    (RESOURCE, "DeviceAttribute", 7, "bools", None),
+    (RESOURCE, "DeviceAttribute", 8, "strings", None),
+    (RESOURCE, "DeviceAttribute", 9, "versions", None),
+    (RESOURCE, "NodeAllocatableResourceMapping", 1, "capacityKey", None),
+    (RESOURCE, "NodeAllocatableResourceMapping", 2, "allocationMultiplier", Some("io.k8s.apimachinery.pkg.api.resource.Quantity")),
 ];
 const ADMISSION: &str = "io.k8s.api.admissionregistration.v1";
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 const CORE: &str = "io.k8s.api.core.v1";
+const RESOURCE: &str = "io.k8s.api.resource.v1";
+const SCHEDULING: &str = "io.k8s.api.scheduling.v1alpha2";
+const STORAGE: &str = "io.k8s.api.storage.v1";
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
 /// A message of `k8s-pb`.
@@ -199,6 +261,9 @@ pub(super) fn generate(workspace: &Path) -> Result<(PathBuf, String)> {
 
 /// Adds the fields of [`LATER`].
 fn add_later(messages: &mut BTreeMap<String, Message>) -> Result<()> {
+    // It has no fields, so no row names it.
+    let (name, fields) = (format!("{SCHEDULING}.BasicSchedulingPolicy"), Vec::new());
+    messages.insert(folded(&name), Message { name, fields });
     for &(package, message, number, field, inner) in LATER {
         let name = format!("{package}.{message}");
         let fields = Vec::new();
@@ -469,7 +534,8 @@ impl Table<'_> {
                             // Recursive and with unions: the API has a table of its own.
                             && !inner.ends_with("jsonschemaprops")
                             && (!self.definition(inner)?.properties.is_empty()
-                                || inner.ends_with("subresourcestatus"))
+                                || inner.ends_with("subresourcestatus")
+|| inner.ends_with("basicschedulingpolicy"))
                         {
                             open.push_back((inner.clone(), inner.clone()));
                         }

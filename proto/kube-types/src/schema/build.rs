@@ -140,7 +140,9 @@ impl Builder<'_> {
             "MicroTime" => return Shape::MicroTime,
             "Time" => return Shape::Time,
             "FieldsV1" | "JSONSchemaProps" | "RawExtension" => return Shape::Any,
-            "CustomResourceSubresourceStatus" => return Shape::Struct(BTreeMap::new()),
+            "BasicSchedulingPolicy" | "CustomResourceSubresourceStatus" => {
+                return Shape::Struct(BTreeMap::new());
+            }
             _ => {}
         }
         let flag = |name: &str| source.get(name).and_then(Value::as_bool) == Some(true);

@@ -64,6 +64,8 @@ const ALWAYS: &[&str] = &[
     "policy.v1.PodDisruptionBudgetStatus.disruptionsAllowed",
     "policy.v1.PodDisruptionBudgetStatus.expectedPods",
     "rbac.v1.RoleRef.apiGroup",
+    "resource.v1.AllocationResult.devices",
+    "resource.v1.ResourceClaimSpec.devices",
     "scheduling.v1.PriorityClass.value",
 ];
 
@@ -85,6 +87,7 @@ const OMITTED: &[&str] = &[
     "networking.v1.IPAddressSpec.parentRef",
     "networking.v1.ParentReference.name",
     "networking.v1.ParentReference.resource",
+    "resource.v1.CapacityRequestPolicyRange.min",
 ];
 
 static MESSAGES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
