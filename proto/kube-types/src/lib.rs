@@ -41,6 +41,7 @@ pub mod resource_list;
 pub mod schema;
 pub mod selector;
 pub mod status;
+pub mod storage;
 pub mod sysctl;
 pub mod time;
 pub mod validation;
