@@ -161,6 +161,7 @@ impl NodeSession for SessionServer {
             server_version: self.server_version.clone(),
             resumed: resumed.is_some(),
             servers: Some(Servers { addresses }),
+            resources: Vec::new(),
         }));
         if outbound.send(welcome).await.is_err() {
             return Err(Status::cancelled("the agent has left"));

@@ -223,6 +223,7 @@ fn hello(control_plane: &ControlPlane, resume_revision: u64) -> Hello {
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         resume_revision,
         cluster_id: control_plane.settings().cluster_id.clone(),
+        resources: Vec::new(),
     }
 }
 

@@ -7,6 +7,7 @@
 //! - [`node`]: a node's agent and the control plane (join, session, streams).
 //! - [`admin`]: the `pintle` command and a running instance, over its unix socket.
 //! - [`cni`]: other container runtimes and a running instance, over the same socket.
+//! - [`csi`], [`registration`]: a node and its storage drivers.
 //! - [`raft`]: the members of the store's Raft group.
 //! - [`etcd`]: clients of etcd v3 and the store.
 //! - [`pieces`]: long messages of a session, as both sides of it know them.
@@ -49,6 +50,30 @@ pub mod admin;
 #[rustfmt::skip]
 #[path = "generated/pintle.cni.v1.rs"]
 pub mod cni;
+
+/// The Node service of CSI drivers.
+#[allow(
+    missing_docs,
+    unreachable_pub,
+    clippy::all,
+    clippy::pedantic,
+    reason = "generated"
+)]
+#[rustfmt::skip]
+#[path = "generated/csi.v1.rs"]
+pub mod csi;
+
+/// How a plugin registers with a node.
+#[allow(
+    missing_docs,
+    unreachable_pub,
+    clippy::all,
+    clippy::pedantic,
+    reason = "generated"
+)]
+#[rustfmt::skip]
+#[path = "generated/pluginregistration.rs"]
+pub mod registration;
 
 /// Replication of the store.
 #[allow(

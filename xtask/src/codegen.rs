@@ -11,10 +11,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-const PROTOS: [&str; 5] = [
+const PROTOS: [&str; 7] = [
     "node.proto",
     "admin.proto",
     "cni.proto",
+    "csi.proto",
+    "registration.proto",
     "raft.proto",
     "etcd/rpc.proto",
 ];

@@ -380,6 +380,7 @@ pub(super) mod fixtures {
 
     pub(crate) fn change(resource: Resource, key: &str, object: &Value) -> Change {
         Change {
+            group_resource: String::new(),
             resource: resource.into(),
             key: key.to_owned(),
             object: object.to_string().into_bytes().into(),

@@ -236,6 +236,7 @@ mod tests {
             revision,
             snapshot: revision == 1,
             changes: vec![Change {
+                group_resource: String::new(),
                 resource: Resource::Pod.into(),
                 key: format!("d/{name}"),
                 object: object.into_bytes().into(),
@@ -273,6 +274,7 @@ mod tests {
         let with_secret = |revision, name: &str| {
             let mut delta = pod(revision, name);
             delta.changes.push(Change {
+                group_resource: String::new(),
                 resource: Resource::Secret.into(),
                 key: format!("d/{name}"),
                 object: r#"{"apiVersion":"v1","kind":"Secret","data":{"a":"aHVudGVy"}}"#.into(),

@@ -315,6 +315,7 @@ fn encode<T: Codec>(
     for (key, object) in objects {
         match object.to_json() {
             Ok(object) => changes.push(Change {
+                group_resource: String::new(),
                 resource: resource.into(),
                 key: key.clone(),
                 object: object.into(),
@@ -517,6 +518,7 @@ mod tests {
 
     fn change(resource: Resource, key: &str, object: &str) -> Change {
         Change {
+            group_resource: String::new(),
             resource: resource.into(),
             key: key.into(),
             object: object.as_bytes().to_vec().into(),

@@ -227,6 +227,7 @@ impl Link {
             agent_version: self.config.version.clone(),
             resume_revision: self.checkpoint.resume_revision(&self.state),
             cluster_id: self.cluster_id.value.clone(),
+            resources: Vec::new(),
         };
         post(&outgoing, agent_message::Message::Hello(hello))?;
         let mut client = NodeSessionClient::new(channel.clone())

@@ -84,7 +84,9 @@ impl Requests {
             Some(Body::CreateMirrorPod(_)) => 0,
             Some(Body::RenewLease(_)) => POD_LANES,
             Some(Body::RegisterNode(_) | Body::UpdateNodeStatus(_)) => POD_LANES + 1,
-            Some(Body::CreateToken(_) | Body::RecordEvent(_)) | None => POD_LANES + 2,
+            Some(Body::CreateToken(_) | Body::RecordEvent(_) | Body::ApiCall(_)) | None => {
+                POD_LANES + 2
+            }
         }
     }
 
@@ -115,6 +117,7 @@ impl Requests {
             Body::RenewLease(r) => self.renew_lease(r.duration_seconds).await,
             Body::CreateToken(r) => self.create_token(r).await,
             Body::CreateMirrorPod(r) => self.create_mirror_pod(&decode::<Pod>(&r.pod)?).await,
+            Body::ApiCall(_) => Err(Status::bad_request("the request is of a newer kind")),
         }
     }
 

@@ -225,6 +225,7 @@ impl View {
             changes: changes
                 .into_iter()
                 .map(|((kind, key), object)| Change {
+                    group_resource: String::new(),
                     resource: kind.resource().into(),
                     key: (*key).to_owned(),
                     object,

@@ -120,6 +120,10 @@ pub struct Hello {
     /// Store the revision belongs to (Welcome.cluster_id of the earlier session).
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
+    /// The kinds beyond the enum Resource that the agent understands, as in Change.group_resource.
+    /// It is sent no others.
+    #[prost(string, repeated, tag = "5")]
+    pub resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
@@ -172,6 +176,9 @@ pub struct Welcome {
     pub resumed: bool,
     #[prost(message, optional, tag = "4")]
     pub servers: ::core::option::Option<Servers>,
+    /// Those of Hello.resources that this server sends.
+    #[prost(string, repeated, tag = "5")]
+    pub resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A batch of changes, applied together. The first of a session brings the node up to date; it comes
 /// also when there is nothing to change.
@@ -196,13 +203,16 @@ pub struct Change {
     /// JSON with metadata.resourceVersion; empty: deleted.
     #[prost(bytes = "bytes", tag = "3")]
     pub object: ::prost::bytes::Bytes,
+    /// With RESOURCE_UNSPECIFIED: "persistentvolumes", "csidrivers.storage.k8s.io" and the like.
+    #[prost(string, tag = "4")]
+    pub group_resource: ::prost::alloc::string::String,
 }
 /// A write by the agent, answered by the Response with the same id.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Request {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub request: ::core::option::Option<request::Request>,
 }
 /// Nested message and enum types in `Request`.
@@ -227,6 +237,8 @@ pub mod request {
         CreateToken(super::CreateToken),
         #[prost(message, tag = "9")]
         CreateMirrorPod(super::CreateMirrorPod),
+        #[prost(message, tag = "10")]
+        ApiCall(super::ApiCall),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -293,6 +305,76 @@ pub struct CreateToken {
 pub struct CreateMirrorPod {
     #[prost(bytes = "bytes", tag = "1")]
     pub pod: ::prost::bytes::Bytes,
+}
+/// An API request as the node's user, authorized and admitted like any other.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApiCall {
+    #[prost(enumeration = "api_call::Verb", tag = "1")]
+    pub verb: i32,
+    /// As in Change.group_resource.
+    #[prost(string, tag = "2")]
+    pub group_resource: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub subresource: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    /// JSON: the object, the patch or metav1.DeleteOptions.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub body: ::prost::bytes::Bytes,
+}
+/// Nested message and enum types in `ApiCall`.
+pub mod api_call {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Verb {
+        Unspecified = 0,
+        Get = 1,
+        Create = 2,
+        Update = 3,
+        /// A JSON merge patch.
+        Patch = 4,
+        Delete = 5,
+    }
+    impl Verb {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "VERB_UNSPECIFIED",
+                Self::Get => "VERB_GET",
+                Self::Create => "VERB_CREATE",
+                Self::Update => "VERB_UPDATE",
+                Self::Patch => "VERB_PATCH",
+                Self::Delete => "VERB_DELETE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "VERB_UNSPECIFIED" => Some(Self::Unspecified),
+                "VERB_GET" => Some(Self::Get),
+                "VERB_CREATE" => Some(Self::Create),
+                "VERB_UPDATE" => Some(Self::Update),
+                "VERB_PATCH" => Some(Self::Patch),
+                "VERB_DELETE" => Some(Self::Delete),
+                _ => None,
+            }
+        }
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Response {

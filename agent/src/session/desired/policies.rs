@@ -144,6 +144,7 @@ mod tests {
             },
         );
         Change {
+            group_resource: String::new(),
             resource: resource.into(),
             key: key.to_owned(),
             object: object.into_bytes().into(),
@@ -152,6 +153,7 @@ mod tests {
 
     fn gone(resource: Resource, key: &str) -> Change {
         Change {
+            group_resource: String::new(),
             resource: resource.into(),
             key: key.to_owned(),
             object: Vec::new().into(),
