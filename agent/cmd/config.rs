@@ -19,7 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pintle_agent::config::{PodPlugins, ResourceConfig, SysctlAllowlist};
+use pintle_agent::config::{KubeletDir, PodPlugins, ResourceConfig, SysctlAllowlist};
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
@@ -30,7 +30,7 @@ use pintle_control_plane::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::cli::{Agent, Instance, Up};
+use crate::cli::{Agent, Instance, RUN_DIR, Up};
 use crate::duration;
 use datastore::datastore;
 
@@ -97,6 +97,7 @@ pub(crate) struct ConfigFile {
     #[serde(default)]
     shutdown_grace_period_by_pod_priority: Vec<resources::ShutdownGroup>,
     cgroup_parent: Option<PathBuf>,
+    kubelet_dir: Option<PathBuf>,
     data_path_memory: Option<String>,
     #[serde(default, deserialize_with = "duration_text")]
     node_monitor_grace_period: Option<Duration>,
@@ -276,6 +277,9 @@ pub(crate) struct Settings {
     pub(crate) seccomp_default: Option<bool>,
     /// Where pods' cgroups go and the Service programs attach; `None`: the root of cgroup v2.
     pub(crate) cgroup_parent: Option<PathBuf>,
+    /// As configured; see [`Self::kubelet_dir`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) kubelet_dir: Option<PathBuf>,
     /// Not saved: it may hold passwords.
     #[serde(skip)]
     pub(crate) images: ImageConfig,
@@ -419,6 +423,7 @@ impl Settings {
             resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
+            kubelet_dir: file.kubelet_dir,
             images,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
@@ -490,6 +495,7 @@ impl Settings {
             resources,
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
+            kubelet_dir: file.kubelet_dir,
             images,
             dns_upstreams: file.dns.upstreams,
         };
@@ -588,6 +594,15 @@ impl Settings {
     /// its run directory.
     pub(crate) fn instance_id(&self) -> String {
         instance_id(&self.run_dir)
+    }
+
+    /// The directory shared with CSI drivers. Only the machine's default instance gets the real one.
+    pub(crate) fn kubelet_dir(&self) -> KubeletDir {
+        match &self.kubelet_dir {
+            Some(path) => KubeletDir::new(path),
+            None if self.run_dir == Path::new(RUN_DIR) => KubeletDir::default(),
+            None => KubeletDir::new(&self.data_dir.join("kubelet")),
+        }
     }
 
     /// Writes `instance.json`, so that it is there whole or as it was, also after a loss of power.

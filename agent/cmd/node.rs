@@ -251,6 +251,7 @@ pub(crate) fn offline_agent_config(
         bootstrap_token: None,
         data_dir: settings.data_dir.clone(),
         run_dir: settings.run_dir.clone(),
+        kubelet_dir: settings.kubelet_dir(),
         cgroup_root,
         images: settings.images.clone(),
         pod_plugins: settings.pod_plugins.clone(),

@@ -17,6 +17,7 @@ use crate::image::ImageConfig;
 use crate::network::PluginsConfig;
 use crate::node::allocatable::Reserved;
 use crate::node::shutdown::ShutdownPolicy;
+pub use crate::volume::kubelet_dir::KubeletDir;
 
 /// Configuration of one node agent.
 #[derive(Clone, Debug)]
@@ -52,6 +53,8 @@ pub struct AgentConfig {
     pub data_dir: PathBuf,
     /// Root of sockets and mounts that do not.
     pub run_dir: PathBuf,
+    /// The directory that CSI drivers know as `/var/lib/kubelet`. It may not exist yet.
+    pub kubelet_dir: KubeletDir,
     /// Mount point of cgroup v2, `/sys/fs/cgroup` or `/sys/fs/cgroup/unified`.
     pub cgroup_root: PathBuf,
     /// Directory on bpffs for pinned maps and links.

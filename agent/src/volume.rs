@@ -16,6 +16,7 @@
 pub mod atomic;
 pub mod hosts;
 pub mod hugetlbfs;
+pub mod kubelet_dir;
 pub mod mounted;
 pub mod nested;
 pub mod payload;

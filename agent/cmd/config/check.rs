@@ -54,6 +54,15 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
             format!("invalid value {limit}: expected 1 to {MAX_PIDS}; omit it for no limit");
         return invalid("podPidsLimit", reason);
     }
+    if let Some(path) = &settings.kubelet_dir
+        && (path.is_relative() || path.file_name().is_none())
+    {
+        let reason = format!(
+            "invalid path `{}`: expected the absolute path of a directory other than /",
+            path.display()
+        );
+        return invalid("kubeletDir", reason);
+    }
     if settings.role == Role::Server {
         cluster(settings)?;
     }
