@@ -33,6 +33,7 @@ pub(crate) mod resource_quota;
 pub(crate) mod runtime_class;
 pub(crate) mod service_account;
 pub(crate) mod service_addresses;
+pub(crate) mod storage;
 pub(crate) mod webhook;
 
 pub(crate) use ownership::Ownership;

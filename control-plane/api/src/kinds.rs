@@ -89,6 +89,13 @@ pub(crate) mod rbac {
 pub(crate) mod scheduling {
     pub(crate) mod priority_class;
 }
+pub(crate) mod storage {
+    pub(crate) mod attachment;
+    pub(crate) mod capacity;
+    pub(crate) mod class;
+    pub(crate) mod csi_driver;
+    pub(crate) mod csi_node;
+}
 mod warnings;
 
 /// The built-in resources, in the order that discovery lists them.
@@ -137,6 +144,12 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         rbac::role::cluster_resource(),
         rbac::binding::resource(),
         rbac::role::resource(),
+        storage::csi_driver::resource(),
+        storage::csi_node::resource(),
+        storage::capacity::resource(),
+        storage::class::resource(),
+        storage::attachment::resource(),
+        storage::class::attributes_resource(),
         admissionregistration::policy::mutating_resource(),
         admissionregistration::policy_binding::mutating_resource(),
         admissionregistration::webhook::mutating(),

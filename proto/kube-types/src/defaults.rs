@@ -77,6 +77,15 @@ pub fn align_list(
     }
 }
 
+/// The defaults of a PersistentVolumeClaim's spec.
+pub fn claim_spec(spec: &mut Map<String, Value>) {
+    default_absent(spec, "volumeMode", "Filesystem");
+    if let Some(resources) = object_at(spec, "resources") {
+        let lists = resources.values_mut();
+        lists.for_each(crate::resource_list::round_up);
+    }
+}
+
 /// Sets a number that is not set, where zero counts as not set.
 pub fn default_nonzero(map: &mut Map<String, Value>, name: &str, value: i64) {
     if is_zero(map, name) {

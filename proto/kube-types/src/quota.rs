@@ -14,6 +14,11 @@ use crate::{Object, Quantity};
 const CLAIMS: &str = "persistentvolumeclaims";
 /// Joins a storage class and the resource that is limited for that class.
 const BY_CLASS: &str = ".storageclass.storage.k8s.io/";
+const DEVICE_CLAIMS: &str = "resourceclaims.resource.k8s.io";
+/// Follows the name of a DeviceClass.
+const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
+/// The most devices that one request can be allocated.
+const MAX_DEVICES: i64 = 32;
 
 /// The API resource whose objects consume `name`, a key of `spec.hard`.
 pub fn consumer(name: &str) -> Option<&str> {
@@ -31,6 +36,7 @@ pub fn consumer(name: &str) -> Option<&str> {
         | "services" => Some(name),
         "services.loadbalancers" | "services.nodeports" => Some("services"),
         _ if name == "requests.storage" || name.contains(BY_CLASS) => Some(CLAIMS),
+        _ if name.ends_with(DEVICES) => Some(DEVICE_CLAIMS),
         _ if matches!(compute, "cpu" | "memory" | "ephemeral-storage")
             || request.starts_with("hugepages-")
             || (request != name && !is_native(request)) =>
@@ -75,6 +81,7 @@ fn usage(resource: &str, object: &Object, now: Timestamp) -> ResourceList {
         }
         "pods" => compute_usage(spec, &mut usage),
         CLAIMS => claim_usage(object, count(1), &mut usage),
+        DEVICE_CLAIMS => device_usage(spec, &mut usage),
         "services" if matches!(text(&spec["type"]), "NodePort" | "LoadBalancer") => {
             let is_balancer = spec["type"] == "LoadBalancer";
             let allocates = !is_balancer || spec["allocateLoadBalancerNodePorts"] != false;
@@ -96,11 +103,28 @@ fn claim_usage(claim: &Object, one: Quantity, usage: &mut ResourceList) {
     let size = |list: &str| resource_list::parse(at(claim, list)).remove("storage");
     let size = size("/spec/resources/requests").max(size("/status/allocatedResources"));
     let size = size.unwrap_or_default();
+    // Whole bytes.
+    let size = Quantity::from_units(size.value(), size.format()).max(size);
     usage.insert("requests.storage".to_owned(), size);
     let class = storage_class(claim);
     if !class.is_empty() {
         usage.insert(format!("{class}{BY_CLASS}requests.storage"), size);
         usage.insert(format!("{class}{BY_CLASS}{CLAIMS}"), one);
+    }
+}
+
+/// A request with alternatives is charged, in each class, the most that any of them could take.
+fn device_usage(spec: &Value, usage: &mut ResourceList) {
+    for request in items(&spec["devices"]["requests"]) {
+        let mut most = ResourceList::new();
+        let alternatives = items(&request["firstAvailable"]).iter();
+        for choice in alternatives.chain(request.get("exactly")) {
+            let count = choice["count"].as_i64().unwrap_or(MAX_DEVICES);
+            let name = format!("{}{DEVICES}", text(&choice["deviceClassName"]));
+            let amount = most.entry(name).or_default();
+            *amount = Quantity::from_units(count, Format::DecimalSi).max(*amount);
+        }
+        resource_list::add(usage, &most);
     }
 }
 
@@ -152,11 +176,24 @@ pub fn in_scope(quota: &Object, resource: &str, object: &Object) -> bool {
         .chain(terms.map(|term| (&term["scopeName"], term)))
         .all(|(scope, term)| match (resource, text(scope)) {
             ("pods", scope) => pod_in_scope(object, scope, term),
-            (CLAIMS, "VolumeAttributesClass") => {
-                class_matches(at(object, "/spec/volumeAttributesClassName"), term)
-            }
+            (CLAIMS, "VolumeAttributesClass") => claim_in_scope(object, term),
             _ => false,
         })
+}
+
+/// While a volume is being modified, its claim counts for the old class and the new one.
+fn claim_in_scope(claim: &Object, term: &Value) -> bool {
+    let classes = [
+        "/spec/volumeAttributesClassName",
+        "/status/currentVolumeAttributesClassName",
+        "/status/modifyVolumeStatus/targetVolumeAttributesClassName",
+    ];
+    let classes = classes.into_iter().map(|pointer| at(claim, pointer));
+    let mut classes = classes.filter(|class| !text(class).is_empty()).peekable();
+    if classes.peek().is_none() {
+        return class_matches(&Value::Null, term);
+    }
+    classes.any(|class| class_matches(class, term))
 }
 
 fn class_matches(class: &Value, term: &Value) -> bool {

@@ -11,6 +11,7 @@ use serde::Serialize;
 use crate::field::{ErrorList, ErrorType, FieldError, Path};
 use crate::names;
 
+pub mod claim;
 pub mod meta;
 pub mod pod;
 pub mod resource_names;

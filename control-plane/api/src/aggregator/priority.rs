@@ -39,6 +39,7 @@ impl Priority {
             ("networking.k8s.io", _) => (17_200, 15),
             ("policy", _) => (17_100, 15),
             ("rbac.authorization.k8s.io", _) => (17_000, 15),
+            ("storage.k8s.io", _) => (16_800, 15),
             ("admissionregistration.k8s.io" | "apiextensions.k8s.io", _) => (16_700, 15),
             ("scheduling.k8s.io", _) => (16_600, 15),
             ("coordination.k8s.io", _) => (16_500, 15),

@@ -3,12 +3,88 @@
 //!
 //! Watches and changes nothing. Remove an entry when its feature is served.
 
-use pintle_kube_types::Object;
 use pintle_kube_types::balancing::Balancing;
+use pintle_kube_types::lookup::{entries, items, text};
+use pintle_kube_types::{Object, Quantity};
 use serde_json::Value;
 
 /// The annotation for a Service's topology mode had another name once.
 const OLD_TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-aware-hints";
+
+/// The fields of a pod's volume that nodes support.
+const VOLUME_FIELDS: [&str; 12] = [
+    "configMap",
+    "csi",
+    "downwardAPI",
+    "emptyDir",
+    "ephemeral",
+    "hostPath",
+    "image",
+    "name",
+    "nfs",
+    "persistentVolumeClaim",
+    "projected",
+    "secret",
+];
+/// The warning for any other source, in a pod or a PersistentVolume.
+pub(super) const UNMOUNTABLE: &str = "no node can mount this type of volume; use a CSI driver";
+
+/// The successor of a deprecated node label, and the version that introduced it.
+pub(super) fn successor(label: &str) -> Option<(&'static str, &'static str)> {
+    Some(match label {
+        "beta.kubernetes.io/arch" => ("kubernetes.io/arch", "1.14"),
+        "beta.kubernetes.io/os" => ("kubernetes.io/os", "1.14"),
+        "beta.kubernetes.io/instance-type" => ("node.kubernetes.io/instance-type", "1.17"),
+        "failure-domain.beta.kubernetes.io/region" => ("topology.kubernetes.io/region", "1.17"),
+        "failure-domain.beta.kubernetes.io/zone" => ("topology.kubernetes.io/zone", "1.17"),
+        _ => return None,
+    })
+}
+
+/// The advice for a deprecated node label.
+pub(super) fn label(key: &str) -> Option<String> {
+    let (key, version) = successor(key)?;
+    Some(format!("deprecated since v{version}; use {key:?} instead"))
+}
+
+/// The deprecated node labels in the `matchExpressions` of the selector at `at`.
+pub(super) fn expressions(at: &str, selector: &Value) -> Vec<String> {
+    let expressions = items(&selector["matchExpressions"]).iter().enumerate();
+    let warnings = expressions.filter_map(|(i, expression)| {
+        let key = text(&expression["key"]);
+        let advice = label(key)?;
+        Some(format!("{at}.matchExpressions[{i}].key: {key} is {advice}"))
+    });
+    warnings.collect()
+}
+
+/// The sizes in the claim spec at `at` that are not whole bytes: `100m` is a typo for `100M`.
+pub(super) fn claim(at: &str, spec: &Value) -> Vec<String> {
+    let warnings = ["requests", "limits"].into_iter().filter_map(|list| {
+        let size = Quantity::parse(text(&spec["resources"][list]["storage"])).ok()?;
+        (!size.is_integer()).then(|| {
+            format!(
+                "{at}.resources.{list}[storage]: fractional byte value \"{size}\" is invalid, must be an integer"
+            )
+        })
+    });
+    warnings.collect()
+}
+
+fn volumes(at: &str, spec: &Value) -> Vec<String> {
+    let mut found = Vec::new();
+    for (i, volume) in items(&spec["volumes"]).iter().enumerate() {
+        for (field, source) in entries(volume).filter(|(_, it)| !it.is_null()) {
+            if field == "ephemeral" {
+                let at = format!("{at}.volumes[{i}].ephemeral.volumeClaimTemplate.spec");
+                found.extend(claim(&at, &source["volumeClaimTemplate"]["spec"]));
+            } else if !VOLUME_FIELDS.contains(&field) {
+                found.push(format!("{at}.volumes[{i}].{field}: {UNMOUNTABLE}"));
+            }
+        }
+    }
+    found
+}
 
 /// The warnings about the pod template at `spec.template`.
 pub(super) fn workload(object: &Object) -> Vec<String> {
@@ -55,11 +131,11 @@ pub(super) fn service(object: &Object) -> Vec<String> {
 /// The data path carries TCP and UDP.
 pub(super) fn pod(at: &str, spec: Option<&Value>) -> Vec<String> {
     let Some(spec) = spec else { return Vec::new() };
+    let mut found = volumes(at, spec);
     if spec["hostNetwork"] == true {
         // Such a pod's ports are the host's without any help.
-        return Vec::new();
+        return found;
     }
-    let mut found = Vec::new();
     for list in ["initContainers", "containers"] {
         for (index, container) in spec[list].as_array().into_iter().flatten().enumerate() {
             let ports = container["ports"].as_array().into_iter().flatten();

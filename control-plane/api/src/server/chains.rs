@@ -6,6 +6,7 @@ use crate::admission::ingress_class::DefaultIngressClass;
 use crate::admission::policy::access::ParamAccess;
 use crate::admission::policy::{mutating::MutatingPolicies, validating::ValidatingPolicies};
 use crate::admission::service_addresses::ServiceAddresses;
+use crate::admission::storage::{ClaimResize, DefaultStorageClass, InUseProtection};
 use crate::admission::webhook::{self, Phase, Webhooks};
 use crate::admission::{Admission, certificate, escalation, namespace, node, pod, service_account};
 use crate::admission::{limit_ranger, pod_security, priority, resource_quota, runtime_class};
@@ -39,6 +40,9 @@ pub(super) fn admission(
         Box::new(node::TaintNodesByCondition),
         Box::new(service_account::ServiceAccount(lister.clone())),
         Box::new(pod::DefaultTolerationSeconds(config.default_tolerations)),
+        Box::new(DefaultStorageClass(lister.clone())),
+        Box::new(InUseProtection),
+        Box::new(ClaimResize(lister.clone())),
         Box::new(DefaultIngressClass(lister.clone())),
         Box::new(ServiceAddresses {
             lister: lister.clone(),

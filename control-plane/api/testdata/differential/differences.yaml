@@ -1,13 +1,11 @@
 flags:
   # Otherwise a TokenReview of a malformed token succeeds as the anonymous user.
   - --anonymous-auth=false
-  # Pintle binds no claims, so it adds no finalizers that protect them.
-  - --disable-admission-plugins=StorageObjectInUseProtection
   # Gates that 1.34 has off and that 1.36 has on, or whose fields Pintle serves.
   - --feature-gates=ContainerRestartRules=true,EnvFiles=true,HostnameOverride=true,ImageVolume=true
   - --feature-gates=StrictIPCIDRValidation=true,RelaxedServiceNameValidation=true,SELinuxMount=true
   - --feature-gates=DeploymentReplicaSetTerminatingReplicas=true,MaxUnavailableStatefulSet=true,ResourceHealthStatus=true
-  - --feature-gates=MutatingAdmissionPolicy=true
+  - --feature-gates=MutatingAdmissionPolicy=true,MutableCSINodeAllocatableCount=true
   - --runtime-config=admissionregistration.k8s.io/v1beta1=true
 
 # A line reads `KIND/NAME VERB MUTATION => PINTLE'S/KUBE-APISERVER'S STATUS DIFFERENCE`.
@@ -118,12 +116,10 @@ differences:
       - "Pod/status * => 200/422 missing status.containerStatuses[0].user.linux.*"
 
   - reason: >-
-      Pintle has no claim provisioning, in-tree volume plugins, Windows nodes or device allocation, and does not
+      Pintle has no in-tree volume plugins, Windows nodes or device allocation, and does not
       validate their settings.
     lines:
-      - "StatefulSet/* /spec/volumeClaimTemplates=* => 422/422 *"
-      - "PersistentVolume/* /spec/iscsi=* => 422/422 *"
-      - "Pod/storage * */volumeClaimTemplate={} => */422 missing *"
+      - "PersistentVolume/* /spec/iscsi=* => */422 *"
       - "Pod/windows * /spec/securityContext/windowsOptions/* => */422 missing *"
       - "Pod/status * /status/resourceClaimStatuses=* => 200/422 *"
       - "Pod/status * */allocatedResourcesStatus=* => 200/422 *"

@@ -59,7 +59,7 @@ fn may_release(resource: &str, json: &[u8]) -> bool {
                 || pod.deletion_timestamp().is_some()
                 || pod.pointer("/spec/activeDeadlineSeconds").is_some()
         }),
-        other => other == "services",
+        other => matches!(other, "persistentvolumeclaims" | "services"),
     }
 }
 

@@ -214,7 +214,7 @@ async fn workloads_are_defaulted_and_validated() {
     for (patch, message) in [
         (
             spec(json!({"volumeClaimTemplates": [{"metadata": {"name": "data"}}]})),
-            "spec.volumeClaimTemplates: Forbidden: persistent storage is not implemented",
+            "spec: Forbidden",
         ),
         (spec(json!({"serviceName": "other"})), "spec: Forbidden"),
         (

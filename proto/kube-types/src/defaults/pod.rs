@@ -257,7 +257,7 @@ fn volume(volume: &mut Map<String, Value>) {
         && let Some(template) = object_at(claim, "volumeClaimTemplate")
         && let Some(spec) = object_at(template, "spec")
     {
-        default(spec, "volumeMode", "Filesystem");
+        super::claim_spec(spec);
     }
 }
 

@@ -22,7 +22,7 @@ mod security;
 
 mod volume;
 
-pub use volume::csi_driver;
+pub use volume::{csi_driver, ephemeral_claims};
 
 /// Rules of a pod spec, in a pod or in a template.
 pub fn spec(spec: &PodSpec, path: &Path, template: bool, errors: &mut ErrorList) {

@@ -1,17 +1,22 @@
 //! The StatefulSet kind.
 
+use std::collections::HashSet;
+
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
-use pintle_kube_types::defaults::{default, is_unset, object_at, spec_with_template};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Volume};
+use pintle_kube_types::defaults::{default, each, is_unset, object_at, spec_with_template};
+use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::workload::{
     at_most_all, check_selector, int_or_percent, is_nothing, optional, template,
 };
-use pintle_kube_types::validation::{invalid_each, meta, one_of};
+use pintle_kube_types::validation::{claim, invalid_each, meta, one_of};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
 use super::counts::{self, Bound};
+use crate::kinds::core::persistent_volume_claim;
 use crate::kinds::warnings;
 use crate::registry::strategy::{Caller, Change, Strategy, decode};
 use crate::registry::{Resource, ScalePaths, Subresource};
@@ -48,6 +53,11 @@ impl Strategy for StatefulSets {
         for when in ["whenDeleted", "whenScaled"] {
             default(object_entry(spec, RETENTION), when, "Retain");
         }
+        for template in each(spec, "volumeClaimTemplates") {
+            template.insert("apiVersion".to_owned(), "v1".into());
+            template.insert("kind".to_owned(), "PersistentVolumeClaim".into());
+            persistent_volume_claim::defaults(template);
+        }
         let strategy = object_entry(spec, "updateStrategy");
         if is_unset(strategy, "type") {
             default(strategy, "type", "RollingUpdate");
@@ -67,6 +77,8 @@ impl Strategy for StatefulSets {
             if let Change::Update(_) = change {
                 // Any change is refused below.
                 spec.service_name = None;
+            } else {
+                validate_claims(&spec, errors);
             }
             validate_spec(spec, errors);
         }
@@ -75,6 +87,7 @@ impl Strategy for StatefulSets {
                 "/spec/selector",
                 "/spec/serviceName",
                 "/spec/podManagementPolicy",
+                "/spec/volumeClaimTemplates",
             ]
             .iter()
             .any(|field| new.pointer(field) != old.pointer(field))
@@ -101,6 +114,11 @@ impl Strategy for StatefulSets {
                     .to_owned(),
             );
         }
+        let templates = items(at(object, "/spec/volumeClaimTemplates"));
+        for (i, template) in templates.iter().enumerate() {
+            let path = format!("spec.volumeClaimTemplates[{i}]");
+            found.extend(warnings::claim(&path, &template["spec"]));
+        }
         found
     }
 
@@ -109,18 +127,17 @@ impl Strategy for StatefulSets {
     }
 }
 
+fn validate_claims(spec: &StatefulSetSpec, errors: &mut ErrorList) {
+    for (i, template) in spec.volume_claim_templates.iter().flatten().enumerate() {
+        let path = Path::new("spec.volumeClaimTemplates").index(i);
+        if let Some(spec) = &template.spec {
+            claim::spec(spec, &path.child("spec"), errors);
+        }
+    }
+}
+
 fn validate_spec(mut spec: StatefulSetSpec, errors: &mut ErrorList) {
     let path = Path::new("spec");
-    if spec
-        .volume_claim_templates
-        .is_some_and(|claims| !claims.is_empty())
-    {
-        // Validating further would only add that the claims' volumeMounts name no volume.
-        return errors.push(FieldError::forbidden(
-            &path.child("volumeClaimTemplates"),
-            "persistent storage is not implemented: use a hostPath or emptyDir volume",
-        ));
-    }
     let policy = spec.pod_management_policy.unwrap_or_default();
     if !matches!(policy.as_str(), "OrderedReady" | "Parallel") {
         errors.push(FieldError::invalid(
@@ -167,6 +184,24 @@ fn validate_spec(mut spec: StatefulSetSpec, errors: &mut ErrorList) {
     if let Some(pod) = &mut spec.template.spec {
         // The controller overwrites both.
         (pod.hostname, pod.subdomain) = (None, None);
+        // It also adds a volume for each claim template, in place of one with the same name.
+        let templates = spec.volume_claim_templates.into_iter().flatten();
+        let names = templates.map(|it| it.metadata.name.unwrap_or_default());
+        let mut claims = HashSet::new();
+        let mut volumes = Vec::new();
+        for name in names.filter(|name| claims.insert(name.clone())) {
+            volumes.push(Volume {
+                persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
+                    claim_name: name.clone(),
+                    read_only: None,
+                }),
+                name,
+                ..Volume::default()
+            });
+        }
+        let own = pod.volumes.take().into_iter().flatten();
+        volumes.extend(own.filter(|volume| !claims.contains(&volume.name)));
+        pod.volumes = Some(volumes);
     }
     template(
         "StatefulSet",

@@ -1,18 +1,19 @@
-//! The PersistentVolume kind. Volumes are validated and stored; no controller binds them.
+//! The PersistentVolume kind.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_kube_types::defaults::{default, object_at};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::time::format_time;
 use pintle_kube_types::validation::pod::csi_driver;
 use pintle_kube_types::validation::pod::scheduling::node_selector;
-use pintle_kube_types::validation::{immutable, invalid_each, one_of_or_none};
+use pintle_kube_types::validation::{IMMUTABLE, claim, immutable, one_of_or_none, required_name};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, resource_list};
 use serde_json::{Map, Value, json};
 
-use super::persistent_volume_claim::{self as claim, NOT_BOUND};
+use super::persistent_volume_claim::{class_annotation_warning, phase, short_modes};
+use crate::kinds::warnings::{self, UNMOUNTABLE};
 use crate::registry::Resource;
 use crate::registry::strategy::{Caller, Change, Strategy, decode};
 use crate::table::format::{age, name, or};
@@ -30,7 +31,7 @@ const SETTINGS: [&str; 9] = [
     "volumeAttributesClassName",
     "volumeMode",
 ];
-/// The accepted sources, in the order in which Kubernetes validates them.
+/// The sources that nodes can mount, in the order in which Kubernetes validates them.
 const SOURCES: [&str; 4] = ["hostPath", "nfs", "local", "csi"];
 const HOST_PATH_TYPES: [&str; 7] = [
     "BlockDevice",
@@ -42,6 +43,8 @@ const HOST_PATH_TYPES: [&str; 7] = [
     "Socket",
 ];
 const TRANSITION: &str = "lastPhaseTransitionTime";
+const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+const TERMS: &str = "/nodeAffinity/required/nodeSelectorTerms";
 
 pub(crate) fn resource() -> Resource {
     Resource::of::<PersistentVolume>(VolumeStrategy, &TABLE)
@@ -72,11 +75,8 @@ impl Strategy for VolumeStrategy {
         }
         let spec = at(new, "/spec");
         validate_settings(spec, errors);
-        validate_source(spec, errors);
+        validate_source(spec, &Path::new("spec"), errors);
         if let Some(typed) = decode::<PersistentVolume>(new, errors).and_then(|it| it.spec) {
-            if let Some(csi) = &typed.csi {
-                validate_csi(csi, errors);
-            }
             let path = Path::new("spec.nodeAffinity.required");
             match typed.node_affinity.map(|affinity| affinity.required) {
                 Some(None) => errors.push(FieldError::required(
@@ -92,8 +92,29 @@ impl Strategy for VolumeStrategy {
         }
     }
 
-    fn warnings(&self, _: &Object) -> Vec<String> {
-        vec![NOT_BOUND.to_owned()]
+    fn warnings(&self, object: &Object) -> Vec<String> {
+        let spec = at(object, "/spec");
+        let mut found: Vec<_> = class_annotation_warning(object).into_iter().collect();
+        if object.annotation(MOUNT_OPTIONS).is_some() {
+            found.push(format!(
+                "metadata.annotations[{MOUNT_OPTIONS}]: deprecated since v1.31; use \"mountOptions\" attribute instead"
+            ));
+        }
+        if spec["persistentVolumeReclaimPolicy"] == "Recycle" {
+            found.push(
+                "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. \
+                 Instead, the recommended approach is to use dynamic provisioning."
+                    .to_owned(),
+            );
+        }
+        for (i, term) in terms(spec).iter().enumerate() {
+            let path = format!("spec.nodeAffinity.required.nodeSelectorTerms[{i}]");
+            found.extend(warnings::expressions(&path, term));
+        }
+        for (name, _) in sources(spec).filter(|(name, _)| !SOURCES.contains(name)) {
+            found.push(format!("spec.{name}: {UNMOUNTABLE}"));
+        }
+        found
     }
 
     fn prepare_create(&self, object: &mut Object, caller: Caller<'_>) {
@@ -117,7 +138,7 @@ impl Strategy for VolumeStrategy {
 }
 
 fn validate_settings(spec: &Value, errors: &mut ErrorList) {
-    claim::validate_shared(spec, errors);
+    claim::shared(spec, &Path::new("spec"), errors);
     let path = Path::new("spec.capacity");
     let capacity = resource_list::parse(&spec["capacity"]);
     if capacity.is_empty() {
@@ -153,26 +174,59 @@ fn validate_settings(spec: &Value, errors: &mut ErrorList) {
     }
 }
 
-fn sources(spec: &Value) -> impl Iterator<Item = (&str, &Value)> {
-    entries(spec).filter(|(name, _)| !SETTINGS.contains(name))
+/// Validates the volume spec that a VolumeAttachment holds in place of a PersistentVolume's name.
+pub(crate) fn validate_inline(spec: &Value, path: &Path, errors: &mut ErrorList) {
+    let mut forbid = |field: &str, rule: &str| {
+        let detail = format!("{rule} in the context of inline volumes");
+        errors.push(FieldError::forbidden(&path.child(field), detail));
+    };
+    for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"] {
+        if !spec[field].is_null() {
+            forbid(field, "may not be specified");
+        }
+    }
+    let field = "persistentVolumeReclaimPolicy";
+    if spec.get(field).is_some_and(|policy| policy != "Retain") {
+        forbid(field, "may only be Retain");
+    }
+    let field = "volumeMode";
+    if spec.get(field).is_some_and(|mode| mode != "Filesystem") {
+        forbid(field, "may not specify volumeMode other than Filesystem");
+    }
+    if spec["csi"].is_null() {
+        let detail = "has to be specified in the context of inline volumes";
+        errors.push(FieldError::required(&path.child("csi"), detail));
+    }
+    claim::access_modes(spec, path, errors);
+    validate_source(spec, path, errors);
 }
 
-fn validate_source(spec: &Value, errors: &mut ErrorList) {
-    let root = Path::new("spec");
-    if sources(spec).next().is_none() {
-        errors.push(FieldError::required(&root, "must specify a volume type"));
-    }
-    for (name, _) in sources(spec).filter(|(name, _)| !SOURCES.contains(name)) {
-        let detail = "in-tree volume plugins are not supported: only csi, hostPath, local and nfs are stored";
-        errors.push(FieldError::forbidden(&root.child(name), detail));
-    }
-    let mut given = SOURCES.into_iter().filter(|name| !spec[name].is_null());
-    let Some(name) = given.next() else { return };
-    for other in given {
+fn sources(spec: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    entries(spec).filter(|(name, source)| !SETTINGS.contains(name) && !source.is_null())
+}
+
+fn terms(spec: &Value) -> &[Value] {
+    spec.pointer(TERMS).map(items).unwrap_or_default()
+}
+
+fn validate_source(spec: &Value, root: &Path, errors: &mut ErrorList) {
+    let mut given: Vec<_> = sources(spec).map(|(name, _)| name).collect();
+    // The other sources come between nfs and local.
+    given.sort_by_key(|name| {
+        let position = SOURCES.iter().position(|it| it == name);
+        position.map_or(3, |position| 2 * position)
+    });
+    let Some((&name, others)) = given.split_first() else {
+        return errors.push(FieldError::required(root, "must specify a volume type"));
+    };
+    for other in others {
         let detail = "may not specify more than 1 volume type";
         errors.push(FieldError::forbidden(&root.child(other), detail));
     }
     if name == "csi" {
+        return validate_csi(&spec[name], &root.child(name), errors);
+    }
+    if !SOURCES.contains(&name) {
         return;
     }
     let (source, path) = (&spec[name], root.child(name));
@@ -203,35 +257,43 @@ fn validate_source(spec: &Value, errors: &mut ErrorList) {
     }
 }
 
-fn validate_csi(csi: &CSIPersistentVolumeSource, errors: &mut ErrorList) {
-    let path = Path::new("spec.csi");
-    csi_driver(&csi.driver, &path.child("driver"), errors);
-    if csi.volume_handle.is_empty() {
+fn validate_csi(csi: &Value, path: &Path, errors: &mut ErrorList) {
+    csi_driver(text(&csi["driver"]), &path.child("driver"), errors);
+    if text(&csi["volumeHandle"]).is_empty() {
         errors.push(FieldError::required(&path.child("volumeHandle"), ""));
     }
-    for (field, secret) in [
-        (
-            "controllerPublishSecretRef",
-            &csi.controller_publish_secret_ref,
-        ),
-        (
-            "controllerExpandSecretRef",
-            &csi.controller_expand_secret_ref,
-        ),
-        ("nodePublishSecretRef", &csi.node_publish_secret_ref),
-        ("nodeExpandSecretRef", &csi.node_expand_secret_ref),
+    for field in [
+        "controllerPublishSecretRef",
+        "controllerExpandSecretRef",
+        "nodePublishSecretRef",
+        "nodeExpandSecretRef",
     ] {
-        let Some(secret) = secret else { continue };
-        let mut check = |part, value: &Option<String>, rule: fn(&str) -> Vec<String>| {
-            let path = path.child(field).child(part);
-            match value {
-                Some(value) => invalid_each(errors, &path, value, rule(value)),
-                None => errors.push(FieldError::required(&path, "")),
-            }
+        let Some(secret) = csi.get(field) else {
+            continue;
         };
-        check("name", &secret.name, names::dns1123_subdomain);
-        check("namespace", &secret.namespace, names::dns1123_label);
+        let mut check = |part: &str, rule: fn(&str) -> Vec<String>| {
+            let path = path.child(field).child(part);
+            required_name(errors, &path, text(&secret[part]), rule);
+        };
+        check("name", names::dns1123_subdomain);
+        check("namespace", names::dns1123_label);
     }
+}
+
+/// The old node affinity, with each deprecated label renamed that the new spec renames to its successor.
+fn renamed_affinity(new: &Value, old: &Value) -> Value {
+    let mut old = old.clone();
+    for (i, term) in terms(new).iter().enumerate() {
+        for (j, expression) in items(&term["matchExpressions"]).iter().enumerate() {
+            if let Some(key) = old.pointer_mut(&format!("{TERMS}/{i}/matchExpressions/{j}/key"))
+                && let Some((successor, _)) = warnings::successor(text(key))
+                && expression["key"] == successor
+            {
+                *key = successor.into();
+            }
+        }
+    }
+    old["nodeAffinity"].take()
 }
 
 fn validate_update(new: &Value, old: &Value, errors: &mut ErrorList) {
@@ -249,10 +311,14 @@ fn validate_update(new: &Value, old: &Value, errors: &mut ErrorList) {
             "spec.persistentvolumesource is immutable after creation",
         ));
     }
-    for field in ["volumeMode", "nodeAffinity"] {
-        if !old[field].is_null() {
-            immutable(errors, &Path::new(field), &new[field], &old[field]);
-        }
+    let path = Path::new("volumeMode");
+    immutable(errors, &path, &new["volumeMode"], &old["volumeMode"]);
+    if !old["nodeAffinity"].is_null() && new["nodeAffinity"] != renamed_affinity(new, old) {
+        errors.push(FieldError::invalid(
+            &Path::new("nodeAffinity"),
+            &new["nodeAffinity"],
+            format!("{IMMUTABLE}, except for updating from beta label to GA"),
+        ));
     }
     if !old["volumeAttributesClassName"].is_null() && new["volumeAttributesClassName"].is_null() {
         errors.push(FieldError::forbidden(
@@ -301,9 +367,9 @@ fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
     vec![
         name(object),
         text(&spec["capacity"]["storage"]).into(),
-        claim::short_modes(items(&spec["accessModes"])).into(),
+        short_modes(items(&spec["accessModes"])).into(),
         text(&spec["persistentVolumeReclaimPolicy"]).into(),
-        claim::phase(object).into(),
+        phase(object).into(),
         bound_to.unwrap_or_default().into(),
         pintle_kube_types::quota::storage_class(object).into(),
         or(text(&spec["volumeAttributesClassName"]), "<unset>").into(),

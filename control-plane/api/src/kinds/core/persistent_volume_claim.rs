@@ -1,24 +1,21 @@
-//! The PersistentVolumeClaim kind. Claims are validated and stored; no controller binds them.
+//! The PersistentVolumeClaim kind.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use pintle_kube_types::defaults::{default, object_at};
+use pintle_kube_types::defaults::{claim_spec, default};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
-use pintle_kube_types::validation::{NOT_NEGATIVE, invalid_each, meta};
-use pintle_kube_types::{
-    ErrorList, FieldError, Object, Path, Quantity, names, quota, resource_list,
-};
+use pintle_kube_types::storage::BETA_CLASS;
+use pintle_kube_types::validation::claim::{self, requested};
+use pintle_kube_types::validation::{NOT_NEGATIVE, immutable, invalid_each};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, quota, resource_list};
 use serde_json::{Map, Value, json};
 
+use crate::kinds::warnings;
 use crate::registry::Resource;
 use crate::registry::strategy::{Caller, Change, Strategy, decode};
 use crate::table::format::{age, name, or};
 use crate::table::{AGE, NAME, Printer, column, no_conditions, wide};
-
-/// The warning for every write of a claim or a volume.
-pub(super) const NOT_BOUND: &str = "persistent storage is not implemented: claims and volumes \
-    stay Pending, and a pod that uses a claim does not start";
 
 /// The access modes and their abbreviations, in the order of a table cell.
 const MODES: [(&str, &str); 4] = [
@@ -42,47 +39,41 @@ pub(crate) fn resource() -> Resource {
         .returns_deleted()
 }
 
+/// The defaults of a claim, or of a StatefulSet's template for claims.
+pub(crate) fn defaults(root: &mut Map<String, Value>) {
+    let status = object_entry(root, "status");
+    default(status, "phase", "Pending");
+    for list in ["capacity", "allocatedResources"] {
+        if let Some(list) = status.get_mut(list) {
+            resource_list::round_up(list);
+        }
+    }
+    claim_spec(object_entry(root, "spec"));
+}
+
 struct ClaimStrategy;
 
 impl Strategy for ClaimStrategy {
     fn defaults(&self, root: &mut Map<String, Value>) {
-        let status = object_entry(root, "status");
-        default(status, "phase", "Pending");
-        for list in ["capacity", "allocatedResources"] {
-            if let Some(list) = status.get_mut(list) {
-                resource_list::round_up(list);
-            }
-        }
-        let spec = object_entry(root, "spec");
-        spec.entry("volumeMode").or_insert("Filesystem".into());
-        if let Some(resources) = object_at(spec, "resources") {
-            resources.values_mut().for_each(resource_list::round_up);
-        }
+        defaults(root);
     }
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         if let Change::Status(_) = change {
             return validate_status(new, errors);
         }
-        let spec = at(new, "/spec");
-        validate_shared(spec, errors);
-        let path = Path::new("spec.resources").key("storage");
-        match requested(spec) {
-            Some(amount) => positive(amount, &path, errors),
-            None => errors.push(FieldError::required(&path, "")),
+        if let Some(spec) = decode::<PersistentVolumeClaim>(new, errors).and_then(|it| it.spec) {
+            claim::spec(&spec, &Path::new("spec"), errors);
         }
-        let typed = decode::<PersistentVolumeClaim>(new, errors);
-        if let Some(selector) = typed.and_then(|claim| claim.spec?.selector) {
-            meta::label_selector(&selector, &Path::new("spec.selector"), errors);
-        }
-        validate_data_source(spec, errors);
         if let Change::Update(old) = change {
             validate_update(new, old, errors);
         }
     }
 
-    fn warnings(&self, _: &Object) -> Vec<String> {
-        vec![NOT_BOUND.to_owned()]
+    fn warnings(&self, object: &Object) -> Vec<String> {
+        let mut found: Vec<_> = class_annotation_warning(object).into_iter().collect();
+        found.extend(warnings::claim("spec", at(object, "/spec")));
+        found
     }
 
     fn prepare_create(&self, object: &mut Object, _: Caller<'_>) {
@@ -114,105 +105,29 @@ fn mirror_data_source(object: &mut Object) {
     }
 }
 
-fn requested(spec: &Value) -> Option<Quantity> {
-    resource_list::parse(&spec["resources"]["requests"]).remove("storage")
-}
-
-pub(super) fn positive(amount: Quantity, path: &Path, errors: &mut ErrorList) {
-    if amount <= Quantity::ZERO {
-        errors.push(FieldError::invalid(
-            path,
-            amount.to_string(),
-            "must be greater than zero",
-        ));
-    }
-}
-
-/// The fields that the specs of claims and volumes have in common.
-pub(super) fn validate_shared(spec: &Value, errors: &mut ErrorList) {
-    let path = Path::new("spec.accessModes");
-    let modes: Vec<_> = items(&spec["accessModes"]).iter().map(text).collect();
-    if modes.is_empty() {
-        errors.push(FieldError::required(
-            &path,
-            "at least 1 access mode is required",
-        ));
-    }
-    let mut supported = MODES.map(|(mode, _)| mode);
-    supported.sort_unstable();
-    for mode in modes.iter().filter(|mode| !supported.contains(mode)) {
-        errors.push(FieldError::not_supported(&path, mode, &supported));
-    }
-    let is_shared = |mode: &&str| supported.contains(mode) && *mode != "ReadWriteOncePod";
-    if modes.contains(&"ReadWriteOncePod") && modes.iter().any(is_shared) {
-        let detail = "may not use ReadWriteOncePod with other access modes";
-        errors.push(FieldError::forbidden(&path, detail));
-    }
-    for field in ["storageClassName", "volumeAttributesClassName"] {
-        let class = text(&spec[field]);
-        if !class.is_empty() {
-            let path = Path::new("spec").child(field);
-            invalid_each(errors, &path, class, names::dns1123_subdomain(class));
-        }
-    }
-    let (mode, supported) = (text(&spec["volumeMode"]), ["Block", "Filesystem"]);
-    if !supported.contains(&mode) {
-        errors.push(FieldError::not_supported(
-            &Path::new("spec.volumeMode"),
-            mode,
-            &supported,
-        ));
-    }
-}
-
-fn validate_data_source(spec: &Value, errors: &mut ErrorList) {
-    for field in ["dataSource", "dataSourceRef"] {
-        let (source, path) = (&spec[field], Path::new("spec").child(field));
-        if source.is_null() {
-            continue;
-        }
-        for part in ["name", "kind"] {
-            if text(&source[part]).is_empty() {
-                errors.push(FieldError::required(&path.child(part), ""));
-            }
-        }
-        match (text(&source["apiGroup"]), text(&source["kind"])) {
-            ("", "PersistentVolumeClaim") => {}
-            ("", kind) => errors.push(FieldError::invalid(
-                &path,
-                kind,
-                "must be 'PersistentVolumeClaim' when referencing the default apiGroup",
-            )),
-            (group, _) => {
-                let faults = names::dns1123_subdomain(group);
-                invalid_each(errors, &path.child("apiGroup"), group, faults);
-            }
-        }
-    }
-    let (source, reference) = (&spec["dataSource"], &spec["dataSourceRef"]);
-    if !text(&reference["namespace"]).is_empty() {
-        errors.push(FieldError::forbidden(
-            &Path::new("spec.dataSourceRef.namespace"),
-            "data sources in other namespaces are not supported",
-        ));
-    } else if ["apiGroup", "kind", "name"]
-        .iter()
-        .any(|part| source[part] != reference[part])
-    {
-        errors.push(FieldError::invalid(
-            &Path::new("spec"),
-            "dataSource",
-            "must match dataSourceRef",
-        ));
-    }
+pub(super) fn class_annotation_warning(object: &Object) -> Option<String> {
+    object.annotation(BETA_CLASS).map(|_| {
+        format!(
+            "metadata.annotations[{BETA_CLASS}]: deprecated since v1.8; use \"storageClassName\" attribute instead"
+        )
+    })
 }
 
 fn validate_update(new: &Object, old: &Object, errors: &mut ErrorList) {
     let (spec, before) = (at(new, "/spec"), at(old, "/spec"));
     let is_bound = at(old, "/status/phase") == "Bound";
+    // The class is set once: by a late default, or by moving it from the annotation to the field.
+    let (annotation, annotated) = (new.annotation(BETA_CLASS), old.annotation(BETA_CLASS));
+    let sets_class = before["storageClassName"].is_null()
+        && annotated.is_none_or(|class| spec["storageClassName"] == class);
+    if !sets_class || annotation.is_some() {
+        let path = Path::new("metadata.annotations").child(BETA_CLASS);
+        let [new, old] = [annotation, annotated].map(Option::unwrap_or_default);
+        immutable(errors, &path, &new, &old);
+    }
     let mutable = |field: &str| match field {
         "volumeName" => text(&before[field]).is_empty(),
-        "storageClassName" => before[field].is_null(),
+        "storageClassName" => sets_class,
         "volumeAttributesClassName" => is_bound,
         _ => false,
     };
@@ -242,12 +157,24 @@ fn validate_update(new: &Object, old: &Object, errors: &mut ErrorList) {
         ));
     }
     let path = Path::new("volumeMode");
-    pintle_kube_types::validation::immutable(
-        errors,
-        &path,
-        &spec["volumeMode"],
-        &before["volumeMode"],
-    );
+    immutable(errors, &path, &spec["volumeMode"], &before["volumeMode"]);
+    let class = &spec["volumeAttributesClassName"];
+    if *class != before["volumeAttributesClassName"]
+        && text(class).is_empty()
+        && !at(old, "/status/currentVolumeAttributesClassName").is_null()
+    {
+        let value = if class.is_null() {
+            "nil"
+        } else {
+            "empty string"
+        };
+        errors.push(FieldError::forbidden(
+            &Path::new("spec.volumeAttributesClassName"),
+            format!(
+                "update to {value} is forbidden when status.currentVolumeAttributesClassName is not nil"
+            ),
+        ));
+    }
 }
 
 fn validate_status(claim: &Object, errors: &mut ErrorList) {

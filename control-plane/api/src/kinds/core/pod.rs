@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Binding, Pod};
 use k8s_openapi::api::policy::v1::Eviction;
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::schema::KindSchema;
-use pintle_kube_types::validation::pod::{annotations, spec};
+use pintle_kube_types::validation::pod::{annotations, ephemeral_claims, spec};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
 use serde_json::{Map, Value, json};
 
@@ -147,6 +147,9 @@ const RULES: Rules<Pod> = Rules {
             Some(pod) => {
                 annotation_rules(new, errors);
                 spec(pod, &path, false, errors);
+                let name = new.metadata.name.as_deref().unwrap_or_default();
+                let volumes = pod.volumes.as_deref().unwrap_or_default();
+                ephemeral_claims(name, volumes, &path.child("volumes"), errors);
                 if pod
                     .ephemeral_containers
                     .as_ref()

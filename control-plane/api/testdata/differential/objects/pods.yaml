@@ -226,7 +226,6 @@
               - downwardAPI: {items: [{path: c, fieldRef: {fieldPath: metadata.name}}]}
               - serviceAccountToken: {path: token, audience: web, expirationSeconds: 600}
 - only: [/spec/volumes/0/nfs, /spec/volumes/1/csi, /spec/volumes/2/image, /spec/volumes/3/ephemeral]
-  skip: [/spec/volumes/3/ephemeral/volumeClaimTemplate/spec, /spec/volumes/3/ephemeral/volumeClaimTemplate/metadata]
   object:
     apiVersion: v1
     kind: Pod

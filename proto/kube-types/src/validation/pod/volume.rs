@@ -11,7 +11,7 @@ use super::{Volumes, env};
 use crate::field::{ErrorList, FieldError, Path};
 use crate::names;
 use crate::quantity::Quantity;
-use crate::validation::{invalid_each, one_of, one_of_or_none, required_name};
+use crate::validation::{claim, invalid_each, one_of, one_of_or_none, required_name};
 
 const FILE_MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
@@ -170,12 +170,38 @@ fn source(volume: &Volume, template: bool, path: &Path, errors: &mut ErrorList) 
             &["Always", "IfNotPresent", "Never"],
         );
     }
-    let ephemeral = volume.ephemeral.as_ref();
-    if ephemeral.is_some_and(|it| it.volume_claim_template.is_none()) {
-        errors.push(FieldError::required(
-            &path.child("ephemeral.volumeClaimTemplate"),
-            "",
-        ));
+    if let Some(ephemeral) = &volume.ephemeral {
+        let path = path.child("ephemeral.volumeClaimTemplate");
+        match &ephemeral.volume_claim_template {
+            Some(template) => claim::template(template, &path, errors),
+            None => errors.push(FieldError::required(&path, "")),
+        }
+    }
+}
+
+/// Rules of the names that a pod's generic ephemeral volumes give their claims.
+pub fn ephemeral_claims(pod: &str, volumes: &[Volume], path: &Path, errors: &mut ErrorList) {
+    let mut created = BTreeSet::new();
+    for (i, volume) in volumes.iter().enumerate() {
+        if volume.ephemeral.is_some() && !pod.is_empty() && !volume.name.is_empty() {
+            let name = format!("{pod}-{}", volume.name);
+            let faults = names::dns1123_subdomain(&name).into_iter();
+            let faults = faults.map(|it| format!("PVC name {name:?}: {it}"));
+            let path = path.index(i).child("name");
+            invalid_each(errors, &path, &volume.name, faults.collect());
+            created.insert(name);
+        }
+    }
+    for (i, volume) in volumes.iter().enumerate() {
+        if let Some(source) = &volume.persistent_volume_claim
+            && created.contains(&source.claim_name)
+        {
+            errors.push(FieldError::invalid(
+                &path.index(i).child("persistentVolumeClaim.claimName"),
+                &source.claim_name,
+                "must not reference a PVC that gets created for an ephemeral volume",
+            ));
+        }
     }
 }
 
