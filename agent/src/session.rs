@@ -12,8 +12,10 @@
 //! - [`desired`]: the local copy and its subscriptions (no I/O).
 //! - [`checkpoint`]: the copy on disk, so that pods are managed while the control plane is
 //!   away.
+//! - [`api`]: generic API requests as the node's user.
 //! - [`link`]: the loop that connects, resumes, and carries messages both ways.
 
+mod api;
 pub mod channel;
 pub mod checkpoint;
 pub mod desired;
@@ -32,6 +34,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
+pub use api::{ApiObject, ApiRequest, Verb};
 pub use desired::ClusterState;
 pub use link::{Link, LinkBuildError, LinkConfig};
 pub use requests::{ControlPlane, RequestError, SessionHandle};
@@ -68,6 +71,41 @@ pub enum PolicyChange {
     /// A pod of this node appeared or changed, or is gone.
     Pod(String, Option<Arc<Pod>>),
     /// Everything known so far has been sent.
+    Synced,
+}
+
+/// A change of what volumes are set up from. It names the object; the getters of [`ClusterState`] return its present
+/// state, or `None` if it is gone. A subscription starts with everything that exists, except Secrets.
+#[derive(Clone, Debug)]
+pub enum StorageChange {
+    /// A PersistentVolumeClaim, by `namespace/name`.
+    Claim(String),
+    /// A PersistentVolume, by name.
+    Volume(String),
+    /// A VolumeAttachment of this node, by name.
+    Attachment(String),
+    /// A CSIDriver, by name.
+    Driver(String),
+    /// This node's CSINode.
+    CsiNode,
+    /// A Secret of a pod or volume, by `namespace/name`.
+    Secret(String),
+    /// A pod of this node appeared or changed, or its object is gone.
+    Pod(String, Option<Arc<Pod>>),
+    /// [`ClusterState::storage_support`] changed, never to `Unknown`. It follows the changes of the same batch.
+    Support(StorageSupport),
+}
+
+/// What the absence of a storage object from the local copy means.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StorageSupport {
+    /// No server has sent its state since the agent started. The copy is the checkpoint, which may be stale.
+    #[default]
+    Unknown,
+    /// The server predates storage. The copy keeps the storage objects it had, which may be stale.
+    OldServer,
+    /// The copy has everything the server knew at its last batch. Kinds are watched independently, so an object may
+    /// still arrive shortly after the pod that uses it.
     Synced,
 }
 

@@ -5,6 +5,7 @@
 //! ([`ClusterChange`]), the pod network ([`ClusterState::watch_peers`], [`PolicyChange`]).
 
 mod policies;
+mod storage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +18,10 @@ use pintle_kube_codec::Codec;
 use pintle_proto::node::{Change, Delta, Resource};
 use tokio::sync::{mpsc, watch};
 
-use super::{ClusterChange, PodChange, PolicyChange};
+use super::{ClusterChange, PodChange, PolicyChange, StorageChange};
 use policies::Policies;
+pub(super) use storage::RESOURCES;
+use storage::Storage;
 
 /// Label of nodes.
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -44,6 +47,7 @@ struct Inner {
     /// Counts changes of `peers`.
     peer_changes: u64,
     policies: Policies,
+    storage: Storage,
     cluster_subscribers: Vec<mpsc::UnboundedSender<ClusterChange>>,
     pod_subscribers: Vec<mpsc::UnboundedSender<PodChange>>,
 }
@@ -54,6 +58,7 @@ struct News {
     cluster: Vec<ClusterChange>,
     pods: Vec<PodChange>,
     policies: Vec<PolicyChange>,
+    storage: Vec<StorageChange>,
 }
 
 impl News {
@@ -240,6 +245,7 @@ impl ClusterState {
             mut cluster,
             mut pods,
             mut policies,
+            storage,
         } = news;
         inner.revision = if delta.snapshot {
             delta.revision
@@ -250,6 +256,7 @@ impl ClusterState {
         let changed = !cluster.is_empty()
             || !pods.is_empty()
             || !policies.is_empty()
+            || !storage.is_empty()
             || peers != peers_before;
         let endpoints_changed = cluster
             .iter()
@@ -264,6 +271,7 @@ impl ClusterState {
             pods.push(PodChange::Synced);
         }
         inner.policies.tell(&policies);
+        inner.storage.notify(storage, &pods, is_current);
         inner
             .cluster_subscribers
             .retain(|to| cluster.iter().all(|change| to.send(change.clone()).is_ok()));
@@ -291,6 +299,7 @@ impl ClusterState {
         encode(&mut changes, Resource::Service, &inner.services);
         encode(&mut changes, Resource::EndpointSlice, &inner.slices);
         inner.policies.snapshot(&mut changes);
+        inner.storage.snapshot(&mut changes);
         encode(&mut changes, Resource::Pod, &inner.pods);
         Delta {
             revision: inner.revision,
@@ -435,6 +444,7 @@ impl Inner {
             news.pod(key, None);
         }
         self.policies.drop_missing(delta, &mut news.policies);
+        news.storage.extend(self.storage.drop_missing(delta));
         for key in missing(&mut self.services, delta, Resource::Service) {
             news.cluster.push(ClusterChange::Service(key, None));
         }
@@ -505,9 +515,7 @@ impl Inner {
             Resource::NetworkPolicy | Resource::Namespace | Resource::PeerPod => {
                 self.policies.change(change, &mut news.policies);
             }
-            Resource::Unspecified => {
-                tracing::warn!(key, "change of a resource this agent does not know");
-            }
+            Resource::Unspecified => news.storage.extend(self.storage.change(change)),
         }
     }
 }

@@ -26,7 +26,7 @@ use tonic::{Code, Streaming};
 
 use super::channel::{self, ChannelError};
 use super::checkpoint::{Checkpoint, CheckpointError};
-use super::desired::ClusterState;
+use super::desired::{ClusterState, RESOURCES};
 use super::identity::{self, Identity, IdentityError, IdentityStore, Validity};
 use super::membership::{Membership, MembershipError};
 use super::renewal;
@@ -227,7 +227,7 @@ impl Link {
             agent_version: self.config.version.clone(),
             resume_revision: self.checkpoint.resume_revision(&self.state),
             cluster_id: self.cluster_id.value.clone(),
-            resources: Vec::new(),
+            resources: RESOURCES.map(str::to_owned).into(),
         };
         post(&outgoing, agent_message::Message::Hello(hello))?;
         let mut client = NodeSessionClient::new(channel.clone())
@@ -355,6 +355,7 @@ impl Link {
     }
 
     fn welcome(&mut self, welcome: &Welcome) {
+        self.state.set_served(&welcome.resources);
         if let Some(settings) = &welcome.settings {
             self.cluster_id.set(&settings.cluster_id);
         }

@@ -19,6 +19,8 @@ use pintle_proto::node::{
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::transport::Channel;
 
+use super::api::ApiRequest;
+
 /// Why a request had no effect.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RequestError {
@@ -55,7 +57,7 @@ impl RequestError {
         }
     }
 
-    fn codec(error: serde_json::Error) -> Self {
+    pub(super) fn codec(error: serde_json::Error) -> Self {
         Self::Codec(std::sync::Arc::new(error))
     }
 
@@ -99,6 +101,9 @@ pub trait ControlPlane: Send + Sync + 'static {
     async fn renew_lease(&self, duration_seconds: u32) -> Result<(), RequestError>;
     /// Asks for a service-account token bound to a pod.
     async fn create_token(&self, request: CreateToken) -> Result<TokenRequest, RequestError>;
+    /// Sends any API request as the node's user and returns the JSON of the object. `dyn ControlPlane` has typed forms:
+    /// `get`, `create`, `update`, `patch` and `delete`.
+    async fn api(&self, request: ApiRequest) -> Result<Bytes, RequestError>;
     /// Waits until there is a session.
     async fn connected(&self);
 }
@@ -148,7 +153,7 @@ impl SessionHandle {
 /// The streams (logs, exec, attach, port-forward) that the control plane asks for.
 pub type StreamRequests = mpsc::UnboundedReceiver<OpenStream>;
 
-fn encode<T: Codec>(object: &T) -> Result<Bytes, RequestError> {
+pub(super) fn encode<T: Codec>(object: &T) -> Result<Bytes, RequestError> {
     object
         .to_json()
         .map(Bytes::from)
@@ -224,6 +229,10 @@ impl ControlPlane for SessionHandle {
     async fn create_token(&self, request: CreateToken) -> Result<TokenRequest, RequestError> {
         let answer = self.call(request::Request::CreateToken(request)).await?;
         TokenRequest::from_json(&answer).map_err(RequestError::codec)
+    }
+
+    async fn api(&self, request: ApiRequest) -> Result<Bytes, RequestError> {
+        self.call(request::Request::ApiCall(request.into())).await
     }
 
     async fn connected(&self) {

@@ -261,6 +261,9 @@ impl ControlPlane for Fake {
     async fn create_token(&self, _request: CreateToken) -> Result<TokenRequest, RequestError> {
         Err(RequestError::Disconnected)
     }
+    async fn api(&self, _: crate::session::ApiRequest) -> Result<bytes::Bytes, RequestError> {
+        Err(RequestError::Disconnected)
+    }
     async fn connected(&self) {}
 }
 
