@@ -3,7 +3,7 @@
 //! Changed by the tasks that build and watch those rooms; watched by the heartbeat and by
 //! whoever waits for the node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::watch;
 
@@ -24,6 +24,8 @@ pub struct HealthReport {
     pub pressure: Pressure,
     /// The machine is shutting down.
     pub is_shutting_down: bool,
+    /// For `status.volumesInUse`; `None` until the volume manager knows, which keeps the stored list.
+    pub volumes_in_use: Option<BTreeSet<String>>,
 }
 
 impl HealthReport {
@@ -82,6 +84,16 @@ impl Health {
     /// Notes that the machine is shutting down.
     pub fn set_shutting_down(&self) {
         self.0.send_modify(|report| report.is_shutting_down = true);
+    }
+
+    /// Sets the unique names of the attachable volumes that are mounted or about to be. The heartbeat sends a change at
+    /// once; the server has it when the node's own object shows it.
+    pub fn set_volumes_in_use(&self, names: BTreeSet<String>) {
+        self.0.send_if_modified(|report| {
+            let changed = report.volumes_in_use.as_ref() != Some(&names);
+            report.volumes_in_use = Some(names);
+            changed
+        });
     }
 
     /// The report now, and when it changes.

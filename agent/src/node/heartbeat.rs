@@ -201,13 +201,15 @@ impl Heartbeat {
             .sent
             .as_ref()
             .or_else(|| node.as_ref().and_then(|node| node.status.as_ref()));
+        let health = self.health.now();
         let mut status = object::status(
             &self.config.facts,
-            &self.health.now(),
+            &health,
             self.container_images(),
             before,
             self.clock.now(),
         );
+        status.volumes_in_use = health.volumes_in_use.map(Vec::from_iter);
         huge_pages::advertise(&huge_pages::pools(), &mut status);
         status
     }

@@ -23,7 +23,8 @@ const DRIVERS: &str = "csidrivers.storage.k8s.io";
 const CSI_NODES: &str = "csinodes.storage.k8s.io";
 
 /// What the agent names in `Hello.resources`.
-pub(in crate::session) const RESOURCES: [&str; 5] = [CLAIMS, VOLUMES, ATTACHMENTS, DRIVERS, CSI_NODES];
+pub(in crate::session) const RESOURCES: [&str; 5] =
+    [CLAIMS, VOLUMES, ATTACHMENTS, DRIVERS, CSI_NODES];
 
 impl ClusterState {
     /// A claim that a pod of this node uses, also through a generic ephemeral volume.
