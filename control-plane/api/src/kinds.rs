@@ -87,7 +87,10 @@ pub(crate) mod rbac {
     pub(crate) mod role;
 }
 pub(crate) mod scheduling {
+    pub(crate) mod pod_group;
     pub(crate) mod priority_class;
+    pub(crate) mod queue;
+    pub(crate) mod workload;
 }
 pub(crate) mod storage {
     pub(crate) mod attachment;
@@ -158,6 +161,9 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         admissionregistration::webhook::validating(),
         apiextensions::definition::resource(),
         scheduling::priority_class::resource(),
+        scheduling::pod_group::resource(),
+        scheduling::workload::resource(),
+        scheduling::queue::resource(),
         coordination::lease::resource(),
         node::runtime_class::resource(),
         discovery::endpoint_slice::resource(),

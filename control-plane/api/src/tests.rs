@@ -39,6 +39,7 @@ mod differential;
 mod evictions;
 mod fencing;
 mod flow_control;
+mod gangs;
 mod https;
 mod impersonation;
 mod informers;

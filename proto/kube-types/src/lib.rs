@@ -38,6 +38,7 @@ pub mod placement;
 pub mod quantity;
 pub mod quota;
 pub mod resource_list;
+pub mod scheduling;
 pub mod schema;
 pub mod selector;
 pub mod status;

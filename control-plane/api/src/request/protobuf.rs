@@ -585,7 +585,7 @@ mod tests {
 
         let registry = crate::kinds::registry();
         let mut kinds = vec![GroupVersionKind::of("", "v1", "DeleteOptions")];
-        for resource in registry.resources() {
+        for resource in registry.resources().filter(|it| it.kind != "Queue") {
             kinds.push(resource.gvk());
             kinds.extend(
                 resource

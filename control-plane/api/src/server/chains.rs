@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::admission::ingress_class::DefaultIngressClass;
+use crate::admission::pod_group::PodGroupWorkloadExists;
 use crate::admission::policy::access::ParamAccess;
 use crate::admission::policy::{mutating::MutatingPolicies, validating::ValidatingPolicies};
 use crate::admission::service_addresses::ServiceAddresses;
@@ -50,6 +51,7 @@ pub(super) fn admission(
         }),
         Box::new(pod_security::PodSecurity(lister.clone())),
         Box::new(priority::Priority(lister.clone())),
+        Box::new(PodGroupWorkloadExists(lister.clone())),
         Box::new(runtime_class::RuntimeClass(lister.clone())),
         Box::new(certificate::Certificates(authorizers.clone())),
         Box::new(escalation::Escalation(lister.clone(), authorizers.clone())),

@@ -446,7 +446,8 @@ async fn responses_match_kube_apiserver() {
         let is_skipped = if is_custom {
             !has_base
         } else {
-            other_custom.is_some()
+            // kube-apiserver 1.34 serves neither Pintle's own kinds nor the alpha kinds of 1.36.
+            other_custom.is_some() || version.contains("alpha")
         };
         if is_skipped || !is_selected(kind) {
             continue;

@@ -66,7 +66,8 @@ fn the_canonical_form_of_every_kind_is_stable() {
     for resource in crate::kinds::registry().resources() {
         let schema = resource.schema.get();
         let listed = format!("\n{} ", schema.name);
-        assert!(schema::PROTOBUF_FIELDS.contains(&listed), "{resource:?}");
+        let has_protobuf = schema::PROTOBUF_FIELDS.contains(&listed);
+        assert_eq!(has_protobuf, resource.kind != "Queue", "{resource:?}");
         let canonical = |mut value: Value| {
             schema::normalise(schema, &mut value);
             let mut object = Object::from_value(value).unwrap();

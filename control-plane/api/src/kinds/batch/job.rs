@@ -19,6 +19,7 @@ use crate::table::format::{
 };
 use crate::table::{AGE, NAME, Printer, column, no_conditions, wide};
 
+mod gang;
 pub(super) mod spec;
 mod status;
 
@@ -140,7 +141,10 @@ fn inherit_labels(job: &mut Object) {
 
 const RULES: Rules<Job> = Rules {
     create: validate,
-    update: |new, _, errors| validate(new, errors),
+    update: |new, old, errors| {
+        validate(new, errors);
+        gang::update(new, old, errors);
+    },
     status: status::validate,
 };
 
@@ -150,6 +154,7 @@ fn validate(job: &Job, errors: &mut ErrorList) {
     let uid = job.metadata.uid.as_deref().unwrap_or_default();
     selector(spec, generated_labels(name, uid), errors);
     spec::validate(spec, &Path::new("spec"), errors);
+    gang::validate(job, errors);
     if let Some(completions) = spec
         .completions
         .filter(|count| *count > 0 && is_indexed(spec))

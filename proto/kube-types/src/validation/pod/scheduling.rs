@@ -17,6 +17,15 @@ pub(super) fn rules(spec: &PodSpec, path: &Path, errors: &mut ErrorList) {
     if let Some(affinity) = &spec.affinity {
         self::affinity(affinity, &path.child("affinity"), errors);
     }
+    if let Some(group) = &spec.scheduling_group {
+        let path = path.child("schedulingGroup.podGroupName");
+        if let Some(name) = &group.pod_group_name {
+            invalid_each(errors, &path, name, names::dns1123_subdomain(name));
+        } else {
+            let detail = "must specify one of: `podGroupName`";
+            errors.push(FieldError::invalid(&path, None::<&str>, detail));
+        }
+    }
     for (i, item) in spec.tolerations.iter().flatten().enumerate() {
         toleration(item, &path.child("tolerations").index(i), errors);
     }
