@@ -1,6 +1,6 @@
 //! The Job controller: runs pods until enough of them have succeeded or too many have failed.
 //!
-//! Watches: Jobs and Pods. Changes: Pods and Job status. Who reacts next: the scheduler to new pods, the
+//! Watches: Jobs and Pods. Changes: Pods, PodGroups and Job status. Who reacts next: the scheduler to new pods, the
 //! CronJob and TTL controllers to a finished Job.
 //!
 //! A finished pod is counted exactly once, wherever the controller crashes:
@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec};
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams};
@@ -31,6 +32,7 @@ use crate::runtime::{objects, owner, selector};
 
 mod backoff;
 mod finalizer;
+mod gang;
 mod indexed;
 mod plan;
 mod policy;
@@ -45,6 +47,7 @@ const PAUSE_PER_POD: Duration = Duration::from_micros(100);
 pub(crate) struct Jobs {
     control: PodControl,
     informer: Informer<Job>,
+    groups: Informer<PodGroup>,
     progress: Mutex<HashMap<String, Progress>>,
     clock: Clock,
     queue: WorkQueue,
@@ -68,6 +71,7 @@ impl Jobs {
         let control = PodControl::new(host, NAME, NAME);
         let this = Arc::new(Self {
             informer: control.client.informer(),
+            groups: control.client.informer(),
             control,
             progress: Mutex::default(),
             clock: host.clock(),
@@ -75,6 +79,7 @@ impl Jobs {
         });
         this.control
             .watch(host, &this.informer, &this.queue, selects);
+        gang::watch(host, &this.groups, this.queue.clone());
         let pods = this.control.pods.clone();
         host.work(&this, &this.queue, 5, async move { pods.synced().await });
         finalizer::Orphans::start(host);
@@ -119,7 +124,8 @@ impl Jobs {
         let pause = PAUSE_PER_POD * tally::count(pods.iter()).unsigned_abs();
         progress.paused_until = Some(Instant::now() + pause.min(Duration::from_secs(1)));
 
-        let plan = plan::plan(&job, spec, &pods, progress.backoff, self.clock.now());
+        let mut plan = plan::plan(&job, spec, &pods, progress.backoff, self.clock.now());
+        gang::join(&job, &plan.status, &pods, &mut plan.create);
         if let Some(second) = plan.wake {
             self.queue
                 .add_after(key.to_owned(), self.clock.until(second));
@@ -145,6 +151,7 @@ impl Jobs {
             progress.revision = progress.revision.max(revision?);
         }
         self.control.delete(&owner, &plan.delete).await?;
+        Box::pin(gang::sync(client, &self.groups, &job)).await?;
         Ok(self.control.create(&owner, &plan.create).await?)
     }
 

@@ -10,10 +10,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_kube_types::job::{IndexSet, condition, is_indexed};
 
 use super::backoff::{Backoff, finish_time};
-use super::finalizer;
 use super::indexed::{self, Failures};
 use super::policy::{self, Action};
 use super::tally::{self, Outcome, Tally, awaits_termination, count, nonzero};
+use super::{finalizer, gang};
 use crate::runtime::adoption::Owner;
 use crate::runtime::pod_control::{BURST, new_pod};
 use crate::runtime::{objects, pods};
@@ -240,10 +240,12 @@ impl Planner<'_> {
             if !tracked.countable {
                 continue;
             }
-            finished.push((
-                finish_time(tracked.pod).min(self.now.as_second()),
-                tracked.outcome == Outcome::Succeeded,
-            ));
+            if !gang::is_preempted_member(tracked.pod) {
+                finished.push((
+                    finish_time(tracked.pod).min(self.now.as_second()),
+                    tracked.outcome == Outcome::Succeeded,
+                ));
+            }
             let uids = match (&tracked.outcome, tracked.index, failing) {
                 // A completed index is its own record.
                 (Outcome::Succeeded, Some(_), _)

@@ -8,6 +8,7 @@ use pintle_client::object_key;
 use pintle_kube_types::job::IndexSet;
 
 use super::backoff::{containers, terminated};
+use super::gang;
 use crate::runtime::pods;
 
 /// What a pod's failure means for its Job.
@@ -35,6 +36,7 @@ pub(super) fn on_failure(spec: &JobSpec, pod: &Pod) -> Action {
         Some((index, "FailJob", cause)) => {
             Action::FailJob(format!("{cause} matching FailJob rule at index {index}"))
         }
+        None if gang::is_preempted_member(pod) => Action::Ignore,
         _ => Action::Count,
     }
 }

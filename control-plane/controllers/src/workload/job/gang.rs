@@ -1,0 +1,133 @@
+//! Creates the PodGroup of a Job with the gang annotation, and puts new pods in the Job's gang and queue.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::batch::v1::{Job, JobStatus};
+use k8s_openapi::api::core::v1::{Pod, PodSchedulingGroup};
+use k8s_openapi::api::scheduling::v1alpha2::{
+    GangSchedulingPolicy, PodGroup, PodGroupSchedulingPolicy, PodGroupSpec,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_client::{Client, Informer, InformerEvent, Patch, object_key};
+use pintle_kube_types::Status;
+use pintle_kube_types::job::IndexSet;
+use pintle_kube_types::scheduling::{QUEUE_LABEL, gang_size, group_name, is_preempted, queue_name};
+use serde_json::json;
+
+use super::tally::count;
+use crate::runtime::harness::Host;
+use crate::runtime::queue::WorkQueue;
+use crate::runtime::{objects, owner, pods};
+use crate::workload::deployment::is_namespace_terminating;
+
+/// The UID keeps a recreated Job from joining its predecessor's gang.
+fn name(job: &Job) -> String {
+    let meta = &job.metadata;
+    format!("{}-{:.5}", objects::name(meta), objects::uid(meta))
+}
+
+fn queue(job: &Job) -> Option<&str> {
+    let template = job.spec.as_ref()?.template.metadata.as_ref();
+    template
+        .and_then(queue_name)
+        .or_else(|| queue_name(&job.metadata))
+}
+
+/// Whether the scheduler took a member away. Counted as failures, the members of one gang would exhaust
+/// `backoffLimit` and delay their replacements by minutes.
+pub(super) fn is_preempted_member(pod: &Pod) -> bool {
+    group_name(pod).is_some() && is_preempted(pod)
+}
+
+/// Queues a Job whose PodGroup is deleted.
+pub(super) fn watch(host: &mut Host, groups: &Informer<PodGroup>, jobs: WorkQueue) {
+    host.watch(groups, move |event| {
+        if let InformerEvent::Deleted(group) = event
+            && let Some(job) = owner::controller_of(&group.metadata).filter(|it| it.kind == "Job")
+        {
+            let namespace = group.metadata.namespace.as_deref().unwrap_or_default();
+            jobs.add(format!("{namespace}/{}", job.name));
+        }
+    });
+}
+
+/// Creates the PodGroup of a gang, or updates its queue.
+pub(super) async fn sync(
+    client: &Client,
+    groups: &Informer<PodGroup>,
+    job: &Job,
+) -> Result<(), Status> {
+    let Some(min_count) = gang_size(job).filter(|_| job.metadata.deletion_timestamp.is_none())
+    else {
+        return Ok(());
+    };
+    let metadata = ObjectMeta {
+        name: Some(name(job)),
+        namespace: job.metadata.namespace.clone(),
+        labels: queue(job).map(|queue| [(QUEUE_LABEL.to_owned(), queue.to_owned())].into()),
+        owner_references: Some(vec![owner::controller_reference(job)]),
+        ..ObjectMeta::default()
+    };
+    let written = match groups.get(&object_key(&metadata)) {
+        Some(group) if queue_name(&group.metadata) == queue(job) => return Ok(()),
+        Some(_) => {
+            let patch = Patch::Merge(json!({"metadata": {"labels": {QUEUE_LABEL: queue(job)}}}));
+            let (namespace, name) = (metadata.namespace.as_deref(), objects::name(&metadata));
+            client.patch(namespace, name, &patch, None).await
+        }
+        None => {
+            let scheduling_policy = PodGroupSchedulingPolicy {
+                gang: Some(GangSchedulingPolicy { min_count }),
+                basic: None,
+            };
+            let group = PodGroup {
+                metadata,
+                spec: PodGroupSpec {
+                    scheduling_policy,
+                    ..PodGroupSpec::default()
+                },
+                status: None,
+            };
+            client.create(&group).await
+        }
+    };
+    match written {
+        Err(error) if !error.is_already_exists() && !is_namespace_terminating(&error) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Puts the pods to be created in the Job's queue and gang. `existing` are the Job's pods.
+pub(super) fn join(job: &Job, status: &JobStatus, existing: &[Arc<Pod>], new: &mut [Pod]) {
+    let group = gang_size(job)
+        .filter(|size| !new.is_empty() && can_reach(*size, job, status, existing))
+        .map(|_| PodSchedulingGroup {
+            pod_group_name: Some(name(job)),
+        });
+    for pod in new {
+        if let Some(queue) = queue(job) {
+            let labels = pod.metadata.labels.get_or_insert_default();
+            let label = labels.entry(QUEUE_LABEL.to_owned());
+            label.or_insert_with(|| queue.to_owned());
+        }
+        if let (Some(spec), Some(_)) = (&mut pod.spec, &group) {
+            spec.scheduling_group.clone_from(&group);
+        }
+    }
+}
+
+/// The scheduler counts succeeded members only while they exist. Once they are deleted, or indexes have
+/// failed for good, the last pods of a Job could wait forever for members that never come.
+fn can_reach(size: i32, job: &Job, status: &JobStatus, existing: &[Arc<Pod>]) -> bool {
+    let Some(completions) = job.spec.as_ref().and_then(|spec| spec.completions) else {
+        return true;
+    };
+    let failed = IndexSet::stored(status.failed_indexes.as_deref(), completions).count();
+    let uncounted = status.uncounted_terminated_pods.iter();
+    let uncounted = count(uncounted.flat_map(|pods| &pods.succeeded).flatten());
+    let done = status.succeeded.unwrap_or(0) + uncounted + failed;
+    let kept = existing
+        .iter()
+        .filter(|pod| pods::phase(pod) == "Succeeded" && group_name(pod).is_some());
+    completions - done >= size - count(kept)
+}
