@@ -47,11 +47,6 @@ pub fn check(pod: &Pod) -> Result<(), Unsupported> {
         refuse(any(resources.claims.as_ref()), "resources.claims", NO_DRA)?;
     }
     refuse(
-        spec.scheduling_group.is_some(),
-        "schedulingGroup",
-        "Pintle has no gang scheduling",
-    )?;
-    refuse(
         all_containers(pod).any(|container| any(container.volume_devices.as_ref())),
         "volumeDevices",
         "Pintle has no block volumes",
