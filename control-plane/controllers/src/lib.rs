@@ -29,6 +29,7 @@ mod meta;
 mod node;
 mod runtime;
 mod service;
+mod storage;
 mod workload;
 
 pub use access::{Signer, Signing};
@@ -165,6 +166,7 @@ pub async fn run(
     workload::job::ttl::TtlAfterFinished::start(&mut host);
     workload::cronjob::CronJobs::start(&mut host);
     workload::disruption::Disruption::start(&mut host);
+    storage::start(&mut host);
     service::endpointslice::EndpointSlices::start(&mut host);
     service::endpoints::EndpointsController::start(&mut host);
     service::mirroring::Mirroring::start(&mut host);
