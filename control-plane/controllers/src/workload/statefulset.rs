@@ -1,6 +1,6 @@
 //! The StatefulSet controller: keeps one pod with a stable name per ordinal.
 //!
-//! Watches: StatefulSets, Pods and ControllerRevisions. Changes: Pods, ControllerRevisions and
+//! Watches: StatefulSets, Pods, claims and ControllerRevisions. Changes: the last three, and
 //! StatefulSet status. Who reacts next: the scheduler, the nodes, and the EndpointSlice controller,
 //! which publishes each pod's hostname for DNS.
 //!
@@ -14,7 +14,7 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, StatefulSet, StatefulSetSpec, StatefulSetStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, InformerEvent, Patch};
 use pintle_kube_types::Status;
@@ -31,6 +31,7 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::replacement::Backoff;
 use crate::runtime::{objects, pods, selector};
 
+mod claims;
 mod plan;
 
 use plan::{Goal, Members};
@@ -46,6 +47,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(8);
 pub(crate) struct StatefulSets {
     control: PodControl,
     sets: Informer<StatefulSet>,
+    claims: Informer<PersistentVolumeClaim>,
     history: History,
     backoff: Backoff,
     clock: Clock,
@@ -67,6 +69,7 @@ impl StatefulSets {
         let control = PodControl::new(host, NAME, NAME);
         let this = Arc::new(Self {
             sets: control.client.informer(),
+            claims: control.client.informer(),
             history: History::new(&control.client, "controller.kubernetes.io/hash"),
             backoff: Backoff::new(MAX_BACKOFF),
             clock: host.clock(),
@@ -81,6 +84,7 @@ impl StatefulSets {
             &this.queue,
             selects,
         );
+        claims::watch(host, &this.sets, &this.claims, &this.queue);
         let queue = this.queue.clone();
         // A pod that is not ours may have held one of our names.
         host.watch(&this.control.pods, move |event| {
@@ -93,6 +97,7 @@ impl StatefulSets {
         let controller = Arc::clone(&this);
         host.work(&this, &this.queue, WORKERS, async move {
             controller.sets.synced().await;
+            controller.claims.synced().await;
             controller.control.pods.synced().await;
             controller.history.revisions.synced().await;
         });
@@ -149,7 +154,7 @@ impl StatefulSets {
                 .find(|revision| revision.metadata.name == status.current_revision)
                 .unwrap_or(&revisions.newest);
             status.current_revision.clone_from(&current.metadata.name);
-            result = self.manage(&observed, revisions, current).await;
+            result = Box::pin(self.manage(&observed, revisions, current)).await;
         }
         observed.count_into(&mut status);
         if set.status.as_ref() != Some(&status) {
@@ -157,7 +162,7 @@ impl StatefulSets {
             changed.status = Some(status);
             write_status(&self.control.client, &changed).await?;
         }
-        Ok(result?)
+        result
     }
 
     /// Carries out one plan. Ordinals below the partition are created at the `current` revision.
@@ -166,16 +171,24 @@ impl StatefulSets {
         set: &Observed<'_>,
         revisions: &Revisions,
         current: &ControllerRevision,
-    ) -> Result<(), Status> {
+    ) -> Result<(), ReconcileError> {
         let plan = plan::plan(&set.goal, &set.members);
-        let mut create = Vec::new();
+        self.apply_retention(set, &plan.delete).await?;
+        let (mut create, mut provided) = (Vec::new(), Ok(()));
         for ordinal in plan.create {
             let revision = if ordinal < set.goal.partition {
                 current
             } else {
                 &*revisions.newest
             };
-            create.push(set.new_member(ordinal, revision)?);
+            let pod = set.new_member(ordinal, revision)?;
+            match self.provide_claims(set, &pod).await {
+                Ok(ready) => create.extend(ready.then_some(pod)),
+                Err(error) => {
+                    provided = Err(error);
+                    break;
+                }
+            }
         }
         let mut delete = Vec::new();
         for ordinal in plan.delete {
@@ -193,6 +206,8 @@ impl StatefulSets {
         }
         self.control.delete(&set.owner, &delete).await?;
         self.control.create(&set.owner, &create).await?;
+        provided?;
+        self.restore_claims(set).await?;
         for (ordinal, pod) in &set.pods {
             self.restore_labels(*ordinal, &pod.metadata).await?;
         }
@@ -205,7 +220,8 @@ impl StatefulSets {
         };
         self.history
             .truncate(revisions, set.spec.revision_history_limit, &in_use)
-            .await
+            .await?;
+        Ok(())
     }
 
     /// Services select single pods by these labels, which an adopted or edited pod may lack.
@@ -269,6 +285,7 @@ impl Observed<'_> {
             .clone()
             .filter(|name| !name.is_empty());
         spec.hostname = Some(name.clone());
+        claims::add_volumes(self.spec, &name, spec);
         pod.metadata.name = Some(name);
         Ok(pod)
     }
