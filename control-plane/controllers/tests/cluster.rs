@@ -48,6 +48,8 @@ use tokio_util::sync::CancellationToken;
 mod apps;
 #[path = "cluster/batch.rs"]
 mod batch;
+#[path = "cluster/crashing.rs"]
+mod crashing;
 #[path = "cluster/daemon_set.rs"]
 mod daemon_set;
 #[path = "cluster/mirroring.rs"]
@@ -62,6 +64,8 @@ mod quota;
 mod registry;
 #[path = "cluster/stateful_set.rs"]
 mod stateful_set;
+#[path = "cluster/storage.rs"]
+mod storage;
 #[path = "cluster/upgrade.rs"]
 mod upgrade;
 
@@ -185,6 +189,7 @@ impl Cluster {
         follow::<ControllerRevision>(&client, &sender, &stop, &mut tasks);
         follow::<Job>(&client, &sender, &stop, &mut tasks);
         follow::<CronJob>(&client, &sender, &stop, &mut tasks);
+        storage::follow_all(&client, &sender, &stop, &mut tasks);
         follow::<EndpointSlice>(&client, &sender, &stop, &mut tasks);
         follow::<Endpoints>(&client, &sender, &stop, &mut tasks);
         follow::<Namespace>(&client, &sender, &stop, &mut tasks);
