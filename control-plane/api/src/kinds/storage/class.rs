@@ -46,7 +46,7 @@ impl Strategy for StorageClasses {
         let policy = new.str_at(&["reclaimPolicy"]);
         let policies = ["Delete", "Retain"];
         one_of_or_none(errors, &Path::new("reclaimPolicy"), policy, &policies);
-        let mode = new.str_at(&["volumeBindingMode"]);
+        let mode = at(new, "/volumeBindingMode").as_str();
         let modes = ["Immediate", "WaitForFirstConsumer"];
         one_of_if_set(errors, &Path::new("volumeBindingMode"), mode, &modes);
         validate_topologies(items(at(new, "/allowedTopologies")), errors);
@@ -147,7 +147,8 @@ fn validate_topologies(terms: &[Value], errors: &mut ErrorList) {
                 errors.push(FieldError::duplicate(&path.child("key"), key));
             }
         }
-        if !seen.insert(required) {
+        // Kubernetes reports an empty term as a duplicate too.
+        if required.is_empty() || !seen.insert(required) {
             errors.push(FieldError::duplicate(&list, ""));
         }
     }
