@@ -15,6 +15,7 @@ use crate::storage::persist::Effects;
 
 pub(crate) mod certificate;
 pub mod configurations;
+pub(crate) mod devices;
 pub(crate) mod escalation;
 pub mod expression;
 pub(crate) mod ingress_class;

@@ -86,6 +86,13 @@ pub(crate) mod rbac {
     pub(crate) mod binding;
     pub(crate) mod role;
 }
+pub(crate) mod resource {
+    pub(crate) mod claim;
+    pub(crate) mod class;
+    mod field;
+    mod request;
+    pub(crate) mod slice;
+}
 pub(crate) mod scheduling {
     pub(crate) mod pod_group;
     pub(crate) mod priority_class;
@@ -167,6 +174,10 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         coordination::lease::resource(),
         node::runtime_class::resource(),
         discovery::endpoint_slice::resource(),
+        resource::class::resource(),
+        resource::claim::resource(),
+        resource::claim::template_resource(),
+        resource::slice::resource(),
         flowcontrol::flow_schema::resource(),
         flowcontrol::priority_level::resource(),
     ])

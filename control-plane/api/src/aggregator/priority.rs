@@ -46,6 +46,7 @@ impl Priority {
             ("coordination.k8s.io", _) => (16_500, 15),
             ("node.k8s.io", _) => (16_300, 15),
             ("discovery.k8s.io", _) => (16_200, 15),
+            ("resource.k8s.io", _) => (16_200, 21),
             ("flowcontrol.apiserver.k8s.io", _) => (16_100, 21),
             _ if is_builtin(group) => (16_000, 15),
             _ => (1000, 100),

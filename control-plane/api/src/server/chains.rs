@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::admission::devices::AdminAccess;
 use crate::admission::ingress_class::DefaultIngressClass;
 use crate::admission::pod_group::PodGroupWorkloadExists;
 use crate::admission::policy::access::ParamAccess;
@@ -53,6 +54,7 @@ pub(super) fn admission(
         Box::new(priority::Priority(lister.clone())),
         Box::new(PodGroupWorkloadExists(lister.clone())),
         Box::new(runtime_class::RuntimeClass(lister.clone())),
+        Box::new(AdminAccess(lister.clone())),
         Box::new(certificate::Certificates(authorizers.clone())),
         Box::new(escalation::Escalation(lister.clone(), authorizers.clone())),
         Box::new(ParamAccess(lister.clone())),

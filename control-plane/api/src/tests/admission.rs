@@ -7,6 +7,7 @@ use super::*;
 use crate::storage::value::Encoded;
 
 mod claims;
+mod devices;
 mod quota;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";

@@ -6,6 +6,8 @@ flags:
   - --feature-gates=StrictIPCIDRValidation=true,RelaxedServiceNameValidation=true,SELinuxMount=true
   - --feature-gates=DeploymentReplicaSetTerminatingReplicas=true,MaxUnavailableStatefulSet=true,ResourceHealthStatus=true
   - --feature-gates=MutatingAdmissionPolicy=true,MutableCSINodeAllocatableCount=true
+  - --feature-gates=DRAConsumableCapacity=true,DRADeviceBindingConditions=true,DRADeviceTaints=true
+  - --feature-gates=DRAExtendedResource=true,DRAPartitionableDevices=true
   - --runtime-config=admissionregistration.k8s.io/v1beta1=true
 
 # A line reads `KIND/NAME VERB MUTATION => PINTLE'S/KUBE-APISERVER'S STATUS DIFFERENCE`.
@@ -21,6 +23,7 @@ differences:
       - "Job/* update /spec/manualSelector* => 422/422 extra *"
       - "PersistentVolume/* update /spec/nodeAffinity/* => 422/422 extra nodeAffinity Invalid: *"
       - "PersistentVolumeClaim/* update /spec/dataSource/* => 422/422 extra spec.dataSource.*"
+      - "VolumeAttachment/* update /spec* => 422/422 extra *"
       - "EndpointSlice/* update /addressType=* => 422/422 extra *"
       - "Pod/* => 422/422 * spec.volumes[0].ceph* Forbidden: *"
       - "Pod/* => 422/422 * spec.volumes[0].downwar*API Forbidden: *"
@@ -28,6 +31,11 @@ differences:
       - "CustomResourceDefinition/keywords */anyOf/0/x-kubernetes-validations=* => 422/422 missing *fieldPath Invalid: *"
       - "CustomResourceDefinition/keywords */list/items=* => 422/422 missing *.items Invalid: *"
       - "CustomResourceDefinition/keywords */map/default=* => 422/422 extra *.default.labels TypeInvalid: *"
+
+  - reason: Since 1.36 a change to an immutable field of a StorageClass is Invalid instead of Forbidden.
+    lines:
+      - "StorageClass/* update * => 422/422 extra * field is immutable"
+      - "StorageClass/* update * => 422/422 missing * updates to * are forbidden."
 
   - reason: Since 1.35 or 1.36 a number in a custom resource must fit its type and format, and lengths are in bytes.
     lines:
