@@ -224,9 +224,8 @@ fn a_node_that_runs_short_of_disk_takes_no_new_pods_and_says_so() {
     node.import_images();
     node.kubectl("run late --image=nginx:1.27");
     node.wait("FailedScheduling", |node| {
-        node.kubectl("get events").contains(
-            "0/1 nodes are available: 1 node(s) had untolerated taint {node.kubernetes.io/disk-pressure: }",
-        )
+        node.kubectl("get events")
+            .contains("0/1 nodes are available: 1 node(s) had untolerated taint(s)")
     });
     assert!(
         node.log().contains("nodefs.available is "),

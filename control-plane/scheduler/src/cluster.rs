@@ -1,147 +1,54 @@
-//! The scheduler's picture of the cluster: nodes, what runs on them, and what it has decided but not
-//! yet seen come true. Updated change by change; the core reads it while it decides.
+//! The scheduler cache: nodes, the pods that are bound, assumed or nominated there, and the indexes
+//! derived from them. Every change costs in proportion to what it touches.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod, PodAffinityTerm};
+use foldhash::{HashMap, HashSet};
+use k8s_openapi::api::core::v1::{Node, Taint};
 
-use crate::resources::{self, Resources};
+use crate::Scoring;
+use crate::framework::{Plugin, PluginState, PreBind};
+use crate::plugins::image_locality::Images;
+use crate::pod::{
+    Constraint, HostPort, Labels, Namespaces, PodInfo, PodSelector, Term, label_hash,
+};
+use crate::preemption::Budgets;
+use crate::resources::{Resources, UNATTAINABLE};
 
-/// Labels of an object.
-pub(crate) type Labels = BTreeMap<String, String>;
+pub(crate) mod counts;
+mod templates;
+mod topology;
+mod workloads;
 
-/// A port of the host that a pod takes: address (empty for all), protocol, number.
-pub(crate) type HostPort = (String, String, i32);
+use templates::Templates;
+pub(crate) use templates::View;
+pub(crate) use topology::{Counter, NO_DOMAIN, Reading};
+use topology::{Objects, Topology};
+use workloads::Workloads;
 
-/// A pod with what deciding about it needs, computed once.
-#[derive(Debug, Clone)]
-pub(crate) struct PodInfo {
-    pub(crate) pod: Arc<Pod>,
-    pub(crate) requests: Resources,
-    /// CPU and memory for scoring.
-    pub(crate) weight: (i64, i64),
-    pub(crate) ports: Vec<HostPort>,
-}
+/// A node's index in the dense arrays. It is reused once the node and its pods are gone.
+pub(crate) type NodeId = usize;
 
-impl PodInfo {
-    pub(crate) fn new(pod: Arc<Pod>) -> Self {
-        let requests = resources::pod_requests(&pod);
-        let weight = resources::pod_weight(&pod);
-        let ports = host_ports(&pod);
-        Self {
-            pod,
-            requests,
-            weight,
-            ports,
-        }
-    }
+/// By how much the topology counts may outgrow twice their size after the last rebuild.
+const TOPOLOGY_SLACK: usize = 16_384;
 
-    pub(crate) fn uid(&self) -> &str {
-        self.pod.metadata.uid.as_deref().unwrap_or_default()
-    }
-
-    pub(crate) fn namespace(&self) -> &str {
-        self.pod.metadata.namespace.as_deref().unwrap_or_default()
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        self.pod.metadata.name.as_deref().unwrap_or_default()
-    }
-
-    pub(crate) fn labels(&self) -> Option<&Labels> {
-        self.pod.metadata.labels.as_ref()
-    }
-
-    /// The terms by which this pod keeps others away from its node.
-    pub(crate) fn required_anti_affinity(&self) -> &[PodAffinityTerm] {
-        self.pod
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.affinity.as_ref())
-            .and_then(|affinity| affinity.pod_anti_affinity.as_ref())
-            .and_then(|anti| {
-                anti.required_during_scheduling_ignored_during_execution
-                    .as_deref()
-            })
-            .unwrap_or_default()
-    }
-
-    /// The uid of the object that manages the pod.
-    pub(crate) fn controller(&self) -> Option<&str> {
-        self.pod
-            .metadata
-            .owner_references
-            .as_ref()?
-            .iter()
-            .find(|owner| owner.controller == Some(true))
-            .map(|owner| owner.uid.as_str())
-    }
-}
-
-fn host_ports(pod: &Pod) -> Vec<HostPort> {
-    let Some(spec) = &pod.spec else {
-        return Vec::new();
-    };
-    let sidecars = spec
-        .init_containers
-        .iter()
-        .flatten()
-        .filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    spec.containers
-        .iter()
-        .chain(sidecars)
-        .flat_map(|container| container.ports.iter().flatten())
-        .filter_map(|port| {
-            let number = port.host_port.filter(|number| *number > 0)?;
-            let address = match port.host_ip.as_deref() {
-                None | Some("" | "0.0.0.0" | "::") => String::new(),
-                Some(address) => address.to_owned(),
-            };
-            let protocol = port.protocol.as_deref().unwrap_or("TCP").to_owned();
-            Some((address, protocol, number))
-        })
-        .collect()
-}
-
-/// A node and what is on it.
-#[derive(Debug, Clone, Default)]
+/// A node and the sums over its pods.
+#[derive(Debug, Default)]
 pub(crate) struct NodeInfo {
+    pub(crate) name: String,
     /// Absent while only pods of it are known.
     pub(crate) node: Option<Arc<Node>>,
     pub(crate) allocatable: Resources,
     pub(crate) max_pods: i64,
-    pub(crate) pods: BTreeMap<String, Arc<PodInfo>>,
     pub(crate) requested: Resources,
     pub(crate) weight: (i64, i64),
+    pub(crate) pod_count: i64,
+    pub(crate) ports: Vec<HostPort>,
+    slots: Vec<usize>,
 }
 
 impl NodeInfo {
-    fn set_node(&mut self, node: Arc<Node>) {
-        let allocatable = node
-            .status
-            .as_ref()
-            .and_then(|status| status.allocatable.as_ref());
-        self.allocatable = Resources::from_list(allocatable);
-        self.max_pods = Resources::pods_of(allocatable);
-        self.node = Some(node);
-    }
-
-    fn add(&mut self, pod: Arc<PodInfo>) {
-        self.requested.add(&pod.requests);
-        self.weight.0 += pod.weight.0;
-        self.weight.1 += pod.weight.1;
-        self.pods.insert(pod.uid().to_owned(), pod);
-    }
-
-    fn remove(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
-        let pod = self.pods.remove(uid)?;
-        self.requested.subtract(&pod.requests);
-        self.weight.0 -= pod.weight.0;
-        self.weight.1 -= pod.weight.1;
-        Some(pod)
-    }
-
     pub(crate) fn labels(&self) -> Option<&Labels> {
         self.node.as_ref()?.metadata.labels.as_ref()
     }
@@ -150,165 +57,428 @@ impl NodeInfo {
         self.labels()?.get(key).map(String::as_str)
     }
 
-    /// Whether the image is on the node, and how large it is.
-    pub(crate) fn image(&self, name: &str) -> Option<i64> {
-        self.node
-            .as_ref()?
-            .status
-            .as_ref()?
-            .images
-            .as_ref()?
-            .iter()
-            .find(|image| image.names.iter().flatten().any(|known| known == name))
-            .map(|image| image.size_bytes.unwrap_or(0))
+    pub(crate) fn taints(&self) -> &[Taint] {
+        let spec = self.node.as_ref().and_then(|node| node.spec.as_ref());
+        spec.and_then(|it| it.taints.as_deref()).unwrap_or_default()
+    }
+
+    pub(crate) fn is_cordoned(&self) -> bool {
+        let spec = self.node.as_ref().and_then(|node| node.spec.as_ref());
+        spec.and_then(|it| it.unschedulable).unwrap_or(false)
+    }
+
+    fn new(name: &str, node: Option<Arc<Node>>) -> Self {
+        let status = node.as_ref().and_then(|node| node.status.as_ref());
+        let allocatable = status.and_then(|status| status.allocatable.as_ref());
+        Self {
+            name: name.to_owned(),
+            allocatable: Resources::from_list(allocatable).capped(UNATTAINABLE - 1),
+            max_pods: Resources::pods_of(allocatable),
+            node,
+            ..Self::default()
+        }
+    }
+
+    fn schedules_like(&self, other: &Self) -> bool {
+        self.node.is_some() == other.node.is_some()
+            && (&self.allocatable, self.max_pods) == (&other.allocatable, other.max_pods)
+            && (self.labels(), self.taints()) == (other.labels(), other.taints())
+            && self.is_cordoned() == other.is_cordoned()
+    }
+
+    fn count(&mut self, pod: &PodInfo, amount: i32) {
+        let times = i64::from(amount);
+        self.pod_count += times;
+        self.weight.0 = self.weight.0.saturating_add(times * pod.weight.0);
+        self.weight.1 = self.weight.1.saturating_add(times * pod.weight.1);
+        if amount > 0 {
+            self.requested.add(&pod.requests);
+            self.ports.extend(pod.ports.iter().cloned());
+        } else {
+            self.requested.subtract(&pod.requests);
+            for port in &pod.ports {
+                if let Some(index) = self.ports.iter().position(|it| it == port) {
+                    self.ports.swap_remove(index);
+                }
+            }
+        }
     }
 }
 
-/// The picture; see the module documentation.
-#[derive(Debug, Clone, Default)]
+/// See the module documentation.
+#[derive(Default)]
 pub(crate) struct Cluster {
-    nodes: BTreeMap<String, NodeInfo>,
-    /// Which node each placed pod is on, by uid.
-    placed: HashMap<String, String>,
-    /// Placed by us, not yet seen bound.
-    assumed: HashSet<String>,
-    /// Placed pods with required anti-affinity: the only ones that keep others away.
-    repelling: HashMap<String, String>,
-    namespaces: BTreeMap<String, Labels>,
+    pub(crate) scoring: Scoring,
+    pub(crate) plugins: Vec<Box<dyn Plugin>>,
+    pub(crate) workloads: Workloads,
+    pub(crate) budgets: Budgets,
+    pub(crate) images: Images,
+    objects: Objects,
+    node_ids: HashMap<String, NodeId>,
+    free_nodes: Vec<NodeId>,
+    node_count: usize,
+    /// By uid.
+    slots: HashMap<String, usize>,
+    free_slots: Vec<usize>,
+    /// The number of placed pods by priority.
+    priorities: BTreeMap<i32, usize>,
+    nominated: BTreeMap<NodeId, Vec<Arc<PodInfo>>>,
+    nominations: HashMap<String, NodeId>,
+    /// Victims whose deletion has been requested.
+    evicting: HashSet<String>,
+    topology: Topology,
+    topology_base: usize,
+    templates: Templates,
+    version: u64,
 }
 
 impl Cluster {
-    /// The nodes that exist, by name.
-    pub(crate) fn nodes(&self) -> impl Iterator<Item = (&String, &NodeInfo)> {
-        self.nodes.iter().filter(|(_, info)| info.node.is_some())
+    /// Changes with everything that can change why a pod fits nowhere, plugins aside.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
     }
 
-    pub(crate) fn node(&self, name: &str) -> Option<&NodeInfo> {
-        self.nodes.get(name).filter(|info| info.node.is_some())
+    /// The nodes that exist.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeInfo)> {
+        let nodes = self.objects.nodes.iter().enumerate();
+        nodes.filter(|(_, info)| info.node.is_some())
     }
 
-    /// Every placed pod, with its node.
-    pub(crate) fn pods(&self) -> impl Iterator<Item = (&NodeInfo, &Arc<PodInfo>)> {
-        self.nodes()
-            .flat_map(|(_, info)| info.pods.values().map(move |pod| (info, pod)))
+    pub(crate) fn node_count(&self) -> usize {
+        self.node_count
     }
 
-    /// The placed pods that keep others away, with their nodes.
-    pub(crate) fn repelling(&self) -> impl Iterator<Item = (&NodeInfo, &Arc<PodInfo>)> {
-        self.repelling.iter().filter_map(|(uid, node)| {
-            let info = self.node(node)?;
-            Some((info, info.pods.get(uid)?))
-        })
+    pub(crate) fn node(&self, id: NodeId) -> &NodeInfo {
+        &self.objects.nodes[id]
     }
 
-    /// Labels of a namespace.
-    pub(crate) fn namespace_labels(&self, name: &str) -> Option<&Labels> {
-        self.namespaces.get(name)
+    /// The id of a node that exists.
+    pub(crate) fn node_id(&self, name: &str) -> Option<NodeId> {
+        let id = self.node_ids.get(name).copied();
+        id.filter(|id| self.node(*id).node.is_some())
     }
 
-    pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
-        match labels {
-            Some(labels) => {
-                self.namespaces.insert(name.to_owned(), labels);
+    /// The id for a pod's node, which need not exist.
+    pub(crate) fn intern_node(&mut self, name: &str) -> NodeId {
+        if let Some(id) = self.node_ids.get(name) {
+            return *id;
+        }
+        let nodes = &mut self.objects.nodes;
+        let id = self.free_nodes.pop().unwrap_or_else(|| {
+            nodes.push(NodeInfo::default());
+            nodes.len() - 1
+        });
+        nodes[id] = NodeInfo::new(name, None);
+        self.topology.set_node(id, &nodes[id]);
+        self.templates.node_changed(id);
+        self.node_ids.insert(name.to_owned(), id);
+        id
+    }
+
+    /// Frees the id of a deleted node that has no pods left.
+    pub(crate) fn release_node(&mut self, id: NodeId) {
+        let info = &self.objects.nodes[id];
+        if info.node.is_none()
+            && info.slots.is_empty()
+            && self.node_ids.remove(&info.name).is_some()
+        {
+            self.free_nodes.push(id);
+        }
+    }
+
+    /// Adds, updates or removes a node. Returns whether a filter may now decide otherwise.
+    pub(crate) fn set_node(&mut self, name: &str, node: Option<Arc<Node>>) -> bool {
+        let id = self.intern_node(name);
+        let new = NodeInfo::new(name, node);
+        let old = &mut self.objects.nodes[id];
+        (self.images).replace(id, old.node.as_deref(), new.node.as_deref());
+        let changed = !old.schedules_like(&new);
+        if changed {
+            self.node_count += usize::from(new.node.is_some());
+            self.node_count -= usize::from(old.node.is_some());
+            let pods: Vec<_> = self.pods_on(id).cloned().collect();
+            for pod in &pods {
+                self.topology.count(pod, id, -1, &self.objects);
             }
-            None => {
-                self.namespaces.remove(name);
+            let info = &mut self.objects.nodes[id];
+            (info.node, info.allocatable) = (new.node, new.allocatable);
+            info.max_pods = new.max_pods;
+            self.topology.set_node(id, info);
+            for pod in &pods {
+                self.topology.count(pod, id, 1, &self.objects);
             }
+            self.templates.node_changed(id);
+            self.version += 1;
+        } else {
+            old.node = new.node;
         }
-    }
-
-    pub(crate) fn set_node(&mut self, node: Arc<Node>) {
-        let name = node.metadata.name.clone().unwrap_or_default();
-        self.nodes.entry(name).or_default().set_node(node);
-    }
-
-    pub(crate) fn remove_node(&mut self, name: &str) {
-        if let Some(info) = self.nodes.get_mut(name) {
-            info.node = None;
-            info.allocatable = Resources::default();
-            info.max_pods = 0;
-            if info.pods.is_empty() {
-                self.nodes.remove(name);
+        if self.node(id).node.is_none() {
+            for pod in self.nominated.remove(&id).unwrap_or_default() {
+                self.nominations.remove(pod.uid());
             }
+            self.release_node(id);
         }
+        changed
     }
 
-    /// Puts a pod on a node, replacing what was known of it.
-    pub(crate) fn place(&mut self, pod: Arc<PodInfo>, node: &str) {
-        self.remove_pod(pod.uid());
-        let uid = pod.uid().to_owned();
-        if !pod.required_anti_affinity().is_empty() {
-            self.repelling.insert(uid.clone(), node.to_owned());
-        }
-        self.placed.insert(uid, node.to_owned());
-        self.nodes.entry(node.to_owned()).or_default().add(pod);
+    pub(crate) fn namespaces(&self) -> &Namespaces {
+        &self.objects.namespaces
     }
 
-    /// Puts a pod on a node because we decided so.
-    pub(crate) fn assume(&mut self, pod: Arc<PodInfo>, node: &str) {
-        let uid = pod.uid().to_owned();
-        self.place(pod, node);
-        self.assumed.insert(uid);
-    }
-
-    /// Takes back a decision; does nothing once the pod was seen bound.
-    pub(crate) fn forget(&mut self, uid: &str) {
-        if self.assumed.contains(uid) {
-            self.remove_pod(uid);
-        }
-    }
-
-    pub(crate) fn is_assumed(&self, uid: &str) -> bool {
-        self.assumed.contains(uid)
-    }
-
-    /// A pod is gone, or has ended. Returns whether it was on a node.
-    pub(crate) fn remove_pod(&mut self, uid: &str) -> bool {
-        self.assumed.remove(uid);
-        self.repelling.remove(uid);
-        let Some(node) = self.placed.remove(uid) else {
+    /// Returns whether the labels changed.
+    pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>) -> bool {
+        let namespaces = &mut self.objects.namespaces;
+        if namespaces.get(name) == labels.as_ref() {
             return false;
-        };
-        if let Some(info) = self.nodes.get_mut(&node) {
-            info.remove(uid);
-            if info.node.is_none() && info.pods.is_empty() {
-                self.nodes.remove(&node);
-            }
         }
+        match labels {
+            Some(labels) => namespaces.insert(name.to_owned(), labels),
+            None => namespaces.remove(name),
+        };
+        if self.objects.by_label.contains_key(&label_hash("", name))
+            && self.topology.depends_on_namespace_labels()
+        {
+            self.rebuild_topology();
+        }
+        self.version += 1;
         true
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
+    /// A bound or assumed pod.
+    pub(crate) fn pod(&self, uid: &str) -> Option<(&Arc<PodInfo>, NodeId)> {
+        let (pod, node) = self.objects.pods[*self.slots.get(uid)?].as_ref()?;
+        Some((pod, *node))
+    }
 
-    use super::*;
-    use crate::test_objects::{node, pod};
+    pub(crate) fn pods_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<PodInfo>> {
+        let slots = self.node(node).slots.iter();
+        slots.filter_map(|slot| Some(&self.objects.pods[*slot].as_ref()?.0))
+    }
 
-    proptest! {
-        /// Whatever order changes come in, what a node has promised is the sum over its pods.
-        #[test]
-        fn sums_stay_right(steps in prop::collection::vec((0_u8..5, 0_usize..6, 0_usize..3), 0..80)) {
-            let mut cluster = Cluster::default();
-            for (action, pod_number, node_number) in steps {
-                let name = format!("n{node_number}");
-                let info = Arc::new(PodInfo::new(Arc::new(pod(&format!("p{pod_number}")).cpu("100m").build())));
-                match action {
-                    0 => cluster.set_node(Arc::new(node(&name).build())),
-                    1 => cluster.remove_node(&name),
-                    2 => cluster.place(info, &name),
-                    3 => cluster.assume(info, &name),
-                    _ => { cluster.remove_pod(info.uid()); }
+    pub(crate) fn lowest_priority(&self) -> Option<i32> {
+        self.priorities.keys().next().copied()
+    }
+
+    /// Puts a pod on a node, in place of an earlier version of it.
+    pub(crate) fn add_pod(&mut self, pod: Arc<PodInfo>, node: NodeId) {
+        if let Some(slot) = self.slots.get(pod.uid())
+            && let Some((old, at)) = &mut self.objects.pods[*slot]
+            && *at == node
+            && old.counts_like(&pod)
+        {
+            *old = pod;
+            return;
+        }
+        self.remove_pod(pod.uid());
+        self.count(&pod, node, 1);
+        let objects = &mut self.objects;
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
+            objects.pods.push(None);
+            objects.pods.len() - 1
+        });
+        for label in &pod.label_hashes {
+            objects.by_label.entry(*label).or_default().insert(slot);
+        }
+        objects.nodes[node].slots.push(slot);
+        self.slots.insert(pod.uid().to_owned(), slot);
+        *self.priorities.entry(pod.priority).or_default() += 1;
+        objects.pods[slot] = Some((pod, node));
+        self.templates.pods_changed(node);
+        self.version += 1;
+    }
+
+    pub(crate) fn remove_pod(&mut self, uid: &str) -> Option<(Arc<PodInfo>, NodeId)> {
+        let slot = self.slots.remove(uid)?;
+        let (pod, node) = self.objects.pods[slot].take()?;
+        self.free_slots.push(slot);
+        self.objects.nodes[node].slots.retain(|it| *it != slot);
+        for label in &pod.label_hashes {
+            if let Some(slots) = self.objects.by_label.get_mut(label) {
+                slots.remove(&slot);
+                if slots.is_empty() {
+                    self.objects.by_label.remove(label);
                 }
-                for info in cluster.nodes.values() {
-                    let pods = i64::try_from(info.pods.len()).unwrap_or(0);
-                    prop_assert_eq!(info.requested.milli_cpu, 100 * pods);
-                    prop_assert!(info.node.is_some() || !info.pods.is_empty());
-                }
-                let placed: usize = cluster.nodes.values().map(|info| info.pods.len()).sum();
-                prop_assert_eq!(placed, cluster.placed.len());
             }
         }
+        if let Some(count) = self.priorities.get_mut(&pod.priority) {
+            *count -= 1;
+            if *count == 0 {
+                self.priorities.remove(&pod.priority);
+            }
+        }
+        self.count(&pod, node, -1);
+        self.templates.pods_changed(node);
+        self.version += 1;
+        Some((pod, node))
+    }
+
+    /// Adds a pod to the sums, counts and plugins (1), or takes it out (-1). Used alone it is a dry
+    /// run, which must be undone before a tally is created or a template is refreshed.
+    pub(crate) fn count(&mut self, pod: &PodInfo, node: NodeId, amount: i32) {
+        self.topology.count(pod, node, amount, &self.objects);
+        let info = &mut self.objects.nodes[node];
+        info.count(pod, amount);
+        for plugin in &mut self.plugins {
+            if amount > 0 {
+                plugin.add_pod(pod, &info.name);
+            } else {
+                plugin.remove_pod(pod, &info.name);
+            }
+        }
+    }
+
+    pub(crate) fn nomination(&self, uid: &str) -> Option<NodeId> {
+        self.nominations.get(uid).copied()
+    }
+
+    /// The pending pods that each node keeps room for.
+    pub(crate) fn nominated(&self) -> &BTreeMap<NodeId, Vec<Arc<PodInfo>>> {
+        &self.nominated
+    }
+
+    /// The pods nominated for a node that `pod` must leave room for.
+    pub(crate) fn nominated_before<'a>(
+        &'a self,
+        pod: &'a PodInfo,
+        node: NodeId,
+    ) -> impl Iterator<Item = &'a Arc<PodInfo>> {
+        let nominated = self.nominated.get(&node).into_iter().flatten();
+        nominated.filter(|other| other.priority >= pod.priority && other.uid() != pod.uid())
+    }
+
+    pub(crate) fn nominate(&mut self, pod: Arc<PodInfo>, node: NodeId) {
+        self.clear_nomination(pod.uid());
+        self.topology.count(&pod, node, 0, &self.objects);
+        self.nominations.insert(pod.uid().to_owned(), node);
+        self.nominated.entry(node).or_default().push(pod);
+        self.version += 1;
+    }
+
+    pub(crate) fn clear_nomination(&mut self, uid: &str) -> Option<NodeId> {
+        let node = self.nominations.remove(uid)?;
+        let pods = self.nominated.get_mut(&node)?;
+        pods.retain(|pod| pod.uid() != uid);
+        if pods.is_empty() {
+            self.nominated.remove(&node);
+        }
+        self.version += 1;
+        Some(node)
+    }
+
+    /// Whether this scheduler has asked for the deletion of a placed pod.
+    pub(crate) fn is_evicting(&self, uid: &str) -> bool {
+        self.evicting.contains(uid)
+    }
+
+    /// Whether a placed pod is terminating or being evicted.
+    pub(crate) fn is_leaving(&self, uid: &str) -> bool {
+        self.is_evicting(uid) || self.pod(uid).is_some_and(|(pod, _)| pod.is_terminating())
+    }
+
+    /// Returns whether the pod has yet to be deleted.
+    pub(crate) fn begin_eviction(&mut self, uid: &str) -> bool {
+        if self.pod(uid).is_none() {
+            return false;
+        }
+        let needed = !self.is_leaving(uid);
+        self.evicting.insert(uid.to_owned());
+        needed
+    }
+
+    pub(crate) fn end_eviction(&mut self, uid: &str) {
+        self.evicting.remove(uid);
+    }
+
+    pub(crate) fn reserve(
+        &mut self,
+        states: &[(usize, PluginState)],
+        pod: &PodInfo,
+        node: NodeId,
+    ) -> Result<(), String> {
+        let Some(node) = &self.objects.nodes[node].node else {
+            return Ok(());
+        };
+        (states.iter())
+            .try_for_each(|(index, state)| self.plugins[*index].reserve(state, pod, node))
+    }
+
+    pub(crate) fn unreserve(&mut self, pod: &PodInfo) {
+        for plugin in &mut self.plugins {
+            plugin.unreserve(pod);
+        }
+    }
+
+    pub(crate) fn pre_bind(
+        &mut self,
+        states: Vec<(usize, PluginState)>,
+        pod: &PodInfo,
+        node: NodeId,
+    ) -> Vec<PreBind> {
+        let Some(node) = &self.objects.nodes[node].node else {
+            return Vec::new();
+        };
+        (states.into_iter())
+            .filter_map(|(index, state)| self.plugins[index].pre_bind(state, pod, node))
+            .collect()
+    }
+
+    /// Brings the results of the pod's template up to date, and returns the id for [`Self::view`].
+    pub(crate) fn refresh_view(&mut self, pod: &Arc<PodInfo>) -> usize {
+        (self.templates).refresh(pod, &self.objects.nodes, self.scoring)
+    }
+
+    pub(crate) fn view(&self, id: usize) -> &View {
+        self.templates.view(id)
+    }
+
+    pub(crate) fn tally(&mut self, selectors: Vec<PodSelector>, topology_key: &str) -> Counter {
+        self.topology.tally(selectors, topology_key, &self.objects)
+    }
+
+    pub(crate) fn spread(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        constraint: &Constraint,
+        required_keys: &[&str],
+    ) -> (Counter, i32) {
+        (self.topology).spread(pod, constraint, required_keys, &self.objects)
+    }
+
+    /// The terms of placed and nominated pods that select `pod`.
+    pub(crate) fn holders<'a>(
+        &'a self,
+        pod: &'a PodInfo,
+    ) -> impl Iterator<Item = (&'a Term, Counter)> {
+        self.topology.holders(pod, &self.objects.namespaces)
+    }
+
+    pub(crate) fn read(&self, counter: Counter) -> Reading<'_> {
+        self.topology.read(counter)
+    }
+
+    /// Frees what was cached for pending pods. Invalidates every [`Counter`].
+    pub(crate) fn trim(&mut self) {
+        self.templates.clear();
+        self.rebuild_topology();
+    }
+
+    /// Bounds the topology counts, at an amortized constant cost. Invalidates every [`Counter`].
+    pub(crate) fn collect_garbage(&mut self) {
+        if self.topology.size() > 2 * self.topology_base + TOPOLOGY_SLACK {
+            self.rebuild_topology();
+        }
+    }
+
+    fn rebuild_topology(&mut self) {
+        self.topology = Topology::default();
+        for (pod, node) in self.objects.pods.iter().flatten() {
+            self.topology.count(pod, *node, 1, &self.objects);
+        }
+        for (node, pods) in &self.nominated {
+            for pod in pods {
+                self.topology.count(pod, *node, 0, &self.objects);
+            }
+        }
+        self.topology_base = self.topology.size();
     }
 }

@@ -1,160 +1,336 @@
-//! The decision: which node a pod goes to, or why none will do. Pure: the same picture of the
-//! cluster, pod and tie-breaker give the same answer and the same explanation.
+//! PreFilter, Filter and Score for one pod. The same cache, pod and tie-breaker give the same node
+//! or the same explanation.
+//!
+//! Every node is considered, without sampling. That is one pass over dense arrays: the results that
+//! depend on a node alone are kept for the pod's template, and the rest reads counts by domain.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use crate::cluster::{Cluster, NodeInfo, PodInfo};
+use crate::cluster::{Cluster, NodeId};
+use crate::framework::{PluginState, Rejection};
 use crate::plugins::{
-    Plugin, Rejection, balanced_allocation, image_locality, inter_pod_affinity, node_affinity,
-    node_name, node_ports, node_resources_fit, node_unschedulable, normalise, pod_topology_spread,
-    taint_toleration,
+    Causes, Unfit, image_locality, inter_pod_affinity, node_resources, node_rules,
+    pod_topology_spread,
 };
+use crate::pod::PodInfo;
 
-/// Where a pod goes.
+const NO_CLAIMS: &str = "pod has resource claims, but this scheduler does not support dynamic \
+                         resource allocation";
+
+/// Why no node fits.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Decision {
-    /// To this node.
-    Place {
-        /// The node's name.
-        node: String,
-        /// The total of each node that would do; empty when there was only one.
-        scores: BTreeMap<String, i64>,
-    },
-    /// Nowhere.
-    Reject(Failure),
-}
-
-/// Why no node will do.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Failure {
-    /// Each node's reason.
-    pub(crate) rejections: BTreeMap<String, Rejection>,
+    /// In Kubernetes' words, without the part on preemption.
+    pub(crate) message: String,
+    pub(crate) causes: Causes,
 }
 
 impl Failure {
-    /// The plugins that rejected a node: only their changes of mind can help.
-    pub(crate) fn plugins(&self) -> BTreeSet<Plugin> {
-        self.rejections
-            .values()
-            .map(|rejection| rejection.plugin)
-            .collect()
+    fn new(cluster: &Cluster, reasons: &str, causes: Causes) -> Self {
+        let message = match cluster.node_count() {
+            0 => "no nodes available to schedule pods".to_owned(),
+            nodes => format!("0/{nodes} nodes are available: {reasons}."),
+        };
+        Self { message, causes }
     }
 
-    /// The explanation in Kubernetes' words.
-    pub(crate) fn message(&self) -> String {
-        let total = self.rejections.len();
-        if total == 0 {
-            return "no nodes available to schedule pods".to_owned();
-        }
-        let reasons = histogram(
-            self.rejections
-                .values()
-                .flat_map(|rejection| rejection.reasons.iter().map(String::as_str)),
-        );
-        let preemption = histogram(self.rejections.values().map(|rejection| {
-            if rejection.preemption_helps {
-                "No preemption victims found for incoming pod"
-            } else {
-                "Preemption is not helpful for scheduling"
-            }
-        }));
-        format!(
-            "0/{total} nodes are available: {reasons}. preemption: 0/{total} nodes are available: \
-             {preemption}."
-        )
+    pub(crate) fn by_plugin(cluster: &Cluster, reason: &str) -> Self {
+        let causes = Causes {
+            plugin: true,
+            ..Causes::default()
+        };
+        Self::new(cluster, reason, causes)
     }
 }
 
-fn histogram<'a>(reasons: impl Iterator<Item = &'a str>) -> String {
-    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    for reason in reasons {
-        *counts.entry(reason).or_default() += 1;
-    }
-    let mut parts: Vec<String> = counts
-        .into_iter()
-        .map(|(reason, count)| format!("{count} {reason}"))
-        .collect();
-    parts.sort();
-    parts.join(", ")
+/// The result of PreFilter. It stays valid while pods are [counted](Cluster::count) in dry runs.
+pub(crate) struct Prepared {
+    pub(crate) pod: Arc<PodInfo>,
+    /// By index of the plugin.
+    pub(crate) states: Vec<(usize, PluginState)>,
+    spread: pod_topology_spread::Prepared,
+    affinity: inter_pod_affinity::Prepared,
+    /// The distinct rejections by plugins so far.
+    rejections: RefCell<Vec<Rejection>>,
 }
 
-/// Decides on one pod. Of equally good nodes `tie` picks one.
-pub(crate) fn decide(cluster: &Cluster, pod: &PodInfo, tie: u64) -> Decision {
-    let spread = pod_topology_spread::prepare(cluster, pod);
-    let affinity = inter_pod_affinity::prepare(cluster, pod);
-    let mut failure = Failure::default();
-    let mut feasible: Vec<(&str, &NodeInfo)> = Vec::new();
-    for (name, node) in cluster.nodes() {
-        let rejection = node_unschedulable::filter(pod, node)
-            .or_else(|| node_name::filter(pod, name, node))
-            .or_else(|| taint_toleration::filter(pod, node))
-            .or_else(|| node_affinity::filter(pod, name, node))
-            .or_else(|| node_ports::filter(pod, node))
-            .or_else(|| node_resources_fit::filter(pod, node))
-            .or_else(|| spread.filter(node))
-            .or_else(|| affinity.filter(node));
-        match rejection {
-            Some(rejection) => {
-                failure.rejections.insert(name.clone(), rejection);
-            }
-            None => feasible.push((name, node)),
+pub(crate) fn prepare(cluster: &mut Cluster, pod: &Arc<PodInfo>) -> Result<Prepared, Failure> {
+    let claims = pod.spec().and_then(|spec| spec.resource_claims.as_ref());
+    if claims.is_some_and(|claims| !claims.is_empty()) {
+        return Err(Failure::by_plugin(cluster, NO_CLAIMS));
+    }
+    let mut states = Vec::new();
+    for (index, plugin) in cluster.plugins.iter().enumerate() {
+        match plugin.pre_filter(pod) {
+            Ok(state) => states.extend(state.map(|state| (index, state))),
+            Err(reason) => return Err(Failure::by_plugin(cluster, &reason)),
         }
     }
-    match feasible.as_slice() {
-        [] => Decision::Reject(failure),
-        [(name, _)] => Decision::Place {
-            node: (*name).to_owned(),
-            scores: BTreeMap::new(),
-        },
-        _ => choose(cluster, pod, &feasible, tie),
+    cluster.collect_garbage();
+    Ok(Prepared {
+        pod: Arc::clone(pod),
+        states,
+        spread: pod_topology_spread::prepare(cluster, pod),
+        affinity: inter_pod_affinity::prepare(cluster, pod),
+        rejections: RefCell::default(),
+    })
+}
+
+/// The filters that a template's results do not cover.
+struct Filters<'a> {
+    cluster: &'a Cluster,
+    prepared: &'a Prepared,
+    spread: pod_topology_spread::Filter<'a>,
+    affinity: inter_pod_affinity::Filter<'a>,
+}
+
+impl<'a> Filters<'a> {
+    fn new(cluster: &'a Cluster, prepared: &'a Prepared) -> Self {
+        Self {
+            cluster,
+            prepared,
+            spread: prepared.spread.read(cluster),
+            affinity: prepared.affinity.read(cluster),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.spread.is_empty() && self.affinity.is_empty() && self.prepared.states.is_empty()
+    }
+
+    #[inline]
+    fn check(&self, node: NodeId) -> Option<Unfit> {
+        let unfit = (self.spread.check(node)).or_else(|| self.affinity.check(node));
+        if unfit.is_some() || self.prepared.states.is_empty() {
+            return unfit;
+        }
+        self.check_plugins(node)
+    }
+
+    fn check_plugins(&self, node: NodeId) -> Option<Unfit> {
+        let node = self.cluster.node(node).node.as_ref()?;
+        let rejection = (self.prepared.states.iter())
+            .find_map(|(index, state)| self.cluster.plugins[*index].filter(state, node))?;
+        let resolvable = rejection.resolvable;
+        let mut known = self.prepared.rejections.borrow_mut();
+        let index = known.iter().position(|it| *it == rejection);
+        let index = index.unwrap_or_else(|| {
+            known.push(rejection);
+            known.len() - 1
+        });
+        let index = u32::try_from(index).unwrap_or(u32::MAX);
+        Some(Unfit::Plugin { index, resolvable })
     }
 }
 
-fn choose(cluster: &Cluster, pod: &PodInfo, nodes: &[(&str, &NodeInfo)], tie: u64) -> Decision {
-    let each = |score: &dyn Fn(&str, &NodeInfo) -> i64| -> Vec<i64> {
-        nodes.iter().map(|(name, node)| score(name, node)).collect()
-    };
-    let mut taints = each(&|_, node| taint_toleration::score(pod, node));
-    normalise(&mut taints, true);
-    let mut wishes = each(&|name, node| node_affinity::score(pod, name, node));
-    normalise(&mut wishes, false);
-    let weighted: [(i64, Vec<i64>); 7] = [
-        (3, taints),
-        (2, wishes),
-        (2, pod_topology_spread::scores(cluster, pod, nodes)),
-        (2, inter_pod_affinity::scores(cluster, pod, nodes)),
-        (1, each(&|_, node| node_resources_fit::score(pod, node))),
-        (1, each(&|_, node| balanced_allocation::score(pod, node))),
-        (
-            1,
-            each(&|_, node| image_locality::score(cluster, pod, node)),
-        ),
-    ];
-    let totals: Vec<i64> = (0..nodes.len())
-        .map(|index| {
-            weighted
-                .iter()
-                .map(|(weight, scores)| weight * scores[index])
-                .sum()
-        })
+fn check_pods(cluster: &Cluster, prepared: &Prepared, node: NodeId) -> Option<Unfit> {
+    node_resources::filter(&prepared.pod, cluster.node(node))
+        .or_else(|| Filters::new(cluster, prepared).check(node))
+}
+
+/// The filters that depend on a node's pods. The pod must pass them both without and with the pods
+/// nominated there, which may or may not arrive.
+pub(crate) fn check_occupancy(
+    cluster: &mut Cluster,
+    prepared: &Prepared,
+    node: NodeId,
+) -> Option<Unfit> {
+    check_pods(cluster, prepared, node).or_else(|| {
+        let nominated = cluster.nominated_before(&prepared.pod, node);
+        let nominated: Vec<_> = nominated.cloned().collect();
+        if nominated.is_empty() {
+            return None;
+        }
+        for pod in &nominated {
+            cluster.count(pod, node, 1);
+        }
+        let unfit = check_pods(cluster, prepared, node);
+        for pod in &nominated {
+            cluster.count(pod, node, -1);
+        }
+        unfit
+    })
+}
+
+/// All filters on one node.
+pub(crate) fn check(cluster: &mut Cluster, prepared: &Prepared, node: NodeId) -> Option<Unfit> {
+    node_rules::filter(&prepared.pod, cluster.node(node))
+        .or_else(|| check_occupancy(cluster, prepared, node))
+}
+
+/// Visits every node id in order, with the result of all filters.
+fn scan(
+    cluster: &mut Cluster,
+    prepared: &Prepared,
+    view: usize,
+    mut visit: impl FnMut(NodeId, Option<Unfit>),
+) {
+    let rows = &cluster.view(view).rows;
+    let nominated = cluster.nominated().keys().copied();
+    let nominated: Vec<NodeId> = nominated.filter(|it| rows[*it].unfit.is_none()).collect();
+    let exceptions: Vec<(NodeId, Option<Unfit>)> = (nominated.into_iter())
+        .map(|node| (node, check_occupancy(cluster, prepared, node)))
         .collect();
-    let best = totals.iter().copied().max().unwrap_or(0);
-    let tied: Vec<&str> = nodes
-        .iter()
-        .zip(&totals)
-        .filter(|(_, total)| **total == best)
-        .map(|((name, _), _)| *name)
-        .collect();
-    let pick = usize::try_from(tie % (tied.len().max(1) as u64)).unwrap_or(0);
-    Decision::Place {
-        node: tied.get(pick).copied().unwrap_or_default().to_owned(),
-        scores: nodes
-            .iter()
-            .zip(totals)
-            .map(|((name, _), total)| ((*name).to_owned(), total))
-            .collect(),
+    let rows = &cluster.view(view).rows;
+    let filters = Filters::new(cluster, prepared);
+    let unfiltered = filters.is_empty();
+    let mut start = 0;
+    for (end, exception) in exceptions.into_iter().chain([(rows.len(), None)]) {
+        for (node, row) in (start..end).zip(&rows[start..end]) {
+            match row.unfit {
+                None if !unfiltered => visit(node, filters.check(node)),
+                unfit => visit(node, unfit),
+            }
+        }
+        if end < rows.len() {
+            visit(end, exception);
+        }
+        start = end + 1;
     }
 }
 
+/// The result of all filters on each node that exists.
+pub(crate) fn verdicts(cluster: &mut Cluster, prepared: &Prepared) -> Vec<(NodeId, Option<Unfit>)> {
+    if let Some(name) = node_rules::only_node(&prepared.pod) {
+        let named = cluster.node_id(name);
+        let unfit = named.and_then(|node| check(cluster, prepared, node));
+        let verdict = |node| match named {
+            Some(named) if named == node => (node, unfit),
+            _ => (node, Some(Unfit::NotNamed)),
+        };
+        return cluster.nodes().map(|(node, _)| verdict(node)).collect();
+    }
+    let mut verdicts = Vec::with_capacity(cluster.node_count());
+    let view = cluster.refresh_view(&prepared.pod);
+    scan(cluster, prepared, view, |node, unfit| {
+        if unfit != Some(Unfit::Absent) {
+            verdicts.push((node, unfit));
+        }
+    });
+    verdicts
+}
+
+/// The pod's nominated node if it fits there, or else the best. `tie` picks among equals.
+pub(crate) fn select(
+    cluster: &mut Cluster,
+    prepared: &Prepared,
+    tie: u64,
+) -> Result<NodeId, Failure> {
+    let pod = &prepared.pod;
+    let only = node_rules::only_node(pod).map(|name| cluster.node_id(name));
+    if let Some(node) = only.unwrap_or_else(|| cluster.nomination(pod.uid()))
+        && check(cluster, prepared, node).is_none()
+    {
+        return Ok(node);
+    }
+    if only.is_none() {
+        let view = cluster.refresh_view(pod);
+        let mut feasible = Vec::with_capacity(cluster.node_count());
+        scan(cluster, prepared, view, |node, unfit| {
+            if unfit.is_none() {
+                feasible.push(node);
+            }
+        });
+        match feasible[..] {
+            [] => {}
+            [node] => return Ok(node),
+            _ => return Ok(best(cluster, pod, view, feasible, tie)),
+        }
+    }
+    let mut reasons = Reasons::default();
+    for (_, unfit) in verdicts(cluster, prepared) {
+        reasons.extend(unfit);
+    }
+    let text = reasons.describe(prepared, &[]);
+    Err(Failure::new(cluster, &text, reasons.causes))
+}
+
+/// The total score of each of `nodes`, up to a constant.
+pub(crate) fn scores(
+    cluster: &mut Cluster,
+    pod: &Arc<PodInfo>,
+    view: usize,
+    nodes: &[NodeId],
+) -> Vec<i64> {
+    let view = cluster.view(view);
+    let resources = |node: &NodeId| i64::from(view.rows[*node].resources);
+    let mut totals: Vec<i64> = nodes.iter().map(resources).collect();
+    node_rules::score(view, nodes, &mut totals);
+    image_locality::score(cluster, pod, nodes, &mut totals);
+    pod_topology_spread::score(cluster, pod, nodes, &mut totals);
+    inter_pod_affinity::score(cluster, pod, nodes, &mut totals);
+    totals
+}
+
+fn best(
+    cluster: &mut Cluster,
+    pod: &Arc<PodInfo>,
+    view: usize,
+    mut nodes: Vec<NodeId>,
+    tie: u64,
+) -> NodeId {
+    let totals = scores(cluster, pod, view, &nodes);
+    let highest = totals.iter().copied().fold(i64::MIN, i64::max);
+    // Without a branch: ties are scattered, so it would be mispredicted.
+    let mut tied = 0;
+    for (index, total) in totals.into_iter().enumerate() {
+        nodes[tied] = nodes[index];
+        tied += usize::from(total == highest);
+    }
+    nodes[pick(tie, tied)]
+}
+
+/// An index below `count`, which must not be zero.
+pub(crate) fn pick(random: u64, count: usize) -> usize {
+    usize::try_from(random % count as u64).unwrap_or(0)
+}
+
+/// How many nodes were rejected for each reason.
+#[derive(Debug, Default)]
+pub(crate) struct Reasons {
+    nodes: BTreeMap<Unfit, usize>,
+    pub(crate) causes: Causes,
+}
+
+impl Reasons {
+    pub(crate) fn extend(&mut self, unfit: Option<Unfit>) {
+        if let Some(unfit) = unfit {
+            *self.nodes.entry(unfit).or_default() += 1;
+            self.causes.add(unfit);
+        }
+    }
+
+    /// `1 Insufficient cpu, 2 node(s) were unschedulable`, with `others` among them.
+    pub(crate) fn describe(&self, prepared: &Prepared, others: &[(&str, usize)]) -> String {
+        let mut counts: BTreeMap<String, usize> = (others.iter())
+            .filter(|(_, count)| *count > 0)
+            .map(|(reason, count)| ((*reason).to_owned(), *count))
+            .collect();
+        for (unfit, count) in &self.nodes {
+            let reasons: Vec<String> = match *unfit {
+                Unfit::Resources { lacking, .. } => {
+                    node_resources::shortages(&prepared.pod, lacking).collect()
+                }
+                Unfit::Plugin { index, .. } => {
+                    prepared.rejections.borrow()[index as usize].reasons.clone()
+                }
+                other => other.message().into_iter().map(str::to_owned).collect(),
+            };
+            for reason in reasons {
+                *counts.entry(reason).or_default() += count;
+            }
+        }
+        let mut parts: Vec<String> = (counts.into_iter())
+            .map(|(reason, count)| format!("{count} {reason}"))
+            .collect();
+        parts.sort();
+        parts.join(", ")
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod oracle;
 #[cfg(test)]
 mod tests;

@@ -1,385 +1,163 @@
-//! The loop around the core: one task owns the picture of the cluster and the queue, takes changes
-//! in, decides, and lets the writes (bindings, conditions) run beside it.
+//! The loop around the framework: one task reads informer events between pods, steps the framework
+//! and hands its actions to the writer.
 //!
-//! Watches: Pods, Nodes, Namespaces. Changes: binds Pods; sets `PodScheduled=False` on those that
-//! fit nowhere; writes the Events `Scheduled` and `FailedScheduling`. Who reacts next: the node a
-//! pod was bound to.
+//! Watches: Pods, Nodes, Namespaces, PodDisruptionBudgets, and the selectors of Services and
+//! controllers. Changes: binds Pods; sets `PodScheduled=False` and `nominatedNodeName` on those that
+//! fit nowhere; deletes the victims of preemption; writes the Events `Scheduled`, `FailedScheduling`
+//! and `Preempted`. Who reacts next: the node a pod was bound to.
 
-use std::sync::Arc;
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, Pod};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use pintle_client::{Client, EventRecorder, InformerEvent, InformerEvents, Patch, UserInfo};
-use pintle_kube_types::Status;
-use serde_json::json;
-use tokio::task::JoinSet;
+use futures_util::future::select_all;
+use pintle_client::{Client, UserInfo};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, PodInfo};
-use crate::core::{Decision, decide};
-use crate::queue::{Change, Queue};
+use crate::cluster::Cluster;
+use crate::framework::{Framework, Input, Plugin, Policy};
 use crate::{SchedulerConfig, SchedulerError};
 
-/// After so many decisions in a row the loop lets others run.
-const TURN: usize = 64;
+mod inputs;
+mod requests;
+mod writer;
 
-/// A write that has ended.
-enum Finished {
-    Bound {
-        pod: Arc<PodInfo>,
-        node: String,
-        result: Result<(), Status>,
-    },
-    Reported,
+use inputs::Inputs;
+use writer::{Failed, Writer};
+
+/// The loop yields to other tasks after running this long.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+/// What was cached for pending pods is freed after this long without one.
+const CACHE_TTL: Duration = Duration::from_mins(1);
+
+fn plugins(_client: &Client) -> Vec<Box<dyn Plugin>> {
+    Vec::new()
+}
+
+fn policy(_client: &Client, _config: &SchedulerConfig) -> Option<Box<dyn Policy>> {
+    None
 }
 
 struct Scheduler {
-    client: Client,
-    name: String,
-    recorder: EventRecorder,
-    cluster: Cluster,
-    queue: Queue,
-    writes: JoinSet<Finished>,
+    framework: Framework,
+    policy: Option<Box<dyn Policy>>,
+    inputs: Inputs,
+    writer: Writer,
+    yielded: Instant,
 }
 
-/// Runs the scheduler until `shutdown`; writes under way are finished.
+/// Runs the scheduler until `shutdown`; bindings and evictions that are due are finished.
 pub(crate) async fn run(
     config: SchedulerConfig,
     shutdown: CancellationToken,
 ) -> Result<(), SchedulerError> {
     let client = config.client.impersonate(UserInfo::scheduler());
-    let (pods, nodes, namespaces) = (
-        client.informer::<Pod>(),
-        client.informer::<Node>(),
-        client.informer::<Namespace>(),
-    );
-    let mut scheduler = Scheduler {
-        recorder: EventRecorder::new(&client, &config.scheduler_name),
-        name: config.scheduler_name,
-        client,
-        cluster: Cluster::default(),
-        queue: Queue::default(),
-        writes: JoinSet::new(),
-    };
-    tokio::select! {
-        () = shutdown.cancelled() => return Ok(()),
-        () = async {
-            nodes.synced().await;
-            pods.synced().await;
-            namespaces.synced().await;
-        } => {}
-    }
-    let mut pods = pods.subscribe();
-    let mut nodes = nodes.subscribe();
-    let mut namespaces = namespaces.subscribe();
-    loop {
-        scheduler.take_in(&mut nodes, &mut namespaces, &mut pods);
-        scheduler.schedule().await;
-        let deadline = scheduler.queue.next_deadline();
-        tokio::select! {
-            () = shutdown.cancelled() => break,
-            Some(event) = pods.next() => scheduler.on_pod(&event),
-            Some(event) = nodes.next() => scheduler.on_node(&event),
-            Some(event) = namespaces.next() => scheduler.on_namespace(&event),
-            Some(finished) = scheduler.writes.join_next() => match finished {
-                Ok(finished) => scheduler.on_finished(finished),
-                Err(error) => {
-                    tracing::error!(%error, "a write of the scheduler ended badly");
-                    return Err(SchedulerError::Panicked);
-                }
-            },
-            () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)),
-                if deadline.is_some() => {}
+    let mut cluster = Cluster::default();
+    cluster.scoring = config.scoring;
+    cluster.plugins = plugins(&client);
+    let mut policy = policy(&client, &config);
+    let synced = async {
+        let inputs = Inputs::synced(&client).await;
+        for plugin in &mut cluster.plugins {
+            plugin.synced().await;
         }
+        if let Some(policy) = &mut policy {
+            policy.synced().await;
+        }
+        inputs
+    };
+    let Some(inputs) = shutdown.run_until_cancelled(synced).await else {
+        return Ok(());
+    };
+    let mut framework = Framework::new(cluster, rand::random(), Instant::now());
+    framework.name.clone_from(&config.scheduler_name);
+    let mut scheduler = Box::new(Scheduler {
+        framework,
+        policy,
+        inputs,
+        writer: Writer::new(client, &config.scheduler_name),
+        yielded: Instant::now(),
+    });
+    if let Some(error) = shutdown.run_until_cancelled(scheduler.run()).await {
+        return Err(error);
     }
-    while scheduler.writes.join_next().await.is_some() {}
-    Ok(())
+    scheduler.writer.finish().await
 }
 
 impl Scheduler {
-    /// Takes in all changes that are waiting, so that decisions are made on the newest picture.
-    fn take_in(
-        &mut self,
-        nodes: &mut InformerEvents<Node>,
-        namespaces: &mut InformerEvents<Namespace>,
-        pods: &mut InformerEvents<Pod>,
-    ) {
-        while let Some(event) = namespaces.try_next() {
-            self.on_namespace(&event);
-        }
-        while let Some(event) = nodes.try_next() {
-            self.on_node(&event);
-        }
-        while let Some(event) = pods.try_next() {
-            self.on_pod(&event);
-        }
-    }
-
-    fn wake(&mut self, change: Change) {
-        self.queue.wake(change, Instant::now());
-    }
-
-    fn on_namespace(&mut self, event: &InformerEvent<Namespace>) {
-        match event {
-            InformerEvent::Added(namespace) | InformerEvent::Updated { new: namespace, .. } => {
-                let name = namespace.metadata.name.as_deref().unwrap_or_default();
-                let labels = namespace.metadata.labels.clone().unwrap_or_default();
-                let changed = self.cluster.namespace_labels(name) != Some(&labels);
-                self.cluster.set_namespace(name, Some(labels));
-                if changed {
-                    self.wake(Change::NamespaceLabels);
-                }
+    /// Ends only if a write panicked.
+    async fn run(&mut self) -> SchedulerError {
+        let mut trim_at = None;
+        loop {
+            if let Err(error) = self.read().await {
+                return error;
             }
-            InformerEvent::Deleted(namespace) => {
-                let name = namespace.metadata.name.as_deref().unwrap_or_default();
-                self.cluster.set_namespace(name, None);
+            let has_capacity = self.writer.has_capacity();
+            let worked = has_capacity && self.framework.step(self.policy.as_deref_mut());
+            self.writer.submit(self.framework.take_actions());
+            if worked {
+                trim_at = Some(self.framework.now + CACHE_TTL);
+                continue;
             }
-            InformerEvent::Synced => {}
+            if trim_at.take_if(|at| *at <= self.framework.now).is_some() {
+                self.framework.cluster.trim();
+            }
+            let due = self.framework.next_deadline().filter(|_| has_capacity);
+            self.wait(due.into_iter().chain(trim_at).min()).await;
         }
     }
 
-    fn on_node(&mut self, event: &InformerEvent<Node>) {
-        match event {
-            InformerEvent::Added(node) => {
-                self.cluster.set_node(Arc::clone(node));
-                self.wake(Change::NodeAdded);
-            }
-            InformerEvent::Updated { old, new } => {
-                self.cluster.set_node(Arc::clone(new));
-                let allocatable =
-                    |node: &Node| node.status.as_ref().and_then(|s| s.allocatable.clone());
-                let taints = |node: &Node| {
-                    let spec = node.spec.as_ref();
-                    (
-                        spec.and_then(|spec| spec.taints.clone()),
-                        spec.and_then(|spec| spec.unschedulable).unwrap_or(false),
-                    )
-                };
-                if allocatable(old) != allocatable(new) {
-                    self.wake(Change::NodeAllocatable);
-                }
-                if old.metadata.labels != new.metadata.labels {
-                    self.wake(Change::NodeLabels);
-                }
-                if taints(old) != taints(new) {
-                    self.wake(Change::NodeTaints);
-                }
-            }
-            InformerEvent::Deleted(node) => {
-                let name = node.metadata.name.as_deref().unwrap_or_default();
-                self.cluster.remove_node(name);
-                self.wake(Change::NodeGone);
-            }
-            InformerEvent::Synced => {}
+    async fn tick(&mut self) {
+        self.framework.now = Instant::now();
+        if self.framework.now - self.yielded >= TIME_SLICE {
+            tokio::task::yield_now().await;
+            self.yielded = Instant::now();
         }
     }
 
-    fn on_pod(&mut self, event: &InformerEvent<Pod>) {
-        let (old, new) = match event {
-            InformerEvent::Added(pod) => (None, pod),
-            InformerEvent::Updated { old, new } => (Some(old), new),
-            InformerEvent::Deleted(pod) => {
-                self.pod_gone(pod.metadata.uid.as_deref().unwrap_or_default());
-                return;
-            }
-            InformerEvent::Synced => return,
-        };
-        let uid = new.metadata.uid.as_deref().unwrap_or_default();
-        let phase = new
-            .status
-            .as_ref()
-            .and_then(|status| status.phase.as_deref());
-        if matches!(phase, Some("Succeeded" | "Failed")) {
-            self.pod_gone(uid);
-            return;
+    /// Applies all that has happened, so that the next pod is placed on the newest state.
+    async fn read(&mut self) -> Result<(), SchedulerError> {
+        self.tick().await;
+        let mut requeue = false;
+        for plugin in &mut self.framework.cluster.plugins {
+            requeue |= plugin.refresh();
         }
-        if let Some(node) = bound_to(new) {
-            self.queue.remove(uid);
-            let new_here = old.is_none_or(|old| bound_to(old).is_none());
-            let relabelled = old.is_some_and(|old| old.metadata.labels != new.metadata.labels);
-            let resized = old.is_some_and(|old| {
-                old.spec.as_ref().map(|spec| &spec.containers)
-                    != new.spec.as_ref().map(|spec| &spec.containers)
+        if requeue {
+            self.apply(Input::Plugin);
+        }
+        if let Some(policy) = &mut self.policy {
+            policy.refresh(&mut self.framework);
+        }
+        while let Some(input) = self.inputs.try_next() {
+            self.writer.observe(&input);
+            self.apply(input);
+            self.tick().await;
+        }
+        for failed in self.writer.collect()? {
+            self.apply(match failed {
+                Failed::Eviction { uid } => Input::EvictionFailed { uid },
+                Failed::Binding { pod, error } => match self.inputs.latest(&pod) {
+                    Some(pod) => Input::BindFailed { pod, error },
+                    None => Input::PodDeleted(pod),
+                },
             });
-            let ending = old.is_some_and(|old| {
-                old.metadata.deletion_timestamp.is_none()
-                    && new.metadata.deletion_timestamp.is_some()
-            });
-            let info = Arc::new(PodInfo::new(Arc::clone(new)));
-            self.cluster.place(info, node);
-            if new_here {
-                self.wake(Change::PodPlaced);
-            }
-            if relabelled || ending {
-                self.wake(Change::PodLabels);
-            }
-            if resized {
-                self.wake(Change::PodGone);
-            }
-            return;
         }
-        if self.cluster.is_assumed(uid) {
-            // Its binding is under way.
-            return;
-        }
-        if self.is_ours(new) {
-            let info = Arc::new(PodInfo::new(Arc::clone(new)));
-            self.queue.upsert(info, Instant::now());
-        } else {
-            self.queue.remove(uid);
-        }
+        Ok(())
     }
 
-    fn pod_gone(&mut self, uid: &str) {
-        self.queue.remove(uid);
-        if self.cluster.remove_pod(uid) {
-            self.wake(Change::PodGone);
+    fn apply(&mut self, input: Input) {
+        self.framework.apply(input, self.policy.as_deref_mut());
+    }
+
+    /// Waits until [`Self::read`] has something to do.
+    async fn wait(&mut self, deadline: Option<Instant>) {
+        let plugins = self.framework.cluster.plugins.iter_mut();
+        let mut sources: Vec<_> = plugins.map(|plugin| plugin.wait()).collect();
+        sources.extend(self.policy.as_mut().map(|policy| policy.wait()));
+        sources.push(Box::pin(self.inputs.wait()));
+        sources.push(Box::pin(self.writer.wait()));
+        if let Some(deadline) = deadline {
+            sources.push(Box::pin(tokio::time::sleep_until(deadline)));
         }
-    }
-
-    fn is_ours(&self, pod: &Pod) -> bool {
-        let Some(spec) = &pod.spec else {
-            return false;
-        };
-        let gated = spec
-            .scheduling_gates
-            .as_ref()
-            .is_some_and(|gates| !gates.is_empty());
-        spec.scheduler_name
-            .as_deref()
-            .unwrap_or("default-scheduler")
-            == self.name
-            && !gated
-            && pod.metadata.deletion_timestamp.is_none()
-    }
-
-    /// Decides on every pod that is ready to be looked at.
-    async fn schedule(&mut self) {
-        for turn in 1.. {
-            let Some(pod) = self.queue.pop(Instant::now()) else {
-                return;
-            };
-            match decide(&self.cluster, &pod, rand::random()) {
-                Decision::Place { node, scores } => {
-                    tracing::debug!(pod = pod.name(), node, ?scores, "placed");
-                    self.cluster.assume(Arc::clone(&pod), &node);
-                    self.bind(pod, node);
-                }
-                Decision::Reject(failure) => {
-                    let message = failure.message();
-                    self.queue
-                        .reject(pod.uid(), failure.plugins(), Instant::now());
-                    self.report(pod, "Unschedulable", &message);
-                }
-            }
-            if turn % TURN == 0 {
-                tokio::task::yield_now().await;
-            }
-        }
-    }
-
-    fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
-        let client = self.client.clone();
-        self.writes.spawn(async move {
-            let result = client
-                .bind(pod.namespace(), pod.name(), pod.uid(), &node)
-                .await;
-            Finished::Bound { pod, node, result }
-        });
-    }
-
-    /// Says in an Event and in the pod's status why it is not scheduled.
-    fn report(&mut self, pod: Arc<PodInfo>, reason: &str, message: &str) {
-        self.recorder
-            .record(reference(&pod.pod), "Warning", "FailedScheduling", message);
-        let said = pod
-            .pod
-            .status
-            .iter()
-            .flat_map(|status| status.conditions.iter().flatten())
-            .find(|condition| condition.type_ == "PodScheduled");
-        let same = said.is_some_and(|condition| {
-            condition.status == "False"
-                && condition.reason.as_deref() == Some(reason)
-                && condition.message.as_deref() == Some(message)
-        });
-        if same {
-            return;
-        }
-        let mut condition = json!({
-            "type": "PodScheduled",
-            "status": "False",
-            "reason": reason,
-            "message": message,
-        });
-        if said.is_none_or(|condition| condition.status != "False") {
-            condition["lastTransitionTime"] = json!(Time(self.client.now()));
-        }
-        let patch = Patch::Strategic(json!({
-            "metadata": {"uid": pod.uid()},
-            "status": {"conditions": [condition]},
-        }));
-        let client = self.client.clone();
-        self.writes.spawn(async move {
-            let patched = client
-                .patch::<Pod>(Some(pod.namespace()), pod.name(), &patch, Some("status"))
-                .await;
-            if let Err(error) = patched {
-                tracing::debug!(pod = pod.name(), %error, "the condition was not written");
-            }
-            Finished::Reported
-        });
-    }
-
-    fn on_finished(&mut self, finished: Finished) {
-        let Finished::Bound { pod, node, result } = finished else {
-            return;
-        };
-        let uid = pod.uid();
-        let Err(error) = result else {
-            self.queue.remove(uid);
-            self.recorder.record(
-                reference(&pod.pod),
-                "Normal",
-                "Scheduled",
-                format!(
-                    "Successfully assigned {}/{} to {node}",
-                    pod.namespace(),
-                    pod.name()
-                ),
-            );
-            return;
-        };
-        self.cluster.forget(uid);
-        self.wake(Change::PodGone);
-        if error.is_not_found() {
-            self.queue.remove(uid);
-            return;
-        }
-        tracing::warn!(pod = pod.name(), node, %error, "could not bind");
-        self.queue.retry(uid, Instant::now());
-        let message = format!("binding rejected: {error}");
-        self.report(pod, "SchedulerError", &message);
-    }
-}
-
-fn bound_to(pod: &Pod) -> Option<&str> {
-    pod.spec
-        .as_ref()?
-        .node_name
-        .as_deref()
-        .filter(|node| !node.is_empty())
-}
-
-fn reference(pod: &Pod) -> ObjectReference {
-    ObjectReference {
-        api_version: Some("v1".to_owned()),
-        kind: Some("Pod".to_owned()),
-        namespace: pod.metadata.namespace.clone(),
-        name: pod.metadata.name.clone(),
-        uid: pod.metadata.uid.clone(),
-        resource_version: pod.metadata.resource_version.clone(),
-        field_path: None,
+        select_all(sources).await;
     }
 }

@@ -4,9 +4,9 @@
 //! any other client and must not know the store, the nodes' agents or the controllers.
 //!
 //! ```text
-//!  informers ─▶ cache (incremental) ─▶ snapshot ─┐
-//!      │                                         ├─▶ core: filter → score → decision ─▶ assume ─▶ bind
-//!      └─▶ queue (active, backoff, waiting) ─ pod ┘          └─ no node: explanation, back to the queue
+//!  informers ─▶ inputs ─▶ cache ─▶ filter ─▶ score ─▶ reserve ─▶ actions ─▶ pre-bind ─▶ bind
+//!                 └─────▶ queue ─ pod ┘└─ no node ─▶ preempt ─▶ actions ─▶ evict, report
+//!  └─ driver ─┘  └──────────────── framework: pure ────────────────┘      └─── driver ───┘
 //! ```
 
 use pintle_client::Client;
@@ -15,11 +15,28 @@ use tokio_util::sync::CancellationToken;
 mod cluster;
 mod core;
 mod driver;
+mod framework;
 mod plugins;
+mod pod;
+mod preemption;
 mod queue;
 mod resources;
 #[cfg(test)]
 mod test_objects;
+#[cfg(test)]
+mod test_random;
+
+const DEFAULT_NAME: &str = "default-scheduler";
+
+/// Which of the nodes that fit a pod NodeResourcesFit prefers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Scoring {
+    /// The one with the most CPU and memory left.
+    #[default]
+    LeastAllocated,
+    /// Bin packing: the one with the least left of CPU, memory and the pod's extended resources.
+    MostAllocated,
+}
 
 /// What the scheduler needs to know.
 #[derive(Debug, Clone)]
@@ -28,6 +45,8 @@ pub struct SchedulerConfig {
     pub client: Client,
     /// The pods it takes: those with this `spec.schedulerName`.
     pub scheduler_name: String,
+    /// Whether pods are spread or packed.
+    pub scoring: Scoring,
 }
 
 impl SchedulerConfig {
@@ -35,7 +54,8 @@ impl SchedulerConfig {
     pub fn new(client: Client) -> Self {
         Self {
             client,
-            scheduler_name: "default-scheduler".to_owned(),
+            scheduler_name: DEFAULT_NAME.to_owned(),
+            scoring: Scoring::default(),
         }
     }
 }

@@ -1,85 +1,107 @@
-//! The checks and preferences a decision is made of, one file each, in the order they are asked.
+//! The built-in filters and scores, with the results and weights of Kubernetes' default profile.
 
-use std::fmt;
-
-pub(crate) mod balanced_allocation;
 pub(crate) mod image_locality;
 pub(crate) mod inter_pod_affinity;
-pub(crate) mod node_affinity;
-pub(crate) mod node_name;
-pub(crate) mod node_ports;
-pub(crate) mod node_resources_fit;
-pub(crate) mod node_unschedulable;
+pub(crate) mod node_resources;
+pub(crate) mod node_rules;
 pub(crate) mod pod_topology_spread;
-pub(crate) mod taint_toleration;
-
-/// A check that can reject a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Plugin {
-    NodeUnschedulable,
-    NodeName,
-    TaintToleration,
-    NodeAffinity,
-    NodePorts,
-    NodeResourcesFit,
-    PodTopologySpread,
-    InterPodAffinity,
-}
-
-impl fmt::Display for Plugin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self:?}")
-    }
-}
-
-/// Why a node does not do.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Rejection {
-    pub(crate) plugin: Plugin,
-    pub(crate) reasons: Vec<String>,
-    /// Whether removing other pods from the node could help.
-    pub(crate) preemption_helps: bool,
-}
-
-impl Rejection {
-    pub(crate) fn new(plugin: Plugin, reason: impl Into<String>, preemption_helps: bool) -> Self {
-        Self {
-            plugin,
-            reasons: vec![reason.into()],
-            preemption_helps,
-        }
-    }
-}
 
 /// The greatest score of a plugin for a node.
 pub(crate) const MAX_SCORE: i64 = 100;
 
-/// Stretches scores so that the greatest becomes [`MAX_SCORE`]; `reverse` turns them over.
-pub(crate) fn normalise(scores: &mut [i64], reverse: bool) {
-    let max = scores.iter().copied().max().unwrap_or(0);
-    for score in scores {
-        *score = match (max, reverse) {
-            (0, true) => MAX_SCORE,
-            (0, false) => 0,
-            (max, true) => MAX_SCORE - *score * MAX_SCORE / max,
-            (max, false) => *score * MAX_SCORE / max,
-        };
+/// Why a filter rejects a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Unfit {
+    /// The id belongs to no existing node.
+    Absent,
+    /// The pod names another node, as those of a DaemonSet do.
+    NotNamed,
+    Cordoned,
+    Taint,
+    NodeAffinity,
+    Ports,
+    /// `lacking` has a bit for each of [`node_resources::shortages`].
+    Resources {
+        lacking: u32,
+        resolvable: bool,
+    },
+    SpreadLabel,
+    Spread,
+    Affinity,
+    AntiAffinity,
+    ExistingAntiAffinity,
+    /// `index` is that of the rejection in the pod's [`Prepared`](crate::core::Prepared).
+    Plugin {
+        index: u32,
+        resolvable: bool,
+    },
+}
+
+/// Which kinds of filter rejected a pod, and so which changes can help it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Causes {
+    /// Resources or host ports.
+    pub(crate) capacity: bool,
+    /// Spread constraints or pod affinity.
+    pub(crate) topology: bool,
+    pub(crate) plugin: bool,
+}
+
+impl Causes {
+    pub(crate) fn add(&mut self, unfit: Unfit) {
+        match unfit {
+            Unfit::Ports | Unfit::Resources { .. } => self.capacity = true,
+            Unfit::SpreadLabel
+            | Unfit::Spread
+            | Unfit::Affinity
+            | Unfit::AntiAffinity
+            | Unfit::ExistingAntiAffinity => self.topology = true,
+            Unfit::Plugin { .. } => self.plugin = true,
+            _ => {}
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Unfit {
+    /// Whether removing pods from the node could help.
+    pub(crate) fn is_resolvable(self) -> bool {
+        match self {
+            Self::Ports | Self::Spread | Self::AntiAffinity | Self::ExistingAntiAffinity => true,
+            Self::Resources { resolvable, .. } | Self::Plugin { resolvable, .. } => resolvable,
+            _ => false,
+        }
+    }
 
-    #[test]
-    fn scores_are_stretched() {
-        let mut scores = [1, 2, 0];
-        normalise(&mut scores, false);
-        assert_eq!(scores, [50, 100, 0]);
-        normalise(&mut scores, true);
-        assert_eq!(scores, [50, 0, 100]);
-        let mut zero = [0, 0];
-        normalise(&mut zero, true);
-        assert_eq!(zero, [100, 100]);
+    /// Kubernetes' message, where it depends on nothing else.
+    pub(crate) fn message(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Absent | Self::Resources { .. } | Self::Plugin { .. } => return None,
+            Self::NotNamed => "node(s) didn't satisfy plugin(s) [NodeAffinity]",
+            Self::Cordoned => "node(s) were unschedulable",
+            Self::Taint => "node(s) had untolerated taint(s)",
+            Self::NodeAffinity => "node(s) didn't match Pod's node affinity/selector",
+            Self::Ports => "node(s) didn't have free ports for the requested pod ports",
+            Self::SpreadLabel => {
+                "node(s) didn't match pod topology spread constraints (missing required label)"
+            }
+            Self::Spread => "node(s) didn't match pod topology spread constraints",
+            Self::Affinity => "node(s) didn't match pod affinity rules",
+            Self::AntiAffinity => "node(s) didn't match pod anti-affinity rules",
+            Self::ExistingAntiAffinity => {
+                "node(s) didn't satisfy existing pods anti-affinity rules"
+            }
+        })
+    }
+}
+
+/// Adds `score(raw)` to each total. Nodes share few raw values, so a small memo saves most divisions.
+pub(crate) fn add_scores(totals: &mut [i64], raw: &[i64], score: impl Fn(i64) -> i64) {
+    let mut memo = [(i64::MIN, 0); 64];
+    for (total, raw) in totals.iter_mut().zip(raw) {
+        let slot = &mut memo[usize::from(raw.to_le_bytes()[0] % 64)];
+        if slot.0 != *raw {
+            *slot = (*raw, score(*raw));
+        }
+        *total += slot.1;
     }
 }

@@ -1,416 +1,329 @@
-//! Which pod is looked at next. A pod is active (ready to be looked at, by priority and age), in
-//! backoff (looked at lately), waiting (no node would do, until something changes that could help),
-//! or in flight. Pure: time is handed in.
+//! The default scheduling queue, by priority and age. Pure: time is an argument.
+//!
+//! Unschedulable pods wait in classes of pods that fail for the same reasons. A change is checked
+//! once for each class, and wakes only its first pod, the probe. The next one follows only if the
+//! probe does not return to the class.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use tokio::time::Instant;
 
-use crate::cluster::PodInfo;
-use crate::plugins::Plugin;
+use crate::plugins::Causes;
+use crate::pod::{PodInfo, Template};
 
-const FIRST_BACKOFF: Duration = Duration::from_secs(1);
-const LAST_BACKOFF: Duration = Duration::from_secs(10);
+/// The first and the longest backoff of a pod that fits nowhere.
+const UNSCHEDULABLE_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_secs(2));
+/// The same after a failed write.
+const ERROR_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// After this time a waiting pod is tried again even if nothing seems to have changed.
 const LONGEST_WAIT: Duration = Duration::from_mins(5);
 
-/// Something that changed in the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
-    NodeAdded,
-    NodeAllocatable,
-    NodeLabels,
-    /// Taints, or being cordoned.
-    NodeTaints,
-    NodeGone,
-    PodPlaced,
-    PodLabels,
-    /// A pod left its node, or needs less.
-    PodGone,
-    NamespaceLabels,
+fn backoff((first, longest): (Duration, Duration), failures: u32) -> Duration {
+    let doublings = failures.saturating_sub(1).min(16);
+    first.saturating_mul(1 << doublings).min(longest)
 }
 
-/// Whether a change could make a plugin change its mind.
-fn helps(change: Change, plugin: Plugin) -> bool {
-    use Change as C;
-    match plugin {
-        Plugin::NodeName => change == C::NodeAdded,
-        Plugin::NodeUnschedulable | Plugin::TaintToleration => {
-            matches!(change, C::NodeAdded | C::NodeTaints)
-        }
-        Plugin::NodeAffinity => matches!(change, C::NodeAdded | C::NodeLabels),
-        Plugin::NodePorts => matches!(change, C::NodeAdded | C::PodGone),
-        Plugin::NodeResourcesFit => {
-            matches!(change, C::NodeAdded | C::NodeAllocatable | C::PodGone)
-        }
-        Plugin::PodTopologySpread => !matches!(change, C::NodeAllocatable | C::NamespaceLabels),
-        Plugin::InterPodAffinity => {
-            !matches!(change, C::NodeAllocatable | C::NodeTaints | C::NodeGone)
+/// How much of a pod its failure depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Likeness {
+    /// Its template and priority.
+    Template,
+    /// Also its namespace, labels, terms and constraints.
+    Topology,
+    /// It has plugin state or a nomination.
+    Unique,
+}
+
+/// A pod compared by what its failure depends on.
+#[derive(Debug, Clone)]
+pub(crate) struct Class {
+    pod: Arc<PodInfo>,
+    likeness: Likeness,
+}
+
+impl Class {
+    pub(crate) fn new(pod: &Arc<PodInfo>, likeness: Likeness) -> Self {
+        let pod = Arc::clone(pod);
+        Self { pod, likeness }
+    }
+}
+
+impl PartialEq for Class {
+    fn eq(&self, other: &Self) -> bool {
+        let (a, b) = (&self.pod, &other.pod);
+        let template = || {
+            (a.priority, a.may_preempt()) == (b.priority, b.may_preempt())
+                && Template::of(a) == Template::of(b)
+        };
+        self.likeness == other.likeness
+            && match self.likeness {
+                Likeness::Template => template(),
+                Likeness::Topology => {
+                    (a.namespace(), a.labels()) == (b.namespace(), b.labels())
+                        && (&a.terms, &a.constraints) == (&b.terms, &b.constraints)
+                        && template()
+                }
+                Likeness::Unique => a.uid() == b.uid(),
+            }
+    }
+}
+
+impl Eq for Class {}
+
+impl Hash for Class {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let pod = &self.pod;
+        match self.likeness {
+            Likeness::Template => (Template::of(pod), pod.priority).hash(state),
+            Likeness::Topology => (Template::of(pod), &pod.label_hashes, &pod.terms).hash(state),
+            Likeness::Unique => pod.uid().hash(state),
         }
     }
 }
 
-fn backoff(attempts: u32) -> Duration {
-    let doublings = attempts.saturating_sub(1).min(16);
-    FIRST_BACKOFF
-        .saturating_mul(1 << doublings)
-        .min(LAST_BACKOFF)
+/// Priority, creation time and order of arrival.
+type Rank = (Reverse<i32>, i64, u64);
+
+type GroupKey = Arc<(Class, Causes)>;
+
+/// The waiting pods of one class.
+#[derive(Debug, Default)]
+struct Group {
+    pods: BTreeSet<Rank>,
+    /// One of its pods is about to be tried.
+    probing: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 enum State {
     Active,
-    /// Until when, and whether it may be taken earlier when nothing else is to be done.
-    Backoff(Instant, bool),
-    Waiting(BTreeSet<Plugin>, Instant),
-    InFlight,
+    Backoff(Instant),
+    Waiting(GroupKey, Instant),
+    /// Being scheduled or bound, or held by the policy.
+    Taken,
 }
 
 #[derive(Debug)]
 struct Entry {
     pod: Arc<PodInfo>,
-    priority: i32,
-    /// Order of arrival.
-    number: u64,
-    attempts: u32,
-    tried: Option<Instant>,
     state: State,
+    failures: u32,
+    errors: u32,
+    not_before: Option<Instant>,
+    /// The group that it is the probe of.
+    probes: Option<GroupKey>,
 }
 
-type ActiveKey = (Reverse<i32>, u64, String);
-
-/// The queue; see the module documentation. Keys are uids.
+/// Every pending pod of this scheduler, until it is seen bound.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
-    entries: HashMap<String, Entry>,
-    active: BTreeSet<ActiveKey>,
-    backoff: BTreeSet<(Instant, String)>,
-    /// Since when each waiting pod waits.
-    waiting: BTreeSet<(Instant, String)>,
-    next_number: u64,
-}
-
-fn active_key(uid: &str, entry: &Entry) -> ActiveKey {
-    (Reverse(entry.priority), entry.number, uid.to_owned())
-}
-
-/// Whether the change of a waiting pod could make it fit.
-fn differs(old: &PodInfo, new: &PodInfo) -> bool {
-    old.pod.spec != new.pod.spec || old.pod.metadata.labels != new.pod.metadata.labels
+    ranks: HashMap<String, Rank>,
+    entries: HashMap<Rank, Entry>,
+    active: BTreeSet<Rank>,
+    timers: BTreeSet<(Instant, Rank)>,
+    /// Without and with a topology cause; only the latter can be helped by a placement.
+    groups: [HashMap<GroupKey, Group>; 2],
+    arrivals: u64,
 }
 
 impl Queue {
-    fn leave(&mut self, uid: &str) {
-        let Some(entry) = self.entries.get(uid) else {
+    fn groups(&mut self, key: &GroupKey) -> &mut HashMap<GroupKey, Group> {
+        &mut self.groups[usize::from(key.1.topology)]
+    }
+
+    fn entry(&mut self, uid: &str) -> Option<(Rank, &mut Entry)> {
+        let rank = *self.ranks.get(uid)?;
+        Some((rank, self.entries.get_mut(&rank)?))
+    }
+
+    fn set_state(&mut self, rank: Rank, state: State) {
+        let Some(entry) = self.entries.get_mut(&rank) else {
             return;
         };
-        match &entry.state {
-            State::Active => {
-                self.active.remove(&active_key(uid, entry));
-            }
-            State::Backoff(until, _) => {
-                self.backoff.remove(&(*until, uid.to_owned()));
-            }
-            State::Waiting(_, since) => {
-                self.waiting.remove(&(*since, uid.to_owned()));
-            }
-            State::InFlight => {}
-        }
-    }
-
-    fn enter(&mut self, uid: &str, state: State) {
-        self.leave(uid);
-        let Some(entry) = self.entries.get_mut(uid) else {
-            return;
-        };
-        entry.state = state;
-        match &entry.state {
-            State::Active => {
-                self.active.insert(active_key(uid, entry));
-            }
-            State::Backoff(until, _) => {
-                self.backoff.insert((*until, uid.to_owned()));
-            }
-            State::Waiting(_, since) => {
-                self.waiting.insert((*since, uid.to_owned()));
-            }
-            State::InFlight => {}
-        }
-    }
-
-    /// A pod is new, or has changed.
-    pub(crate) fn upsert(&mut self, pod: Arc<PodInfo>, now: Instant) {
-        let uid = pod.uid().to_owned();
-        let priority = pod
-            .pod
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.priority)
-            .unwrap_or(0);
-        if let Some(entry) = self.entries.get_mut(&uid) {
-            let changed = differs(&entry.pod, &pod);
-            entry.pod = pod;
-            if changed && matches!(entry.state, State::Waiting(..)) {
-                self.ready(&uid, now);
-            }
-            return;
-        }
-        let number = self.next_number;
-        self.next_number += 1;
-        self.entries.insert(
-            uid.clone(),
-            Entry {
-                pod,
-                priority,
-                number,
-                attempts: 0,
-                tried: None,
-                state: State::InFlight,
-            },
-        );
-        self.enter(&uid, State::Active);
-    }
-
-    /// A pod needs no node any more.
-    pub(crate) fn remove(&mut self, uid: &str) {
-        self.leave(uid);
-        self.entries.remove(uid);
-    }
-
-    fn ready(&mut self, uid: &str, now: Instant) {
-        let Some(entry) = self.entries.get(uid) else {
-            return;
-        };
-        let until = entry.tried.map(|tried| tried + backoff(entry.attempts));
-        let state = match until {
-            Some(until) if until > now => State::Backoff(until, true),
-            _ => State::Active,
-        };
-        self.enter(uid, state);
-    }
-
-    /// The next pod to look at; it is in flight until one of the methods below is called for it.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<Arc<PodInfo>> {
-        while let Some((until, uid)) = self.backoff.first().cloned() {
-            if until > now {
-                break;
-            }
-            self.enter(&uid, State::Active);
-        }
-        while let Some((since, uid)) = self.waiting.first().cloned() {
-            if now < since + LONGEST_WAIT {
-                break;
-            }
-            self.enter(&uid, State::Active);
-        }
-        let uid = match self.active.first() {
-            Some((_, _, uid)) => uid.clone(),
-            // Nothing else to do: a pod that something has changed for need not sit out its backoff.
-            None => self
-                .backoff
-                .iter()
-                .find(|(_, uid)| {
-                    self.entries
-                        .get(uid)
-                        .is_some_and(|entry| matches!(entry.state, State::Backoff(_, true)))
-                })
-                .map(|(_, uid)| uid.clone())?,
-        };
-        self.enter(&uid, State::InFlight);
-        let entry = self.entries.get_mut(&uid)?;
-        entry.attempts = entry.attempts.saturating_add(1);
-        entry.tried = Some(now);
-        Some(Arc::clone(&entry.pod))
-    }
-
-    /// No node would do; these plugins said so (none: there was no node at all).
-    pub(crate) fn reject(&mut self, uid: &str, plugins: BTreeSet<Plugin>, now: Instant) {
-        self.enter(uid, State::Waiting(plugins, now));
-    }
-
-    /// Something went wrong with the pod: it is tried again after its backoff.
-    pub(crate) fn retry(&mut self, uid: &str, now: Instant) {
-        let attempts = self.entries.get(uid).map_or(1, |entry| entry.attempts);
-        self.enter(uid, State::Backoff(now + backoff(attempts), false));
-    }
-
-    /// Something changed: pods that it could help are looked at again.
-    pub(crate) fn wake(&mut self, change: Change, now: Instant) {
-        let helped: Vec<String> = self
-            .waiting
-            .iter()
-            .filter(
-                |(_, uid)| match self.entries.get(uid).map(|entry| &entry.state) {
-                    // A node that is new has not been asked yet.
-                    Some(State::Waiting(plugins, _)) => {
-                        change == Change::NodeAdded
-                            || plugins.iter().any(|plugin| helps(change, *plugin))
+        match std::mem::replace(&mut entry.state, state.clone()) {
+            State::Active => _ = self.active.remove(&rank),
+            State::Backoff(until) => _ = self.timers.remove(&(until, rank)),
+            State::Waiting(key, until) => {
+                self.timers.remove(&(until, rank));
+                let groups = self.groups(&key);
+                if let Some(group) = groups.get_mut(&key) {
+                    group.pods.remove(&rank);
+                    if group.pods.is_empty() {
+                        groups.remove(&key);
                     }
-                    _ => false,
-                },
-            )
-            .map(|(_, uid)| uid.clone())
-            .collect();
-        for uid in helped {
-            self.ready(&uid, now);
-        }
-    }
-
-    /// When [`Queue::pop`] has something without a further change.
-    pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let backoff = self.backoff.first().map(|(until, _)| *until);
-        let waiting = self.waiting.first().map(|(since, _)| *since + LONGEST_WAIT);
-        backoff.into_iter().chain(waiting).min()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::test_objects::pod;
-
-    fn info(name: &str, priority: i32) -> Arc<PodInfo> {
-        let pod = pod(name)
-            .with(|spec| spec.priority = Some(priority))
-            .build();
-        Arc::new(PodInfo::new(Arc::new(pod)))
-    }
-
-    fn pop(queue: &mut Queue, now: Instant) -> Option<String> {
-        queue.pop(now).map(|pod| pod.name().to_owned())
-    }
-
-    fn only(plugin: Plugin) -> BTreeSet<Plugin> {
-        [plugin].into()
-    }
-
-    #[tokio::test]
-    async fn priority_then_age() {
-        let now = Instant::now();
-        let mut queue = Queue::default();
-        for (name, priority) in [("a", 0), ("b", 10), ("c", 0), ("d", 10)] {
-            queue.upsert(info(name, priority), now);
-        }
-        let order: Vec<_> = std::iter::from_fn(|| pop(&mut queue, now)).collect();
-        assert_eq!(order, ["b", "d", "a", "c"]);
-    }
-
-    #[tokio::test]
-    async fn a_waiting_pod_wakes_by_what_could_help_it() {
-        let now = Instant::now();
-        let mut queue = Queue::default();
-        queue.upsert(info("a", 0), now);
-        assert_eq!(pop(&mut queue, now).as_deref(), Some("a"));
-        queue.reject("uid-a", only(Plugin::NodeResourcesFit), now);
-        for change in [Change::NodeTaints, Change::NodeLabels, Change::PodPlaced] {
-            queue.wake(change, now);
-            assert_eq!(pop(&mut queue, now), None, "{change:?}");
-        }
-        queue.wake(Change::PodGone, now);
-        assert_eq!(
-            pop(&mut queue, now).as_deref(),
-            Some("a"),
-            "at once, as nothing else is to be done"
-        );
-        queue.reject("uid-a", BTreeSet::new(), now);
-        queue.wake(Change::PodGone, now);
-        assert_eq!(pop(&mut queue, now), None);
-        queue.wake(Change::NodeAdded, now);
-        assert_eq!(pop(&mut queue, now).as_deref(), Some("a"));
-    }
-
-    #[tokio::test]
-    async fn backoff_lets_others_go_first() {
-        let now = Instant::now();
-        let mut queue = Queue::default();
-        queue.upsert(info("a", 10), now);
-        pop(&mut queue, now);
-        queue.reject("uid-a", only(Plugin::NodePorts), now);
-        queue.upsert(info("b", 0), now);
-        queue.wake(Change::PodGone, now);
-        assert_eq!(pop(&mut queue, now).as_deref(), Some("b"));
-        assert_eq!(pop(&mut queue, now).as_deref(), Some("a"));
-    }
-
-    #[tokio::test]
-    async fn errors_sit_out_their_backoff() {
-        let start = Instant::now();
-        let mut queue = Queue::default();
-        queue.upsert(info("a", 0), start);
-        let mut now = start;
-        for seconds in [1, 2, 4, 8, 10, 10] {
-            assert_eq!(pop(&mut queue, now).as_deref(), Some("a"));
-            queue.retry("uid-a", now);
-            assert_eq!(pop(&mut queue, now), None);
-            let due = now + Duration::from_secs(seconds);
-            assert_eq!(queue.next_deadline(), Some(due));
-            now = due;
-        }
-    }
-
-    #[tokio::test]
-    async fn a_changed_pod_is_tried_again() {
-        let now = Instant::now();
-        let mut queue = Queue::default();
-        queue.upsert(info("a", 0), now);
-        pop(&mut queue, now);
-        queue.reject("uid-a", only(Plugin::NodeAffinity), now);
-        queue.upsert(info("a", 0), now);
-        assert_eq!(pop(&mut queue, now), None, "only its status changed");
-        let changed = pod("a").cpu("1").build();
-        queue.upsert(Arc::new(PodInfo::new(Arc::new(changed))), now);
-        assert_eq!(pop(&mut queue, now).as_deref(), Some("a"));
-        queue.remove("uid-a");
-        assert_eq!(queue.next_deadline(), None);
-    }
-
-    #[tokio::test]
-    async fn nobody_waits_for_ever() {
-        let now = Instant::now();
-        let mut queue = Queue::default();
-        queue.upsert(info("a", 0), now);
-        pop(&mut queue, now);
-        queue.reject("uid-a", only(Plugin::NodeAffinity), now);
-        let due = now + LONGEST_WAIT;
-        assert_eq!(queue.next_deadline(), Some(due));
-        assert_eq!(pop(&mut queue, due).as_deref(), Some("a"));
-    }
-
-    proptest! {
-        /// The indices always agree with the entries, and a pod is in at most one place.
-        #[test]
-        fn indices_agree(steps in prop::collection::vec((0_u8..6, 0_usize..5, 0_u64..3), 0..100)) {
-            let mut now = Instant::now();
-            let mut queue = Queue::default();
-            for (action, number, seconds) in steps {
-                now += Duration::from_secs(seconds);
-                let name = format!("p{number}");
-                let uid = format!("uid-{name}");
-                let in_flight = queue.entries.get(&uid).is_some_and(|entry| entry.state == State::InFlight);
-                match action {
-                    0 => queue.upsert(info(&name, 0), now),
-                    1 => queue.remove(&uid),
-                    2 if in_flight => queue.reject(&uid, only(Plugin::NodePorts), now),
-                    3 if in_flight => queue.retry(&uid, now),
-                    4 => queue.wake(Change::PodGone, now),
-                    _ => { queue.pop(now); }
                 }
-                let active = queue.entries.values().filter(|entry| entry.state == State::Active).count();
-                let backoff = queue
-                    .entries
-                    .values()
-                    .filter(|entry| matches!(entry.state, State::Backoff(..)))
-                    .count();
-                prop_assert_eq!(queue.active.len(), active);
-                prop_assert_eq!(queue.backoff.len(), backoff);
-                let waiting = queue.entries.values().filter(|entry| matches!(entry.state, State::Waiting(..))).count();
-                prop_assert_eq!(queue.waiting.len(), waiting);
+            }
+            State::Taken => {}
+        }
+        match state {
+            State::Active => _ = self.active.insert(rank),
+            State::Backoff(until) => _ = self.timers.insert((until, rank)),
+            State::Waiting(key, until) => {
+                self.timers.insert((until, rank));
+                self.groups(&key).entry(key).or_default().pods.insert(rank);
+            }
+            State::Taken => {}
+        }
+    }
+
+    pub(crate) fn contains(&self, uid: &str) -> bool {
+        self.ranks.contains_key(uid)
+    }
+
+    /// Records a new pod or a new version of one, without queueing it. Returns its rank, and
+    /// whether the change could make it fit.
+    fn record(&mut self, pod: Arc<PodInfo>) -> (Rank, bool) {
+        if let Some((rank, entry)) = self.entry(pod.uid()) {
+            let changed = entry.pod.spec() != pod.spec() || entry.pod.labels() != pod.labels();
+            entry.pod = pod;
+            return (rank, changed);
+        }
+        let created = pod.pod.metadata.creation_timestamp.as_ref();
+        let created = created.map_or(0, |time| time.0.as_second());
+        let rank = (Reverse(pod.priority), created, self.arrivals);
+        self.arrivals += 1;
+        self.ranks.insert(pod.uid().to_owned(), rank);
+        let entry = Entry {
+            pod,
+            state: State::Taken,
+            failures: 0,
+            errors: 0,
+            not_before: None,
+            probes: None,
+        };
+        self.entries.insert(rank, entry);
+        (rank, true)
+    }
+
+    /// Queues a pod that is new, released or changed.
+    pub(crate) fn upsert(&mut self, pod: Arc<PodInfo>) {
+        let (rank, changed) = self.record(pod);
+        match self.entries.get(&rank).map(|entry| &entry.state) {
+            Some(State::Taken) => self.set_state(rank, State::Active),
+            Some(State::Waiting(..)) if changed => self.set_state(rank, State::Active),
+            _ => {}
+        }
+    }
+
+    /// Tries a waiting or held pod again, now.
+    pub(crate) fn activate(&mut self, uid: &str) {
+        if let Some(rank) = self.ranks.get(uid) {
+            self.set_state(*rank, State::Active);
+        }
+    }
+
+    /// Whether the pod sits out the backoff of a failed write.
+    pub(crate) fn is_retrying(&self, uid: &str) -> bool {
+        let entry = self.ranks.get(uid).and_then(|rank| self.entries.get(rank));
+        entry.is_some_and(|it| it.errors > 0 && matches!(it.state, State::Backoff(_)))
+    }
+
+    /// The pod is placed, or held by the policy.
+    pub(crate) fn take(&mut self, pod: Arc<PodInfo>) {
+        let (rank, _) = self.record(pod);
+        self.set_state(rank, State::Taken);
+        self.end_probe(rank, None);
+    }
+
+    /// Returns whether the pod was known.
+    pub(crate) fn remove(&mut self, uid: &str) -> bool {
+        let Some(rank) = self.ranks.remove(uid) else {
+            return false;
+        };
+        self.set_state(rank, State::Taken);
+        self.end_probe(rank, None);
+        self.entries.remove(&rank);
+        true
+    }
+
+    /// Wakes the next pod of the probe's group, unless the probe has returned there.
+    fn end_probe(&mut self, rank: Rank, returned_to: Option<&GroupKey>) {
+        let Some(key) = self.entries.get_mut(&rank).and_then(|it| it.probes.take()) else {
+            return;
+        };
+        if let Some(group) = self.groups(&key).get_mut(&key) {
+            group.probing = false;
+            if returned_to != Some(&key) {
+                self.probe(&key);
             }
         }
+    }
+
+    fn probe(&mut self, key: &GroupKey) {
+        let Some(group) = self.groups(key).get_mut(key) else {
+            return;
+        };
+        group.probing = true;
+        let first = group.pods.first().copied();
+        if let Some((rank, entry)) = first.and_then(|it| Some((it, self.entries.get_mut(&it)?))) {
+            entry.probes = Some(Arc::clone(key));
+            let state = entry.not_before.map_or(State::Active, State::Backoff);
+            self.set_state(rank, state);
+        }
+    }
+
+    /// Wakes the classes that `helps` accepts, given their first pod.
+    pub(crate) fn wake(&mut self, topology_only: bool, helps: impl Fn(&PodInfo, Causes) -> bool) {
+        let groups = self.groups[usize::from(topology_only)..].iter().flatten();
+        let helped: Vec<GroupKey> = groups
+            .filter(|(key, group)| {
+                let first = group.pods.first().and_then(|rank| self.entries.get(rank));
+                !group.probing && first.is_some_and(|entry| helps(&entry.pod, key.1))
+            })
+            .map(|(key, _)| Arc::clone(key))
+            .collect();
+        for key in helped {
+            self.probe(&key);
+        }
+    }
+
+    /// The priority of the pod that is next.
+    pub(crate) fn next_priority(&mut self, now: Instant) -> Option<i32> {
+        while let Some((_, rank)) = self.timers.first().filter(|(due, _)| *due <= now) {
+            self.set_state(*rank, State::Active);
+        }
+        self.active.first().map(|(Reverse(priority), ..)| *priority)
+    }
+
+    /// The next pod. It must then be [taken](Self::take), [rejected](Self::reject) or
+    /// [retried](Self::retry).
+    pub(crate) fn peek(&self) -> Option<Arc<PodInfo>> {
+        Some(Arc::clone(&self.entries.get(self.active.first()?)?.pod))
+    }
+
+    /// The pod fits nowhere, and waits for a change.
+    pub(crate) fn reject(&mut self, class: Class, causes: Causes, now: Instant) {
+        let Some((rank, entry)) = self.entry(class.pod.uid()) else {
+            return;
+        };
+        entry.failures = entry.failures.saturating_add(1);
+        entry.not_before = Some(now + backoff(UNSCHEDULABLE_BACKOFF, entry.failures));
+        let key = Arc::new((class, causes));
+        let shared = self.groups(&key).get_key_value(&key);
+        let key = shared.map_or(key, |(key, _)| Arc::clone(key));
+        self.set_state(rank, State::Waiting(Arc::clone(&key), now + LONGEST_WAIT));
+        self.end_probe(rank, Some(&key));
+    }
+
+    /// A write for the pod failed: it is tried again after a backoff.
+    pub(crate) fn retry(&mut self, pod: Arc<PodInfo>, now: Instant) {
+        let (rank, _) = self.record(pod);
+        if let Some(entry) = self.entries.get_mut(&rank) {
+            entry.errors = entry.errors.saturating_add(1);
+            let until = now + backoff(ERROR_BACKOFF, entry.errors);
+            self.set_state(rank, State::Backoff(until));
+            self.end_probe(rank, None);
+        }
+    }
+
+    /// When a pod becomes active without a further change.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.timers.first().map(|(due, _)| *due)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource;
 use pintle_kube_types::Quantity;
 
@@ -11,8 +11,11 @@ const DEFAULT_MILLI_CPU: i64 = 100;
 /// The same for memory.
 const DEFAULT_MEMORY: i64 = 200 * 1024 * 1024;
 
+/// No node offers this much of a resource. Larger requests count as this, which keeps sums exact.
+pub(crate) const UNATTAINABLE: i64 = 1 << 52;
+
 /// Amounts of resources. CPU in thousandths, all else in units.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Resources {
     pub(crate) milli_cpu: i64,
     pub(crate) memory: i64,
@@ -64,12 +67,22 @@ impl Resources {
     }
 
     pub(crate) fn subtract(&mut self, other: &Self) {
-        self.milli_cpu -= other.milli_cpu;
-        self.memory -= other.memory;
-        self.ephemeral -= other.ephemeral;
+        self.milli_cpu = self.milli_cpu.saturating_sub(other.milli_cpu);
+        self.memory = self.memory.saturating_sub(other.memory);
+        self.ephemeral = self.ephemeral.saturating_sub(other.ephemeral);
         for (name, amount) in &other.scalar {
-            *self.scalar.entry(name.clone()).or_default() -= amount;
+            let sum = self.scalar.entry(name.clone()).or_default();
+            *sum = sum.saturating_sub(*amount);
         }
+    }
+
+    /// Keeps each amount between zero and `limit`.
+    pub(crate) fn capped(mut self, limit: i64) -> Self {
+        let fixed = [&mut self.milli_cpu, &mut self.memory, &mut self.ephemeral];
+        for amount in fixed.into_iter().chain(self.scalar.values_mut()) {
+            *amount = (*amount).clamp(0, limit);
+        }
+        self
     }
 
     /// Raises each amount to at least that of `other`.
@@ -91,11 +104,36 @@ impl Resources {
     }
 }
 
-fn requests(resources: Option<&ResourceRequirements>, defaults: bool) -> Resources {
-    let list = resources.and_then(|resources| resources.requests.as_ref());
-    let mut amounts = Resources::from_list(list);
+fn requested(resources: Option<&ResourceRequirements>) -> Option<&Quantities> {
+    resources?.requests.as_ref()
+}
+
+fn resize_is_infeasible(status: &PodStatus) -> bool {
+    status.conditions.iter().flatten().any(|condition| {
+        condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
+    })
+}
+
+/// During a resize a container holds the largest of its desired, allocated and actual requests. An
+/// infeasible resize will not happen, so the desired requests do not count then.
+fn requests(container: &Container, status: Option<&PodStatus>, defaults: bool) -> Resources {
+    let mut lists = [requested(container.resources.as_ref()), None, None];
+    if let Some(status) = status {
+        let statuses = [&status.container_statuses, &status.init_container_statuses];
+        let own = (statuses.into_iter().flatten().flatten())
+            .find(|it| it.name == container.name && it.resources.is_some());
+        if let Some(own) = own {
+            lists[0] = lists[0].filter(|_| !resize_is_infeasible(status));
+            lists[1] = requested(own.resources.as_ref());
+            lists[2] = own.allocated_resources.as_ref();
+        }
+    }
+    let mut amounts = Resources::default();
+    for list in lists {
+        amounts.raise(&Resources::from_list(list));
+    }
     if defaults {
-        let has = |name: &str| list.is_some_and(|list| list.contains_key(name));
+        let has = |name: &str| lists.iter().flatten().any(|list| list.contains_key(name));
         if !has("cpu") {
             amounts.milli_cpu = DEFAULT_MILLI_CPU;
         }
@@ -106,7 +144,7 @@ fn requests(resources: Option<&ResourceRequirements>, defaults: bool) -> Resourc
     amounts
 }
 
-fn is_sidecar(container: &Container) -> bool {
+pub(crate) fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
@@ -116,14 +154,14 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
     };
     let mut total = Resources::default();
     for container in &spec.containers {
-        total.add(&requests(container.resources.as_ref(), defaults));
+        total.add(&requests(container, pod.status.as_ref(), defaults));
     }
     // Init containers run one after another beside the sidecars started so far; the pod needs
     // whatever is more: the greatest of these moments, or all that runs in the end.
     let mut sidecars = Resources::default();
     let mut peak = Resources::default();
     for container in spec.init_containers.iter().flatten() {
-        let amounts = requests(container.resources.as_ref(), defaults);
+        let amounts = requests(container, pod.status.as_ref(), defaults);
         if is_sidecar(container) {
             total.add(&amounts);
             sidecars.add(&amounts);
@@ -152,7 +190,7 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
         total.scalar.extend(amounts.scalar);
     }
     total.add(&Resources::from_list(spec.overhead.as_ref()));
-    total
+    total.capped(UNATTAINABLE)
 }
 
 /// What the pod needs on a node.
@@ -212,6 +250,36 @@ mod tests {
             cpu(two(), vec![container("1", false), container("100m", true)]),
             1000
         );
+    }
+
+    #[test]
+    fn a_resize_holds_the_larger_requests_unless_it_is_infeasible() {
+        use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition};
+        let resizing = |desired: &str, actual: &str, reason: &str| {
+            let pod = Pod {
+                spec: Some(PodSpec {
+                    containers: vec![container(desired, false)],
+                    ..PodSpec::default()
+                }),
+                status: Some(PodStatus {
+                    container_statuses: Some(vec![ContainerStatus {
+                        resources: container(actual, false).resources,
+                        ..ContainerStatus::default()
+                    }]),
+                    conditions: Some(vec![PodCondition {
+                        type_: "PodResizePending".to_owned(),
+                        reason: Some(reason.to_owned()),
+                        ..PodCondition::default()
+                    }]),
+                    ..PodStatus::default()
+                }),
+                ..Pod::default()
+            };
+            pod_requests(&pod).milli_cpu
+        };
+        assert_eq!(resizing("1", "2", "Deferred"), 2000);
+        assert_eq!(resizing("3", "2", "Deferred"), 3000);
+        assert_eq!(resizing("300", "2", "Infeasible"), 2000);
     }
 
     #[test]

@@ -1,34 +1,50 @@
 //! Decisions and their explanations.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
     Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
-    PodAffinity, PodAffinityTerm, PodAntiAffinity, PreferredSchedulingTerm,
-    TopologySpreadConstraint,
+    PodAffinity, PodAffinityTerm, PodAntiAffinity, PodResourceClaim, PreferredSchedulingTerm,
+    Service, ServiceSpec, TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use proptest::prelude::*;
 
 use super::*;
+use crate::Scoring;
 use crate::test_objects::{node, pod};
 
-fn cluster(nodes: Vec<Node>) -> Cluster {
-    let mut cluster = Cluster::default();
-    for node in nodes {
-        cluster.set_node(Arc::new(node));
+/// A cache with short forms of its methods.
+struct Cache(Cluster);
+
+impl Cache {
+    fn set_node(&mut self, node: Arc<Node>) {
+        let name = node.metadata.name.clone().unwrap();
+        self.0.set_node(&name, Some(node));
     }
-    cluster
+
+    fn place(&mut self, pod: Arc<PodInfo>, node: &str) {
+        let node = self.0.intern_node(node);
+        self.0.add_pod(pod, node);
+    }
+}
+
+fn cluster(nodes: Vec<Node>) -> Cache {
+    let mut cache = Cache(Cluster::default());
+    for node in nodes {
+        cache.set_node(Arc::new(node));
+    }
+    cache
 }
 
 fn info(pod: Pod) -> Arc<PodInfo> {
     Arc::new(PodInfo::new(Arc::new(pod)))
 }
 
-fn place(cluster: &Cluster, pod: Pod) -> String {
-    match decide(cluster, &info(pod), 0) {
-        Decision::Place { node, .. } => node,
-        Decision::Reject(failure) => failure.message(),
+fn place(Cache(cluster): &mut Cache, pod: Pod) -> String {
+    match prepare(cluster, &info(pod)).and_then(|prepared| select(cluster, &prepared, 0)) {
+        Ok(node) => cluster.node(node).name.clone(),
+        Err(failure) => failure.message,
     }
 }
 
@@ -42,23 +58,22 @@ fn app(name: &str) -> LabelSelector {
 #[test]
 fn explanations_are_in_kubernetes_words() {
     assert_eq!(
-        place(&cluster(vec![]), pod("a").build()),
+        place(&mut cluster(vec![]), pod("a").build()),
         "no nodes available to schedule pods"
     );
-    let one = cluster(vec![node("n1").build()]);
+    let mut one = cluster(vec![node("n1").build()]);
     assert_eq!(
-        place(&one, pod("a").cpu("5").build()),
-        "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: 1 \
-         Preemption is not helpful for scheduling."
+        place(&mut one, pod("a").cpu("5").build()),
+        "0/1 nodes are available: 1 Insufficient cpu."
     );
-    let mut full = one.clone();
-    full.place(info(pod("b").cpu("3").build()), "n1");
+    let claiming =
+        pod("a").with(|spec| spec.resource_claims = Some(vec![PodResourceClaim::default()]));
     assert_eq!(
-        place(&full, pod("a").cpu("2").build()),
-        "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: 1 No \
-         preemption victims found for incoming pod."
+        place(&mut one, claiming.build()),
+        "0/1 nodes are available: pod has resource claims, but this scheduler does not support \
+         dynamic resource allocation."
     );
-    let mixed = cluster(vec![
+    let mut mixed = cluster(vec![
         node("n1").cordoned().build(),
         node("n2")
             .taint("node.kubernetes.io/not-ready", "NoSchedule")
@@ -69,10 +84,9 @@ fn explanations_are_in_kubernetes_words() {
             .build(),
     ]);
     assert_eq!(
-        place(&mixed, pod("a").request("memory", "2Mi").build()),
+        place(&mut mixed, pod("a").request("memory", "2Mi").build()),
         "0/3 nodes are available: 1 Insufficient memory, 1 Too many pods, 1 node(s) had \
-         untolerated taint {node.kubernetes.io/not-ready: }, 1 node(s) were unschedulable. \
-         preemption: 0/3 nodes are available: 3 Preemption is not helpful for scheduling."
+         untolerated taint(s), 1 node(s) were unschedulable."
     );
 }
 
@@ -80,21 +94,21 @@ fn explanations_are_in_kubernetes_words() {
 fn extended_resources_and_host_ports() {
     let mut one = cluster(vec![node("n1").allocatable("example.com/gpu", "1").build()]);
     let gpu = |name: &str| pod(name).request("example.com/gpu", "1");
-    assert_eq!(place(&one, gpu("a").build()), "n1");
+    assert_eq!(place(&mut one, gpu("a").build()), "n1");
     one.place(info(gpu("a").build()), "n1");
-    assert!(place(&one, gpu("b").build()).contains("1 Insufficient example.com/gpu"));
-    assert_eq!(place(&one, pod("c").host_port(80).build()), "n1");
+    assert!(place(&mut one, gpu("b").build()).contains("1 Insufficient example.com/gpu"));
+    assert_eq!(place(&mut one, pod("c").host_port(80).build()), "n1");
     one.place(info(pod("c").host_port(80).build()), "n1");
     assert!(
-        place(&one, pod("d").host_port(80).build())
+        place(&mut one, pod("d").host_port(80).build())
             .contains("1 node(s) didn't have free ports for the requested pod ports")
     );
-    assert_eq!(place(&one, pod("d").host_port(81).build()), "n1");
+    assert_eq!(place(&mut one, pod("d").host_port(81).build()), "n1");
 }
 
 #[test]
 fn selectors_and_affinity_choose_nodes() {
-    let two = cluster(vec![
+    let mut two = cluster(vec![
         node("n1").label("disk", "hdd").build(),
         node("n2").label("disk", "ssd").build(),
     ]);
@@ -104,9 +118,9 @@ fn selectors_and_affinity_choose_nodes() {
             .with(|spec| spec.node_selector = Some(selector))
             .build()
     };
-    assert_eq!(place(&two, selecting("ssd")), "n2");
+    assert_eq!(place(&mut two, selecting("ssd")), "n2");
     assert!(
-        place(&two, selecting("tape"))
+        place(&mut two, selecting("tape"))
             .contains("2 node(s) didn't match Pod's node affinity/selector")
     );
     let requirement = |key: &str, value: &str| NodeSelectorRequirement {
@@ -133,7 +147,7 @@ fn selectors_and_affinity_choose_nodes() {
         }),
         ..NodeAffinity::default()
     });
-    assert_eq!(place(&two, by_name), "n2");
+    assert_eq!(place(&mut two, by_name), "n2");
     let wish = affine(NodeAffinity {
         preferred_during_scheduling_ignored_during_execution: Some(vec![PreferredSchedulingTerm {
             weight: 10,
@@ -144,7 +158,7 @@ fn selectors_and_affinity_choose_nodes() {
         }]),
         ..NodeAffinity::default()
     });
-    assert_eq!(place(&two, wish), "n2");
+    assert_eq!(place(&mut two, wish), "n2");
 }
 
 #[test]
@@ -154,22 +168,24 @@ fn siblings_spread_and_the_emptier_node_is_preferred() {
         node("n2").build(),
         node("n3").build(),
     ]);
+    three.place(info(pod("other").cpu("1").build()), "n3");
+    (three.0.workloads).set_controller("rs".into(), Some(app("web")));
     let mut used = BTreeSet::new();
     for name in ["a", "b", "c"] {
-        let next = pod(name).cpu("100m").owner("rs").build();
-        let target = place(&three, next.clone());
-        three.assume(info(next), &target);
+        let next = pod(name).label("app", "web").owner("rs").build();
+        let target = place(&mut three, next.clone());
+        three.place(info(next), &target);
         used.insert(target);
     }
     assert_eq!(used.len(), 3);
     let mut two = cluster(vec![node("n1").build(), node("n2").build()]);
     two.place(info(pod("big").cpu("3").build()), "n1");
-    assert_eq!(place(&two, pod("a").cpu("100m").build()), "n2");
-    let soft = cluster(vec![
+    assert_eq!(place(&mut two, pod("a").cpu("100m").build()), "n2");
+    let mut soft = cluster(vec![
         node("n1").taint("soft", "PreferNoSchedule").build(),
         node("n2").build(),
     ]);
-    assert_eq!(place(&soft, pod("a").build()), "n2");
+    assert_eq!(place(&mut soft, pod("a").build()), "n2");
 }
 
 #[test]
@@ -194,9 +210,9 @@ fn hard_spreading_limits_the_skew() {
             .build()
     };
     zones.place(info(spread("a")), "n1");
-    assert_eq!(place(&zones, spread("b")), "n2");
+    assert_eq!(place(&mut zones, spread("b")), "n2");
     zones.set_node(Arc::new(node("n2").label("zone", "b").cordoned().build()));
-    let message = place(&zones, spread("b"));
+    let message = place(&mut zones, spread("b"));
     assert!(
         message.contains("1 node(s) didn't match pod topology spread constraints,"),
         "{message}"
@@ -241,52 +257,92 @@ fn pods_attract_and_repel() {
         })
     };
     assert!(
-        place(&two, near("a", "db").build()).contains("2 node(s) didn't match pod affinity rules")
+        place(&mut two, near("a", "db").build())
+            .contains("2 node(s) didn't match pod affinity rules")
     );
     assert!(
-        place(&two, near("a", "web").build()).starts_with('n'),
+        place(&mut two, near("a", "web").build()).starts_with('n'),
         "the first of its group"
     );
     two.place(info(alone("db1").build()), "n1");
-    assert_eq!(place(&two, alone("db2").build()), "n2");
+    assert_eq!(place(&mut two, alone("db2").build()), "n2");
     assert!(
-        place(&two, near("a", "db").build())
+        place(&mut two, near("a", "db").build())
             .contains("1 node(s) didn't satisfy existing pods anti-affinity rules")
     );
     two.place(info(alone("db2").build()), "n2");
     assert!(
-        place(&two, alone("db3").build())
+        place(&mut two, alone("db3").build())
             .contains("2 node(s) didn't match pod anti-affinity rules")
     );
 }
 
-proptest! {
-    /// A pod is never placed where it does not fit, never rejected where it does, and the answer
-    /// only depends on what is asked.
-    #[test]
-    fn placements_fit(
-        sizes in prop::collection::vec(1_i64..3000, 1..40),
-        nodes in 1_usize..5,
-        tie in any::<u64>(),
-    ) {
-        let mut cluster = cluster((0..nodes).map(|n| node(&format!("n{n}")).build()).collect());
-        let mut left = vec![4000_i64; nodes];
-        for (index, size) in sizes.into_iter().enumerate() {
-            let pod = info(pod(&format!("p{index}")).cpu(&format!("{size}m")).build());
-            let decision = decide(&cluster, &pod, tie);
-            prop_assert_eq!(&decision, &decide(&cluster.clone(), &pod, tie));
-            match decision {
-                Decision::Place { node, .. } => {
-                    let number: usize = node[1..].parse().unwrap_or(0);
-                    left[number] -= size;
-                    prop_assert!(left[number] >= 0);
-                    cluster.assume(pod, &node);
-                }
-                Decision::Reject(failure) => {
-                    prop_assert!(left.iter().all(|left| *left < size));
-                    prop_assert_eq!(failure.plugins(), [Plugin::NodeResourcesFit].into());
-                }
-            }
-        }
+#[test]
+fn the_pods_of_a_service_are_spread() {
+    let mut two = cluster(vec![node("n1").build(), node("n2").build()]);
+    let web = |name: &str| pod(name).label("app", "web").build();
+    two.place(info(web("a")), "n1");
+    two.place(info(pod("other").cpu("1").build()), "n2");
+    assert_eq!(place(&mut two, web("b")), "n1");
+    let mut service = Service {
+        spec: Some(ServiceSpec {
+            selector: app("web").match_labels,
+            ..ServiceSpec::default()
+        }),
+        ..Service::default()
+    };
+    service.metadata.namespace = Some("default".into());
+    let service = Arc::new(service);
+    (two.0.workloads).replace_service(None, Some(Arc::clone(&service)));
+    assert_eq!(place(&mut two, web("b")), "n2");
+    two.0.workloads.replace_service(Some(&service), None);
+    assert_eq!(place(&mut two, web("b")), "n1");
+}
+
+#[test]
+fn the_preferences_of_existing_pods_count() {
+    let mut two = cluster(vec![node("n1").build(), node("n2").build()]);
+    let preferred = WeightedPodAffinityTerm {
+        weight: 1,
+        pod_affinity_term: PodAffinityTerm {
+            label_selector: Some(app("web")),
+            topology_key: "kubernetes.io/hostname".into(),
+            ..PodAffinityTerm::default()
+        },
+    };
+    let cache = pod("cache").cpu("1").with(|spec| {
+        spec.affinity.get_or_insert_default().pod_affinity = Some(PodAffinity {
+            preferred_during_scheduling_ignored_during_execution: Some(vec![preferred]),
+            ..PodAffinity::default()
+        });
+    });
+    two.place(info(cache.build()), "n2");
+    assert_eq!(place(&mut two, pod("a").build()), "n1");
+    assert_eq!(place(&mut two, pod("a").label("app", "web").build()), "n2");
+}
+
+#[test]
+fn bin_packing_fills_the_fuller_node() {
+    let gpus = |name| node(name).allocatable("example.com/gpu", "8").build();
+    let using = |name, count| pod(name).request("example.com/gpu", count).build();
+    let mut three = cluster(vec![gpus("n1"), gpus("n2"), gpus("n3")]);
+    three.0.scoring = Scoring::MostAllocated;
+    three.place(info(pod("cpu").cpu("1").build()), "n2");
+    three.place(info(using("gpu", "6")), "n3");
+    assert_eq!(place(&mut three, pod("a").build()), "n2");
+    assert_eq!(place(&mut three, using("b", "1")), "n3");
+}
+
+#[test]
+fn absurd_requests_fit_nowhere_and_leave_the_sums_intact() {
+    let mut one = cluster(vec![node("n1").allocatable("memory", "7Ei").build()]);
+    let huge = |name| pod(name).request("memory", "7Ei").build();
+    assert!(place(&mut one, huge("a")).contains("Insufficient memory"));
+    for name in ["a", "b", "c"] {
+        one.place(info(huge(name)), "n1");
     }
+    for name in ["uid-a", "uid-b", "uid-c"] {
+        one.0.remove_pod(name);
+    }
+    assert!(one.0.node(0).requested.is_zero());
 }

@@ -1,57 +1,101 @@
-//! Score: rather a node that has the pod's images already, the more the larger they are.
+//! ImageLocality: prefers nodes that have the pod's images, the more the larger they are.
 
-use super::MAX_SCORE;
-use crate::cluster::{Cluster, NodeInfo, PodInfo};
+use foldhash::HashMap;
+use k8s_openapi::api::core::v1::{ContainerImage, Node};
 
-const MEGABYTE: i64 = 1024 * 1024;
-/// Below this the images do not matter.
-const SMALL: i64 = 23 * MEGABYTE;
-/// From this on, per container, they matter most.
-const LARGE: i64 = 1000 * MEGABYTE;
+use super::{MAX_SCORE, add_scores};
+use crate::cluster::counts::Paged;
+use crate::cluster::{Cluster, NodeId};
+use crate::pod::PodInfo;
 
-/// An image name with a tag, as nodes report it.
-fn tagged(name: &str) -> String {
-    let last = name.rsplit('/').next().unwrap_or(name);
-    if last.contains(':') || name.contains('@') {
+const MEBIBYTE: i64 = 1024 * 1024;
+/// Images below this size in all score nothing.
+const SMALL: i64 = 23 * MEBIBYTE;
+/// Images of this size each score the most.
+const LARGE: i64 = 1000 * MEBIBYTE;
+
+/// The name with a tag and without the default registry, which nodes report and pods often omit.
+pub(crate) fn canonical(name: &str) -> String {
+    let name = name.strip_prefix("docker.io/").unwrap_or(name);
+    let name = name.strip_prefix("library/").unwrap_or(name);
+    if name.rsplit('/').next().unwrap_or(name).contains(':') {
         name.to_owned()
     } else {
         format!("{name}:latest")
     }
 }
 
-pub(crate) fn score(cluster: &Cluster, pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let Some(spec) = &pod.pod.spec else {
-        return 0;
-    };
-    let nodes = i64::try_from(cluster.nodes().count()).unwrap_or(i64::MAX);
-    let containers = spec.containers.iter();
-    let images = containers
-        .chain(spec.init_containers.iter().flatten())
-        .filter_map(|container| container.image.as_deref());
-    let mut sum = 0_i64;
-    let mut count = 0_i64;
-    for image in images {
-        count += 1;
-        let image = tagged(image);
-        // Nodes report full names; a short one means the default registry.
-        let names = [
-            image.clone(),
-            format!("docker.io/{image}"),
-            format!("docker.io/library/{image}"),
-        ];
-        let size = |node: &NodeInfo| names.iter().find_map(|name| node.image(name));
-        if let Some(bytes) = size(node) {
-            let having = cluster
-                .nodes()
-                .filter(|(_, other)| size(other).is_some())
-                .count();
-            // An image on few nodes counts less, or all its pods would go there.
-            let having = i64::try_from(having).unwrap_or(nodes);
-            sum = sum.saturating_add(bytes / nodes.max(1) * having);
+#[derive(Debug, Default)]
+struct Image {
+    /// By node; zero where it is absent.
+    sizes: Paged<i64>,
+    nodes: u32,
+}
+
+/// The nodes that have each image.
+#[derive(Debug, Default)]
+pub(crate) struct Images(HashMap<String, Image>);
+
+fn images(node: Option<&Node>) -> &[ContainerImage] {
+    let images = node.and_then(|node| node.status.as_ref()?.images.as_deref());
+    images.unwrap_or_default()
+}
+
+impl Images {
+    pub(crate) fn replace(&mut self, id: NodeId, old: Option<&Node>, new: Option<&Node>) {
+        let (old, new) = (images(old), images(new));
+        if old == new {
+            return;
+        }
+        for name in old.iter().flat_map(|image| image.names.iter().flatten()) {
+            let name = canonical(name);
+            if let Some(image) = self.0.get_mut(&name) {
+                image.nodes -= u32::from(std::mem::take(image.sizes.get_mut(id)) != 0);
+                if image.nodes == 0 {
+                    self.0.remove(&name);
+                }
+            }
+        }
+        for reported in new {
+            let size = reported.size_bytes.unwrap_or(0).clamp(1, 1 << 44);
+            for name in reported.names.iter().flatten() {
+                let image = self.0.entry(canonical(name)).or_default();
+                image.nodes += u32::from(std::mem::replace(image.sizes.get_mut(id), size) == 0);
+            }
         }
     }
-    let most = LARGE * count.max(1);
-    MAX_SCORE * (sum.clamp(SMALL, most) - SMALL) / (most - SMALL)
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    clippy::cast_possible_truncation,
+    reason = "sizes are at most 2^44"
+)]
+pub(crate) fn score(cluster: &Cluster, pod: &PodInfo, nodes: &[NodeId], totals: &mut [i64]) {
+    let Some(spec) = pod.spec().filter(|_| !cluster.images.0.is_empty()) else {
+        return;
+    };
+    let containers = (spec.containers.iter()).chain(spec.init_containers.iter().flatten());
+    let volumes = spec.volumes.iter().flatten();
+    let names = (containers.map(|it| it.image.as_deref()))
+        .chain(volumes.filter_map(|it| Some(it.image.as_ref()?.reference.as_deref())));
+    let mut sums = Vec::new();
+    let mut most = 0;
+    for name in names {
+        most += LARGE;
+        let Some(image) = name.and_then(|name| cluster.images.0.get(&canonical(name))) else {
+            continue;
+        };
+        // An image on few nodes counts less, or all its pods would go there.
+        let share = f64::from(image.nodes) / cluster.node_count() as f64;
+        sums.resize(nodes.len(), 0_i64);
+        for (sum, node) in sums.iter_mut().zip(nodes) {
+            *sum += (image.sizes.get(*node) as f64 * share) as i64;
+        }
+    }
+    add_scores(totals, &sums, |sum| {
+        MAX_SCORE * (sum.clamp(SMALL, most) - SMALL) / (most - SMALL)
+    });
 }
 
 #[cfg(test)]
@@ -59,13 +103,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_get_a_tag() {
-        assert_eq!(tagged("nginx"), "nginx:latest");
-        assert_eq!(tagged("nginx:1.27"), "nginx:1.27");
-        assert_eq!(
-            tagged("localhost:5000/nginx"),
-            "localhost:5000/nginx:latest"
-        );
-        assert_eq!(tagged("nginx@sha256:abc"), "nginx@sha256:abc");
+    fn names_are_made_canonical() {
+        assert_eq!(canonical("nginx"), "nginx:latest");
+        assert_eq!(canonical("docker.io/library/nginx:1.27"), "nginx:1.27");
+        assert_eq!(canonical("host:5000/nginx"), "host:5000/nginx:latest");
+        assert_eq!(canonical("nginx@sha256:abc"), "nginx@sha256:abc");
     }
 }

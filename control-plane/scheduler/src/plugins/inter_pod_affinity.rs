@@ -1,241 +1,113 @@
-//! Filter and score: pods that want to be near, or not near, other pods.
+//! InterPodAffinity: the pod's own affinity and anti-affinity terms, and those of existing pods that
+//! select it.
 
-use std::collections::HashMap;
+use super::{MAX_SCORE, Unfit, add_scores};
+use crate::cluster::{Cluster, Counter, NodeId, Reading};
+use crate::pod::{Effect, PodInfo};
 
-use k8s_openapi::api::core::v1::{Affinity, PodAffinityTerm, WeightedPodAffinityTerm};
-use pintle_kube_types::LabelSelector;
+const WEIGHT: i64 = 2;
+/// What an existing pod's required affinity term adds: Kubernetes' `hardPodAffinityWeight`.
+const REQUIRED_AFFINITY: i32 = 1;
 
-use super::{MAX_SCORE, Plugin, Rejection};
-use crate::cluster::{Cluster, NodeInfo, PodInfo};
-
-/// A term with its selectors parsed, as seen from the pod that has it.
-struct Term {
-    key: String,
-    selector: LabelSelector,
-    namespaces: Vec<String>,
-    namespace_selector: Option<LabelSelector>,
-}
-
-impl Term {
-    fn new(term: &PodAffinityTerm, owner: &PodInfo) -> Self {
-        let parse = |selector| {
-            LabelSelector::from_typed(selector).unwrap_or_else(|_| LabelSelector::nothing())
-        };
-        let mut namespaces = term.namespaces.clone().unwrap_or_default();
-        if namespaces.is_empty() && term.namespace_selector.is_none() {
-            namespaces.push(owner.namespace().to_owned());
-        }
-        Self {
-            key: term.topology_key.clone(),
-            selector: parse(term.label_selector.as_ref()),
-            namespaces,
-            namespace_selector: term
-                .namespace_selector
-                .as_ref()
-                .map(|selector| parse(Some(selector))),
-        }
-    }
-
-    fn matches(&self, cluster: &Cluster, other: &PodInfo) -> bool {
-        let namespace = other.namespace();
-        let here = self.namespaces.iter().any(|name| name == namespace)
-            || self.namespace_selector.as_ref().is_some_and(|selector| {
-                selector.matches_labels(cluster.namespace_labels(namespace))
-            });
-        here && self.selector.matches_labels(other.labels())
-    }
-}
-
-fn affinity(pod: &PodInfo) -> Option<&Affinity> {
-    pod.pod.spec.as_ref()?.affinity.as_ref()
-}
-
-fn terms(list: Option<&Vec<PodAffinityTerm>>, pod: &PodInfo) -> Vec<Term> {
-    list.into_iter()
-        .flatten()
-        .map(|term| Term::new(term, pod))
-        .collect()
-}
-
-/// Matching pods per (label, value).
-type Counts = HashMap<(String, String), i64>;
-
-fn add(counts: &mut Counts, key: &str, node: &NodeInfo, amount: i64) {
-    if let Some(value) = node.label(key) {
-        *counts
-            .entry((key.to_owned(), value.to_owned()))
-            .or_default() += amount;
-    }
-}
-
-fn count(counts: &Counts, key: &str, node: &NodeInfo) -> i64 {
-    node.label(key)
-        .and_then(|value| counts.get(&(key.to_owned(), value.to_owned())))
-        .copied()
-        .unwrap_or(0)
-}
-
-/// One pod's rules, counted once for all nodes.
+/// The counters of the required terms.
+#[derive(Debug)]
 pub(crate) struct Prepared {
-    affinity: Vec<Term>,
-    affinity_counts: Counts,
-    /// The pod fulfils its own affinity: it may be the first of its group.
-    own: bool,
-    anti: Vec<Term>,
-    anti_counts: Counts,
-    /// Where others do not want this pod.
-    repelled: Counts,
+    affinity: Vec<Counter>,
+    /// The pod matches its own affinity terms, so it may be the first of its group.
+    matches_itself: bool,
+    forbidden: Vec<(Counter, Unfit)>,
 }
 
-pub(crate) fn prepare(cluster: &Cluster, pod: &PodInfo) -> Prepared {
-    let affinity_of = affinity(pod);
-    let affinity = terms(
-        affinity_of
-            .and_then(|affinity| affinity.pod_affinity.as_ref())
-            .and_then(|near| {
-                near.required_during_scheduling_ignored_during_execution
-                    .as_ref()
-            }),
-        pod,
-    );
-    let anti: Vec<Term> = pod
-        .required_anti_affinity()
-        .iter()
-        .map(|term| Term::new(term, pod))
+pub(crate) fn prepare(cluster: &mut Cluster, pod: &PodInfo) -> Prepared {
+    let with = |effect| pod.terms.iter().filter(move |term| term.effect == effect);
+    // One pod must match all affinity terms.
+    let all: Vec<_> = with(Effect::Affinity).map(|it| it.pods.clone()).collect();
+    let affinity = with(Effect::Affinity)
+        .map(|term| cluster.tally(all.clone(), &term.topology_key))
         .collect();
-    let mut affinity_counts = Counts::new();
-    let mut anti_counts = Counts::new();
-    if !affinity.is_empty() || !anti.is_empty() {
-        for (node, other) in cluster.pods() {
-            if !affinity.is_empty() && affinity.iter().all(|term| term.matches(cluster, other)) {
-                for term in &affinity {
-                    add(&mut affinity_counts, &term.key, node, 1);
-                }
-            }
-            for term in anti.iter().filter(|term| term.matches(cluster, other)) {
-                add(&mut anti_counts, &term.key, node, 1);
-            }
-        }
-    }
-    let mut repelled = Counts::new();
-    for (node, other) in cluster.repelling() {
-        for term in other.required_anti_affinity() {
-            if Term::new(term, other).matches(cluster, pod) {
-                add(&mut repelled, &term.topology_key, node, 1);
-            }
-        }
-    }
-    let own = affinity.iter().all(|term| term.matches(cluster, pod));
+    let mut forbidden: Vec<_> = with(Effect::AntiAffinity)
+        .map(|term| cluster.tally(vec![term.pods.clone()], &term.topology_key))
+        .map(|counter| (counter, Unfit::AntiAffinity))
+        .collect();
+    forbidden.extend(
+        (cluster.holders(pod))
+            .filter(|(term, _)| term.effect == Effect::AntiAffinity)
+            .map(|(_, counter)| (counter, Unfit::ExistingAntiAffinity)),
+    );
     Prepared {
         affinity,
-        affinity_counts,
-        own,
-        anti,
-        anti_counts,
-        repelled,
+        matches_itself: all.iter().all(|it| it.matches(pod, cluster.namespaces())),
+        forbidden,
     }
+}
+
+/// [`Prepared`] with the current counts.
+pub(crate) struct Filter<'a> {
+    affinity: Vec<Reading<'a>>,
+    is_first: bool,
+    forbidden: Vec<(Reading<'a>, Unfit)>,
 }
 
 impl Prepared {
-    pub(crate) fn filter(&self, node: &NodeInfo) -> Option<Rejection> {
-        let reject =
-            |reason: &str, helps| Some(Rejection::new(Plugin::InterPodAffinity, reason, helps));
-        if !self.affinity_holds(node) {
-            return reject("node(s) didn't match pod affinity rules", false);
+    pub(crate) fn read<'a>(&self, cluster: &'a Cluster) -> Filter<'a> {
+        let affinity: Vec<_> = self.affinity.iter().map(|it| cluster.read(*it)).collect();
+        Filter {
+            is_first: self.matches_itself && affinity.iter().all(|it| it.counts.occupied() == 0),
+            affinity,
+            forbidden: (self.forbidden.iter())
+                .map(|(counter, unfit)| (cluster.read(*counter), *unfit))
+                .filter(|(reading, _)| reading.counts.occupied() > 0)
+                .collect(),
         }
-        if self
-            .anti
-            .iter()
-            .any(|term| count(&self.anti_counts, &term.key, node) > 0)
-        {
-            return reject("node(s) didn't match pod anti-affinity rules", true);
-        }
-        let unwanted = self
-            .repelled
-            .keys()
-            .any(|(key, value)| node.label(key) == Some(value));
-        if unwanted {
-            return reject(
-                "node(s) didn't satisfy existing pods anti-affinity rules",
-                true,
-            );
-        }
-        None
-    }
-
-    fn affinity_holds(&self, node: &NodeInfo) -> bool {
-        if self
-            .affinity
-            .iter()
-            .any(|term| node.label(&term.key).is_none())
-        {
-            return false;
-        }
-        let near = self
-            .affinity
-            .iter()
-            .all(|term| count(&self.affinity_counts, &term.key, node) > 0);
-        near || (self.affinity_counts.is_empty() && self.own)
     }
 }
 
-fn weighted<'a>(
-    list: Option<&'a Vec<WeightedPodAffinityTerm>>,
-    sign: i64,
-    pod: &'a PodInfo,
-) -> impl Iterator<Item = (Term, i64)> + 'a {
-    list.into_iter().flatten().map(move |term| {
-        (
-            Term::new(&term.pod_affinity_term, pod),
-            sign * i64::from(term.weight),
-        )
-    })
+impl Filter<'_> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.affinity.is_empty() && self.forbidden.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn check(&self, node: NodeId) -> Option<Unfit> {
+        let holds = |it: &Reading<'_>| it.at(node) > 0 || (self.is_first && it.has_key(node));
+        if !self.affinity.iter().all(holds) {
+            return Some(Unfit::Affinity);
+        }
+        let violated = self.forbidden.iter().find(|(it, _)| it.at(node) > 0);
+        violated.map(|(_, unfit)| *unfit)
+    }
 }
 
-/// Scores of the feasible nodes by the pod's preferred terms; more is better.
-pub(crate) fn scores(cluster: &Cluster, pod: &PodInfo, nodes: &[(&str, &NodeInfo)]) -> Vec<i64> {
-    let Some(affinity) = affinity(pod) else {
-        return vec![0; nodes.len()];
-    };
-    let near = affinity.pod_affinity.as_ref().and_then(|near| {
-        near.preferred_during_scheduling_ignored_during_execution
-            .as_ref()
-    });
-    let far = affinity.pod_anti_affinity.as_ref().and_then(|far| {
-        far.preferred_during_scheduling_ignored_during_execution
-            .as_ref()
-    });
-    let preferred: Vec<(Term, i64)> = weighted(near, 1, pod)
-        .chain(weighted(far, -1, pod))
-        .collect();
-    let mut sums = Counts::new();
-    if !preferred.is_empty() {
-        for (node, other) in cluster.pods() {
-            for (term, weight) in &preferred {
-                if term.matches(cluster, other) {
-                    add(&mut sums, &term.key, node, *weight);
-                }
+pub(crate) fn score(cluster: &mut Cluster, pod: &PodInfo, nodes: &[NodeId], totals: &mut [i64]) {
+    let mut weighted = Vec::new();
+    for term in &pod.terms {
+        if let Effect::Preference(weight) = term.effect {
+            let counter = cluster.tally(vec![term.pods.clone()], &term.topology_key);
+            weighted.push((counter, weight));
+        }
+    }
+    for (term, counter) in cluster.holders(pod) {
+        match term.effect {
+            Effect::Affinity => weighted.push((counter, REQUIRED_AFFINITY)),
+            Effect::Preference(weight) => weighted.push((counter, weight)),
+            Effect::AntiAffinity => {}
+        }
+    }
+    let mut raw = Vec::new();
+    for (counter, weight) in weighted {
+        let reading = cluster.read(counter);
+        if reading.counts.occupied() > 0 {
+            raw.resize(nodes.len(), 0_i64);
+            for (sum, node) in raw.iter_mut().zip(nodes) {
+                *sum += i64::from(weight) * i64::from(reading.at(*node));
             }
         }
     }
-    let raw: Vec<i64> = nodes
-        .iter()
-        .map(|(_, node)| {
-            sums.iter()
-                .filter(|((key, value), _)| node.label(key) == Some(value))
-                .map(|(_, sum)| *sum)
-                .sum()
-        })
-        .collect();
     let least = raw.iter().copied().min().unwrap_or(0);
-    let spread = raw.iter().copied().max().unwrap_or(0) - least;
-    raw.iter()
-        .map(|score| {
-            if spread == 0 {
-                0
-            } else {
-                MAX_SCORE * (score - least) / spread
-            }
-        })
-        .collect()
+    let range = raw.iter().copied().max().unwrap_or(0) - least;
+    if range > 0 {
+        add_scores(totals, &raw, |raw| {
+            WEIGHT * (MAX_SCORE * (raw - least) / range)
+        });
+    }
 }

@@ -1,0 +1,251 @@
+//! DefaultPreemption: finds the node where evicting the least important pods makes room. It only
+//! does dry runs; the caller evicts.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use pintle_kube_types::LabelSelector;
+
+use crate::cluster::{Cluster, NodeId};
+use crate::core::{self, Prepared, Reasons};
+use crate::plugins::{Causes, Unfit};
+use crate::pod::{PodInfo, parse_selector};
+
+/// The search ends after this many candidates, or a tenth of the nodes if that is more, provided
+/// that one of them violates no budget.
+const MIN_CANDIDATES: usize = 100;
+const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
+const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
+
+/// The reason of a victim's `DisruptionTarget` condition.
+pub(crate) const REASON: &str = "PreemptionByScheduler";
+
+#[derive(Debug)]
+struct Budget {
+    selector: LabelSelector,
+    allowed: i32,
+    /// Pods whose eviction `allowed` accounts for already.
+    disrupted: BTreeSet<String>,
+}
+
+/// PodDisruptionBudgets by namespace and name.
+#[derive(Debug, Default)]
+pub(crate) struct Budgets(HashMap<String, BTreeMap<String, Budget>>);
+
+impl Budgets {
+    pub(crate) fn set(&mut self, object: &PodDisruptionBudget, exists: bool) {
+        let namespace = object.metadata.namespace.clone().unwrap_or_default();
+        let name = object.metadata.name.clone().unwrap_or_default();
+        let budgets = self.0.entry(namespace.clone()).or_default();
+        let selector = parse_selector(object.spec.as_ref().and_then(|it| it.selector.as_ref()));
+        let status = object.status.as_ref();
+        if exists {
+            let disrupted = status.and_then(|it| it.disrupted_pods.as_ref());
+            let budget = Budget {
+                selector,
+                allowed: status.and_then(|it| it.disruptions_allowed).unwrap_or(0),
+                disrupted: (disrupted.into_iter().flat_map(BTreeMap::keys).cloned()).collect(),
+            };
+            budgets.insert(name, budget);
+        } else {
+            budgets.remove(&name);
+            if budgets.is_empty() {
+                self.0.remove(&namespace);
+            }
+        }
+    }
+
+    /// Whether evicting each of `pods`, in order, exceeds a budget.
+    fn violations(&self, pods: &[Arc<PodInfo>]) -> Vec<bool> {
+        let mut left: HashMap<(&str, &str), i32> = HashMap::default();
+        let mut violations = vec![false; pods.len()];
+        for (pod, violates) in pods.iter().zip(&mut violations) {
+            for (name, budget) in self.0.get(pod.namespace()).into_iter().flatten() {
+                if budget.selector.matches_labels(pod.labels())
+                    && !budget.disrupted.contains(pod.name())
+                {
+                    let key = (pod.namespace(), name.as_str());
+                    let left = left.entry(key).or_insert(budget.allowed);
+                    *left = left.saturating_sub(1);
+                    *violates |= *left < 0;
+                }
+            }
+        }
+        violations
+    }
+}
+
+/// A node and the pods that must leave it.
+#[derive(Debug, Clone)]
+pub(crate) struct Candidate {
+    pub(crate) node: NodeId,
+    /// The most important first.
+    pub(crate) victims: Vec<Arc<PodInfo>>,
+    /// How many of them exceed a disruption budget.
+    pub(crate) violations: usize,
+}
+
+/// A pod that has not started is the youngest.
+fn start_time(pod: &PodInfo) -> i64 {
+    let time = (pod.pod.status.as_ref()).and_then(|status| status.start_time.as_ref());
+    time.map_or(i64::MAX, |time| time.0.as_second())
+}
+
+/// Higher priority first, then the longer running.
+fn sort_by_importance(pods: &mut [Arc<PodInfo>]) {
+    let key = |pod: &PodInfo| (Reverse(pod.priority), start_time(pod));
+    pods.sort_by(|a, b| key(a).cmp(&key(b)).then_with(|| a.uid().cmp(b.uid())));
+}
+
+impl Candidate {
+    /// Kubernetes' order: fewest violations, lowest top priority, lowest sum of priorities, fewest
+    /// victims, latest start.
+    fn cost(&self) -> impl Ord + use<> {
+        let top = self.victims.first();
+        let shifted = |pod: &Arc<PodInfo>| i64::from(pod.priority) - i64::from(i32::MIN);
+        (
+            self.violations,
+            top.map(|pod| pod.priority),
+            self.victims.iter().map(shifted).sum::<i64>(),
+            self.victims.len(),
+            Reverse(top.map(|pod| start_time(pod))),
+        )
+    }
+}
+
+/// Removes all of `pods`, then puts back as many as possible: first those that a budget protects,
+/// and the more important before the less.
+fn dry_run(
+    cluster: &mut Cluster,
+    prepared: &Prepared,
+    node: NodeId,
+    mut pods: Vec<Arc<PodInfo>>,
+) -> Result<Candidate, Unfit> {
+    for pod in &pods {
+        cluster.count(pod, node, -1);
+    }
+    if let Some(unfit) = core::check_occupancy(cluster, prepared, node) {
+        for pod in &pods {
+            cluster.count(pod, node, 1);
+        }
+        return Err(unfit);
+    }
+    sort_by_importance(&mut pods);
+    let violations = cluster.budgets.violations(&pods);
+    let mut order: Vec<_> = pods.into_iter().zip(violations).collect();
+    // Pods that are leaving anyway are the cheapest victims.
+    order.sort_by_key(|(pod, violates)| (cluster.is_leaving(pod.uid()), !violates));
+    let (mut victims, mut violations) = (Vec::new(), 0);
+    for (pod, violates) in order {
+        cluster.count(&pod, node, 1);
+        if core::check_occupancy(cluster, prepared, node).is_some() {
+            cluster.count(&pod, node, -1);
+            violations += usize::from(violates && !cluster.is_leaving(pod.uid()));
+            victims.push(pod);
+        }
+    }
+    for pod in &victims {
+        cluster.count(pod, node, 1);
+    }
+    sort_by_importance(&mut victims);
+    Ok(Candidate {
+        node,
+        victims,
+        violations,
+    })
+}
+
+/// Why no node is a candidate.
+#[derive(Debug)]
+pub(crate) struct NoCandidate {
+    pub(crate) message: String,
+    pub(crate) causes: Causes,
+}
+
+/// The explanation when no node was rejected for a reason that evictions could remove.
+pub(crate) fn not_helpful(cluster: &Cluster) -> String {
+    let nodes = cluster.node_count();
+    format!("0/{nodes} nodes are available: {nodes} {NOT_HELPFUL}.")
+}
+
+/// The best candidate; without victims if the pod fits as it is. `may_evict` is `None` if it would
+/// accept no pod. `offset` picks where the search begins.
+pub(crate) fn find(
+    cluster: &mut Cluster,
+    prepared: &Prepared,
+    may_evict: Option<&dyn Fn(&PodInfo) -> bool>,
+    offset: u64,
+) -> Result<Candidate, NoCandidate> {
+    let mut nodes = core::verdicts(cluster, prepared);
+    if let Some((node, _)) = nodes.iter().find(|(_, unfit)| unfit.is_none()) {
+        return Ok(Candidate {
+            node: *node,
+            victims: Vec::new(),
+            violations: 0,
+        });
+    }
+    nodes.retain(|(_, unfit)| unfit.is_some_and(Unfit::is_resolvable));
+    let start = core::pick(offset, nodes.len().max(1));
+    nodes.rotate_left(start);
+    let enough = MIN_CANDIDATES.max(nodes.len() / 10);
+    let mut reasons = Reasons::default();
+    let mut best: Option<Candidate> = None;
+    let (mut candidates, mut examined) = (0, 0);
+    for (node, _) in &nodes {
+        let Some(may_evict) = may_evict else { break };
+        let pods = cluster.pods_on(*node).filter(|pod| may_evict(pod));
+        let pods: Vec<_> = pods.cloned().collect();
+        if pods.is_empty() {
+            continue;
+        }
+        examined += 1;
+        match dry_run(cluster, prepared, *node, pods) {
+            Err(unfit) => reasons.extend(Some(unfit)),
+            Ok(candidate) => {
+                candidates += 1;
+                if best.as_ref().is_none_or(|it| candidate.cost() < it.cost()) {
+                    best = Some(candidate);
+                }
+            }
+        }
+        if candidates >= enough && best.as_ref().is_some_and(|it| it.violations == 0) {
+            break;
+        }
+    }
+    best.ok_or_else(|| {
+        let total = cluster.node_count();
+        let others = [
+            (NO_VICTIMS, nodes.len() - examined),
+            (NOT_HELPFUL, total - nodes.len()),
+        ];
+        let text = reasons.describe(prepared, &others);
+        NoCandidate {
+            message: format!("0/{total} nodes are available: {text}."),
+            causes: reasons.causes,
+        }
+    })
+}
+
+fn was_preempted(pod: &PodInfo) -> bool {
+    let conditions = (pod.pod.status.iter()).flat_map(|it| it.conditions.iter().flatten());
+    let mut targets = conditions.filter(|it| it.type_ == "DisruptionTarget" && it.status == "True");
+    pod.is_terminating() && targets.any(|it| it.reason.as_deref() == Some(REASON))
+}
+
+/// Why the pod may not preempt now.
+pub(crate) fn ineligible(cluster: &mut Cluster, prepared: &Prepared) -> Option<&'static str> {
+    let pod = &prepared.pod;
+    if !pod.may_preempt() {
+        return Some("not eligible due to preemptionPolicy=Never.");
+    }
+    let node = cluster.nomination(pod.uid())?;
+    let is_victim = |other: &Arc<PodInfo>| {
+        other.priority < pod.priority && (cluster.is_evicting(other.uid()) || was_preempted(other))
+    };
+    let waiting = cluster.pods_on(node).any(is_victim);
+    (waiting && core::check(cluster, prepared, node).is_none_or(Unfit::is_resolvable))
+        .then_some("not eligible due to a terminating pod on the nominated node.")
+}
