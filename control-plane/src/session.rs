@@ -5,9 +5,9 @@
 //!
 //! - [`table`]: who is connected; the API's way to a node.
 //! - [`board`]: what changes, looked at once for all sessions.
-//! - [`references`], [`view`]: pure; what a node should know and what it was told.
+//! - [`view`]: pure; what a node should know and what it was told.
 //! - [`feed`]: from the board into the view.
-//! - [`requests`]: the agent's writes.
+//! - [`requests`]: the agent's writes; [`api_call`] performs its generic requests.
 //! - [`replaced`]: the end of sessions whose machine lost its name.
 //! - [`outage`]: the end of all sessions, while another server has to serve the nodes.
 //! - [`streams`]: logs, exec, attach and port-forward.
@@ -16,12 +16,12 @@
 //! A session that breaks leaves its view behind; an agent that comes back with the same
 //! revision gets the difference, any other a snapshot.
 
+mod api_call;
 mod board;
 mod feed;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
 mod outage;
-mod references;
 mod relay;
 mod replaced;
 mod requests;
@@ -64,7 +64,7 @@ pub(crate) use relay::{Cluster, Relay, RelayServer};
 pub(crate) use replaced::end_replaced;
 use requests::{LANES, Requests};
 pub use table::Sessions;
-use view::View;
+use view::{Resources, View};
 
 /// An agent that does not greet in this time is cut off.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -142,11 +142,13 @@ impl NodeSession for SessionServer {
         if !knows(&self.keys, &node, &key).await? {
             return Err(replaced(&node));
         }
+        let resources = Resources::of(&hello.resources);
         let resumed = Some(std::mem::take(&mut place.told)).filter(|view| {
             hello.cluster_id == self.settings.cluster_id
                 && hello.resume_revision != 0
                 && hello.resume_revision == view.revision()
                 && hello.agent_version == view.agent_version
+                && resources == view.resources
         });
         tracing::info!(
             node,
@@ -161,7 +163,7 @@ impl NodeSession for SessionServer {
             server_version: self.server_version.clone(),
             resumed: resumed.is_some(),
             servers: Some(Servers { addresses }),
-            resources: Vec::new(),
+            resources: resources.names(),
         }));
         if outbound.send(welcome).await.is_err() {
             return Err(Status::cancelled("the agent has left"));
@@ -176,6 +178,7 @@ impl NodeSession for SessionServer {
             Arc::clone(&self.tokens),
             self.keys.clone(),
             recorder,
+            self.board.informers().graph.clone(),
         );
         let tasks = self.tasks.clone();
         tasks.spawn(serve_requests(
@@ -187,7 +190,7 @@ impl NodeSession for SessionServer {
         ));
         let (board, stop) = (self.board.clone(), cancel.clone());
         tasks.spawn(async move {
-            let start = Feed::start(&board, &node, resumed, hello.resume_revision);
+            let start = Feed::start(&board, &node, resumed, hello.resume_revision, resources);
             if let Some(feed) = stop.run_until_cancelled(start).await {
                 place.told = send_deltas(feed, servers, &outbound, &stop).await;
                 place.told.agent_version = hello.agent_version;

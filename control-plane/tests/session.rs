@@ -5,6 +5,8 @@
 
 #[path = "harness/servers.rs"]
 mod servers;
+#[path = "session/storage.rs"]
+mod storage;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

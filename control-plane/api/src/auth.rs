@@ -11,6 +11,7 @@ pub use pintle_client::user::{
 pub mod authenticate;
 pub mod authorize;
 pub mod front_proxy;
+pub mod graph;
 pub mod impersonate;
 pub mod jwt;
 pub(crate) mod node;

@@ -5,13 +5,14 @@
 //! of its node and a node's heartbeat none of the others'. Who reacts next: the [`super::feed`]
 //! of each session.
 //!
-//! - What every node is told of (the other nodes, Services, EndpointSlices, NetworkPolicies and,
+//! - What every node is told of (the other nodes, Services, EndpointSlices, CSIDrivers, NetworkPolicies and,
 //!   while there are any, their [`peers`]) is encoded once and numbered ([`Posts`]); a session
 //!   remembers the one number up to which its node knows all.
-//! - What concerns a node alone (its object, its pods, what they use) goes to the inboxes of its
+//! - What concerns a node alone (its object, its pods, what they use, its [`storage`]) goes to the inboxes of its
 //!   sessions as keys.
 
 mod peers;
+mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +21,9 @@ use bytes::Bytes;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use parking_lot::Mutex;
+use pintle_api::auth::graph::Graph;
 use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::view::{Entry, Watched};
 
 /// Kinds that are watched; the board is complete when all of their lists are in.
-const KINDS: usize = 8;
+const KINDS: usize = 13;
 /// Deletions that are remembered; a session that missed more gets a snapshot.
 const DELETIONS: usize = 4096;
 
@@ -59,6 +62,9 @@ pub(super) struct Informers {
     pub(super) namespaces: Informer<Namespace>,
     pub(super) config_maps: Informer<ConfigMap>,
     pub(super) secrets: Informer<Secret>,
+    pub(super) graph: Graph,
+    pub(super) attachments: Informer<VolumeAttachment>,
+    pub(super) csi_nodes: Informer<CSINode>,
 }
 
 impl Informers {
@@ -87,7 +93,7 @@ struct State {
     readers: HashMap<u64, (Arc<str>, Arc<Inbox>)>,
     /// Readers of each node: more than one while a session takes over from another.
     of_node: HashMap<Arc<str>, Vec<u64>>,
-    /// Who is to hear of a ConfigMap or Secret.
+    /// Who is to hear of a ConfigMap, Secret, claim or volume.
     users: HashMap<Entry, HashSet<u64>>,
     readers_so_far: u64,
 }
@@ -254,6 +260,14 @@ impl Board {
                     namespaces: client.informer(),
                     config_maps: client.informer(),
                     secrets: client.informer(),
+                    graph: Graph {
+                        pods: client.informer(),
+                        claims: client.informer(),
+                        volumes: client.informer(),
+                        drivers: client.informer(),
+                    },
+                    attachments: client.informer(),
+                    csi_nodes: client.informer(),
                 },
                 state: Mutex::default(),
                 newest: watch::Sender::new(0),
@@ -277,6 +291,12 @@ impl Board {
         let mut namespaces = informers.namespaces.subscribe();
         let mut config_maps = informers.config_maps.subscribe();
         let mut secrets = informers.secrets.subscribe();
+        informers.add_storage_indexes();
+        let mut claims = informers.graph.claims.subscribe();
+        let mut volumes = informers.graph.volumes.subscribe();
+        let mut drivers = informers.graph.drivers.subscribe();
+        let mut attachments = informers.attachments.subscribe();
+        let mut csi_nodes = informers.csi_nodes.subscribe();
         let mut lists = 0;
         loop {
             let is_list = tokio::select! {
@@ -288,6 +308,11 @@ impl Board {
                 Some(event) = namespaces.next() => self.namespace(&event),
                 Some(event) = config_maps.next() => self.used(Watched::ConfigMap, &event),
                 Some(event) = secrets.next() => self.used(Watched::Secret, &event),
+                Some(event) = claims.next() => self.used(Watched::Claim, &event),
+                Some(event) = volumes.next() => self.volume(&event),
+                Some(event) = drivers.next() => self.shared(Watched::CsiDriver, &event, json),
+                Some(event) = attachments.next() => self.attachment(&event),
+                Some(event) = csi_nodes.next() => self.csi_node(&event),
             };
             if is_list {
                 lists += 1;
@@ -391,6 +416,9 @@ impl Board {
             inbox.put((Watched::Pod, Arc::clone(key)));
         }
         drop(state);
+        for entry in self.inner.informers.storage_of(&node) {
+            inbox.put(entry);
+        }
         let mut reader = Reader {
             board: self.clone(),
             id,
@@ -467,7 +495,7 @@ impl Reader {
         }
     }
 
-    /// From now on changes of a ConfigMap or Secret come to the inbox.
+    /// From now on changes of an object that pods use come to the inbox.
     pub(super) fn follow(&mut self, entry: &Entry) {
         if self.uses.insert(entry.clone()) {
             let mut state = self.board.inner.state.lock();

@@ -3,14 +3,17 @@
 //! Watches the board for what concerns the node; gives deltas. The session's writer ([`super`])
 //! sends them to the agent.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_api::auth::graph::{Edges, Target, pod_edges};
 use pintle_client::Kind;
+use pintle_kube_types::storage::local_node;
 use pintle_proto::node::Delta;
 
 use super::board::{Board, Informers, Reader, json};
-use super::view::{Current, Source, View, Watched};
+use super::view::{Current, Entry, Resources, Source, View, Watched};
 
 /// The objects as the informers hold them, seen by one node.
 struct Objects<'a> {
@@ -31,8 +34,16 @@ impl Source for Objects<'_> {
             Watched::ConfigMap => encode(self.informers.config_maps.get(key)),
             Watched::Secret => encode(self.informers.secrets.get(key)),
             Watched::Pod => encode(self.pod(key)),
+            Watched::Claim => encode(self.informers.graph.claims.get(key)),
+            Watched::Volume => encode(self.informers.graph.volumes.get(key)),
+            Watched::CsiNode => encode(self.informers.csi_nodes.get(key)),
+            Watched::Attachment => {
+                let attachment = self.informers.attachments.get(key);
+                encode(attachment.filter(|it| it.spec.node_name == self.node))
+            }
             // The board encodes these for all nodes.
             Watched::PeerNode
+            | Watched::CsiDriver
             | Watched::Service
             | Watched::EndpointSlice
             | Watched::NetworkPolicy
@@ -40,6 +51,33 @@ impl Source for Objects<'_> {
             | Watched::PeerPod => None,
         }
     }
+
+    fn edges(&self, kind: Watched, key: &str) -> BTreeSet<Entry> {
+        entries(match kind {
+            Watched::Claim => self.informers.graph.claim_edges(key),
+            _ => self.pod(key).map(|pod| pod_edges(&pod)).unwrap_or_default(),
+        })
+    }
+
+    fn holds(&self, volume: &str) -> bool {
+        let volume = self.informers.graph.volumes.get(volume);
+        volume.is_some_and(|volume| local_node(&volume) == Some(self.node))
+    }
+}
+
+/// The targets of edges, as far as nodes are sent them.
+pub(super) fn entries(edges: Edges) -> BTreeSet<Entry> {
+    let entry = |(target, key): (Target, String)| {
+        let kind = match target {
+            Target::ServiceAccount => return None,
+            Target::ConfigMap => Watched::ConfigMap,
+            Target::Secret => Watched::Secret,
+            Target::Claim => Watched::Claim,
+            Target::Volume => Watched::Volume,
+        };
+        Some((kind, Arc::from(key)))
+    };
+    edges.into_iter().filter_map(entry).collect()
 }
 
 fn encode<K: Kind>(object: Option<Arc<K>>) -> Option<Current> {
@@ -74,9 +112,10 @@ impl Feed {
         node: &str,
         resumed: Option<View>,
         revision: u64,
+        resources: Resources,
     ) -> Self {
         let snapshot_due = resumed.is_none();
-        let mut view = resumed.unwrap_or_else(|| View::after(revision));
+        let mut view = resumed.unwrap_or_else(|| View::after(revision, resources));
         view.touch_all_sent();
         let reader = board.read(node, view.uses()).await;
         Self {
@@ -117,12 +156,21 @@ impl Feed {
             node: &self.node,
             informers: self.board.informers(),
         };
-        let uses = self.view.update_references(&objects);
-        for entry in &uses.started {
-            self.reader.follow(entry);
-        }
-        for entry in &uses.ended {
-            self.reader.leave(entry);
+        // An object is read only after the reader follows it, or a change in between would be lost. A volume is found by
+        // reading it, so claims are resolved again until none leads to a new object.
+        let mut kind = Watched::Pod;
+        loop {
+            let uses = self.view.update_edges(kind, &objects);
+            for entry in &uses.started {
+                self.reader.follow(entry);
+            }
+            for entry in &uses.ended {
+                self.reader.leave(entry);
+            }
+            if kind == Watched::Claim && uses.started.is_empty() {
+                break;
+            }
+            kind = Watched::Claim;
         }
         let revision = self.board.informers().revision();
         let delta = self.view.compose(&objects, news, revision, snapshot);

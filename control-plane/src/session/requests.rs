@@ -17,6 +17,7 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, Pod, PodStatus, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
+use pintle_api::auth::graph::{Graph, requested_audience};
 use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::gvk::GroupResource;
@@ -26,6 +27,7 @@ use pintle_proto::node::response::Result as Answer;
 use pintle_proto::node::{CreateToken, FinalizePod, Request, Response, UpdatePodStatus};
 use serde_json::json;
 
+use super::api_call;
 use crate::clock;
 use crate::node_keys::NodeKeys;
 use crate::service_account::{Reference, ServiceAccountTokens, TokenSubject};
@@ -36,8 +38,10 @@ const LEASE_NAMESPACE: &str = "kube-node-lease";
 const CONFLICT_RETRIES: usize = 5;
 /// Writes of one node's pods that run concurrently.
 const POD_LANES: usize = 8;
+/// Generic API calls of one node that run concurrently.
+const API_LANES: usize = 4;
 /// The number of lanes; see [`Requests::lane`].
-pub(super) const LANES: usize = POD_LANES + 3;
+pub(super) const LANES: usize = POD_LANES + 3 + API_LANES;
 
 /// Performs one node's requests.
 #[derive(Clone)]
@@ -49,6 +53,7 @@ pub(super) struct Requests {
     tokens: Arc<ServiceAccountTokens>,
     keys: NodeKeys,
     recorder: EventRecorder,
+    graph: Graph,
 }
 
 impl Requests {
@@ -59,6 +64,7 @@ impl Requests {
         tokens: Arc<ServiceAccountTokens>,
         keys: NodeKeys,
         recorder: EventRecorder,
+        graph: Graph,
     ) -> Self {
         Self {
             node: node.into(),
@@ -67,26 +73,26 @@ impl Requests {
             tokens,
             keys,
             recorder,
+            graph,
         }
     }
 
     /// Requests with the same lane are performed in order. Heartbeats, tokens and Events never wait behind a write
     /// that an admission webhook holds up.
     pub(super) fn lane(request: &Request) -> usize {
-        let of_pod = |namespace: &str, name: &str| {
+        let hash = |namespace: &str, name: &str| {
             let mut hasher = DefaultHasher::new();
             (namespace, name).hash(&mut hasher);
-            usize::from(hasher.finish().to_le_bytes()[0]) % POD_LANES
+            usize::from(hasher.finish().to_le_bytes()[0])
         };
         match &request.request {
-            Some(Body::UpdatePodStatus(r)) => of_pod(&r.namespace, &r.name),
-            Some(Body::FinalizePod(r)) => of_pod(&r.namespace, &r.name),
+            Some(Body::UpdatePodStatus(r)) => hash(&r.namespace, &r.name) % POD_LANES,
+            Some(Body::FinalizePod(r)) => hash(&r.namespace, &r.name) % POD_LANES,
             Some(Body::CreateMirrorPod(_)) => 0,
             Some(Body::RenewLease(_)) => POD_LANES,
             Some(Body::RegisterNode(_) | Body::UpdateNodeStatus(_)) => POD_LANES + 1,
-            Some(Body::CreateToken(_) | Body::RecordEvent(_) | Body::ApiCall(_)) | None => {
-                POD_LANES + 2
-            }
+            Some(Body::CreateToken(_) | Body::RecordEvent(_)) | None => POD_LANES + 2,
+            Some(Body::ApiCall(r)) => POD_LANES + 3 + hash(&r.namespace, &r.name) % API_LANES,
         }
     }
 
@@ -117,7 +123,7 @@ impl Requests {
             Body::RenewLease(r) => self.renew_lease(r.duration_seconds).await,
             Body::CreateToken(r) => self.create_token(r).await,
             Body::CreateMirrorPod(r) => self.create_mirror_pod(&decode::<Pod>(&r.pod)?).await,
-            Body::ApiCall(_) => Err(Status::bad_request("the request is of a newer kind")),
+            Body::ApiCall(r) => Box::pin(api_call::perform(&self.client, &r)).await,
         }
     }
 
@@ -263,6 +269,7 @@ impl Requests {
         let pod = self
             .own_pod(&request.namespace, &request.pod_name, &request.pod_uid)
             .await?;
+        self.check_audience(&pod, &request)?;
         let spec = pod.spec.unwrap_or_default();
         // A mirror pod has none, and no token.
         let account_name = spec.service_account_name.as_deref().unwrap_or_default();
@@ -318,6 +325,20 @@ impl Requests {
                 token: Some(issued.token),
             }),
         })
+    }
+
+    /// As NodeRestriction does for a TokenRequest.
+    fn check_audience(&self, pod: &Pod, request: &CreateToken) -> Result<(), Status> {
+        let accounts = GroupResource::new("", "serviceaccounts");
+        let refuse = |why: &str| Status::forbidden(&accounts, &request.service_account, why);
+        let audience = requested_audience(&request.audiences).map_err(refuse)?;
+        if self.graph.uses_audience(pod, audience) {
+            return Ok(());
+        }
+        Err(refuse(&format!(
+            "{} is not authorized to request tokens for audience {audience:?}",
+            self.client.user().name
+        )))
     }
 
     async fn create_mirror_pod(&self, pod: &Pod) -> Result<Bytes, Status> {
@@ -400,7 +421,10 @@ pub(super) fn merge_node_status(stored: NodeStatus, mut reported: NodeStatus) ->
             }
         }
     }
-    reported.volumes_attached = reported.volumes_attached.or(stored.volumes_attached);
+    // The attach/detach controller's.
+    reported.volumes_attached = stored.volumes_attached;
+    // An agent omits the list until it knows what is mounted.
+    reported.volumes_in_use = reported.volumes_in_use.or(stored.volumes_in_use);
     reported
 }
 
@@ -496,6 +520,19 @@ mod tests {
     }
 
     #[test]
+    fn a_node_reports_the_volumes_in_use_but_not_the_attached_ones() {
+        let status = |value| NodeStatus::from_json_value(&value).unwrap();
+        let attached = json!([{"name": "a", "devicePath": ""}]);
+        let stored = status(json!({"volumesAttached": attached, "volumesInUse": ["a"]}));
+        let merged = |reported| merge_node_status(stored.clone(), status(reported));
+        assert_eq!(merged(json!({})), stored);
+        assert_eq!(
+            merged(json!({"volumesAttached": [], "volumesInUse": []})),
+            status(json!({"volumesAttached": attached, "volumesInUse": []}))
+        );
+    }
+
+    #[test]
     fn requests_about_one_pod_share_a_lane() {
         let status = Request {
             id: 1,
@@ -518,7 +555,7 @@ mod tests {
 
     #[test]
     fn heartbeats_and_tokens_share_no_lane_with_other_writes() {
-        use pintle_proto::node::{RenewLease, UpdateNodeStatus};
+        use pintle_proto::node::{ApiCall, RenewLease, UpdateNodeStatus};
 
         let lane = |body| {
             Requests::lane(&Request {
@@ -537,6 +574,15 @@ mod tests {
         assert!(lanes.insert(lane(Body::RenewLease(RenewLease::default()))));
         assert!(lanes.insert(lane(Body::UpdateNodeStatus(UpdateNodeStatus::default()))));
         assert!(lanes.insert(lane(Body::CreateToken(CreateToken::default()))));
-        assert!(lanes.into_iter().eq(0..LANES));
+        assert!(lanes.iter().copied().eq(0..LANES - API_LANES));
+        let calls: std::collections::BTreeSet<_> = (0..200)
+            .map(|i| {
+                lane(Body::ApiCall(ApiCall {
+                    name: i.to_string(),
+                    ..ApiCall::default()
+                }))
+            })
+            .collect();
+        assert!(calls.into_iter().eq(LANES - API_LANES..LANES));
     }
 }

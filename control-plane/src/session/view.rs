@@ -16,7 +16,6 @@ use k8s_openapi::api::core::v1::Pod;
 use pintle_proto::node::{Change, Delta, Resource};
 
 use super::board::News;
-use super::references::References;
 
 /// No delta of ours has a number beyond this: an agent that names one is taken at no word.
 const HIGHEST: u64 = u64::MAX / 2;
@@ -41,10 +40,20 @@ pub(super) enum Watched {
     Namespace,
     /// Every pod as policies see it, while there is one.
     PeerPod,
+    /// Every CSIDriver.
+    CsiDriver,
+    /// The node's CSINode.
+    CsiNode,
+    /// The node's VolumeAttachments.
+    Attachment,
     /// ConfigMaps its pods use.
     ConfigMap,
-    /// Secrets its pods use.
+    /// Secrets its pods and their volumes use.
     Secret,
+    /// PersistentVolumes bound to those claims, and the built-in volumes that it holds.
+    Volume,
+    /// PersistentVolumeClaims its pods use.
+    Claim,
     /// Pods bound to it.
     Pod,
 }
@@ -62,7 +71,48 @@ impl Watched {
             Self::ConfigMap => Resource::ConfigMap,
             Self::Secret => Resource::Secret,
             Self::Pod => Resource::Pod,
+            Self::CsiDriver | Self::CsiNode | Self::Attachment | Self::Volume | Self::Claim => {
+                Resource::Unspecified
+            }
         }
+    }
+
+    /// `Change.group_resource`, of the kinds that are sent only on request.
+    fn group_resource(self) -> Option<&'static str> {
+        let mut named = ON_REQUEST.into_iter();
+        named.find_map(|(kind, name)| (kind == self).then_some(name))
+    }
+}
+
+/// The kinds that an agent receives only if its Hello names them.
+const ON_REQUEST: [(Watched, &str); 5] = [
+    (Watched::CsiDriver, "csidrivers.storage.k8s.io"),
+    (Watched::CsiNode, "csinodes.storage.k8s.io"),
+    (Watched::Attachment, "volumeattachments.storage.k8s.io"),
+    (Watched::Volume, "persistentvolumes"),
+    (Watched::Claim, "persistentvolumeclaims"),
+];
+
+/// Those of them that one agent asked for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Resources(Vec<Watched>);
+
+impl Resources {
+    /// From `Hello.resources`; unknown names are left out.
+    pub(super) fn of(requested: &[String]) -> Self {
+        let known = ON_REQUEST.into_iter();
+        let known = known.filter(|(_, name)| requested.iter().any(|wanted| wanted == name));
+        Self(known.map(|(kind, _)| kind).collect())
+    }
+
+    /// For `Welcome.resources`.
+    pub(super) fn names(&self) -> Vec<String> {
+        let names = self.0.iter().filter_map(|kind| kind.group_resource());
+        names.map(str::to_owned).collect()
+    }
+
+    fn includes(&self, kind: Watched) -> bool {
+        kind.group_resource().is_none() || self.0.contains(&kind)
     }
 }
 
@@ -80,6 +130,10 @@ pub(super) trait Source {
     fn pod(&self, key: &str) -> Option<Arc<Pod>>;
     /// Any object; pods of other nodes are as good as absent.
     fn current(&self, kind: Watched, key: &str) -> Option<Current>;
+    /// What a pod of the node or a claim leads to in the [graph](pintle_api::auth::graph).
+    fn edges(&self, kind: Watched, key: &str) -> BTreeSet<Entry>;
+    /// Whether a volume is of the built-in class and lives on the node.
+    fn holds(&self, volume: &str) -> bool;
 }
 
 /// See the module's description.
@@ -88,17 +142,20 @@ pub(super) struct View {
     /// Versions of what concerns the node alone.
     sent: HashMap<Entry, String>,
     dirty: BTreeSet<Entry>,
-    pods: HashMap<Arc<str>, References>,
-    /// How many of the node's pods use a ConfigMap or Secret.
+    /// What each pod of the node, and each claim in use, leads to.
+    edges: HashMap<Entry, BTreeSet<Entry>>,
+    /// How many of those edges lead to an object.
     uses: BTreeMap<Entry, usize>,
     /// Number of the newest post for all nodes that it knows.
     told: u64,
     revision: u64,
     /// Version of the agent that was told. Another one may have use for what this one did not keep.
     pub(super) agent_version: String,
+    /// The further kinds that the agent asked for.
+    pub(super) resources: Resources,
 }
 
-/// ConfigMaps and Secrets that the node's pods began or ceased to use.
+/// Objects that the node's pods began or ceased to use.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Uses {
     pub(super) started: Vec<Entry>,
@@ -108,8 +165,9 @@ pub(super) struct Uses {
 impl View {
     /// Of a node that has applied deltas up to `revision`, whatever they told. Those that follow
     /// have higher numbers, so that the agent's next word says whether it got them.
-    pub(super) fn after(revision: u64) -> Self {
+    pub(super) fn after(revision: u64, resources: Resources) -> Self {
         Self {
+            resources,
             revision: if revision > HIGHEST { 0 } else { revision },
             ..Self::default()
         }
@@ -138,25 +196,16 @@ impl View {
     /// Notes that an object changed, came or went.
     pub(super) fn touch(&mut self, kind: Watched, key: &str, source: &dyn Source) {
         let entry: Entry = (kind, Arc::from(key));
-        let relevant = match kind {
-            Watched::ConfigMap | Watched::Secret => self.uses.contains_key(&entry),
-            Watched::Pod => self.sent.contains_key(&entry) || source.pod(key).is_some(),
-            Watched::Node
-            | Watched::PeerNode
-            | Watched::Service
-            | Watched::EndpointSlice
-            | Watched::NetworkPolicy
-            | Watched::Namespace
-            | Watched::PeerPod => true,
-        };
-        if relevant {
+        if self.sent.contains_key(&entry) || self.wants(&entry, source) {
             self.dirty.insert(entry);
         }
     }
 
-    /// Makes everything the node knows subject to comparison: used when a session resumes.
+    /// Makes everything the node knows subject to comparison: used when a session resumes. That includes objects that its
+    /// pods use but that did not exist.
     pub(super) fn touch_all_sent(&mut self) {
         self.dirty.extend(self.sent.keys().cloned());
+        self.dirty.extend(self.uses.keys().cloned());
     }
 
     /// Forgets what the node was told, all of which is due again.
@@ -181,7 +230,7 @@ impl View {
 
     /// The difference, with `store_revision` as the revision unless that would not advance.
     /// A snapshot is always given, other deltas only when they hold a change. Expects that
-    /// [`update_references`](Self::update_references) was called for what is dirty.
+    /// [`update_edges`](Self::update_edges) was called for what is dirty.
     pub(super) fn compose(
         &mut self,
         source: &dyn Source,
@@ -190,14 +239,11 @@ impl View {
         snapshot: bool,
     ) -> Option<Delta> {
         let mut changes = news.changes;
+        changes.retain(|((kind, _), _)| self.resources.includes(*kind));
         self.told = news.newest;
         for entry in std::mem::take(&mut self.dirty) {
             let (kind, key) = (entry.0, &*entry.1);
-            let wanted = match kind {
-                Watched::ConfigMap | Watched::Secret => self.uses.contains_key(&entry),
-                _ => true,
-            };
-            let current = if wanted {
+            let current = if self.wants(&entry, source) {
                 source.current(kind, key)
             } else {
                 None
@@ -225,7 +271,7 @@ impl View {
             changes: changes
                 .into_iter()
                 .map(|((kind, key), object)| Change {
-                    group_resource: String::new(),
+                    group_resource: kind.group_resource().unwrap_or_default().to_owned(),
                     resource: kind.resource().into(),
                     key: (*key).to_owned(),
                     object,
@@ -242,77 +288,83 @@ impl View {
         }
     }
 
-    /// Looks at what the pods that changed use; what came into or out of use is dirty then.
-    pub(super) fn update_references(&mut self, source: &dyn Source) -> Uses {
-        let mut changed = Uses::default();
-        let pods: Vec<Arc<str>> = self
-            .dirty
-            .iter()
-            .filter(|(kind, _)| *kind == Watched::Pod)
-            .map(|(_, key)| key.clone())
+    /// Follows the edges of the dirty objects of one kind, pods or claims; what came into or out of use is dirty then.
+    pub(super) fn update_edges(&mut self, kind: Watched, source: &dyn Source) -> Uses {
+        let mut due: BTreeSet<Entry> = (self.dirty.iter())
+            .filter(|(of, _)| *of == kind)
+            .cloned()
             .collect();
-        for key in pods {
-            let new = source
-                .pod(&key)
-                .map(|pod| References::of(&pod))
-                .unwrap_or_default();
-            let old = self.pods.remove(&key).unwrap_or_default();
-            if new == old {
-                if new != References::default() {
-                    self.pods.insert(key, new);
-                }
-                continue;
+        if kind == Watched::Claim && self.dirty.iter().any(|(of, _)| *of == Watched::Volume) {
+            // A volume that changed may no longer be bound to its claim.
+            let affected = self
+                .edges
+                .iter()
+                .filter(|((of, _), targets)| *of == kind && !targets.is_disjoint(&self.dirty));
+            due.extend(affected.map(|(claim, _)| claim.clone()));
+        }
+        let mut changed = Uses::default();
+        for from in due {
+            let mut new = BTreeSet::new();
+            if kind == Watched::Pod || self.uses.contains_key(&from) {
+                new = source.edges(kind, &from.1);
+                new.retain(|(target, _)| self.resources.includes(*target));
             }
-            for entry in entries(&new) {
+            let old = self.edges.remove(&from).unwrap_or_default();
+            for entry in new.difference(&old) {
                 let count = self.uses.entry(entry.clone()).or_default();
                 *count += 1;
                 if *count == 1 {
                     changed.started.push(entry.clone());
+                    self.dirty.insert(entry.clone());
                 }
-                self.dirty.insert(entry);
             }
-            for entry in entries(&old) {
-                if let Some(count) = self.uses.get_mut(&entry) {
+            for entry in old.difference(&new) {
+                if let Some(count) = self.uses.get_mut(entry) {
                     *count -= 1;
                     if *count == 0 {
-                        self.uses.remove(&entry);
+                        self.uses.remove(entry);
                         changed.ended.push(entry.clone());
-                        self.dirty.insert(entry);
+                        self.dirty.insert(entry.clone());
                     }
                 }
             }
-            if new != References::default() {
-                self.pods.insert(key, new);
+            if !new.is_empty() {
+                self.edges.insert(from, new);
             }
         }
         // What one pod ceased to use and another began to is still in use.
         changed.ended.retain(|entry| !self.uses.contains_key(entry));
         changed
     }
-}
 
-fn entries(references: &References) -> impl Iterator<Item = Entry> + '_ {
-    let config_maps = references
-        .config_maps
-        .iter()
-        .map(|key| (Watched::ConfigMap, Arc::from(key.as_str())));
-    let secrets = references
-        .secrets
-        .iter()
-        .map(|key| (Watched::Secret, Arc::from(key.as_str())));
-    config_maps.chain(secrets)
+    /// Whether the node is to have an object, if it exists.
+    fn wants(&self, entry: &Entry, source: &dyn Source) -> bool {
+        self.resources.includes(entry.0)
+            && match entry.0 {
+                Watched::ConfigMap | Watched::Secret | Watched::Claim => {
+                    self.uses.contains_key(entry)
+                }
+                Watched::Volume => self.uses.contains_key(entry) || source.holds(&entry.1),
+                Watched::Pod => source.pod(&entry.1).is_some(),
+                _ => true,
+            }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use pintle_api::auth::graph::pod_edges;
     use serde_json::json;
 
+    use super::super::feed::entries;
     use super::*;
 
     #[derive(Default)]
     struct World {
         pods: HashMap<String, Arc<Pod>>,
         others: HashMap<(Watched, String), String>,
+        /// The volume of each claim.
+        bound: HashMap<&'static str, &'static str>,
     }
 
     impl World {
@@ -341,6 +393,22 @@ mod tests {
             self.pods.get(key).cloned()
         }
 
+        fn edges(&self, kind: Watched, key: &str) -> BTreeSet<Entry> {
+            if kind == Watched::Claim {
+                let volume = self
+                    .bound
+                    .get(key)
+                    .map(|it| (Watched::Volume, (*it).into()));
+                return volume.into_iter().collect();
+            }
+            let edges = self.pod(key).map(|pod| pod_edges(&pod));
+            entries(edges.unwrap_or_default())
+        }
+
+        fn holds(&self, _: &str) -> bool {
+            false
+        }
+
         fn current(&self, kind: Watched, key: &str) -> Option<Current> {
             let version = if kind == Watched::Pod {
                 self.pods.get(key)?.metadata.resource_version.clone()?
@@ -361,7 +429,8 @@ mod tests {
             newest: view.told(),
             has_gap: false,
         };
-        view.update_references(world);
+        view.update_edges(Watched::Pod, world);
+        view.update_edges(Watched::Claim, world);
         view.compose(world, news, revision, snapshot)
     }
 
@@ -432,6 +501,47 @@ mod tests {
     }
 
     #[test]
+    fn a_secret_created_during_a_disconnect_is_sent_on_resume() {
+        let (mut world, mut view) = (World::default(), View::default());
+        world.set_pod("a/p", "1", Some("s"));
+        view.touch(Watched::Pod, "a/p", &world);
+        assert_eq!(shown(compose(&mut view, &world, 1, true)), ["a/p=1"]);
+        world.set(Watched::Secret, "a/s", "2");
+        view.touch_all_sent();
+        assert_eq!(shown(compose(&mut view, &world, 2, false)), ["a/s=2"]);
+    }
+
+    #[test]
+    fn a_volume_is_sent_only_while_it_is_bound() {
+        let names = ON_REQUEST.map(|(_, name)| name.to_owned());
+        let (mut world, mut view) = (World::default(), View::after(0, Resources::of(&names)));
+        let pod = json!({"metadata": {"namespace": "a", "name": "p", "resourceVersion": "1"},
+            "spec": {"containers": [], "volumes": [{"name": "v", "ephemeral": {}}]}});
+        let pod = Arc::new(serde_json::from_value(pod).unwrap());
+        world.pods.insert("a/p".to_owned(), pod);
+        view.touch(Watched::Pod, "a/p", &world);
+        assert_eq!(shown(compose(&mut view, &world, 1, true)), ["a/p=1"]);
+
+        // Created and bound during a disconnect.
+        world.set(Watched::Claim, "a/p-v", "2");
+        world.set(Watched::Volume, "pv", "3");
+        world.bound.insert("a/p-v", "pv");
+        view.touch_all_sent();
+        assert_eq!(
+            shown(compose(&mut view, &world, 3, false)),
+            ["pv=3", "a/p-v=2"]
+        );
+
+        // The version that is bound to another claim is never sent.
+        world.set(Watched::Volume, "pv", "4");
+        world.bound.clear();
+        view.touch(Watched::Volume, "pv", &world);
+        assert_eq!(shown(compose(&mut view, &world, 4, false)), ["pv="]);
+        view.touch(Watched::Volume, "pv", &world);
+        assert!(!view.is_dirty());
+    }
+
+    #[test]
     fn changes_coalesce_and_repetitions_are_not_sent() {
         let (mut world, mut view) = (World::default(), View::default());
         world.set(Watched::Service, "a/web", "1");
@@ -449,7 +559,7 @@ mod tests {
     fn a_snapshot_has_a_higher_number_than_what_the_agent_had_before() {
         let world = World::default();
         for (known, number) in [(0, 10), (9, 10), (10, 11), (12, 13), (u64::MAX, 10)] {
-            let mut view = View::after(known);
+            let mut view = View::after(known, Resources::default());
             let snapshot = compose(&mut view, &world, 10, true).unwrap();
             assert_eq!(snapshot.revision, number, "after {known}");
         }

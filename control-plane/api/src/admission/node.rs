@@ -1,15 +1,21 @@
 //! `NodeRestriction`: a node's agent writes its own node and the pods on it, nothing else. And
 //! `TaintNodesByCondition`: no pod is placed on a node before it is ready.
 
+mod storage;
+
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
+use k8s_openapi::api::authentication::v1::TokenRequest;
+use pintle_client::from_object;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{GroupResource, Object};
 use serde_json::{Value, json};
 
 use super::display_name;
 use crate::admission::{Operation, Plugin, Review};
+use crate::auth::authorize::{Access, Authorizers};
+use crate::auth::graph::{Graph, requested_audience};
 use crate::registry::Attributes;
 use crate::storage::lister::Lister;
 
@@ -33,7 +39,7 @@ impl Plugin for TaintNodesByCondition {
     }
 }
 
-pub(crate) struct NodeRestriction(pub(crate) Lister);
+pub(crate) struct NodeRestriction(pub(crate) Lister, pub(crate) Authorizers);
 
 #[async_trait]
 impl Plugin for NodeRestriction {
@@ -42,14 +48,25 @@ impl Plugin for NodeRestriction {
     }
 
     async fn mutate(&self, review: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
+        if !review.reinvocation.is_second_pass() {
+            storage::restrict(review, object)?;
+        }
         // New objects are checked as the node sent them, before other plugins add to them.
         match (review.operation, review.attributes.target()) {
             (Operation::Create, ("", "serviceaccounts", Some("token"))) => {
-                restrict_token(&self.0, review.attributes, object)
+                let pod = restrict_token(&self.0, review.attributes, object)?;
+                self.restrict_audience(review.attributes, object, &pod)
+                    .await
             }
             (Operation::Create, (_, _, None)) => restrict_create(review.attributes, object),
             _ => Ok(()),
         }
+    }
+
+    async fn mutate_delete(&self, review: &mut Review<'_>) -> Result<(), Status> {
+        review
+            .old
+            .map_or(Ok(()), |old| storage::restrict(review, old))
     }
 
     async fn validate(
@@ -64,6 +81,42 @@ impl Plugin for NodeRestriction {
             Some((new, old)) => restrict_update(review.attributes, new, old),
             None => Ok(()),
         }
+    }
+}
+
+impl NodeRestriction {
+    /// A token's audience must be one that the pod uses, unless a role grants it to the node.
+    async fn restrict_audience(
+        &self,
+        attributes: &Attributes,
+        request: &Object,
+        pod: &Object,
+    ) -> Result<(), Status> {
+        let account = attributes.name.as_deref();
+        let resource = attributes.resource.group_resource();
+        let refuse = |why: &str| Status::forbidden(&resource, account.unwrap_or_default(), why);
+        let request: TokenRequest = from_object(request)?;
+        let audiences = request.spec.and_then(|spec| spec.audiences);
+        let audiences = audiences.unwrap_or_default();
+        let audience = requested_audience(&audiences).map_err(refuse)?;
+        let graph = Graph::synced(&self.0).await;
+        if graph.uses_audience(&from_object(pod)?, audience) {
+            return Ok(());
+        }
+        let user = &attributes.user;
+        let access = Access {
+            version: "v1",
+            namespace: attributes.namespace.as_deref(),
+            name: account,
+            ..Access::resource(user, "request-serviceaccounts-token-audience", "", audience)
+        };
+        if self.1.allows(&access).await {
+            return Ok(());
+        }
+        Err(refuse(&format!(
+            "{} is not authorized to request tokens for audience {audience:?}",
+            user.name
+        )))
     }
 }
 
@@ -218,6 +271,10 @@ fn referred(value: &Value) -> Option<&'static str> {
                 | "nodePublishSecretRef" => Some("secrets"),
                 "configMap" | "configMapRef" | "configMapKeyRef" => Some("configmaps"),
                 "persistentVolumeClaim" => Some("persistentvolumeclaims"),
+                "ephemeral" if value.is_object() => {
+                    Some("persistentvolumeclaims (via ephemeral volumes)")
+                }
+                "csi" if value.is_object() => Some("csidrivers (via CSI volumes)"),
                 "resourceClaims" => Some("resourceclaims"),
                 _ => referred(value),
             }
@@ -227,15 +284,13 @@ fn referred(value: &Value) -> Option<&'static str> {
     }
 }
 
-/// A token that a node asks for must be bound to a pod on it.
+/// A token that a node asks for must be bound to a pod on it. Returns that pod.
 fn restrict_token(
     lister: &Lister,
     attributes: &Attributes,
     request: &Object,
-) -> Result<(), Status> {
-    let Some(node) = attributes.user.node_name() else {
-        return Ok(());
-    };
+) -> Result<Object, Status> {
+    let node = attributes.user.node_name().unwrap_or_default();
     let bound = |field| {
         request
             .str_at(&["spec", "boundObjectRef", field])
@@ -261,7 +316,7 @@ fn restrict_token(
             ));
         }
         if pod.str_at(&["spec", "nodeName"]) == Some(node) {
-            return Ok(());
+            return Ok(pod);
         }
         "node requested token bound to a pod scheduled on a different node"
     };
@@ -353,6 +408,10 @@ mod tests {
             (
                 json!({"volumes": [{"persistentVolumeClaim": {"claimName": "x"}}]}),
                 Some("persistentvolumeclaims"),
+            ),
+            (
+                json!({"volumes": [{"ephemeral": {"volumeClaimTemplate": {}}}]}),
+                Some("persistentvolumeclaims (via ephemeral volumes)"),
             ),
             (
                 container(json!({"envFrom": [{"secretRef": {"name": "x"}}]})),

@@ -1,14 +1,20 @@
 //! The node authorizer: a node's agent may use what concerns its node.
 
 use async_trait::async_trait;
-use serde_json::Value;
+use pintle_client::from_object;
+use pintle_kube_types::{Object, storage};
 
 use crate::auth::UserInfo;
 use crate::auth::authorize::{Access, Authorizer, Decision, RuleSet};
+use crate::auth::graph::{Graph, Target};
 use crate::storage::lister::Lister;
 
 /// Namespace of the nodes' Leases.
 const LEASES: &str = "kube-node-lease";
+
+/// Why a node is refused the CSINode of another.
+pub(crate) const OWN_CSI_NODE: &str =
+    "can only access CSINode with the same name as the requesting node";
 
 /// Authorizes nodes' agents by the pods bound to them.
 pub(crate) struct NodeAuthorizer(pub(crate) Lister);
@@ -19,7 +25,7 @@ impl Authorizer for NodeAuthorizer {
         let Some(node) = access.user.node_name() else {
             return Decision::allow_if(false);
         };
-        match node_may(&self.0, access, node) {
+        match node_may(&self.0, access, node).await {
             Ok(()) => Decision::allow_if(true),
             Err(reason) => Decision::NoOpinion(reason),
         }
@@ -36,7 +42,7 @@ impl Authorizer for NodeAuthorizer {
 
 /// What the agent of `node` may do, or why not: Kubernetes' node authoriser with its
 /// reasons (plugin/pkg/auth/authorizer/node).
-fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<(), String> {
+async fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<(), String> {
     let Access {
         verb,
         field_selector,
@@ -44,18 +50,8 @@ fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<(), Stri
     } = *access;
     let writes = matches!(verb, "create" | "update" | "patch");
     let name = access.name;
-    let plain = |allowed: bool| {
-        if allowed { Ok(()) } else { Err(String::new()) }
-    };
-    let related = |is_related: bool| {
-        if is_related {
-            Ok(())
-        } else {
-            Err(format!(
-                "no relationship found between node '{node}' and this object"
-            ))
-        }
-    };
+    let plain = |allowed| require(allowed, "");
+    let related = |is_related| related(node, is_related);
     match (access.group, access.resource, access.subresource) {
         ("", "nodes", None | Some("status")) => match (verb, name) {
             // Admission sees to it that the new object is this node's.
@@ -114,11 +110,15 @@ fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<(), Stri
         }
         ("", "secrets" | "configmaps" | "serviceaccounts", None) => {
             plain(verb == "get")?;
-            related(name.is_some_and(|name| used(lister, access, node, name)))
+            related(used(lister, access, node).await)
         }
         ("", "serviceaccounts", Some("token")) => {
             plain(verb == "create")?;
-            related(name.is_some_and(|name| used(lister, access, node, name)))
+            related(used(lister, access, node).await)
+        }
+        ("", "persistentvolumeclaims" | "persistentvolumes", _)
+        | ("storage.k8s.io", "volumeattachments" | "csidrivers" | "csinodes", _) => {
+            storage_may(lister, access, node).await
         }
         _ => plain(false),
     }
@@ -147,66 +147,98 @@ fn on_node(lister: &Lister, access: &Access<'_>, node: &str) -> bool {
     }
 }
 
-/// Whether a pod on the node uses the object the request names.
-fn used(lister: &Lister, access: &Access<'_>, node: &str, name: &str) -> bool {
-    let kind = match access.resource {
-        "secrets" => "Secret",
-        "configmaps" => "ConfigMap",
-        _ => "ServiceAccount",
+/// Whether a pod on the node uses the object that the request names.
+async fn used(lister: &Lister, access: &Access<'_>, node: &str) -> bool {
+    let target = match access.resource {
+        "secrets" => Target::Secret,
+        "configmaps" => Target::ConfigMap,
+        "persistentvolumeclaims" => Target::Claim,
+        "persistentvolumes" => Target::Volume,
+        _ => Target::ServiceAccount,
     };
-    lister
-        .list("", "pods", access.namespace)
-        .iter()
-        .filter_map(|entry| entry.value().object().ok())
-        .filter(|pod| pod.str_at(&["spec", "nodeName"]) == Some(node))
-        .any(|pod| {
-            pod_uses(
-                &pod.get_path(&["spec"]).cloned().unwrap_or_default(),
-                kind,
-                name,
-            )
-        })
+    let key = match (access.namespace, access.name) {
+        (None, Some(name)) if target == Target::Volume => name.to_owned(),
+        (Some(namespace), Some(name)) => format!("{namespace}/{name}"),
+        _ => return false,
+    };
+    Graph::synced(lister).await.reaches(node, target, key)
 }
 
-/// Whether a pod's spec names an object: where does not matter, for every place a Secret,
-/// ConfigMap or ServiceAccount can be named in is one the kubelet reads.
-fn pod_uses(spec: &Value, kind: &str, name: &str) -> bool {
-    let references: &[(&str, &str)] = match kind {
-        "Secret" => &[
-            ("secretRef", "name"),
-            ("secretKeyRef", "name"),
-            ("secret", "secretName"),
-            ("secret", "name"),
-            ("imagePullSecrets", "name"),
-        ],
-        "ConfigMap" => &[
-            ("configMapRef", "name"),
-            ("configMapKeyRef", "name"),
-            ("configMap", "name"),
-        ],
-        _ => return spec.get("serviceAccountName").and_then(Value::as_str) == Some(name),
+/// What a node may do with claims, volumes and the kinds of `storage.k8s.io`.
+async fn storage_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<(), String> {
+    let verb = access.verb;
+    let only_get = || {
+        require(
+            verb == "get",
+            "can only get individual resources of this type",
+        )
     };
-    walk(spec, "", references, name)
+    let stored = || {
+        let name = access.name.unwrap_or_default();
+        lister.get(access.group, access.resource, None, name)
+    };
+    let is_related = match (access.resource, access.subresource) {
+        ("persistentvolumeclaims", Some("status")) => {
+            let is_write = matches!(verb, "update" | "patch");
+            require(is_write, "can only get/update/patch this type")?;
+            used(lister, access, node).await
+        }
+        // NodeRestriction limits these writes. The node learns from a 404 that its volume is gone.
+        ("persistentvolumes", None) if matches!(verb, "update" | "patch" | "delete") => {
+            stored().is_ok_and(|volume| volume.is_none_or(|volume| holds(node, &volume)))
+        }
+        ("persistentvolumes", None) => {
+            only_get()?;
+            stored().is_ok_and(|volume| volume.is_some_and(|volume| holds(node, &volume)))
+                || used(lister, access, node).await
+        }
+        ("persistentvolumeclaims", None) => {
+            only_get()?;
+            used(lister, access, node).await
+        }
+        ("volumeattachments", None) => {
+            only_get()?;
+            let attachment = stored().ok().flatten();
+            attachment.is_some_and(|it| it.str_at(&["spec", "nodeName"]) == Some(node))
+        }
+        ("csidrivers", None) => return require(access.reads(), ""),
+        ("csinodes", None) => {
+            require(
+                matches!(verb, "get" | "create" | "update" | "patch" | "delete"),
+                "can only get, create, update, patch, or delete a CSINode",
+            )?;
+            // Admission checks the name of a new one.
+            return require(verb == "create" || access.name == Some(node), OWN_CSI_NODE);
+        }
+        _ => return Err(String::new()),
+    };
+    related(node, is_related)
 }
 
-fn walk(value: &Value, under: &str, references: &[(&str, &str)], name: &str) -> bool {
-    match value {
-        Value::Object(map) => map.iter().any(|(field, value)| {
-            (value.as_str() == Some(name)
-                && references
-                    .iter()
-                    .any(|(parent, child)| *parent == under && child == field))
-                || walk(value, field, references, name)
-        }),
-        Value::Array(list) => list.iter().any(|item| walk(item, under, references, name)),
-        _ => false,
+/// Whether a PersistentVolume is of the built-in class and lives on the node.
+pub(crate) fn holds(node: &str, volume: &Object) -> bool {
+    from_object(volume).is_ok_and(|volume| storage::local_node(&volume) == Some(node))
+}
+
+fn require(allowed: bool, reason: &str) -> Result<(), String> {
+    if allowed {
+        Ok(())
+    } else {
+        Err(reason.to_owned())
     }
+}
+
+fn related(node: &str, is_related: bool) -> Result<(), String> {
+    if is_related {
+        return Ok(());
+    }
+    Err(format!(
+        "no relationship found between node '{node}' and this object"
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -224,33 +256,6 @@ mod tests {
                 wanted,
                 "{selector}"
             );
-        }
-    }
-
-    #[test]
-    fn a_pod_uses_what_its_spec_names() {
-        let spec = json!({
-            "serviceAccountName": "builder",
-            "imagePullSecrets": [{"name": "registry"}],
-            "volumes": [
-                {"name": "a", "configMap": {"name": "settings"}},
-                {"name": "b", "projected": {"sources": [{"secret": {"name": "projected"}}]}},
-            ],
-            "containers": [{"name": "c", "env": [
-                {"name": "X", "valueFrom": {"secretKeyRef": {"name": "keys", "key": "x"}}},
-            ]}],
-        });
-        for (kind, name, used) in [
-            ("Secret", "registry", true),
-            ("Secret", "projected", true),
-            ("Secret", "keys", true),
-            ("Secret", "settings", false),
-            ("ConfigMap", "settings", true),
-            ("ConfigMap", "a", false),
-            ("ServiceAccount", "builder", true),
-            ("ServiceAccount", "default", false),
-        ] {
-            assert_eq!(pod_uses(&spec, kind, name), used, "{kind} {name}");
         }
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn admission(
     Admission(vec![
         Box::new(namespace::NamespaceLifecycle(lister.clone())),
         Box::new(limit_ranger::LimitRanger(lister.clone())),
-        Box::new(node::NodeRestriction(lister.clone())),
+        Box::new(node::NodeRestriction(lister.clone(), authorizers.clone())),
         Box::new(node::TaintNodesByCondition),
         Box::new(service_account::ServiceAccount(lister.clone())),
         Box::new(pod::DefaultTolerationSeconds(config.default_tolerations)),

@@ -1,5 +1,7 @@
 //! What a node's agent may and may not do: what is its own, and nothing of other nodes'.
 
+mod storage;
+
 use serde_json::{Value, json};
 
 use super::{Answer, Api, PODS, pod};
@@ -149,7 +151,7 @@ async fn a_node_gets_tokens_for_its_own_pods_only() {
     api.get(PODS).await;
     let ask = async |reference: Value| {
         let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
-            "spec": {"audiences": ["x"], "boundObjectRef": reference}});
+            "spec": {"boundObjectRef": reference}});
         n1.post(&format!("{accounts}/builder/token"), body).await
     };
     let pod = |name: &str, uid: &str| json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid});

@@ -1,0 +1,304 @@
+//! The objects that a node's pods use.
+//!
+//! ```text
+//! pod ─┬─▶ ServiceAccount, ConfigMap, Secret
+//!      └─▶ claim ─▶ the volume that is bound to it ─▶ the Secrets of the volume's node operations
+//! ```
+//!
+//! The node authorizer and the node sessions follow these edges over the same informers, so a node may read what it is
+//! sent, and no other object of these kinds.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{
+    EnvFromSource, EnvVar, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Volume,
+};
+use k8s_openapi::api::storage::v1::CSIDriver;
+use pintle_client::Informer;
+use pintle_kube_types::storage;
+
+use crate::storage::lister::Lister;
+
+/// Index of pods by `spec.nodeName`.
+const PODS_BY_NODE: &str = "graph-node";
+
+/// The kind of object that an edge leads to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Target {
+    /// A ServiceAccount.
+    ServiceAccount,
+    /// A ConfigMap.
+    ConfigMap,
+    /// A Secret.
+    Secret,
+    /// A PersistentVolumeClaim.
+    Claim,
+    /// A PersistentVolume.
+    Volume,
+}
+
+/// Objects by kind and key: `namespace/name`, or the name of a volume.
+pub type Edges = BTreeSet<(Target, String)>;
+
+/// The objects that a pod's spec names.
+pub fn pod_edges(pod: &Pod) -> Edges {
+    let mut found = Collector {
+        namespace: pod.metadata.namespace.as_deref().unwrap_or_default(),
+        edges: Edges::new(),
+    };
+    if let Some(spec) = &pod.spec {
+        found.spec(spec);
+    }
+    for (_, claim) in storage::pod_claims(pod) {
+        found.add(Target::Claim, Some(&claim));
+    }
+    found.edges
+}
+
+/// The key of the claim that a volume refers to.
+pub fn claim_key(volume: &PersistentVolume) -> Option<String> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    let (namespace, name) = claim.namespace.as_ref().zip(claim.name.as_ref())?;
+    Some(format!("{namespace}/{name}"))
+}
+
+/// The informers that the edges lead through.
+#[derive(Clone, Debug)]
+pub struct Graph {
+    /// All pods.
+    pub pods: Informer<Pod>,
+    /// All claims.
+    pub claims: Informer<PersistentVolumeClaim>,
+    /// All volumes.
+    pub volumes: Informer<PersistentVolume>,
+    /// All CSIDrivers.
+    pub drivers: Informer<CSIDriver>,
+}
+
+impl Graph {
+    /// The graph of this server, once its informers have listed.
+    pub(crate) async fn synced(lister: &Lister) -> Self {
+        let graph = Self {
+            pods: lister.informer(),
+            claims: lister.informer(),
+            volumes: lister.informer(),
+            drivers: lister.informer(),
+        };
+        graph.pods.synced().await;
+        graph.claims.synced().await;
+        graph.volumes.synced().await;
+        graph.drivers.synced().await;
+        graph
+    }
+
+    /// A claim's volume and the Secrets that a node needs for it. The controller's Secrets are not among them.
+    pub fn claim_edges(&self, claim: &str) -> Edges {
+        let Some(volume) = self.bound_volume(claim) else {
+            return Edges::new();
+        };
+        let secrets = (volume.spec.iter())
+            .filter_map(|spec| spec.csi.as_ref())
+            .flat_map(|csi| {
+                [
+                    &csi.node_stage_secret_ref,
+                    &csi.node_publish_secret_ref,
+                    &csi.node_expand_secret_ref,
+                ]
+            })
+            .flatten()
+            .filter_map(|secret| secret.namespace.as_ref().zip(secret.name.as_ref()))
+            .map(|(namespace, name)| (Target::Secret, format!("{namespace}/{name}")));
+        let name = volume.metadata.name.clone().unwrap_or_default();
+        secrets.chain([(Target::Volume, name)]).collect()
+    }
+
+    /// Whether a path leads from a pod on the node to the object.
+    pub(crate) fn reaches(&self, node: &str, target: Target, key: String) -> bool {
+        // Added at first use: a server that only serves sessions does not pay for it.
+        self.pods.add_index(PODS_BY_NODE, |pod| {
+            let nodes = pod.spec.iter().filter_map(|spec| spec.node_name.clone());
+            nodes.collect()
+        });
+        let wanted = (target, key);
+        self.pods.by_index(PODS_BY_NODE, node).iter().any(|pod| {
+            let edges = pod_edges(pod);
+            let mut claims = edges.iter().filter(|(kind, _)| *kind == Target::Claim);
+            edges.contains(&wanted)
+                || claims.any(|(_, claim)| self.claim_edges(claim).contains(&wanted))
+        })
+    }
+
+    /// Whether a pod needs tokens for an audience, for a projected volume or for the `tokenRequests` of the CSIDriver of
+    /// one of its volumes. The empty audience is the API server's.
+    pub fn uses_audience(&self, pod: &Pod, audience: &str) -> bool {
+        let mut volumes = (pod.spec.iter()).flat_map(|spec| spec.volumes.iter().flatten());
+        volumes.any(|volume| {
+            let mut projected = (volume.projected.iter())
+                .flat_map(|projected| projected.sources.iter().flatten())
+                .filter_map(|source| source.service_account_token.as_ref());
+            projected.any(|token| token.audience.as_deref().unwrap_or_default() == audience)
+                || self.driver(pod, volume).is_some_and(|driver| {
+                    let mut requests = driver.spec.token_requests.iter().flatten();
+                    requests.any(|request| request.audience == audience)
+                })
+        })
+    }
+
+    fn driver(&self, pod: &Pod, volume: &Volume) -> Option<Arc<CSIDriver>> {
+        if let Some(inline) = &volume.csi {
+            return self.drivers.get(&inline.driver);
+        }
+        let namespace = pod.metadata.namespace.as_ref()?;
+        let claim = storage::claim_name(pod, volume)?;
+        let volume = self.bound_volume(&format!("{namespace}/{claim}"))?;
+        self.drivers
+            .get(&volume.spec.as_ref()?.csi.as_ref()?.driver)
+    }
+
+    /// The volume that a claim names, if it refers back to that claim's UID. Any user can name a volume in a claim; only
+    /// the binder or an administrator writes `claimRef`.
+    fn bound_volume(&self, claim: &str) -> Option<Arc<PersistentVolume>> {
+        let claim = self.claims.get(claim)?;
+        let volume = self.volumes.get(storage::volume_name(&claim)?)?;
+        let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
+        let is_bound =
+            reference.uid == claim.metadata.uid && storage::is_reserved_for(&volume, &claim);
+        is_bound.then_some(volume)
+    }
+}
+
+/// The only audience of a node's token request; empty if it names none.
+pub fn requested_audience(audiences: &[String]) -> Result<&str, &'static str> {
+    match audiences {
+        [] => Ok(""),
+        [audience] => Ok(audience),
+        _ => Err("node may only request 0 or 1 audiences"),
+    }
+}
+
+struct Collector<'a> {
+    namespace: &'a str,
+    edges: Edges,
+}
+
+impl Collector<'_> {
+    fn spec(&mut self, spec: &PodSpec) {
+        self.add(Target::ServiceAccount, spec.service_account_name.as_ref());
+        for reference in spec.image_pull_secrets.iter().flatten() {
+            self.add(Target::Secret, Some(&reference.name));
+        }
+        for volume in spec.volumes.iter().flatten() {
+            self.volume(volume);
+        }
+        let containers = spec
+            .containers
+            .iter()
+            .chain(spec.init_containers.iter().flatten())
+            .map(|c| (c.env.as_deref(), c.env_from.as_deref()));
+        let ephemeral = spec
+            .ephemeral_containers
+            .iter()
+            .flatten()
+            .map(|c| (c.env.as_deref(), c.env_from.as_deref()));
+        for (env, env_from) in containers.chain(ephemeral) {
+            self.environment(env.unwrap_or_default(), env_from.unwrap_or_default());
+        }
+    }
+
+    fn environment(&mut self, env: &[EnvVar], env_from: &[EnvFromSource]) {
+        for source in env.iter().filter_map(|e| e.value_from.as_ref()) {
+            self.config_map(source.config_map_key_ref.as_ref().map(|r| &r.name));
+            self.secret(source.secret_key_ref.as_ref().map(|r| &r.name));
+        }
+        for source in env_from {
+            self.config_map(source.config_map_ref.as_ref().map(|r| &r.name));
+            self.secret(source.secret_ref.as_ref().map(|r| &r.name));
+        }
+    }
+
+    fn volume(&mut self, volume: &Volume) {
+        self.config_map(volume.config_map.as_ref().map(|s| &s.name));
+        self.secret(volume.secret.as_ref().and_then(|s| s.secret_name.as_ref()));
+        let projected = volume
+            .projected
+            .iter()
+            .flat_map(|p| p.sources.iter().flatten());
+        for source in projected {
+            self.config_map(source.config_map.as_ref().map(|s| &s.name));
+            self.secret(source.secret.as_ref().map(|s| &s.name));
+        }
+        let csi = volume
+            .csi
+            .as_ref()
+            .and_then(|c| c.node_publish_secret_ref.as_ref());
+        self.secret(csi.map(|r| &r.name));
+    }
+
+    fn config_map(&mut self, name: Option<&String>) {
+        self.add(Target::ConfigMap, name);
+    }
+
+    fn secret(&mut self, name: Option<&String>) {
+        self.add(Target::Secret, name);
+    }
+
+    fn add(&mut self, target: Target, name: Option<&String>) {
+        if let Some(name) = name.filter(|name| !name.is_empty()) {
+            let key = format!("{}/{name}", self.namespace);
+            self.edges.insert((target, key));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_way_to_refer_is_found() {
+        let pod: Pod = serde_json::from_value(json!({
+            "metadata": {"namespace": "shop", "name": "web"},
+            "spec": {
+                "serviceAccountName": "builder",
+                "imagePullSecrets": [{"name": "pull"}],
+                "initContainers": [{"name": "i", "envFrom": [
+                    {"configMapRef": {"name": "from-cm"}}, {"secretRef": {"name": "from-secret"}}]}],
+                "containers": [{"name": "c", "env": [
+                    {"name": "A", "valueFrom": {"configMapKeyRef": {"name": "key-cm", "key": "k"}}},
+                    {"name": "B", "valueFrom": {"secretKeyRef": {"name": "key-secret", "key": "k"}}},
+                    {"name": "C", "value": "plain"}]}],
+                "volumes": [
+                    {"name": "v1", "configMap": {"name": "vol-cm"}},
+                    {"name": "v2", "secret": {"secretName": "vol-secret"}},
+                    {"name": "v3", "projected": {"sources": [
+                        {"serviceAccountToken": {"path": "token"}},
+                        {"configMap": {"name": "kube-root-ca.crt"}},
+                        {"secret": {"name": "proj-secret"}}]}},
+                    {"name": "v4", "emptyDir": {}},
+                    {"name": "v5", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "inline"}}},
+                    {"name": "v6", "persistentVolumeClaim": {"claimName": "data"}},
+                    {"name": "v7", "ephemeral": {}}]
+            }
+        }))
+        .unwrap();
+        let found = pod_edges(&pod);
+        let names = |kind| {
+            let keys = found.iter().filter(|(of, _)| *of == kind);
+            let keys: Vec<_> = keys.map(|(_, key)| key.as_str()).collect();
+            keys.join(" ")
+        };
+        assert_eq!(
+            names(Target::ConfigMap),
+            "shop/from-cm shop/key-cm shop/kube-root-ca.crt shop/vol-cm"
+        );
+        assert_eq!(
+            names(Target::Secret),
+            "shop/from-secret shop/inline shop/key-secret shop/proj-secret shop/pull shop/vol-secret"
+        );
+        assert_eq!(names(Target::Claim), "shop/data shop/web-v7");
+        assert_eq!(names(Target::ServiceAccount), "shop/builder");
+    }
+}
