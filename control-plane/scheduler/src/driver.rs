@@ -29,8 +29,8 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 /// What was cached for pending pods is freed after this long without one.
 const CACHE_TTL: Duration = Duration::from_mins(1);
 
-fn plugins(_client: &Client) -> Vec<Box<dyn Plugin>> {
-    Vec::new()
+fn plugins(client: &Client) -> Vec<Box<dyn Plugin>> {
+    vec![Box::new(crate::volumes::Volumes::new(client))]
 }
 
 fn policy(_client: &Client, _config: &SchedulerConfig) -> Option<Box<dyn Policy>> {

@@ -25,6 +25,7 @@ mod resources;
 mod test_objects;
 #[cfg(test)]
 mod test_random;
+mod volumes;
 
 const DEFAULT_NAME: &str = "default-scheduler";
 
