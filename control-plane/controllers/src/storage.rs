@@ -6,6 +6,7 @@ mod attach;
 mod binder;
 mod ephemeral;
 mod expand;
+mod local;
 mod protection;
 mod report;
 pub(crate) mod shared;
@@ -17,4 +18,5 @@ pub(crate) fn start(host: &mut Host) {
     attach::AttachDetach::start(host);
     ephemeral::EphemeralVolumes::start(host);
     expand::Expansion::start(host);
+    local::start(host);
 }

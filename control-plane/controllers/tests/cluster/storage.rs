@@ -25,6 +25,7 @@ pub(super) fn follow_all(
 ) {
     follow::<Claim>(client, sender, stop, tasks);
     follow::<Volume>(client, sender, stop, tasks);
+    follow::<StorageClass>(client, sender, stop, tasks);
     follow::<VolumeAttachment>(client, sender, stop, tasks);
     follow::<VolumeAttributesClass>(client, sender, stop, tasks);
 }
@@ -76,14 +77,14 @@ fn claimed(name: &str) -> Value {
     json!({"persistentVolumeClaim": {"claimName": name}})
 }
 
-async fn merge<K: Kind>(cluster: &Cluster, name: &str, patch: Value) {
+pub(super) async fn merge<K: Kind>(cluster: &Cluster, name: &str, patch: Value) {
     let (status, patch) = (patch.get("status").map(|_| "status"), Patch::Merge(patch));
     let client = &cluster.client;
     let patched = client.patch::<K>(Some("default"), name, &patch, status);
     patched.await.unwrap();
 }
 
-async fn until_event(cluster: &Cluster, reason: &str, part: &str) {
+pub(super) async fn until_event(cluster: &Cluster, reason: &str, part: &str) {
     let has = || cluster.messages(reason).iter().any(|it| it.contains(part));
     cluster.until(&format!("{reason}: {part}"), has).await;
 }

@@ -1,0 +1,177 @@
+//! The built-in class with the binder. The tests play the scheduler's and the node's part.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use pintle_kube_types::storage::{
+    self, IS_DEFAULT_CLASS, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_FINALIZER, SELECTED_NODE,
+};
+
+use super::storage::{merge, until_event};
+use super::*;
+
+async fn start() -> Cluster {
+    let cluster = Cluster::start().await;
+    until_default(&cluster, true).await;
+    cluster
+}
+
+async fn until_default(cluster: &Cluster, expected: bool) {
+    let class = || cluster.get::<StorageClass>("local");
+    let holds = || class().is_some_and(|class| storage::is_default(&class) == expected);
+    cluster.until("the default mark", holds).await;
+}
+
+async fn delete<K: Kind>(cluster: &Cluster, namespace: Option<&str>, name: &str) {
+    let params = DeleteParams::default();
+    let deleted = cluster.client.delete::<K>(namespace, name, &params);
+    deleted.await.unwrap();
+}
+
+fn claim(name: &str, node: &str) -> Value {
+    json!({
+        "metadata": {"name": name, "namespace": "default", "annotations": {SELECTED_NODE: node}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+    })
+}
+
+/// The name of the volume that the claim was bound to.
+async fn bound(cluster: &Cluster, name: &str, node: &str) -> String {
+    let claim: PersistentVolumeClaim = cluster.create(claim(name, node)).await;
+    let volume = format!("pvc-{}", claim.metadata.uid.unwrap());
+    let is_bound = || {
+        let claim = cluster.get::<PersistentVolumeClaim>(&format!("default/{name}"));
+        claim.is_some_and(|claim| {
+            claim.status.as_ref().unwrap().phase.as_deref() == Some("Bound")
+                && storage::volume_name(&claim) == Some(&*volume)
+        })
+    };
+    cluster.until("the binding", is_bound).await;
+    volume
+}
+
+#[tokio::test]
+async fn the_class_yields_to_another_default_and_to_edits() {
+    let cluster = start().await;
+    let mark = |value: &str| json!({"annotations": {IS_DEFAULT_CLASS: value}});
+    let mut other = json!({"metadata": mark("true"), "provisioner": "example.com/other"});
+    other["metadata"]["name"] = "other".into();
+    cluster.create::<StorageClass>(other.clone()).await;
+    until_default(&cluster, false).await;
+    delete::<StorageClass>(&cluster, None, "other").await;
+    until_default(&cluster, true).await;
+
+    merge::<StorageClass>(&cluster, "local", json!({"metadata": mark("false")})).await;
+    let is_left_alone = || {
+        let class = cluster.get::<StorageClass>("local").unwrap();
+        class.metadata.annotations == Some([(IS_DEFAULT_CLASS.into(), "false".into())].into())
+    };
+    cluster.until("the hand-over", is_left_alone).await;
+
+    delete::<StorageClass>(&cluster, None, "local").await;
+    other["metadata"] = json!({"name": "local"});
+    cluster.create::<StorageClass>(other).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_volume_is_provisioned_expanded_and_handed_to_its_node_for_deletion() {
+    let cluster = start().await;
+    let name = bound(&cluster, "db", "node1").await;
+    let volume = || cluster.get::<PersistentVolume>(&name).unwrap();
+    assert_eq!(storage::local_node(&volume()), Some("node1"));
+    for (node, is_reachable) in [("node1", true), ("node2", false)] {
+        let labels = [("kubernetes.io/hostname".to_owned(), node.to_owned())].into();
+        let found = storage::is_reachable_from(&volume(), node, Some(&labels));
+        assert_eq!(found, is_reachable);
+    }
+
+    for (size, bytes) in [("2Gi", 2_i64 << 30), ("3Gi", 3 << 30)] {
+        let grow = json!({"spec": {"resources": {"requests": {"storage": size}}}});
+        cluster.patch::<PersistentVolumeClaim>("db", grow).await;
+        let is_with_node = || {
+            let claim = cluster.get::<PersistentVolumeClaim>("default/db").unwrap();
+            let status = serde_json::to_value(&claim.status).unwrap();
+            status["allocatedResources"]["storage"] == size
+                && status["allocatedResourceStatuses"]["storage"] == "NodeResizePending"
+                && status["capacity"]["storage"] == "1Gi"
+                && storage::capacity(&volume()) == bytes
+        };
+        cluster.until("the expansion", is_with_node).await;
+    }
+
+    delete::<PersistentVolumeClaim>(&cluster, Some("default"), "db").await;
+    let waits_for_node = || {
+        let meta = &volume().metadata;
+        meta.deletion_timestamp.is_some() && meta.finalizers == Some(vec![LOCAL_FINALIZER.into()])
+    };
+    cluster.until("the deletion", waits_for_node).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_volume_with_data_outlives_its_node() {
+    let cluster = start().await;
+    cluster.add_node("node2").await;
+    let used = bound(&cluster, "used", "node2").await;
+    let unused = bound(&cluster, "unused", "node2").await;
+    let created = json!({"metadata": {"annotations": {LOCAL_CREATED: "true"}}});
+    merge::<PersistentVolume>(&cluster, &used, created).await;
+    delete::<Node>(&cluster, None, "node2").await;
+    until_event(&cluster, "VolumeNodeNotFound", "delete the claim").await;
+    for claim in ["used", "unused"] {
+        delete::<PersistentVolumeClaim>(&cluster, Some("default"), claim).await;
+    }
+    until_event(&cluster, "VolumeNodeNotFound", "when it joins again").await;
+    let volume = |name: &str| cluster.get::<PersistentVolume>(name);
+    cluster
+        .until("the unused volume to go", || volume(&unused).is_none())
+        .await;
+    assert_eq!(volume(&used).unwrap().metadata.deletion_timestamp, None);
+
+    delete::<PersistentVolume>(&cluster, None, &used).await;
+    cluster
+        .until("the deleted volume to go", || volume(&used).is_none())
+        .await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn what_a_directory_cannot_provide_is_refused() {
+    let cluster = start().await;
+    for (name, field, value) in [
+        ("parameters", "parameters", json!({"fsType": "xfs"})),
+        ("options", "mountOptions", json!(["noatime"])),
+        ("immediate", "volumeBindingMode", json!("Immediate")),
+    ] {
+        let class = json!({"metadata": {"name": name}, "provisioner": LOCAL_DRIVER, field: value});
+        cluster.create::<StorageClass>(class).await;
+    }
+    let source = json!({"kind": "PersistentVolumeClaim", "name": "other"});
+    let cases = [
+        ("volumeMode", json!("Block"), "volumeMode Block"),
+        ("accessModes", json!(["ReadWriteMany"]), "ReadWriteMany"),
+        ("dataSource", source, "dataSource is not"),
+        ("selector", json!({"matchLabels": {"a": "b"}}), "selector"),
+        ("storageClassName", json!("parameters"), "\"fsType\""),
+        ("storageClassName", json!("options"), "mountOptions"),
+        ("storageClassName", json!("immediate"), "Immediate"),
+    ];
+    for (number, (field, value, words)) in cases.into_iter().enumerate() {
+        let mut claim = claim(&format!("c{number}"), "node1");
+        if field == "storageClassName" {
+            claim["metadata"]["annotations"] = Value::Null;
+        }
+        claim["spec"][field] = value;
+        cluster.create::<PersistentVolumeClaim>(claim).await;
+        until_event(&cluster, "ProvisioningFailed", words).await;
+    }
+    let stray = claim("stray", "absent");
+    cluster.create::<PersistentVolumeClaim>(stray).await;
+    let is_rescheduled = || {
+        let claim = cluster.get::<PersistentVolumeClaim>("default/stray");
+        claim.is_some_and(|claim| storage::annotation(&claim.metadata, SELECTED_NODE).is_none())
+    };
+    cluster.until("no selected node", is_rescheduled).await;
+    assert!(cluster.all::<PersistentVolume>().is_empty());
+    cluster.stop().await;
+}
