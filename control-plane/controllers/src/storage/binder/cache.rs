@@ -163,10 +163,16 @@ impl Cache {
         key: &str,
         claim: &PersistentVolumeClaim,
     ) -> Option<&PersistentVolume> {
+        // A binding that has made the volume Bound is finished even if the volume has been deleted
+        // since: its finalizer would otherwise keep it for a claim that never gets it.
+        let is_committed = |volume: &PersistentVolume| {
+            shared::claim_uid(volume).is_some() && shared::volume_phase(volume) == "Bound"
+        };
         let volumes = self.referring.get(key);
         volumes
             .filter_map(|name| self.volumes.get(name).map(Arc::as_ref))
-            .filter(|it| storage::is_reserved_for(it, claim) && storage::suffices(it, claim))
+            .filter(|it| storage::is_reserved_for(it, claim))
+            .filter(|it| is_committed(it) || storage::suffices(it, claim))
             .min_by_key(|volume| shared::claim_uid(volume).is_none())
     }
 

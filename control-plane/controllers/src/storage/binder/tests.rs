@@ -497,6 +497,27 @@ fn a_claim_is_lost_with_its_volume_and_recovers_with_a_new_one() {
 }
 
 #[test]
+fn a_volume_that_is_deleted_in_mid_binding_is_either_bound_or_gone() {
+    for (writes, expected) in [(1, None), (2, Some("v"))] {
+        let mut world = World::new();
+        world.add_volume("v", 1, &json!({}));
+        world.settle();
+        world.add_claim("c", 1, &json!({}));
+        world.deliver(true);
+        for _ in 0..writes {
+            world.decide(0);
+            world.write(0, true);
+        }
+        world.volumes.delete("v");
+        world.settle();
+        world.clean_up();
+        world.settle();
+        assert_eq!(world.volume_of("c"), expected);
+        assert_eq!(world.volumes.objects.contains_key("v"), expected.is_some());
+    }
+}
+
+#[test]
 fn an_event_concerns_the_same_few_keys_however_many_objects_wait() {
     for (claims_first, selectors) in [(true, true), (true, false), (false, true), (false, false)] {
         let mut world = World::new();
