@@ -203,9 +203,12 @@ impl Guard for Claims {
         let keeps = |pod: &Arc<Pod>| {
             shared::uses(pod, claim) && kept_by(pod).any(|(name, _)| name == objects::name(meta))
         };
+        // A cache that is as recent as the claim's deletion has every pod that may have mounted it.
+        let is_complete = self.pods.resource_version() >= objects::revision(meta);
         let cached = self.pods.by_index(BY_CLAIM, &object_key(meta));
-        if cached.iter().any(keeps) {
-            return Ok(true);
+        let is_used = cached.iter().any(keeps);
+        if is_used || is_complete {
+            return Ok(is_used);
         }
         let namespace = objects::namespace(meta);
         let mut listed = self.listed.lock().await;
