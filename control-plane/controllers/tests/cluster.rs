@@ -64,6 +64,8 @@ mod node_life;
 mod quota;
 #[path = "cluster/registry.rs"]
 mod registry;
+#[path = "cluster/scheduling.rs"]
+mod scheduling;
 #[path = "cluster/stateful_set.rs"]
 mod stateful_set;
 #[path = "cluster/storage.rs"]

@@ -76,6 +76,9 @@ async fn bind(
             return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
         }
         pod.set_path(&["spec", "nodeName"], json!(node));
+        if let Some(Value::Object(status)) = pod.0.get_mut("status") {
+            status.remove("nominatedNodeName");
+        }
         for (annotation, value) in binding.annotations() {
             pod.set_annotation(annotation, value);
         }
