@@ -23,6 +23,7 @@ use pintle_agent::config::{KubeletDir, PodPlugins, ResourceConfig, SysctlAllowli
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
+use pintle_control_plane::config::Scoring;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
     Cidr, ClusterCidr, ControlPlaneConfig, DatastoreConfig, DefaultTolerations, EtcdAddress,
@@ -108,6 +109,8 @@ pub(crate) struct ConfigFile {
     unhealthy_zone_threshold: Option<f64>,
     large_cluster_size_threshold: Option<usize>,
     terminated_pod_gc_threshold: Option<usize>,
+    #[serde(default, deserialize_with = "parsed")]
+    scheduler_scoring_strategy: Option<Scoring>,
     default_not_ready_toleration_seconds: Option<i64>,
     default_unreachable_toleration_seconds: Option<i64>,
     audit: Option<audit::Audit>,
@@ -308,6 +311,9 @@ pub(crate) struct Settings {
     /// What becomes of nodes that fail; `pintle down` needs none of it.
     #[serde(skip)]
     pub(crate) node_life: NodeLife,
+    /// Whether pods are spread or packed.
+    #[serde(skip)]
+    pub(crate) scoring: Scoring,
     #[serde(skip)]
     pub(crate) default_tolerations: DefaultTolerations,
 }
@@ -432,6 +438,7 @@ impl Settings {
             jwt: authentication::load(file.authentication.as_deref())?,
             audit: file.audit.map(|audit| audit.resolve()).transpose()?,
             node_life,
+            scoring: file.scheduler_scoring_strategy.unwrap_or_default(),
             default_tolerations,
         };
         settings.check()?;
@@ -486,6 +493,7 @@ impl Settings {
             jwt: JwtAuthenticators::default(),
             audit: None,
             node_life: defaults.node_life,
+            scoring: defaults.scoring,
             default_tolerations: defaults.default_tolerations,
             pod_plugins,
             max_pods: file.max_pods.unwrap_or(110),
@@ -527,6 +535,7 @@ impl Settings {
             node_name: self.node_name.clone(),
             kubeconfig: self.kubeconfig.clone(),
             node_life: self.node_life,
+            scoring: self.scoring,
             default_tolerations: self.default_tolerations,
             etcd_listen: self.etcd_listen,
             write_out: Some(pintle_agent::sys::write_out),
@@ -754,6 +763,10 @@ impl ConfigFile {
             (
                 "terminatedPodGcThreshold",
                 file.terminated_pod_gc_threshold.is_some(),
+            ),
+            (
+                "schedulerScoringStrategy",
+                file.scheduler_scoring_strategy.is_some(),
             ),
             (
                 "defaultNotReadyTolerationSeconds",

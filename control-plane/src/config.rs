@@ -11,6 +11,7 @@ use std::time::Duration;
 use pintle_api::server::DefaultTolerations;
 use pintle_controllers::NodeLife;
 use pintle_kube_types::balancing::Forwarding;
+pub use pintle_scheduler::Scoring;
 use pintle_store::{KeepMemory, WriteOut};
 
 use crate::datastore::DatastoreConfig;
@@ -68,6 +69,8 @@ pub struct ControlPlaneConfig {
     pub secrets_key_file: Option<PathBuf>,
     /// What becomes of nodes that fail (`nodeMonitorGracePeriod` and the like of the config file).
     pub node_life: NodeLife,
+    /// `schedulerScoringStrategy`: whether pods are spread or packed.
+    pub scoring: Scoring,
     /// How long pods stay on a lost node that do not say it.
     pub default_tolerations: DefaultTolerations,
     /// `authenticationConfigFile`: the OIDC issuers.
@@ -111,6 +114,7 @@ impl Default for ControlPlaneConfig {
             node_certificate_life: NODE_CERTIFICATE_LIFE,
             secrets_key_file: None,
             node_life: NodeLife::default(),
+            scoring: Scoring::default(),
             default_tolerations: DefaultTolerations::default(),
             jwt: crate::JwtAuthenticators::default(),
             audit: None,

@@ -593,10 +593,17 @@ impl ControlPlane {
             shutdown.clone(),
             move |stop, client| pintle_controllers::run(server.controllers(client), stop),
         ));
+        let scoring = self.inner.config.scoring;
         tasks.spawn(while_leading(
             candidate("scheduler", UserInfo::scheduler()),
             shutdown.clone(),
-            |stop, client| pintle_scheduler::run(SchedulerConfig::new(client), stop),
+            move |stop, client| {
+                let config = SchedulerConfig {
+                    scoring,
+                    ..SchedulerConfig::new(client)
+                };
+                pintle_scheduler::run(config, stop)
+            },
         ));
         let api = self.inner.api.clone();
         tasks.spawn(while_leading(

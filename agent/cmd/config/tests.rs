@@ -123,6 +123,23 @@ fn a_datastore_has_what_it_needs_and_no_more() {
 }
 
 #[test]
+fn bin_packing_is_a_setting() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("config.yaml");
+    let resolve = |strategy: &str| {
+        std::fs::write(&file, format!("schedulerScoringStrategy: {strategy}")).expect("written");
+        resolve(&["--config", file.to_str().expect("text")])
+    };
+    let settings = resolve("MostAllocated").expect("resolves");
+    assert_eq!(settings.scoring, Scoring::MostAllocated);
+    let error = resolve("full").expect_err("refused").to_string();
+    assert!(
+        error.contains("expected LeastAllocated or MostAllocated"),
+        "{error}"
+    );
+}
+
+#[test]
 fn patience_with_nodes_is_a_setting() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("config.yaml");

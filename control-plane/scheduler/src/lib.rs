@@ -39,6 +39,23 @@ pub enum Scoring {
     MostAllocated,
 }
 
+/// An unknown name of a [`Scoring`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid scoring strategy {0:?}: expected LeastAllocated or MostAllocated")]
+pub struct InvalidScoring(String);
+
+impl std::str::FromStr for Scoring {
+    type Err = InvalidScoring;
+
+    fn from_str(name: &str) -> Result<Self, InvalidScoring> {
+        match name {
+            "LeastAllocated" => Ok(Self::LeastAllocated),
+            "MostAllocated" => Ok(Self::MostAllocated),
+            _ => Err(InvalidScoring(name.to_owned())),
+        }
+    }
+}
+
 /// What the scheduler needs to know.
 #[derive(Debug, Clone)]
 pub struct SchedulerConfig {
