@@ -21,18 +21,7 @@ use crate::{cluster, target_dir};
 use runner::{Outcome, Runner, Verdict};
 use suite::Suite;
 
-/// The features that Pintle lacks, and the parts of the names of the tests that need them.
-/// These tests count as not passed. They run only with `--all`.
-const MISSING: [(&str, &[&str]); 1] = [(
-    "preemption",
-    &[
-        "PreemptionExecutionPath",
-        "validates basic preemption",
-        "validates lower priority pod preemption",
-    ],
-)];
-
-/// Tests that Kubernetes v1.36 fails too, with the reason. They also run only with `--all`.
+/// Tests that Kubernetes v1.36 fails too, with the reason. They run only with `--all`.
 const OBSOLETE: [(&str, &str); 2] = [
     (
         "Daemon set [Serial] should update pod when spec was updated",
@@ -51,7 +40,7 @@ const NODE_SETTINGS: &str = "dns: {upstreams: [\"198.19.0.1:53\"]}\n";
 pub(crate) struct Options {
     /// Only the tests whose names match this regular expression
     focus: Option<String>,
-    /// Also run the tests that are obsolete or need a feature that Pintle lacks
+    /// Also run the tests that are obsolete
     #[arg(long)]
     all: bool,
     /// Tests to run at a time; those marked [Serial] run alone afterwards
@@ -115,12 +104,8 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
 }
 
 fn reason_not_to_run(test: &str) -> Option<String> {
-    if let Some((_, reason)) = OBSOLETE.iter().find(|(part, _)| test.contains(part)) {
-        return Some((*reason).to_owned());
-    }
-    let needed = |parts: &[&str]| parts.iter().any(|part| test.contains(part));
-    let found = MISSING.iter().find(|(_, parts)| needed(parts));
-    found.map(|(feature, _)| format!("needs {feature}"))
+    let obsolete = OBSOLETE.iter().find(|(part, _)| test.contains(part));
+    obsolete.map(|(_, reason)| (*reason).to_owned())
 }
 
 /// Runs `work` on a thread in a new network namespace, which its threads and children inherit.

@@ -21,7 +21,7 @@ const TIMED_OUT: [i32; 2] = [124, 137];
 pub(super) enum Verdict {
     Passed,
     Failed,
-    /// Is obsolete, or needs a feature that Pintle lacks.
+    /// Is obsolete.
     NotRun,
 }
 
