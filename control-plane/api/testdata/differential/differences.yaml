@@ -37,6 +37,21 @@ differences:
       - "StorageClass/* update * => 422/422 extra * field is immutable"
       - "StorageClass/* update * => 422/422 missing * updates to * are forbidden."
 
+  - reason: >-
+      Both refuse the request. The paths and types of the errors of resource.k8s.io have changed since 1.34, and
+      Pintle follows neither version in all of them.
+    lines:
+      - "ResourceClaim*/* => 422/422 *"
+      - "ResourceSlice/* => 422/422 *"
+
+  - reason: A device's node selector must have one term, like a slice's. kube-apiserver 1.34 does not check that yet.
+    lines:
+      - "ResourceSlice/* /spec/devices/0/nodeSelector/nodeSelectorTerms=* => 422/20* extra *exactly one node selector term"
+
+  - reason: Pintle drops an empty list in the metadata of a claim template. kube-apiserver refuses it as if it were set.
+    lines:
+      - "* /*/metadata/*=[] => 20*/422 missing * cannot be set"
+
   - reason: Since 1.35 or 1.36 a number in a custom resource must fit its type and format, and lengths are in bytes.
     lines:
       - "* => 422/422 extra *: Checked value must be of type integer *"
@@ -130,6 +145,7 @@ differences:
       - "PersistentVolume/* /spec/iscsi=* => */422 *"
       - "Pod/windows * /spec/securityContext/windowsOptions/* => */422 missing *"
       - "Pod/status * /status/resourceClaimStatuses=* => 200/422 *"
+      - "Pod/status * /status/extendedResourceClaimStatus=* => 200/422 *"
       - "Pod/status * */allocatedResourcesStatus=* => 200/422 *"
 
   - reason: >-

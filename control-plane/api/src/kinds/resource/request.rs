@@ -119,8 +119,13 @@ pub(super) fn selectors(owner: &Field<'_>) {
             continue;
         }
         let environment = Env::new().variable("device", Type::DYN);
-        if let Err(error) = environment.compile(expression.text()) {
-            expression.invalid(format!("compilation failed: {error}"));
+        let compiled = environment.compile(expression.text());
+        match compiled.map(|program| program.result_type().to_string()) {
+            Ok(result) if result == "bool" || result == "dyn" => {}
+            Ok(result) => expression.invalid(format!(
+                "must evaluate to bool or the unknown type, not {result}"
+            )),
+            Err(error) => expression.invalid(format!("compilation failed: {error}")),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The ResourceSlice kind.
 
 use k8s_openapi::api::resource::v1::ResourceSlice;
-use pintle_kube_types::defaults::{default, each};
+use pintle_kube_types::defaults::{default, each, object_at};
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::time::format_time;
@@ -38,7 +38,23 @@ pub(crate) fn resource() -> Resource {
 struct Slices;
 
 impl Strategy for Slices {
-    fn defaults(&self, _: &mut Map<String, Value>) {}
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        // Go encodes an absent quantity as zero.
+        let fill = |owner: &mut Map<String, Value>, field: &str| {
+            let amounts = object_at(owner, field)
+                .into_iter()
+                .flat_map(Map::values_mut);
+            for amount in amounts.filter_map(Value::as_object_mut) {
+                default(amount, "value", "0");
+            }
+        };
+        let spec = object_entry(root, "spec");
+        each(spec, "sharedCounters").for_each(|set| fill(set, "counters"));
+        for device in each(spec, "devices") {
+            fill(device, "capacity");
+            each(device, "consumesCounters").for_each(|set| fill(set, "counters"));
+        }
+    }
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
         field::validate(new, "spec", errors, |spec| {
@@ -219,11 +235,13 @@ fn request_policy(policy: &Field<'_>, capacity: &Field<'_>) {
             policy.get("default").required(detail);
         }
         (Some(list), None) => {
-            let values = list.set(MAX_VALID_VALUES, &[]);
+            let values = list.list(MAX_VALID_VALUES);
             values.iter().for_each(within_capacity);
             for (previous, value) in values.iter().zip(values.iter().skip(1)) {
                 if previous.quantity() > value.quantity() {
                     value.invalid("values must be sorted in ascending order");
+                } else if previous.quantity().value() == value.quantity().value() {
+                    value.with(|path, errors| errors.push(FieldError::duplicate(path, value.value)));
                 }
             }
             if !values.iter().any(|it| it.quantity() == default) {
@@ -256,7 +274,7 @@ fn request_policy(policy: &Field<'_>, capacity: &Field<'_>) {
                 step.invalid("must be greater than zero");
             } else if min.add(&step.quantity()) > capacity.quantity() {
                 step.invalid(format!("one step is larger than capacity value: {}", capacity.text()));
-            } else if ends.any(|end| end.sub(&min).value() % size != 0) {
+            } else if ends.any(|end| end.value().saturating_sub(min.value()) % size != 0) {
                 step.invalid("default and max must be a multiple of the step from min");
             }
         }

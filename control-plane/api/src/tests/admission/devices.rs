@@ -21,6 +21,7 @@ async fn a_device_claim_is_validated_and_charged() {
     for (fields, code, message) in [
         ("count: -1", 422, "count: Invalid value: -1"),
         ("selectors: [{cel: {expression: a}}]", 422, "compilation"),
+        ("selectors: [{cel: {expression: '1'}}]", 422, "not int"),
         ("adminAccess: true", 422, "admin-access: true` label"),
         ("count: 4", 403, "devices=4"),
         ("allocationMode: All", 403, "devices=32"),
@@ -30,7 +31,8 @@ async fn a_device_claim_is_validated_and_charged() {
     let label = "metadata: {labels: {resource.kubernetes.io/admin-access: 'true'}}";
     merge(&api, "/api/v1/namespaces", "default", label).await;
     let selector = r#"{cel: {expression: 'device.attributes["a.b"].model == "c"'}}"#;
-    let fields = format!("adminAccess: true, selectors: [{selector}]");
+    let untyped = "{cel: {expression: device.allowMultipleAllocations}}";
+    let fields = format!("adminAccess: true, selectors: [{selector}, {untyped}]");
     let answer = api.post(CLAIMS, claim("a", &fields)).await;
     assert!(warnings(&answer)[0].contains("does not start"));
     let request = &answer.body["spec"]["devices"]["requests"][0];
