@@ -114,7 +114,6 @@ differences:
       - "Pod/probes * /spec/containers/0/lifecycle/stopSignal=*"
       - "Pod/projected create */clusterTrustBundle={} => 201/201 object *"
       - "Pod/projected create */podCertificate={} => 201/201 object *"
-      - "Pod/status * /status/extendedResourceClaimStatus={} => 200/200 object *"
 
   - reason: >-
       Pintle drops empty and deprecated fields before it compares or admits an object. kube-apiserver still sees
