@@ -16,6 +16,7 @@ pub(crate) struct Rule {
     pub(crate) block: bool,
     pub(crate) major: u32,
     pub(crate) minor: Option<u32>,
+    pub(crate) readonly: bool,
 }
 
 /// Nodes every container has: name, major, minor.
@@ -49,6 +50,7 @@ pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()>
             block: false,
             major: *major,
             minor: Some(*minor),
+            readonly: false,
         })
         .collect();
     // /dev/console, /dev/ptmx and every pseudo terminal.
@@ -57,6 +59,7 @@ pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()>
             block: false,
             major,
             minor,
+            readonly: false,
         });
     }
     rules.extend_from_slice(extra);
@@ -66,6 +69,7 @@ pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()>
 const TYPE_BLOCK: u32 = 1;
 const TYPE_CHAR: u32 = 2;
 const ACCESS_MKNOD: u32 = 1;
+const ACCESS_WRITE: u32 = 4;
 
 /// One eBPF instruction: opcode, registers, offset, immediate.
 fn instruction(opcode: u8, dst: u8, src: u8, offset: i16, immediate: u32) -> u64 {
@@ -85,6 +89,7 @@ fn program(rules: &[Rule]) -> Vec<u64> {
     const AND_IMMEDIATE: u8 = 0x57;
     const SHIFT_RIGHT: u8 = 0x77;
     const JUMP_NOT_EQUAL: u8 = 0x55;
+    const JUMP_IF_SET: u8 = 0x45;
     const EXIT: u8 = 0x95;
     let mut code = vec![
         instruction(LOAD_WORD, 2, 1, 0, 0),
@@ -100,11 +105,14 @@ fn program(rules: &[Rule]) -> Vec<u64> {
     ];
     for rule in rules {
         let kind = if rule.block { TYPE_BLOCK } else { TYPE_CHAR };
-        let tests = if rule.minor.is_some() { 3 } else { 2 };
+        let tests = 2 + i16::from(rule.minor.is_some()) + i16::from(rule.readonly);
         code.push(instruction(JUMP_NOT_EQUAL, 2, 0, tests + 1, kind));
         code.push(instruction(JUMP_NOT_EQUAL, 4, 0, tests, rule.major));
         if let Some(minor) = rule.minor {
-            code.push(instruction(JUMP_NOT_EQUAL, 5, 0, 2, minor));
+            code.push(instruction(JUMP_NOT_EQUAL, 5, 0, tests - 1, minor));
+        }
+        if rule.readonly {
+            code.push(instruction(JUMP_IF_SET, 3, 0, 2, ACCESS_WRITE));
         }
         code.push(instruction(MOVE_IMMEDIATE, 0, 0, 0, 1));
         code.push(instruction(EXIT, 0, 0, 0, 0));
@@ -135,7 +143,8 @@ mod tests {
                 0x57 => registers[dst] &= immediate,
                 0x77 => registers[dst] >>= immediate,
                 0x55 if registers[dst] != immediate => at += offset,
-                0x55 => {}
+                0x45 if registers[dst] & immediate != 0 => at += offset,
+                0x45 | 0x55 => {}
                 0x95 => return registers[0],
                 other => panic!("unexpected opcode {other:#x}"),
             }
@@ -149,16 +158,19 @@ mod tests {
                 block: false,
                 major: 1,
                 minor: Some(3),
+                readonly: false,
             },
             Rule {
                 block: false,
                 major: 136,
                 minor: None,
+                readonly: false,
             },
             Rule {
                 block: true,
                 major: 7,
                 minor: Some(0),
+                readonly: true,
             },
         ];
         let code = program(&rules);
@@ -166,6 +178,9 @@ mod tests {
         assert_eq!(open(2, 1, 3), 1);
         assert_eq!(open(2, 136, 99), 1);
         assert_eq!(open(1, 7, 0), 1);
+        assert_eq!(open(1, 7, 1), 0);
+        assert_eq!(run(&code, [6 << 16 | 1, 7, 0]), 0);
+        assert_eq!(run(&code, [6 << 16 | 2, 1, 3]), 1);
         assert_eq!(open(1, 1, 3), 0);
         assert_eq!(open(2, 1, 1), 0);
         assert_eq!(open(1, 8, 0), 0);

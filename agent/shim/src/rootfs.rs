@@ -165,8 +165,9 @@ fn host_devices(dir: &Path, found: &mut Vec<(PathBuf, DeviceNode)>, depth: u32) 
 pub(crate) fn device_rules(spec: &ContainerSpec) -> Vec<devices::Rule> {
     spec.devices
         .iter()
-        .filter_map(|device| device_node(&device.source).ok())
-        .map(|node| devices::Rule {
+        .filter_map(|device| Some((device_node(&device.source).ok()?, device.readonly)))
+        .map(|(node, readonly)| devices::Rule {
+            readonly,
             block: node.block,
             major: rustix::fs::major(node.number),
             minor: Some(rustix::fs::minor(node.number)),
@@ -325,8 +326,14 @@ fn standard_mounts(
         .map(|labels| ("context", labels.files.as_str()));
     let dev = [&[("mode", "755"), ("size", "65536k")][..], label.as_slice()].concat();
     let dev = file_system("tmpfs", &dev, dev_attributes)?;
-    fill_dev(dev.as_fd(), spec, extra_devices)?;
+    fill_dev(dev.as_fd(), spec)?;
     mount(dev, "/dev")?;
+    for (target, node) in extra_devices {
+        // The host's copies of the standard nodes yield, but a requested device replaces any node.
+        let replaces = spec.devices.iter().any(|device| device.target == *target);
+        root.device(target, node, replaces)
+            .map_err(step(format_args!("make {}", target.display())))?;
+    }
     let tty_group = (spec.user_namespace.map_or(0, |ids| ids.first) + 5).to_string();
     let pts = [
         ("newinstance", "1"),
@@ -363,11 +370,7 @@ fn standard_mounts(
     )
 }
 
-fn fill_dev(
-    dev: BorrowedFd<'_>,
-    spec: &ContainerSpec,
-    extra: &[(PathBuf, DeviceNode)],
-) -> Result<(), SetupError> {
+fn fill_dev(dev: BorrowedFd<'_>, spec: &ContainerSpec) -> Result<(), SetupError> {
     const LINKS: [(&str, &str); 6] = [
         ("fd", "/proc/self/fd"),
         ("stdin", "/proc/self/fd/0"),
@@ -389,28 +392,6 @@ fn fill_dev(
         let mode = Mode::from_raw_mode(0o620);
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
         rustix::fs::openat(dev, "console", flags, mode).map_err(step("make /dev/console"))?;
-    }
-    for (target, node) in extra {
-        let Ok(name) = target.strip_prefix("/dev") else {
-            return Err(SetupError::Text {
-                what: "device path outside /dev",
-            });
-        };
-        let below = name
-            .parent()
-            .filter(|parent| !parent.as_os_str().is_empty());
-        if let Some(parent) = below {
-            ensure(dev, parent, true).map_err(step(format_args!("make {}", target.display())))?;
-        }
-        let kind = if node.block {
-            rustix::fs::FileType::BlockDevice
-        } else {
-            rustix::fs::FileType::CharacterDevice
-        };
-        match rustix::fs::mknodat(dev, name, kind, Mode::from_raw_mode(0o660), node.number) {
-            Err(rustix::io::Errno::EXIST) => {}
-            other => other.map_err(step(format_args!("make {}", target.display())))?,
-        }
     }
     Ok(())
 }
@@ -514,6 +495,29 @@ impl Root {
     fn bind(&self, tree: &OwnedFd, target: &Path, directory: bool) -> rustix::io::Result<()> {
         let place = ensure(self.0.as_fd(), target, directory)?;
         attach(tree.as_fd(), place.as_fd())
+    }
+
+    /// Makes a device node. No volume is mounted yet, so it lands in /dev or the writable layer.
+    fn device(&self, target: &Path, node: &DeviceNode, replaces: bool) -> rustix::io::Result<()> {
+        let (Some(parent), Some(name)) = (target.parent(), target.file_name()) else {
+            return Err(rustix::io::Errno::ISDIR);
+        };
+        let parent = ensure(self.0.as_fd(), parent, true)?;
+        let kind = if node.block {
+            rustix::fs::FileType::BlockDevice
+        } else {
+            rustix::fs::FileType::CharacterDevice
+        };
+        let mode = Mode::from_raw_mode(0o660);
+        let make = || rustix::fs::mknodat(&parent, name, kind, mode, node.number);
+        match make() {
+            Err(rustix::io::Errno::EXIST) if replaces => {
+                rustix::fs::unlinkat(&parent, name, rustix::fs::AtFlags::empty())?;
+                make()
+            }
+            Err(rustix::io::Errno::EXIST) => Ok(()),
+            other => other,
+        }
     }
 
     /// Copies what the image has at `target` to the new `directory`, and mounts that there.

@@ -139,7 +139,7 @@ pub struct Mount {
     pub propagation: Propagation,
 }
 
-/// A device node made in a container's /dev.
+/// A device node made in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Device {
@@ -147,6 +147,8 @@ pub struct Device {
     pub source: PathBuf,
     /// Absolute path in the container.
     pub target: PathBuf,
+    /// It cannot be opened for writing, except by a privileged container.
+    pub readonly: bool,
 }
 
 /// Which system calls a container may make.
