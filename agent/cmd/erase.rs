@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use pintle_agent::remove;
 
 use crate::config::INSTANCE_FILE;
 
@@ -44,19 +45,18 @@ pub(crate) fn parts(data_dir: &Path, found: Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Deletes a file or a folder, if it is there. Where something is mounted, that is emptied.
+/// Deletes a file or a folder, if it is there. A part of the instance that has a disk of its own is
+/// emptied. No other mount is entered: it may be a volume.
 pub(crate) fn remove(path: &Path) -> Result<()> {
-    let removed = if path.is_dir() {
-        std::fs::remove_dir_all(path)
-    } else {
-        std::fs::remove_file(path)
-    };
-    let is_empty = || entries(path).is_ok_and(|left| left.is_empty());
-    match removed {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty() => Ok(()),
-        other => other.with_context(|| format!("removing {}", path.display())),
-    }
+    let removed = remove::is_mount_point(path).and_then(|is_mounted| match part(path) {
+        _ if !is_mounted => remove::tree(path),
+        Some(_) => remove::contents(path),
+        None => {
+            eprintln!("kept {}: it is a mount point", path.display());
+            Ok(())
+        }
+    });
+    removed.with_context(|| format!("removing {}", path.display()))
 }
 
 /// Deletes what an interrupted `reset` left, beside the work of the instance that runs there now.

@@ -11,6 +11,7 @@ mod observe;
 mod removal;
 mod repair;
 mod resources;
+mod volumes;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ use crate::session::{
 use crate::status::{EventSink, Events, StatusPublisher};
 use crate::stream::Streams;
 use crate::supervisor::{Kind, Supervisor};
+use crate::volume::manager::VolumeManager;
 use crate::volume::{VolumeConfig, VolumeError, Volumes};
 
 pub use removal::cleanup_host;
@@ -116,6 +118,7 @@ struct Inner {
     network: NetworkSlot,
     services: ServiceHandle,
     volumes: Volumes,
+    volume_manager: VolumeManager,
     table: PodTable,
     state: ClusterState,
     health: Health,
@@ -130,6 +133,9 @@ struct Inner {
     parts: Mutex<Option<Parts>>,
     /// Ends the rooms before the pods are removed.
     stop: CancellationToken,
+    /// Ends the pod workers ahead of the other rooms; `workers_stopped` follows.
+    stop_workers: CancellationToken,
+    workers_stopped: CancellationToken,
     /// Cancelled once a node shutdown has stopped the pods.
     pods_stopped: CancellationToken,
     /// Told when `run` has returned.
@@ -193,7 +199,17 @@ impl Agent {
             Link::build(link_config(&config), state.clone(), clock.clone())?;
         let (sink, events) = EventSink::new(&config.node_name, clock.clone());
         let control_plane: Arc<dyn ControlPlane> = Arc::new(session.clone());
-        let volumes = Volumes::build(volume_config(&config), state.clone(), control_plane, clock)?;
+        let health = Health::default();
+        let volume_manager = VolumeManager::build(
+            volumes::manager_config(&config),
+            volumes::plugins(&config),
+            state.clone(),
+            control_plane.clone(),
+            sink.clone(),
+            health.clone(),
+        )?;
+        let volumes = Volumes::build(volume_config(&config), state.clone(), control_plane, clock)?
+            .with_manager(volume_manager.clone());
         let address = NodeAddress::of(config.node_ip, config.towards);
         let address = address.with_second(config.is_dual_stack());
         let host = HostInfo::read(&config.data_dir, address.known());
@@ -206,9 +222,10 @@ impl Agent {
                 network: NetworkSlot::default(),
                 services: service.handle(),
                 volumes,
+                volume_manager,
                 table: PodTable::default(),
                 state,
-                health: Health::default(),
+                health,
                 ready: watch::Sender::new(false),
                 host,
                 address,
@@ -226,6 +243,8 @@ impl Agent {
                     flows: flow_reader,
                 })),
                 stop: CancellationToken::new(),
+                stop_workers: CancellationToken::new(),
+                workers_stopped: CancellationToken::new(),
                 pods_stopped: CancellationToken::new(),
                 running: watch::Sender::new(false),
             }),
@@ -304,11 +323,8 @@ impl Agent {
             broadcast: news,
             list: Arc::new(move || runtime.list()),
         };
-        supervisor.spawn(
-            "pods",
-            Kind::Essential,
-            Manager::new(rooms).run(inputs, shutdown.clone()),
-        );
+        self.start_volumes(supervisor);
+        self.start_pods(Manager::new(rooms), inputs, supervisor);
         let streams = Streams::new(
             inner.runtime.clone(),
             inner.table.clone(),
@@ -327,6 +343,21 @@ impl Agent {
         );
         self.start_heartbeat(&parts.sink, control_plane, supervisor, clock);
         Ok(())
+    }
+
+    fn start_pods(&self, manager: Manager, inputs: Inputs, supervisor: &Supervisor) {
+        let (inner, shutdown) = (self.inner.clone(), supervisor.shutdown());
+        supervisor.spawn("pods", Kind::Essential, async move {
+            let stop = shutdown.child_token();
+            let mut run = Box::pin(manager.run(inputs, stop.clone()));
+            let ended = inner.stop_workers.run_until_cancelled(&mut run).await;
+            if ended.is_none() {
+                stop.cancel();
+                run.await;
+                inner.workers_stopped.cancel();
+                shutdown.cancelled().await;
+            }
+        });
     }
 
     fn rooms(
@@ -633,6 +664,7 @@ fn volume_config(config: &AgentConfig) -> VolumeConfig {
     VolumeConfig {
         pods_dir: config.pods_dir(),
         memory_dir: config.run_dir.join("volumes"),
+        kubelet_dir: config.kubelet_dir.clone(),
         cluster_domain: config.cluster_domain.clone(),
         cluster_dns: config.cluster_dns,
     }

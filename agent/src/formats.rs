@@ -5,6 +5,7 @@
 //! | pod records | `agent/pods/UID/{pod,state}.json` | `podRecords` in `agent/formats.json` |
 //! | IPAM | `agent/ipam/` | `ipam` in `agent/formats.json` |
 //! | checkpoint | `agent/state.log` | `checkpoint` in `agent/formats.json` |
+//! | volume records | `agent/mounts/` | `version` in each file |
 //! | shim state and protocol | `RUN_DIR/pods/UID/` | `format` in each `sandbox.json` |
 //!
 //! A missing marker means version 1, which Pintle 0.1.0 wrote. Each sandbox has its own marker

@@ -38,6 +38,7 @@ pub mod observe;
 pub mod pod;
 pub mod preflight;
 pub mod probe;
+pub mod remove;
 pub mod runtime;
 pub mod service;
 pub mod session;
@@ -46,6 +47,7 @@ pub mod stream;
 pub mod supervisor;
 pub mod sys;
 pub mod volume;
+mod walk;
 
 pub use agent::{Agent, AgentError, cleanup_host};
 pub use config::AgentConfig;

@@ -11,15 +11,28 @@
 //! - [`subpath`]: a path inside a volume that cannot lead out of it.
 //! - [`nested`]: mount points below read-only volumes.
 //! - [`mounted`]: tmpfs and bind mounts, and finding them again.
+//! - [`manager`]: claims and inline CSI and NFS volumes, through a [`plugin`] such as [`disk`],
+//!   [`host_path`](mod@host_path) or [`nfs`].
+//! - [`propagation`]: shared mounts.
 //! - [`token`]: service-account tokens, renewed in time.
 
 pub mod atomic;
+pub mod bind;
+pub mod disk;
+mod helper;
+pub mod host_path;
 pub mod hosts;
 pub mod hugetlbfs;
 pub mod kubelet_dir;
+pub mod manager;
 pub mod mounted;
 pub mod nested;
+pub mod nfs;
+mod ownership;
 pub mod payload;
+mod persistent;
+pub mod plugin;
+pub mod propagation;
 pub mod resolv;
 pub mod subpath;
 pub mod token;
@@ -42,7 +55,12 @@ use crate::pod::build;
 use crate::pod::environment::{Downward, EnvironmentError, expand};
 use crate::pod::resources;
 use crate::session::{ClusterState, ControlPlane, RequestError};
+use kubelet_dir::KubeletDir;
+use manager::VolumeManager;
 use payload::Payload;
+
+/// The directory of a pod's subPath mounts, beside its volumes in memory.
+const SUB_PATHS: &str = ".subpaths";
 
 /// Why a volume cannot be set up; Displayed in the `FailedMount` Event.
 #[derive(Debug, thiserror::Error)]
@@ -106,6 +124,26 @@ pub enum VolumeError {
         /// The name.
         name: String,
     },
+    /// A container is to start without one of its persistent volumes.
+    #[error("cannot find volume \"{0}\" to mount into container")]
+    NotMounted(String),
+    /// Mounts cannot propagate through a host path.
+    #[error(
+        "path {path:?} is mounted on {mount:?} but it is not a shared mount; \
+         hint: run `mount --make-rshared` on it"
+    )]
+    NotShared {
+        /// The host path.
+        path: PathBuf,
+        /// The mount that holds it.
+        mount: PathBuf,
+    },
+    /// A volume's record is in an unsupported format.
+    #[error(transparent)]
+    Format(Box<crate::formats::FormatError>),
+    /// An operation that plugins share.
+    #[error(transparent)]
+    Plugin(#[from] plugin::PluginError),
     /// No token.
     #[error("failed to fetch token")]
     Token(#[source] RequestError),
@@ -144,6 +182,8 @@ pub struct VolumeConfig {
     pub pods_dir: PathBuf,
     /// `run-dir/volumes`, in memory.
     pub memory_dir: PathBuf,
+    /// Where host paths below `/var/lib/kubelet` really are.
+    pub kubelet_dir: KubeletDir,
     /// Domain of cluster names.
     pub cluster_domain: String,
     /// Where pods ask for names.
@@ -157,6 +197,7 @@ pub struct Volumes {
     state: ClusterState,
     control_plane: Arc<dyn ControlPlane>,
     clock: Clock,
+    manager: Option<VolumeManager>,
 }
 
 impl std::fmt::Debug for Volumes {
@@ -189,6 +230,7 @@ impl Volumes {
             state,
             control_plane,
             clock,
+            manager: None,
         })
     }
 
@@ -202,9 +244,8 @@ impl Volumes {
         let tokens = token::fetch(self, pod).await?;
         let refresh_at = tokens.values().filter_map(|token| token.refresh_at).min();
         let (room, pod, downward) = (self.clone(), pod.clone(), downward.clone());
-        tokio::task::spawn_blocking(move || room.set_up(&pod, &downward, &tokens))
-            .await
-            .map_err(|_error: tokio::task::JoinError| VolumeError::Aborted)??;
+        let may_hang = may_hang(&pod);
+        file_work(may_hang, move || room.set_up(&pod, &downward, &tokens)).await?;
         Ok(Prepared { refresh_at })
     }
 
@@ -258,7 +299,13 @@ impl Volumes {
             return self.empty_dir(pod, uid, &volume.name, source, downward);
         }
         if let Some(source) = &volume.host_path {
-            return host_path(source);
+            let path = self.config.kubelet_dir.to_host(Path::new(&source.path));
+            (self.config.kubelet_dir.prepare_for(&path))
+                .map_err(VolumeError::file("create", &path))?;
+            return host_path(&path, source);
+        }
+        if manager::is_managed(volume) && self.manager.is_some() {
+            return Ok(());
         }
         let payload = payload::of_volume(pod, volume, &self.state, downward, tokens)?;
         let Some(payload) = payload else {
@@ -311,7 +358,10 @@ impl Volumes {
     pub fn path(&self, pod: &Pod, uid: &str, name: &str) -> Option<PathBuf> {
         let volume = volumes(pod).find(|volume| volume.name == name)?;
         if let Some(source) = &volume.host_path {
-            return Some(source.path.clone().into());
+            return Some(self.config.kubelet_dir.to_host(Path::new(&source.path)));
+        }
+        if let Some(mounted) = self.managed(pod, name).ok()? {
+            return Some(mounted.path);
         }
         match &volume.empty_dir {
             Some(source) if source.medium.as_deref() != Some("Memory") => {
@@ -334,18 +384,17 @@ impl Volumes {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let mut mounts = self.file_mounts(pod, uid, container, attempt, pod_ips)?;
         for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
+            let is_read_only = (self.managed(pod, &mount.name)?).is_some_and(|it| it.read_only);
             let source = self.mount_source(pod, uid, container, index, mount, environment)?;
             let target = PathBuf::from(&mount.mount_path);
             mounts.retain(|known| known.target != target);
             mounts.push(Mount {
+                propagation: self.propagation(pod, mount, &source)?,
                 source,
                 target,
-                readonly: mount.read_only.unwrap_or(false) || is_payload(pod, &mount.name),
-                propagation: match mount.mount_propagation.as_deref() {
-                    Some("HostToContainer") => Propagation::HostToContainer,
-                    Some("Bidirectional") => Propagation::Bidirectional,
-                    _ => Propagation::Private,
-                },
+                readonly: mount.read_only.unwrap_or(false)
+                    || is_read_only
+                    || is_payload(pod, &mount.name),
             });
         }
         // Mounts on top of mounts come later.
@@ -387,7 +436,7 @@ impl Volumes {
             .config
             .memory_dir
             .join(uid)
-            .join(".subpaths")
+            .join(SUB_PATHS)
             .join(&container.name)
             .join(index.to_string());
         subpath::bind(&volume, &inner, &private)?;
@@ -446,25 +495,41 @@ impl Volumes {
             .join(format!("{attempt}.termination-log"))
     }
 
-    /// Removes the volumes of a pod: mounts, then files. Idempotent.
-    pub async fn release(&self, uid: &str) -> Result<(), VolumeError> {
+    /// Removes the volumes of a pod: mounts, then files, then waits until its persistent volumes are
+    /// unpublished. Idempotent.
+    pub async fn release(&self, pod: &Pod, uid: &str) -> Result<(), VolumeError> {
         let memory = self.config.memory_dir.join(uid);
         let disk = self.pod_dir(uid).join("volumes");
-        tokio::task::spawn_blocking(move || {
+        file_work(may_hang(pod), move || {
             for directory in [memory, disk] {
                 mounted::unmount_below(&directory)?;
-                match std::fs::remove_dir_all(&directory) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        return Err(VolumeError::file("remove", &directory)(error));
-                    }
-                    _ => {}
-                }
+                crate::remove::tree(&directory).map_err(VolumeError::file("remove", &directory))?;
             }
             Ok(())
         })
-        .await
-        .map_err(|_error: tokio::task::JoinError| VolumeError::Aborted)?
+        .await?;
+        if let Some(manager) = &self.manager {
+            manager.release(pod).await;
+        }
+        Ok(())
     }
+}
+
+/// Whether a pod has a volume that may be on a network file system.
+pub fn may_hang(pod: &Pod) -> bool {
+    volumes(pod).any(|volume| volume.host_path.is_some() || manager::is_managed(volume))
+}
+
+/// Runs file operations off the runtime's threads, and outside its blocking pool if they [`may_hang`].
+pub async fn file_work<T: Send + 'static>(
+    may_hang: bool,
+    work: impl FnOnce() -> Result<T, VolumeError> + Send + 'static,
+) -> Result<T, VolumeError> {
+    if may_hang {
+        return plugin::blocking(move || Ok(work())).await?;
+    }
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|_error: tokio::task::JoinError| VolumeError::Aborted)?
 }
 
 fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
@@ -476,7 +541,10 @@ fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
 /// Whether a volume's files are the agent's own: ConfigMaps, Secrets, the downward API.
 fn is_payload(pod: &Pod, name: &str) -> bool {
     volumes(pod).any(|volume| {
-        volume.name == name && volume.host_path.is_none() && volume.empty_dir.is_none()
+        volume.name == name
+            && volume.host_path.is_none()
+            && volume.empty_dir.is_none()
+            && !manager::is_managed(volume)
     })
 }
 
@@ -590,8 +658,7 @@ fn replace(path: &Path, content: &str) -> Result<(), VolumeError> {
     set_mode(path, 0o644)
 }
 
-fn host_path(source: &HostPathVolumeSource) -> Result<(), VolumeError> {
-    let path = Path::new(&source.path);
+fn host_path(path: &Path, source: &HostPathVolumeSource) -> Result<(), VolumeError> {
     let kind = std::fs::metadata(path).ok().map(|meta| meta.file_type());
     let check = |holds: bool, wanted: &'static str| {
         if holds {
@@ -690,13 +757,14 @@ mod tests {
                 {"name": "scratch", "emptyDir": {}},
                 {"name": "memory", "emptyDir": {"medium": "Memory"}},
                 {"name": "host", "hostPath": {"path": "/srv"}},
+                {"name": "claim", "persistentVolumeClaim": {"claimName": "c"}},
             ]}
         }))
         .unwrap();
         for name in ["config", "secret", "labels", "all"] {
             assert!(is_payload(&pod, name), "{name}");
         }
-        for name in ["scratch", "memory", "host", "absent"] {
+        for name in ["scratch", "memory", "host", "claim", "absent"] {
             assert!(!is_payload(&pod, name), "{name}");
         }
     }

@@ -187,14 +187,14 @@ fn a_field_that_cannot_be_honoured_keeps_the_pod_from_running() {
     let Some(node) = Node::start() else { return };
     node.import_images();
     let claim = json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "absent"}]});
-    let volume = json!({"volumes": [{"name": "v", "nfs": {"server": "nfs.invalid", "path": "/"}}]});
+    let volume = json!({"volumes": [{"name": "v", "fc": {"wwids": ["1"]}}]});
     let profile = json!({"type": "Localhost", "localhostProfile": "not-loaded"});
     let armor = json!({"securityContext": {"appArmorProfile": profile}});
-    for (name, spec) in [("claim", claim), ("nfs", volume), ("armor", armor)] {
+    for (name, spec) in [("claim", claim), ("fc", volume), ("armor", armor)] {
         create(&node, name, spec, json!({}));
     }
     refused(&node, "claim", "resourceClaims is not supported");
-    refused(&node, "nfs", "volumes[0].nfs is not supported");
+    refused(&node, "fc", "volumes[0].fc is not supported");
     // The host has no such profile, or no AppArmor at all.
     node.wait("armor is refused", |node| {
         let warned = warnings(node, "armor");

@@ -13,7 +13,7 @@ use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
 use crate::describe;
 use crate::runtime::{ContainerStatus, Runtime, SandboxState};
-use crate::volume::mounted;
+use crate::volume::{manager, mounted, propagation};
 use crate::{dns, formats, network, service};
 
 /// SIGTERM.
@@ -22,13 +22,14 @@ const TERM: i32 = 15;
 const GRACE: Duration = Duration::from_secs(10);
 
 /// Told each step.
-type Progress<'a> = &'a (dyn Fn(String) + Send + Sync);
+pub(super) type Progress<'a> = &'a (dyn Fn(String) + Send + Sync);
 
 impl Agent {
     /// Stops all pods and removes everything the agent made on the host but its data;
     /// `progress` is told each step.
     pub async fn teardown(&self, progress: Progress<'_>) -> Result<(), AgentError> {
         let inner = &self.inner;
+        self.release_volumes(progress).await;
         // The rooms stop first, or they would start again what is being removed.
         inner.stop.cancel();
         let mut running = inner.running.subscribe();
@@ -62,6 +63,11 @@ async fn remove(
     crate::pod::confinement::apparmor::unload(&config.instance_id);
     progress("removing volumes".to_owned());
     let memory = volume_config(config).memory_dir;
+    let left = manager::unmount_recorded(&super::volumes::manager_config(config)).await?;
+    if left > 0 {
+        progress(format!("unmounted {left} volumes without their drivers"));
+    }
+    propagation::unshare_kubelet_dir(&config.kubelet_dir, &memory)?;
     for directory in [&memory, &config.pods_dir()] {
         mounted::unmount_below(directory)?;
     }
@@ -76,7 +82,7 @@ async fn remove(
     Ok(by_plugins?)
 }
 
-async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
+pub(super) async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
     let mut stops = JoinSet::new();
     for sandbox in sandboxes {
         for container in sandbox.containers {
@@ -98,10 +104,7 @@ async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
 }
 
 fn remove_directory(path: &Path) {
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            tracing::warn!(path = %path.display(), %error, "cannot remove");
-        }
-        _ => {}
+    if let Err(error) = crate::remove::tree(path) {
+        tracing::warn!(path = %path.display(), %error, "cannot remove");
     }
 }

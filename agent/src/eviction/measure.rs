@@ -5,7 +5,7 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use walkdir::WalkDir;
+use rustix::fs::{Mode, OFlags};
 
 use super::monitor::{Observation, Observations};
 use super::rank::Usage;
@@ -14,6 +14,7 @@ use crate::node::host;
 use crate::pod::worker::PodEntry;
 use crate::runtime::Runtime;
 use crate::volume::Volumes;
+use crate::walk;
 
 /// Where the node's resources are measured.
 #[derive(Debug)]
@@ -152,16 +153,23 @@ fn tasks(loadavg: &str) -> Option<u64> {
     all.parse().ok()
 }
 
-/// Like `du -x`: follows no symbolic link, stays on one file system and counts each inode once.
+/// Like `du`: follows no symbolic link and counts each inode once. A mount below `root`, which a pod
+/// can propagate into an `emptyDir` and which may hang, is not touched.
 fn tree_size(root: &Path, size: fn(&Metadata) -> u64) -> u64 {
-    let mut linked = HashSet::new();
-    let walk = WalkDir::new(root).follow_root_links(false);
-    let entries = walk.same_file_system(true).into_iter().flatten();
-    entries
-        .filter_map(|entry| entry.metadata().ok())
-        .filter(|file| file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()))
-        .map(|file| size(&file))
-        .sum()
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let Ok(directory) = rustix::fs::open(root, flags, Mode::empty()) else {
+        return fs::symlink_metadata(root).map_or(0, |file| size(&file));
+    };
+    let (mut linked, mut total) = (HashSet::new(), 0);
+    walk::tree(directory, |file| {
+        if let Ok(file) = file.metadata()
+            && (file.is_dir() || file.nlink() == 1 || linked.insert(file.ino()))
+        {
+            total += size(&file);
+        }
+        Ok(())
+    });
+    total
 }
 
 #[cfg(test)]

@@ -604,13 +604,5 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, ImageError> {
 
 /// Removes a file or tree; what is not there is removed already.
 fn remove(path: &Path) -> Result<(), ImageError> {
-    let removed = match path.symlink_metadata() {
-        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(error) => Err(error),
-    };
-    match removed {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other.map_err(failed("remove", path)),
-    }
+    crate::remove::tree(path).map_err(failed("remove", path))
 }

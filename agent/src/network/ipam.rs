@@ -236,12 +236,7 @@ pub(super) fn remove(state_dir: &Path, uid: &str) -> Result<(), IpamError> {
 pub(super) fn remove_all(state_dir: &Path) -> Result<(), IpamError> {
     remove_file(&state_dir.join(LAST))?;
     let path = state_dir.join(LEASES);
-    match std::fs::remove_dir_all(&path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(IpamError::Directory { path, source })
-        }
-        _ => Ok(()),
-    }
+    crate::remove::tree(&path).map_err(|source| IpamError::Directory { path, source })
 }
 
 fn remove_file(path: &Path) -> Result<(), IpamError> {

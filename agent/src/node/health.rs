@@ -26,6 +26,10 @@ pub struct HealthReport {
     pub is_shutting_down: bool,
     /// For `status.volumesInUse`; `None` until the volume manager knows, which keeps the stored list.
     pub volumes_in_use: Option<BTreeSet<String>>,
+    /// Those of them that the server has stored, and that no status in flight omits.
+    pub volumes_reported: BTreeSet<String>,
+    /// Whether the server's list has any entry.
+    pub has_stored_volumes: bool,
 }
 
 impl HealthReport {
@@ -87,13 +91,33 @@ impl Health {
     }
 
     /// Sets the unique names of the attachable volumes that are mounted or about to be. The heartbeat sends a change at
-    /// once; the server has it when the node's own object shows it.
+    /// once; see [`Self::is_volume_reported`].
     pub fn set_volumes_in_use(&self, names: BTreeSet<String>) {
         self.0.send_if_modified(|report| {
             let changed = report.volumes_in_use.as_ref() != Some(&names);
+            report.volumes_reported.retain(|name| names.contains(name));
             report.volumes_in_use = Some(names);
             changed
         });
+    }
+
+    /// Notes the `volumesInUse` that the server has stored.
+    pub fn set_volumes_reported(&self, stored: &[String]) {
+        self.0.send_if_modified(|report| {
+            let in_use = report.volumes_in_use.as_ref();
+            let valid = stored
+                .iter()
+                .filter(|name| in_use.is_some_and(|all| all.contains(*name)));
+            let now: (BTreeSet<String>, bool) = (valid.cloned().collect(), !stored.is_empty());
+            let changed = report.volumes_reported != now.0 || report.has_stored_volumes != now.1;
+            (report.volumes_reported, report.has_stored_volumes) = now;
+            changed
+        });
+    }
+
+    /// Whether the attach/detach controller knows that the volume must stay attached.
+    pub fn is_volume_reported(&self, name: &str) -> bool {
+        self.0.borrow().volumes_reported.contains(name)
     }
 
     /// The report now, and when it changes.

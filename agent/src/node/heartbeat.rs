@@ -257,6 +257,8 @@ impl Heartbeat {
             .is_none_or(|sent| !object::same_news(sent, &status));
         let node = self.state.node();
         if !news && !due && !node.is_some_and(|node| object::has_stale_allocatable(&node)) {
+            // A volume may have left the list and returned since it was sent.
+            self.report_volumes(&status);
             return Ok(false);
         }
         match self.control_plane.update_node_status(&status).await {
@@ -330,6 +332,12 @@ impl Heartbeat {
             tracing::info!(node = name, ready, "node status");
         }
         self.health.announce(ready);
+        self.report_volumes(status);
+    }
+
+    fn report_volumes(&self, stored: &NodeStatus) {
+        let names = stored.volumes_in_use.as_deref().unwrap_or_default();
+        self.health.set_volumes_reported(names);
     }
 
     fn container_images(&self) -> Vec<ContainerImage> {

@@ -117,14 +117,11 @@ pub fn list(pods_dir: &Path) -> Result<Vec<String>, RecordError> {
 
 /// Removes a directory and all in it; one that is not there is removed already.
 pub fn remove(directory: &Path) -> Result<(), RecordError> {
-    match std::fs::remove_dir_all(directory) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(RecordError::Directory {
-            operation: "remove",
-            path: directory.to_path_buf(),
-            source,
-        }),
-        _ => Ok(()),
-    }
+    crate::remove::tree(directory).map_err(|source| RecordError::Directory {
+        operation: "remove",
+        path: directory.to_path_buf(),
+        source,
+    })
 }
 
 impl Codec for Facts {

@@ -20,8 +20,7 @@ pub struct Unsupported {
 }
 
 const NO_DRA: &str = "Pintle has no dynamic resource allocation";
-const NO_PLUGIN: &str =
-    "Pintle mounts only configMap, downwardAPI, emptyDir, hostPath, projected and secret volumes";
+const NO_PLUGIN: &str = "Pintle has no in-tree plugin for it; use a CSI driver";
 
 fn refuse(is_set: bool, field: &str, reason: &'static str) -> Result<(), Unsupported> {
     if is_set {
@@ -47,9 +46,10 @@ pub fn check(pod: &Pod) -> Result<(), Unsupported> {
         refuse(any(resources.claims.as_ref()), "resources.claims", NO_DRA)?;
     }
     refuse(
-        all_containers(pod).any(|container| any(container.volume_devices.as_ref())),
+        spec.host_users == Some(false)
+            && all_containers(pod).any(|container| any(container.volume_devices.as_ref())),
         "volumeDevices",
-        "Pintle has no block volumes",
+        "the pod has hostUsers: false",
     )?;
     let host_namespaces = [spec.host_network, spec.host_pid, spec.host_ipc];
     refuse(
@@ -80,6 +80,7 @@ fn check_volume(spec: &PodSpec, index: usize, volume: &Volume) -> Result<(), Uns
         || volume.downward_api.is_some()
         || volume.empty_dir.is_some()
         || volume.host_path.is_some()
+        || crate::volume::manager::is_managed(volume)
         || volume.projected.is_some()
         || volume.secret.is_some();
     if is_supported {

@@ -166,6 +166,8 @@ pub struct Worker {
     refresh_at: Option<Timestamp>,
     /// The volumes have been prepared once.
     prepared: bool,
+    /// Cancelled when the pod must end.
+    ending: CancellationToken,
     published: Option<PodStatus>,
     /// The pod ended before this agent knew it; its status is not ours to write.
     silent: bool,
@@ -186,7 +188,7 @@ impl Worker {
         let record = Record::open(directory)?;
         let now = rooms.clock.now();
         let observed = exits::observe(&rooms, pod);
-        let facts = facts.unwrap_or_else(|| {
+        let mut facts = facts.unwrap_or_else(|| {
             let mut facts = Machine::new(pod.clone(), now).facts().clone();
             if terminal_phase(pod).is_some() && observed.shim_pid.is_none() {
                 facts.terminal = true;
@@ -194,6 +196,10 @@ impl Worker {
             }
             facts
         });
+        // A power failure may have lost the pod's record, but not those of its volumes.
+        if facts.teardown == Teardown::Done && rooms.volumes.manages(&uid) {
+            facts.teardown = Teardown::Pending;
+        }
         let silent = terminal_phase(pod).is_some() && facts.never_ran();
         let (machine, first) = Machine::resume(pod.clone(), facts, &observed, now);
         let (answer, answers) = mpsc::unbounded_channel();
@@ -212,6 +218,7 @@ impl Worker {
             pre_stops: HashMap::new(),
             refresh_at: None,
             prepared: false,
+            ending: CancellationToken::new(),
             published: None,
             silent,
             first,
@@ -344,6 +351,9 @@ impl Worker {
 
     fn carry_out(&mut self, actions: Vec<Action>) {
         self.publish();
+        if self.machine.must_end() {
+            self.ending.cancel();
+        }
         if self.machine.is_finished() {
             // The record went with the pod's directory.
             return;

@@ -287,10 +287,7 @@ fn read_json<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, RuntimeEr
 
 /// Removes a sandbox's directory.
 pub(super) fn remove_dir(dir: &Path) -> Result<(), RuntimeError> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other.map_err(directory("remove", dir)),
-    }
+    crate::remove::tree(dir).map_err(directory("remove", dir))
 }
 
 /// Names of the sandboxes' directories.

@@ -3,7 +3,6 @@
 //! Watches nothing. Mounts bpffs where it is missing and removes pins. Who reacts next: the
 //! kernel, which frees what no pin and no process holds any more.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -56,18 +55,10 @@ pub(super) fn unmount_own(directory: &Path) {
 
 /// Removes a pin or a directory of pins; what is not there is removed already.
 pub(super) fn remove(path: &Path) -> Result<(), DataPathError> {
-    let result = if path.is_dir() {
-        std::fs::remove_dir_all(path)
-    } else {
-        std::fs::remove_file(path)
-    };
-    match result {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DataPathError::RemovePin {
-            path: path.to_owned(),
-            source,
-        }),
-        _ => Ok(()),
-    }
+    crate::remove::tree(path).map_err(|source| DataPathError::RemovePin {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 fn mount_point(directory: &Path) -> PathBuf {

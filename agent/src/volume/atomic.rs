@@ -123,7 +123,7 @@ fn clean(directory: &Path, payload: &Payload, version: &str) -> Result<(), Volum
             continue;
         }
         if name.starts_with("..") && path.is_dir() && !path.is_symlink() {
-            fs::remove_dir_all(&path).map_err(VolumeError::file("remove", &path))?;
+            crate::remove::tree(&path).map_err(VolumeError::file("remove", &path))?;
         } else if path.is_symlink() {
             remove_if_there(&path)?;
         }

@@ -30,7 +30,7 @@ pub fn ensure_tmpfs(
     size: Option<u64>,
     group: Option<u32>,
 ) -> Result<(), VolumeError> {
-    if mount_points()?.iter().any(|point| point == directory) {
+    if is_mount_point(directory)? {
         return Ok(());
     }
     let mut options = format!("mode={:o}", empty_mode(group));
@@ -68,8 +68,14 @@ pub fn bind(source: &Path, target: &Path) -> Result<(), VolumeError> {
 
 /// Unmounts everything at and below a directory, the last mount first.
 pub fn unmount_below(directory: &Path) -> Result<(), VolumeError> {
-    for point in mount_points()?.iter().rev() {
-        if point.starts_with(directory) {
+    // The table has resolved paths. The directory itself may be a mount that hangs.
+    let parent = directory.parent().and_then(|it| it.canonicalize().ok());
+    let directory = match (parent, directory.file_name()) {
+        (Some(parent), Some(name)) => parent.join(name),
+        _ => directory.to_owned(),
+    };
+    for MountEntry { point, .. } in mounts()?.iter().rev() {
+        if point.starts_with(&directory) {
             // Detached, because a program that still uses it must not keep the pod alive.
             match unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
                 Ok(()) | Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOENT) => {}
@@ -80,15 +86,36 @@ pub fn unmount_below(directory: &Path) -> Result<(), VolumeError> {
     Ok(())
 }
 
-/// Mount points of this process, in the order of mounting.
-fn mount_points() -> Result<Vec<PathBuf>, VolumeError> {
-    let path = Path::new("/proc/self/mountinfo");
-    let text = std::fs::read_to_string(path).map_err(VolumeError::file("read", path))?;
-    Ok(text
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(|field| PathBuf::from(unescape(field)))
-        .collect())
+/// Whether something is mounted on `path`. Does not touch that mount, which may hang.
+pub fn is_mount_point(path: &Path) -> Result<bool, VolumeError> {
+    crate::remove::is_mount_point(path).map_err(VolumeError::file("inspect", path))
+}
+
+/// A line of the mount table.
+#[derive(Debug, Default)]
+pub(super) struct MountEntry {
+    pub(super) point: PathBuf,
+    pub(super) is_shared: bool,
+    pub(super) is_slave: bool,
+}
+
+/// The mounts of this thread, in the order of mounting.
+pub(super) fn mounts() -> Result<Vec<MountEntry>, VolumeError> {
+    let path = Path::new("/proc/thread-self/mountinfo");
+    let bytes = std::fs::read(path).map_err(VolumeError::file("read", path))?;
+    let entry = |line: &str| {
+        let mut fields = line.split(' ').skip(4);
+        let point = unescape(fields.next()?).into();
+        let tags = fields.take_while(|field| *field != "-");
+        let has = |tag: &str| tags.clone().any(|field| field.starts_with(tag));
+        Some(MountEntry {
+            point,
+            is_shared: has("shared:"),
+            is_slave: has("master:"),
+        })
+    };
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text.lines().filter_map(entry).collect())
 }
 
 /// mountinfo writes blanks and backslashes in octal.
@@ -117,6 +144,26 @@ pub(super) fn open_root(path: &Path) -> io::Result<rustix::fd::OwnedFd> {
     use rustix::fs::{Mode, OFlags};
     rustix::fs::openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .map_err(io::Error::from)
+}
+
+/// Runs a test in a mount namespace of its own, on an empty, private tmpfs.
+#[cfg(test)]
+pub(crate) fn in_mount_namespace(test: impl FnOnce(&Path) + Send) {
+    if !nix::unistd::geteuid().is_root() {
+        crate::service::testing::skip("not root");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().canonicalize().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+            let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
+            mount_change("/", private).unwrap();
+            mount_tmpfs(&root, "mode=755".to_owned()).unwrap();
+            test(&root);
+        });
+    });
 }
 
 #[cfg(test)]

@@ -90,6 +90,7 @@ impl Machine {
         let volumes = VolumeConfig {
             pods_dir: dir.join("pods"),
             memory_dir: dir.join("volumes"),
+            kubelet_dir: pintle_agent::config::KubeletDir::new(&dir.join("kubelet")),
             cluster_domain: membership.cluster_domain.clone(),
             cluster_dns: membership.cluster_dns.parse().context("the DNS address")?,
         };

@@ -57,6 +57,8 @@ pub enum Event {
     },
     /// All volumes, the hosts file and the rest are in place.
     VolumesReady,
+    /// The pod must end, and no longer waits for its persistent volumes.
+    VolumesAbandoned,
     /// A volume could not be set up.
     VolumesFailed {
         /// Why, as the Event words it.

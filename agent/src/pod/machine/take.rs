@@ -31,6 +31,7 @@ impl Machine {
                     self.facts.volumes = Step::Ready;
                 }
             }
+            Event::VolumesAbandoned => self.facts.volumes = Step::Absent,
             Event::VolumesFailed { message } => self.volumes_failed(now, message, out),
             Event::ImageReady {
                 container,

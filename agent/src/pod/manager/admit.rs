@@ -117,6 +117,7 @@ impl Manager {
             || status.is_some_and(|status| status.start_time.is_some())
             || pod.metadata.deletion_timestamp.is_some()
             || is_terminated(pod)
+            || self.rooms.volumes.manages(uid)
             || record::read(&self.rooms.pods_dir.join(uid)).1.is_some()
     }
 

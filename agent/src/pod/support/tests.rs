@@ -86,7 +86,8 @@ fn every_field_of_the_pod_spec_is_declared_and_each_refusal_happens() {
                 problems.insert(format!("{name} is not refused"));
             }
         }
-        verdict == "honoured"
+        // The API, not the node, acts on the template of a claim.
+        verdict == "honoured" && field != "volumeClaimTemplate"
     });
     let stale = declared.keys().filter(|name| !found.contains(*name));
     problems.extend(stale.map(|name| format!("{name} is not in the schema")));
@@ -96,10 +97,10 @@ fn every_field_of_the_pod_spec_is_declared_and_each_refusal_happens() {
 #[test]
 fn a_refusal_names_the_field_and_empty_lists_pass() {
     let check = |spec: Value| check(&Pod::from_json_value(&json!({"spec": spec})).unwrap());
-    let volumes = json!([{"name": "a", "emptyDir": {}}, {"name": "b", "nfs": {}}]);
+    let volumes = json!([{"name": "a", "emptyDir": {}}, {"name": "b", "fc": {}}]);
     assert_eq!(
         check(json!({"volumes": volumes})).unwrap_err().to_string(),
-        format!("volumes[1].nfs is not supported: {NO_PLUGIN}")
+        format!("volumes[1].fc is not supported: {NO_PLUGIN}")
     );
     assert!(check(json!({"hostUsers": false, "hostIPC": true})).is_err());
     assert_eq!(

@@ -127,9 +127,20 @@ impl Worker {
         let pod = self.machine.pod().clone();
         let downward = self.downward();
         let answer = self.answer.clone();
+        let ending = self.ending.clone();
         self.tasks.spawn(async move {
+            let published = asked.then(|| rooms.volumes.acquire(&pod));
             let result = rooms.volumes.prepare(&pod, &downward).await;
-            if answer.send(Answer::Volumes { asked, result }).is_err() {
+            let is_abandoned = match published.filter(|_| result.is_ok()) {
+                Some(published) => ending.run_until_cancelled(published).await.is_none(),
+                None => false,
+            };
+            let message = if is_abandoned {
+                Answer::Event(Event::VolumesAbandoned)
+            } else {
+                Answer::Volumes { asked, result }
+            };
+            if answer.send(message).is_err() {
                 tracing::trace!("the worker has ended");
             }
         });
@@ -569,7 +580,7 @@ async fn tear_down(rooms: &Rooms, pod: &Pod, uid: &str, runs: Vec<String>) -> Re
         }
         rooms.networks.detach(uid).await
     };
-    let (network, volumes) = tokio::join!(network, rooms.volumes.release(uid));
+    let (network, volumes) = tokio::join!(network, rooms.volumes.release(pod, uid));
     network.map_err(|error| format!("error killing pod: {}", describe::chain(&error)))?;
     volumes.map_err(|error| format!("error unmounting volumes: {}", describe::chain(&error)))?;
     for id in runs {

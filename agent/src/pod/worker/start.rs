@@ -16,7 +16,7 @@ use crate::pod::env_file;
 use crate::pod::environment::{self, Downward, Sources};
 use crate::pod::machine::{Event, StartFailure};
 use crate::runtime::{ContainerStatus, RuntimeError};
-use crate::volume::subpath;
+use crate::volume::{self, subpath};
 
 /// What is to be started.
 pub(super) struct Start {
@@ -97,11 +97,10 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         let (volumes, pod) = (rooms.volumes.clone(), pod.clone());
         let (container, attempt) = (start.container.clone(), start.attempt);
         let (ips, environment) = (start.downward.pod_ips.clone(), environment.clone());
-        tokio::task::spawn_blocking(move || {
+        volume::file_work(volume::may_hang(&pod), move || {
             volumes.mounts(&pod, &container, attempt, &ips, &environment)
         })
         .await
-        .map_err(|error| (StartFailure::Create, error.to_string()))?
         .map_err(|error| config_error(describe::chain(&error)))?
     };
     let rootfs = rooms
@@ -129,6 +128,8 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         },
     )
     .map_err(|error| config_error(error.to_string()))?;
+    (rooms.volumes.complete(pod, &start.container, &mut spec))
+        .map_err(|error| config_error(error.to_string()))?;
     rooms
         .confinement
         .apply(pod, &start.container, &mut spec, &rooms.events)

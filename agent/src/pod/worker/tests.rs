@@ -292,6 +292,7 @@ impl Bench {
             VolumeConfig {
                 pods_dir: directory.path().join("pods"),
                 memory_dir: memory.path().to_path_buf(),
+                kubelet_dir: crate::config::KubeletDir::new(&directory.path().join("kubelet")),
                 cluster_domain: "cluster.local".into(),
                 cluster_dns: "10.96.0.10".parse().unwrap(),
             },
