@@ -39,6 +39,7 @@ mod seeing;
 mod settings;
 mod shutdown;
 mod starts;
+mod volumes;
 
 /// What the stories share.
 #[path = "../harness"]
