@@ -286,7 +286,8 @@ impl Agent {
         let adopted = inner.runtime.adopt().await?;
         tracing::info!(pods = adopted.len(), "adopted running pods");
         // What an agent that was killed had prepared and never started.
-        let live = inner.runtime.container_ids();
+        let mut live = inner.runtime.container_ids();
+        live.extend(crate::volume::image::live_ids(&inner.config.pods_dir()));
         if let Err(error) = inner.images.gc(&live).await {
             tracing::warn!(
                 error = crate::describe::chain(&error),

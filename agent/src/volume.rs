@@ -8,6 +8,7 @@
 //! - [`payload`]: ConfigMap, Secret, downward API, projected → files (pure).
 //! - [`atomic`]: writes such files so that readers see all of the old or all of the new.
 //! - [`hosts`], [`resolv`]: /etc/hosts and /etc/resolv.conf (pure).
+//! - [`image`]: `image` volumes.
 //! - [`subpath`]: a path inside a volume that cannot lead out of it.
 //! - [`nested`]: mount points below read-only volumes.
 //! - [`mounted`]: tmpfs and bind mounts, and finding them again.
@@ -23,6 +24,7 @@ mod helper;
 pub mod host_path;
 pub mod hosts;
 pub mod hugetlbfs;
+pub mod image;
 pub mod kubelet_dir;
 pub mod manager;
 pub mod mounted;
@@ -112,6 +114,9 @@ pub enum VolumeError {
     /// The medium of an `emptyDir` cannot be used.
     #[error(transparent)]
     Medium(#[from] hugetlbfs::MediumError),
+    /// The image of an `image` volume cannot be used.
+    #[error(transparent)]
+    Image(#[from] crate::image::ImageError),
     /// No plugin.
     #[error("no volume plugin matched: {kind} volumes are not supported by Pintle")]
     Unsupported {
@@ -305,6 +310,10 @@ impl Volumes {
             return host_path(&path, source);
         }
         if manager::is_managed(volume) && self.manager.is_some() {
+            return Ok(());
+        }
+        if volume.image.is_some() {
+            // Mounted when a container that uses it starts.
             return Ok(());
         }
         let payload = payload::of_volume(pod, volume, &self.state, downward, tokens)?;

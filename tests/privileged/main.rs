@@ -28,6 +28,7 @@ mod etcdctl;
 mod eviction;
 mod firewall;
 mod host;
+mod image_volumes;
 mod images;
 mod journey;
 mod kube_apiserver;

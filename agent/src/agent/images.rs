@@ -28,7 +28,7 @@ impl Agent {
     }
 }
 
-/// The images from which a pod may still start a container. A tag may have moved since the pod
+/// The images from which a pod may still start a container or mount a volume. A tag may have moved since the pod
 /// resolved it, so the IDs in its status count too.
 fn references(pod: &Pod) -> Vec<String> {
     let status = pod.status.clone().unwrap_or_default();
@@ -37,6 +37,13 @@ fn references(pod: &Pod) -> Vec<String> {
     }
     let resolved = [status.init_container_statuses, status.container_statuses];
     let resolved = resolved.into_iter().flatten().flatten();
+    let resolved = resolved.flat_map(|container| {
+        let mounts = container.volume_mounts.into_iter().flatten();
+        let volumes = mounts.filter_map(|mount| Some(mount.volume_status?.image?.image_ref));
+        volumes.chain([container.image_id])
+    });
+    let volumes = (pod.spec.iter().flat_map(|spec| &spec.volumes).flatten())
+        .filter_map(|volume| volume.image.as_ref()?.reference.clone());
     pod.spec
         .iter()
         .flat_map(|spec| {
@@ -46,6 +53,7 @@ fn references(pod: &Pod) -> Vec<String> {
                 .chain(&spec.containers)
         })
         .filter_map(|container| container.image.clone())
-        .chain(resolved.map(|container| container.image_id))
+        .chain(volumes)
+        .chain(resolved)
         .collect()
 }

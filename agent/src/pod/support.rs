@@ -76,10 +76,16 @@ fn check_volume(spec: &PodSpec, index: usize, volume: &Volume) -> Result<(), Uns
             "Pintle has no PodCertificateRequests",
         )?;
     }
+    refuse(
+        volume.image.is_some() && spec.host_users == Some(false),
+        &field("image"),
+        "the pod has hostUsers: false, and an overlay cannot be idmapped",
+    )?;
     let is_supported = volume.config_map.is_some()
         || volume.downward_api.is_some()
         || volume.empty_dir.is_some()
         || volume.host_path.is_some()
+        || volume.image.is_some()
         || crate::volume::manager::is_managed(volume)
         || volume.projected.is_some()
         || volume.secret.is_some();

@@ -375,7 +375,8 @@ impl Worker {
     fn publish(&mut self) {
         let pod = self.machine.pod().clone();
         let host = self.rooms.host.address.all();
-        let status = pod_status(&self.machine, &host, self.rooms.clock.now());
+        let mut status = pod_status(&self.machine, &host, self.rooms.clock.now());
+        self.rooms.volumes.report_images(&self.machine, &mut status);
         self.rooms
             .table
             .update(&self.uid, &self.machine, &status, &self.rooms.logs_dir);

@@ -144,8 +144,6 @@ pub fn kind(volume: &Volume) -> &'static str {
         "csi"
     } else if volume.nfs.is_some() {
         "nfs"
-    } else if volume.image.is_some() {
-        "image"
     } else if volume.ephemeral.is_some() {
         "ephemeral"
     } else {

@@ -113,23 +113,25 @@ fn categories(pod_uid: &str) -> String {
     format!("s0:c{},c{}", first.min(second), first.max(second))
 }
 
-/// Labels the sources of a container's mounts, except for `hostPath` volumes.
+/// Labels the sources of a container's mounts, except for `hostPath` volumes and the read-only `image` volumes.
 pub(super) async fn relabel_volumes(
     pod: &Pod,
     container: &Container,
     mounts: &[Mount],
     label: &str,
 ) -> Result<(), SeLinuxError> {
-    let is_host_path = |name: &str| {
+    let keeps_labels = |name: &str| {
         let mut volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
-        volumes.any(|volume| volume.name == name && volume.host_path.is_some())
+        volumes.any(|volume| {
+            volume.name == name && (volume.host_path.is_some() || volume.image.is_some())
+        })
     };
-    let host_paths: Vec<PathBuf> = (container.volume_mounts.iter().flatten())
-        .filter(|mount| is_host_path(&mount.name))
+    let kept: Vec<PathBuf> = (container.volume_mounts.iter().flatten())
+        .filter(|mount| keeps_labels(&mount.name))
         .map(|mount| Path::new("/").join(&mount.mount_path))
         .collect();
     for mount in mounts {
-        if host_paths.contains(&Path::new("/").join(&mount.target)) {
+        if kept.contains(&Path::new("/").join(&mount.target)) {
             continue;
         }
         let (path, own_label) = (mount.source.clone(), label.to_owned());

@@ -583,6 +583,8 @@ async fn tear_down(rooms: &Rooms, pod: &Pod, uid: &str, runs: Vec<String>) -> Re
     let (network, volumes) = tokio::join!(network, rooms.volumes.release(pod, uid));
     network.map_err(|error| format!("error killing pod: {}", describe::chain(&error)))?;
     volumes.map_err(|error| format!("error unmounting volumes: {}", describe::chain(&error)))?;
+    let images = rooms.volumes.release_images(uid, &*rooms.images).await;
+    images.map_err(|error| format!("error unmounting volumes: {}", describe::chain(&error)))?;
     for id in runs {
         rooms
             .images

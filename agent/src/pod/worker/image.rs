@@ -5,10 +5,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::Rooms;
+use crate::describe;
 use crate::image::{ImageError, PullRequest, RegistryLogin};
 use crate::pod::machine::{Announcement, Event, ImageFailure};
+use crate::volume::image::ImageVolume;
 
-/// Makes sure the image is there; the answer for the machine.
+/// Makes sure the image is there, and those of the container's `image` volumes; the answer for the machine.
 pub(super) async fn ensure(
     rooms: Arc<Rooms>,
     pod: Arc<Pod>,
@@ -16,7 +18,16 @@ pub(super) async fn ensure(
     field_path: Option<String>,
 ) -> Event {
     let name = container.name.clone();
-    match obtain(&rooms, &pod, &container, field_path).await {
+    let both = async {
+        let reference = container.image.as_deref().unwrap_or_default();
+        let policy = container.image_pull_policy.as_deref();
+        let image_id = obtain(&rooms, &pod, reference, policy, field_path.clone()).await?;
+        for volume in rooms.volumes.image_volumes(&pod, &container) {
+            resolve(&rooms, &pod, &volume, field_path.clone()).await?;
+        }
+        Ok(image_id)
+    };
+    match both.await {
         Ok(image_id) => Event::ImageReady {
             container: name,
             image_id,
@@ -29,17 +40,62 @@ pub(super) async fn ensure(
     }
 }
 
-async fn obtain(
+/// Mounts the `image` volumes of a container.
+pub(super) async fn mount_volumes(
     rooms: &Rooms,
     pod: &Pod,
     container: &Container,
+) -> Result<(), String> {
+    for volume in rooms.volumes.image_volumes(pod, container) {
+        // The image may have been removed since it was resolved.
+        let resolved = Box::pin(resolve(rooms, pod, &volume, None)).await;
+        resolved.map_err(|(_, message)| message)?;
+        let name = volume.name.clone();
+        volume.mount(&*rooms.images).await.map_err(|error| {
+            format!(
+                "failed to mount image volume {name:?}: {}",
+                describe::chain(&error)
+            )
+        })?;
+    }
+    Ok(())
+}
+
+/// Gets the image of a volume, once for the lifetime of the pod.
+async fn resolve(
+    rooms: &Rooms,
+    pod: &Pod,
+    volume: &ImageVolume,
+    field_path: Option<String>,
+) -> Result<(), (ImageFailure, String)> {
+    let pinned = volume.pinned();
+    let is_present = |image: &str| rooms.images.lookup(image).is_some();
+    if volume.is_mounted() || pinned.as_deref().is_some_and(is_present) {
+        return Ok(());
+    }
+    let reference = volume.source.reference.as_deref().unwrap_or_default();
+    let policy = volume.source.pull_policy.as_deref();
+    let failed = |(reason, message): (ImageFailure, String)| {
+        let name = &volume.name;
+        (
+            reason,
+            format!("image volume {name:?} ({reference:?}): {message}"),
+        )
+    };
+    let image = obtain(rooms, pod, reference, policy, field_path).await;
+    volume
+        .pin(pinned.as_deref(), &image.map_err(failed)?)
+        .map_err(|error| failed((ImageFailure::Inspect, describe::chain(&error))))
+}
+
+async fn obtain(
+    rooms: &Rooms,
+    pod: &Pod,
+    reference: &str,
+    policy: Option<&str>,
     field_path: Option<String>,
 ) -> Result<String, (ImageFailure, String)> {
-    let reference = container.image.clone().unwrap_or_default();
-    let policy = container
-        .image_pull_policy
-        .as_deref()
-        .unwrap_or_else(|| default_policy(&reference));
+    let policy = policy.unwrap_or_else(|| default_policy(reference));
     let announce = |reason: &'static str, message: String| {
         rooms.events.pod(
             pod,
@@ -53,11 +109,11 @@ async fn obtain(
     };
     let (logins, missing_secrets) = logins(rooms, pod);
     let request = PullRequest {
-        reference: reference.clone(),
+        reference: reference.to_owned(),
         logins,
     };
     if policy != "Always" {
-        if let Some(record) = rooms.images.lookup(&reference)
+        if let Some(record) = rooms.images.lookup(reference)
             && rooms.images.may_use(&record, &request)
         {
             announce(
@@ -66,7 +122,7 @@ async fn obtain(
                     "Container image \"{reference}\" already present on machine and can be accessed by the pod"
                 ),
             );
-            return Ok(record.image_ref(&reference));
+            return Ok(record.image_ref(reference));
         }
         if policy == "Never" {
             return Err((
@@ -99,7 +155,7 @@ async fn obtain(
                     record.size
                 ),
             );
-            Ok(record.image_ref(&reference))
+            Ok(record.image_ref(reference))
         }
         Err(error) => {
             let reason = match &error {

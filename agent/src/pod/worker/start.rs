@@ -93,6 +93,9 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
     let environment =
         environment::environment(pod, &start.container, &services, &start.downward, &sources)
             .map_err(|error| config_error(error.to_string()))?;
+    super::image::mount_volumes(rooms, pod, &start.container)
+        .await
+        .map_err(|message| (StartFailure::Create, message))?;
     let mounts = {
         let (volumes, pod) = (rooms.volumes.clone(), pod.clone());
         let (container, attempt) = (start.container.clone(), start.attempt);

@@ -1,0 +1,93 @@
+//! `image` volumes, from the pull policy to the clean-up.
+
+use std::fs;
+
+use nix::sys::signal::Signal;
+
+use crate::harness::node::{Node, run, text};
+
+const PODS: &str = r"
+apiVersion: v1
+kind: Pod
+metadata: {name: reader}
+spec:
+  terminationGracePeriodSeconds: 0
+  volumes:
+    - {name: site, image: {reference: 'nginx:1.27'}}
+    - {name: scratch, emptyDir: {}}
+  containers:
+    - name: main
+      image: busybox:1.36
+      command: [sh, -c, 'until rm /scratch/exit 2>/dev/null; do sleep 0.1; done']
+      volumeMounts:
+        - {name: site, mountPath: /site}
+        - {name: site, mountPath: /part, subPath: etc}
+        - {name: scratch, mountPath: /scratch}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: absent}
+spec:
+  volumes: [{name: site, image: {reference: 'absent:1', pullPolicy: Never}}]
+  containers:
+    - {name: main, image: 'busybox:1.36', volumeMounts: [{name: site, mountPath: /site}]}
+";
+
+/// The output of a script in the pod; empty while it cannot run.
+fn shell(node: &Node, script: &str) -> String {
+    let mut exec = node.kubectl_command("exec reader -- sh -c");
+    text(&exec.arg(script).output().unwrap().stdout)
+}
+
+#[test]
+fn an_image_volume_is_read_only_and_outlives_its_image_and_the_agent() {
+    let Some(mut node) = Node::start() else {
+        return;
+    };
+    node.import_images();
+    assert!(node.kubectl_stdin("apply -f -", PODS).status.success());
+    node.kubectl("wait --for=condition=Ready pod/reader --timeout=60s");
+    let status = |node: &Node, pod: &str, path: &str| {
+        let path = format!("{{.status.containerStatuses[0].{path}}}");
+        node.field(&format!("pod/{pod}"), &path)
+    };
+    node.wait("the pull policy to apply", |node| {
+        status(node, "absent", "state.waiting.reason") == "ErrImageNeverPull"
+    });
+    let image = status(
+        &node,
+        "reader",
+        "volumeMounts[0].volumeStatus.image.imageRef",
+    );
+    assert!(
+        image.starts_with("docker.io/library/nginx@sha256:"),
+        "{image}"
+    );
+    assert_eq!(shell(&node, "ls /part"), shell(&node, "ls /site/etc"));
+    let refused = shell(&node, "touch /site/a /part/a 2>&1");
+    assert_eq!(refused.matches("Read-only").count(), 2, "{refused}");
+    // The content of every layer.
+    let read = "find /site -type f | sort | xargs cat | md5sum; ls /part/nginx";
+    let content = shell(&node, read);
+    assert!(content.contains("nginx.conf"), "{content}");
+
+    run(&mut node.pintle(&["image", "rm", "nginx:1.27", "nginx:1.28"]));
+    node.signal(Signal::SIGKILL);
+    node.up();
+    node.wait("the container to restart", |node| {
+        shell(
+            node,
+            "[ -e /scratch/once ] || touch /scratch/once /scratch/exit",
+        );
+        status(node, "reader", "restartCount") == "1"
+    });
+    node.wait("the same content", |node| shell(node, read) == content);
+
+    node.kubectl("delete pod reader absent");
+    let containers = node.path("data/agent/images/containers");
+    node.wait("the layers to be released", |_| {
+        fs::read_dir(&containers).unwrap().next().is_none()
+    });
+    let mounts = fs::read_to_string(format!("/proc/{}/mountinfo", node.pid())).unwrap();
+    assert!(!mounts.contains("containers/volume."), "{mounts}");
+}
