@@ -46,6 +46,7 @@ use crate::session::{
 use crate::status::{EventSink, Events, StatusPublisher};
 use crate::stream::Streams;
 use crate::supervisor::{Kind, Supervisor};
+use crate::volume::csi::Csi;
 use crate::volume::manager::VolumeManager;
 use crate::volume::{VolumeConfig, VolumeError, Volumes};
 
@@ -119,6 +120,7 @@ struct Inner {
     services: ServiceHandle,
     volumes: Volumes,
     volume_manager: VolumeManager,
+    csi: Arc<Csi>,
     table: PodTable,
     state: ClusterState,
     health: Health,
@@ -200,9 +202,16 @@ impl Agent {
         let (sink, events) = EventSink::new(&config.node_name, clock.clone());
         let control_plane: Arc<dyn ControlPlane> = Arc::new(session.clone());
         let health = Health::default();
+        let csi = Arc::new(Csi::new(
+            config.node_name.clone(),
+            config.kubelet_dir.clone(),
+            state.clone(),
+            control_plane.clone(),
+            clock.clone(),
+        ));
         let volume_manager = VolumeManager::build(
             volumes::manager_config(&config),
-            volumes::plugins(&config),
+            volumes::plugins(&config, csi.clone()),
             state.clone(),
             control_plane.clone(),
             sink.clone(),
@@ -223,6 +232,7 @@ impl Agent {
                 services: service.handle(),
                 volumes,
                 volume_manager,
+                csi,
                 table: PodTable::default(),
                 state,
                 health,

@@ -14,11 +14,13 @@
 //! - [`mounted`]: tmpfs and bind mounts, and finding them again.
 //! - [`manager`]: claims and inline CSI and NFS volumes, through a [`plugin`] such as [`disk`],
 //!   [`host_path`](mod@host_path) or [`nfs`].
+//! - [`csi`]: the plugin of CSI drivers, with which the node shares the [`kubelet_dir`].
 //! - [`propagation`]: shared mounts.
 //! - [`token`]: service-account tokens, renewed in time.
 
 pub mod atomic;
 pub mod bind;
+pub mod csi;
 pub mod disk;
 mod helper;
 pub mod host_path;

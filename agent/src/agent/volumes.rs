@@ -8,6 +8,7 @@ use super::{Agent, volume_config};
 use crate::config::AgentConfig;
 use crate::describe;
 use crate::supervisor::{Kind, Supervisor};
+use crate::volume::csi::Csi;
 use crate::volume::disk::Disk;
 use crate::volume::host_path::HostPath;
 use crate::volume::manager::ManagerConfig;
@@ -18,12 +19,13 @@ use crate::volume::plugin::{VolumePlugin, blocking};
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The plugins; the first that supports a volume provides it.
-pub(super) fn plugins(config: &AgentConfig) -> Vec<Arc<dyn VolumePlugin>> {
+pub(super) fn plugins(config: &AgentConfig, csi: Arc<Csi>) -> Vec<Arc<dyn VolumePlugin>> {
     let dir = &config.kubelet_dir;
     vec![
         Arc::new(Disk(dir.clone())),
         Arc::new(HostPath(dir.clone())),
         Arc::new(Nfs(dir.clone())),
+        csi,
     ]
 }
 
@@ -39,6 +41,8 @@ pub(super) fn manager_config(config: &AgentConfig) -> ManagerConfig {
 
 impl Agent {
     pub(super) fn start_volumes(&self, supervisor: &Supervisor) {
+        let registration = self.inner.csi.clone().run(supervisor.shutdown());
+        supervisor.spawn("csi", Kind::Essential, registration);
         let (manager, shutdown) = (self.inner.volume_manager.clone(), supervisor.shutdown());
         supervisor.spawn("volumes", Kind::Essential, async move {
             shutdown.run_until_cancelled(manager.run()).await;

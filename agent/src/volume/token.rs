@@ -92,36 +92,45 @@ async fn request(
     pod: &Pod,
     projection: &ServiceAccountTokenProjection,
 ) -> Result<Token, VolumeError> {
-    let account = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.service_account_name.clone())
-        .filter(|name| !name.is_empty())
-        .unwrap_or_else(|| "default".to_owned());
-    let request = CreateToken {
-        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-        service_account: account,
-        pod_name: pod.metadata.name.clone().unwrap_or_default(),
-        pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
-        audiences: projection
-            .audience
-            .clone()
-            .filter(|audience| !audience.is_empty())
-            .into_iter()
-            .collect(),
-        expiration_seconds: projection.expiration_seconds.unwrap_or(3600),
-    };
+    let seconds = projection.expiration_seconds.unwrap_or(3600);
     let answer = room
         .control_plane
-        .create_token(request)
+        .create_token(for_pod(pod, projection.audience.as_deref(), seconds))
         .await
         .map_err(VolumeError::Token)?;
     let value = answer
         .status
         .and_then(|status| status.token)
         .unwrap_or_default();
-    let refresh_at = times(&value).map(Times::refresh_at);
+    let refresh_at = refresh_at(&value);
     Ok(Token { value, refresh_at })
+}
+
+/// The request for a token bound to a pod. An empty audience is the API's own.
+pub(super) fn for_pod(pod: &Pod, audience: Option<&str>, expiration_seconds: i64) -> CreateToken {
+    let account = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.service_account_name.clone())
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| "default".to_owned());
+    CreateToken {
+        namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+        service_account: account,
+        pod_name: pod.metadata.name.clone().unwrap_or_default(),
+        pod_uid: pod.metadata.uid.clone().unwrap_or_default(),
+        audiences: audience
+            .filter(|audience| !audience.is_empty())
+            .map(str::to_owned)
+            .into_iter()
+            .collect(),
+        expiration_seconds,
+    }
+}
+
+/// When a token is due for renewal.
+pub(super) fn refresh_at(token: &str) -> Option<Timestamp> {
+    times(token).map(Times::refresh_at)
 }
 
 /// Claims of a token.
