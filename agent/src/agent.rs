@@ -47,6 +47,7 @@ use crate::status::{EventSink, Events, StatusPublisher};
 use crate::stream::Streams;
 use crate::supervisor::{Kind, Supervisor};
 use crate::volume::csi::Csi;
+use crate::volume::local::{Local, Store};
 use crate::volume::manager::VolumeManager;
 use crate::volume::{VolumeConfig, VolumeError, Volumes};
 
@@ -118,6 +119,7 @@ struct Inner {
     images: ImageStore,
     network: NetworkSlot,
     services: ServiceHandle,
+    local_volumes: Local,
     volumes: Volumes,
     volume_manager: VolumeManager,
     csi: Arc<Csi>,
@@ -201,6 +203,13 @@ impl Agent {
             Link::build(link_config(&config), state.clone(), clock.clone())?;
         let (sink, events) = EventSink::new(&config.node_name, clock.clone());
         let control_plane: Arc<dyn ControlPlane> = Arc::new(session.clone());
+        let local_volumes = Local::new(
+            Store::new(&config.data_dir),
+            &config.node_name,
+            state.clone(),
+            control_plane.clone(),
+            sink.clone(),
+        );
         let health = Health::default();
         let csi = Arc::new(Csi::new(
             config.node_name.clone(),
@@ -211,7 +220,7 @@ impl Agent {
         ));
         let volume_manager = VolumeManager::build(
             volumes::manager_config(&config),
-            volumes::plugins(&config, csi.clone()),
+            volumes::plugins(&config, local_volumes.clone(), csi.clone()),
             state.clone(),
             control_plane.clone(),
             sink.clone(),
@@ -230,6 +239,7 @@ impl Agent {
                 images,
                 network: NetworkSlot::default(),
                 services: service.handle(),
+                local_volumes,
                 volumes,
                 volume_manager,
                 csi,
@@ -335,6 +345,7 @@ impl Agent {
             list: Arc::new(move || runtime.list()),
         };
         self.start_volumes(supervisor);
+        self.start_reclaiming(supervisor);
         self.start_pods(Manager::new(rooms), inputs, supervisor);
         let streams = Streams::new(
             inner.runtime.clone(),
@@ -344,6 +355,7 @@ impl Agent {
                 &inner.config.bpffs_dir,
                 inner.state.clone(),
                 inner.identity(),
+                inner.volume_manager.clone(),
             ),
             clock.clone(),
         );
@@ -546,6 +558,7 @@ impl Agent {
             });
         }
         checks.extend(self.address_check());
+        checks.extend(self.orphan_checks());
         checks.extend(self.data_path_checks());
         if let Some(detail) = inner.network.get().and_then(|network| network.plugins()) {
             checks.push(Check {

@@ -24,6 +24,7 @@ pub mod names;
 pub mod rules;
 pub mod trace;
 pub mod view;
+mod volumes;
 
 pub(crate) mod crowding;
 pub(crate) mod denials;

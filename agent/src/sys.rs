@@ -11,6 +11,7 @@ pub(crate) mod bpf;
 pub(crate) mod clock;
 pub(crate) mod netns;
 pub(crate) mod packet;
+pub(crate) mod quota;
 mod terminal;
 mod watched;
 mod writeback;

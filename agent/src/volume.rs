@@ -15,6 +15,7 @@
 //! - [`manager`]: claims and inline CSI and NFS volumes, through a [`plugin`] such as [`disk`],
 //!   [`host_path`](mod@host_path) or [`nfs`].
 //! - [`csi`]: the plugin of CSI drivers, with which the node shares the [`kubelet_dir`].
+//! - [`local`]: the plugin of the built-in class.
 //! - [`propagation`]: shared mounts.
 //! - [`token`]: service-account tokens, renewed in time.
 
@@ -28,6 +29,7 @@ pub mod hosts;
 pub mod hugetlbfs;
 pub mod image;
 pub mod kubelet_dir;
+pub mod local;
 pub mod manager;
 pub mod mounted;
 pub mod nested;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pintle_proto::admin::{Check, Health};
+
 use super::removal::{Progress, stop_all};
 use super::{Agent, volume_config};
 use crate::config::AgentConfig;
@@ -11,6 +13,7 @@ use crate::supervisor::{Kind, Supervisor};
 use crate::volume::csi::Csi;
 use crate::volume::disk::Disk;
 use crate::volume::host_path::HostPath;
+use crate::volume::local::Local;
 use crate::volume::manager::ManagerConfig;
 use crate::volume::nfs::Nfs;
 use crate::volume::plugin::{VolumePlugin, blocking};
@@ -19,9 +22,14 @@ use crate::volume::plugin::{VolumePlugin, blocking};
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The plugins; the first that supports a volume provides it.
-pub(super) fn plugins(config: &AgentConfig, csi: Arc<Csi>) -> Vec<Arc<dyn VolumePlugin>> {
+pub(super) fn plugins(
+    config: &AgentConfig,
+    local: Local,
+    csi: Arc<Csi>,
+) -> Vec<Arc<dyn VolumePlugin>> {
     let dir = &config.kubelet_dir;
     vec![
+        Arc::new(local),
         Arc::new(Disk(dir.clone())),
         Arc::new(HostPath(dir.clone())),
         Arc::new(Nfs(dir.clone())),
@@ -47,6 +55,33 @@ impl Agent {
         supervisor.spawn("volumes", Kind::Essential, async move {
             shutdown.run_until_cancelled(manager.run()).await;
         });
+    }
+
+    pub(super) fn start_reclaiming(&self, supervisor: &Supervisor) {
+        let (manager, shutdown) = (self.inner.volume_manager.clone(), supervisor.shutdown());
+        let (local, uses) = (self.inner.local_volumes.clone(), manager.changes());
+        supervisor.spawn("reclaim", Kind::Essential, async move {
+            let reclaim = Box::pin(local.reclaim(|name| manager.is_in_use(name), uses));
+            shutdown.run_until_cancelled(reclaim).await;
+        });
+    }
+
+    /// One line of `pintle status` for each built-in volume that has no PersistentVolume.
+    pub(super) fn orphan_checks(&self) -> Vec<Check> {
+        let check = |detail, hint: &str| Check {
+            component: "node".to_owned(),
+            name: "volumes".to_owned(),
+            health: Health::Degraded.into(),
+            detail,
+            hint: hint.to_owned(),
+        };
+        let hint = "delete the directory, or create a PersistentVolume of its name";
+        match self.inner.local_volumes.orphans() {
+            Ok(orphans) => (orphans.iter())
+                .map(|orphan| check(format!("no PersistentVolume for {orphan}"), hint))
+                .collect(),
+            Err(error) => vec![check(describe::chain(&error), "")],
+        }
     }
 
     /// Stops the pods that have volumes and releases those, while the drivers' pods and the session

@@ -20,6 +20,8 @@ use super::maps::{LiveMaps, MapsError};
 use super::names::{Names, PortOwner, protocol_name};
 use crate::session::ClusterState;
 use crate::session::identity::IdentityStore;
+use crate::volume::manager::VolumeManager;
+use crate::volume::plugin::ClaimStats;
 
 /// Why there is no page.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +43,7 @@ pub struct Metrics {
     bpffs_dir: PathBuf,
     state: ClusterState,
     identity: IdentityStore,
+    volumes: VolumeManager,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -71,25 +74,33 @@ type Counters<L> = Family<L, Counter<u64, AtomicU64>>;
 
 impl Metrics {
     /// Of the maps below an instance's directory on bpffs, in the names of `state`.
-    pub fn new(bpffs_dir: &Path, state: ClusterState, identity: IdentityStore) -> Self {
+    pub fn new(
+        bpffs_dir: &Path,
+        state: ClusterState,
+        identity: IdentityStore,
+        volumes: VolumeManager,
+    ) -> Self {
         Self {
             bpffs_dir: bpffs_dir.to_owned(),
             state,
             identity,
+            volumes,
         }
     }
 
     /// The page, as of now.
     pub async fn page(&self) -> Result<String, MetricsError> {
-        let metrics = self.clone();
+        let (metrics, claims) = (self.clone(), self.volumes.stats().await);
         // Milliseconds, where there are many Services.
-        tokio::task::spawn_blocking(move || metrics.gather()).await?
+        tokio::task::spawn_blocking(move || metrics.gather(&claims)).await?
     }
 
-    fn gather(&self) -> Result<String, MetricsError> {
+    fn gather(&self, claims: &ClaimStats) -> Result<String, MetricsError> {
         let maps = LiveMaps::open(&self.bpffs_dir)?;
         let names = Names::of(&self.state);
-        let mut root = Registry::with_prefix("pintle");
+        let mut all = Registry::default();
+        super::volumes::register(claims, &mut all);
+        let root = all.sub_registry_with_prefix("pintle");
         if let Ok(Some((_, validity))) = self.identity.load() {
             let expiry = Family::<_, Gauge>::default();
             let until = validity.until.as_second();
@@ -128,7 +139,7 @@ impl Metrics {
         registry.register("map_entries", "Entries of the BPF maps", entries);
         registry.register("map_capacity", "Entries they have room for", capacity);
         let mut page = String::new();
-        encode(&mut page, &root)?;
+        encode(&mut page, &all)?;
         Ok(page)
     }
 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::pod::machine::Announcement;
-use crate::session::{ControlPlane, RequestError};
+use crate::session::{ApiObject, ControlPlane, RequestError};
 
 /// Events that may wait for the session.
 const WAITING: usize = 512;
@@ -48,7 +48,7 @@ impl EventSink {
 
     /// Records an Event about a pod.
     pub fn pod(&self, pod: &Pod, announcement: Announcement) {
-        let about = pod_reference(pod, announcement.field_path);
+        let about = reference(pod, announcement.field_path);
         self.record(
             about,
             announcement.warning,
@@ -59,7 +59,12 @@ impl EventSink {
 
     /// Records a warning about a pod, with a reason that is computed at run time.
     pub fn pod_warning(&self, pod: &Pod, reason: &str, message: String) {
-        self.record(pod_reference(pod, None), true, reason, message);
+        self.record(reference(pod, None), true, reason, message);
+    }
+
+    /// Records a warning about any object.
+    pub fn warning<K: ApiObject>(&self, object: &K, reason: &str, message: String) {
+        self.record(reference(object, None), true, reason, message);
     }
 
     /// Records an Event about this node.
@@ -112,11 +117,11 @@ impl EventSink {
     }
 }
 
-fn pod_reference(pod: &Pod, field_path: Option<String>) -> ObjectReference {
-    let meta = &pod.metadata;
+fn reference<K: ApiObject>(object: &K, field_path: Option<String>) -> ObjectReference {
+    let meta = object.metadata();
     ObjectReference {
-        api_version: Some("v1".to_owned()),
-        kind: Some("Pod".to_owned()),
+        api_version: Some(K::API_VERSION.to_owned()),
+        kind: Some(K::KIND.to_owned()),
         namespace: meta.namespace.clone(),
         name: meta.name.clone(),
         uid: meta.uid.clone(),
