@@ -79,7 +79,7 @@ pub(crate) enum Command {
     Agent(Box<Agent>),
     /// Stop the node and its pods and clean up the host; keep the data directory
     Down,
-    /// Run `down`, then delete the data directory, including any cluster state in it
+    /// Run `down`, then delete the data directory, including any cluster state and volumes in it
     Reset {
         /// Skip the confirmation prompt
         #[arg(long, short = 'y')]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
+use pintle_agent::volume::local::Store;
 use pintle_proto::admin::StopRequest;
 use tonic::{Code, Status};
 
@@ -151,6 +152,15 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
         (None, true) => "this node's place in its cluster",
         (None, false) => "the cluster",
     };
+    if settings.is_some() {
+        let volumes = Store::new(&data_dir).list()?;
+        if !volumes.is_empty() {
+            eprintln!("`pintle reset` deletes the data of these volumes:");
+        }
+        for volume in volumes {
+            eprintln!("  {volume}");
+        }
+    }
     if !yes {
         if !std::io::stdin().is_terminal() {
             bail!("`pintle reset` deletes {shown} and with it {what}; say so with --yes");
@@ -206,6 +216,7 @@ fn unstarted(data_dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     paths.retain(|path| {
         let signs: &[&str] = match erase::part(path) {
             Some("agent") => &["identity"],
+            Some("volumes") => &[],
             // A server that was ended while it waited for its etcd had a lock and no keys yet.
             Some(_) => &["pki", "lock"],
             None => return false,

@@ -99,7 +99,9 @@ pub(crate) fn is_gone(path: &Path) -> bool {
 /// `control-plane` lies what is to become it, or was it.
 pub(crate) fn part(path: &Path) -> Option<&str> {
     let name = path.file_prefix()?.to_str()?;
-    ["agent", "control-plane"].contains(&name).then_some(name)
+    ["agent", "control-plane", "volumes"]
+        .contains(&name)
+        .then_some(name)
 }
 
 /// Gives a part of an instance the name of one that is being deleted.
@@ -146,6 +148,7 @@ mod tests {
         for (name, aside) in [
             ("agent", "agent.gone"),
             ("control-plane.new", "control-plane.new.gone"),
+            ("volumes", "volumes.gone"),
             ("other", "other"),
         ] {
             let path = dir.path().join(name);
