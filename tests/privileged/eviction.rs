@@ -51,6 +51,16 @@ fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_se
     for (name, limit) in [("layer", "1Mi"), ("modest", "4Mi")] {
         let mut pod = pod(name, &format!("ulimit -n; {}", write("/a")));
         pod["spec"]["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": limit}});
+        if name == "modest" {
+            // It would exceed its limit if its claim counted.
+            let script = format!("ulimit -n; {}; {}; sleep 900", write("/a"), write("/v/a"));
+            let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "8Mi"}}});
+            let spec = &mut pod["spec"];
+            spec["volumes"] =
+                json!([{"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}]);
+            spec["containers"][0]["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
+            spec["containers"][0]["command"][2] = script.into();
+        }
         apply(&node, &pod.to_string());
     }
     assert_eq!(

@@ -33,6 +33,7 @@ mod images;
 mod journey;
 mod kube_apiserver;
 mod life_cycle;
+mod local_volumes;
 mod operators;
 mod pod_spec;
 mod secrets;

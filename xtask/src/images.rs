@@ -5,6 +5,7 @@
 //! serve, so that a rolling update can be seen.
 
 pub(crate) mod archive;
+pub(crate) mod postgres;
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -88,6 +88,9 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         pintle = step("release build", || build::run_build(workspace))?;
         build::check_size(&pintle)?;
         step("operators", || operators::prepare(workspace))?;
+        step("PostgreSQL image", || {
+            images::build_if_missing(workspace, &images::postgres::RECIPE)
+        })?;
         let released = step("last release", || released::binary(workspace))?;
         env.extend([
             ("PINTLE_BIN", pintle.clone()),
