@@ -150,6 +150,8 @@ enum Bench {
         #[arg(long)]
         quick: bool,
     },
+    /// Deployments until their pods are bound, beside the Kubernetes control plane: pods per second, CPU per pod
+    Scheduler(bench::api::scheduler::Options),
     /// The store beside etcd 3.5 under the same load: puts, reads, watches, memory, and three
     /// members of each: puts, fail-over
     Store {
@@ -252,6 +254,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Api { pintle, quick },
         } => bench::api::run(&workspace, &binary(&workspace, pintle)?, quick),
+        Task::Bench {
+            bench: Bench::Scheduler(options),
+        } => bench::api::scheduler::run(&workspace, options),
         Task::Bench {
             bench: Bench::Up { pintle },
         } => bench::up::run(&workspace, &binary(&workspace, pintle)?),

@@ -7,6 +7,7 @@
 mod custom;
 mod http;
 mod loads;
+pub(crate) mod scheduler;
 mod server;
 
 use std::path::Path;

@@ -123,7 +123,7 @@ pub(super) fn fill(server: &Server<'_>, size: &Size) -> Result<()> {
     call_all(&mut connections, &pods.collect::<Vec<_>>())
 }
 
-fn connect(server: &Server<'_>) -> Result<Vec<Connection>> {
+pub(super) fn connect(server: &Server<'_>) -> Result<Vec<Connection>> {
     (0..CONNECTIONS).map(|_| server.connect()).collect()
 }
 
@@ -143,7 +143,7 @@ fn in_parallel(
     })
 }
 
-fn call_all(connections: &mut [Connection], requests: &[Request]) -> Result<()> {
+pub(super) fn call_all(connections: &mut [Connection], requests: &[Request]) -> Result<()> {
     in_parallel(connections, |index, connection| {
         let mut share = requests.iter().skip(index).step_by(CONNECTIONS);
         share.try_for_each(|request| connection.call(request).map(drop))
@@ -295,21 +295,25 @@ fn node(i: usize) -> Value {
 }
 
 fn pod(i: usize, size: &Size) -> Value {
-    let env =
-        (0..5).map(|n| json!({"name": format!("SETTING_{n}"), "value": format!("value-{n}")}));
     json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": format!("o{i}"), "labels": {"app": format!("a{}", i / 10)}},
         "spec": {
             "nodeName": format!("n{}", i % size.nodes()),
             "serviceAccountName": "load",
-            "containers": [{
-                "name": "web", "image": "nginx:1.27", "ports": [{"name": "http", "containerPort": 80}],
-                "env": env.collect::<Value>(),
-                "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}},
-                "readinessProbe": {"httpGet": {"path": "/", "port": "http"}},
-            }],
+            "containers": [container()],
         },
+    })
+}
+
+pub(super) fn container() -> Value {
+    let env =
+        (0..5).map(|n| json!({"name": format!("SETTING_{n}"), "value": format!("value-{n}")}));
+    json!({
+        "name": "web", "image": "nginx:1.27", "ports": [{"name": "http", "containerPort": 80}],
+        "env": env.collect::<Value>(),
+        "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}},
+        "readinessProbe": {"httpGet": {"path": "/", "port": "http"}},
     })
 }
 

@@ -39,6 +39,7 @@ rules:
     resources: [configmaps, nodes, pods, pods/status]
     verbs: [create, get, list, patch, watch]
   - {apiGroups: [apiextensions.k8s.io, bench.example], resources: ["*"], verbs: [create, patch]}
+  - {apiGroups: ["", apps, scheduling.k8s.io], resources: [services, deployments, podgroups], verbs: [create]}
   - {apiGroups: ["*"], resources: ["*"], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -120,24 +121,43 @@ impl<'a> Server<'a> {
              --service-account-issuer https://kubernetes.default.svc --service-account-key-file sa.key \
              --service-account-signing-key-file sa.key"
         );
-        for (program, flags) in [(etcd, etcd_flags), (apiserver, apiserver_flags)] {
-            let log = fs::File::options()
-                .create(true)
-                .append(true)
-                .open(dir.join("log"))?;
-            let mut command = place.inside_cgroup("peer", program);
-            command.args(flags.split(' ')).current_dir(&dir);
-            command
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(log);
-            let child = command
-                .spawn()
-                .with_context(|| format!("failed to start {}", program.display()))?;
-            server.processes.push(child);
-        }
+        server.start(etcd, &etcd_flags)?;
+        server.start(apiserver, &apiserver_flags)?;
         server.log_in(kubectl, &dir)?;
         Ok(server)
+    }
+
+    /// Adds kube-controller-manager and kube-scheduler, which are installed beside `apiserver`, to the peer.
+    pub(super) fn start_controllers(&mut self, apiserver: &Path) -> Result<()> {
+        let flags = "--kubeconfig kubeconfig --leader-elect=false --secure-port 0 \
+                     --kube-api-qps 10000 --kube-api-burst 10000";
+        let manager_flags = format!(
+            "{flags} --node-monitor-grace-period 1h --service-account-private-key-file sa.key \
+             --flex-volume-plugin-dir flex"
+        );
+        let manager = apiserver.with_file_name("kube-controller-manager");
+        self.start(&manager, &manager_flags)?;
+        self.start(&apiserver.with_file_name("kube-scheduler"), flags)
+    }
+
+    /// Starts one of the peer's programs.
+    fn start(&mut self, program: &Path, flags: &str) -> Result<()> {
+        let dir = self.place.dir.join("peer");
+        let log = fs::File::options()
+            .create(true)
+            .append(true)
+            .open(dir.join("log"))?;
+        let mut command = self.place.inside_cgroup("peer", program);
+        command.args(flags.split(' ')).current_dir(&dir);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
+        let child = command
+            .spawn()
+            .with_context(|| format!("failed to start {}", program.display()))?;
+        self.processes.push(child);
+        Ok(())
     }
 
     /// Waits until the server is ready, and obtains the load's token with the kubeconfig in `dir`.

@@ -1,0 +1,415 @@
+//! `cargo xtask bench scheduler`: from creating Deployments until all their pods are bound, for Pintle and for
+//! etcd with kube-apiserver, kube-controller-manager and kube-scheduler, whose rate limits are raised.
+//!
+//! The Nodes are objects without machines. CPU time is that of the whole control plane until it has settled, so it
+//! includes creating each pod and its Events. The loads of one cluster size run in turn and their pods stay.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::{Value, json};
+
+use super::figure;
+use super::http::{Connection, JSON, Request};
+use super::loads::{call_all, connect, container};
+use super::server::Server;
+use crate::bench::memory::peak_rss_mib;
+use crate::bench::place::Place;
+use crate::bench::{Figure, report_with_details};
+use crate::command::output;
+use crate::{peers, setup};
+
+const HOST: &str = "kubernetes.io/hostname";
+const ZONE: &str = "topology.kubernetes.io/zone";
+const PODS_PER_NODE: usize = 5;
+const GANG: usize = 100;
+const IDLE_WINDOW: Duration = Duration::from_millis(1500);
+const TIMEOUT: Duration = Duration::from_mins(5);
+/// The limit for CPU per pod at ten times the nodes.
+const MAX_GROWTH: f64 = 2.0;
+
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    /// One Deployment
+    Plain,
+    /// With a Service, a required spread over zones and a preferred anti-affinity by host
+    Spread,
+    /// Ten Deployments with a required anti-affinity by host
+    AntiAffinity,
+    /// Deployments of ten pods, each with other requests: 500 at 1 000 nodes
+    Templates,
+    /// Gangs of 100 against the same Deployments without gangs; Pintle only
+    Gangs,
+    /// 5 000 nodes and 50 000 pods of 500 templates; Pintle only
+    Large,
+}
+
+/// The options of `cargo xtask bench scheduler`.
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// A binary built before, instead of a fresh release build
+    #[arg(long, value_name = "FILE")]
+    pintle: Option<PathBuf>,
+    /// What to measure; all by default
+    #[arg(long, value_delimiter = ',')]
+    parts: Vec<Part>,
+    /// Nodes of the larger cluster; the smaller has a tenth, and the part `large` five times as many
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(20..))]
+    nodes: u16,
+    /// Do not run the Kubernetes control plane
+    #[arg(long)]
+    no_peer: bool,
+}
+
+/// Deployments that are created at once.
+struct Load {
+    name: &'static str,
+    part: Part,
+    deployments: usize,
+    replicas: usize,
+}
+
+struct Measured {
+    seconds: f64,
+    pods_per_second: f64,
+    cpu_ms: f64,
+}
+
+impl Load {
+    fn new(part: Part, nodes: usize) -> Self {
+        let pods = nodes * PODS_PER_NODE;
+        let (name, deployments, pods) = match part {
+            Part::Plain => ("plain", 1, pods),
+            Part::Spread => ("spread", 1, pods),
+            Part::AntiAffinity => ("anti-affinity", 10, pods),
+            Part::Templates => ("templates", pods / 10, pods),
+            Part::Gangs => ("gangs", pods / GANG, pods / GANG * GANG),
+            Part::Large => ("large", nodes / 10, nodes * 10),
+        };
+        Self {
+            name,
+            part,
+            deployments,
+            replicas: pods / deployments,
+        }
+    }
+
+    fn deployment(&self, index: usize) -> Request {
+        let name = format!("{}-{index}", self.name);
+        let labels = json!({"app": name, "load": self.name});
+        let selector = json!({"matchLabels": labels});
+        let by_host = json!({"topologyKey": HOST, "labelSelector": selector});
+        let mut spec = json!({
+            "serviceAccountName": "load", "nodeSelector": {"bench": "node"}, "containers": [container()],
+        });
+        match self.part {
+            Part::Plain => {}
+            Part::Spread => {
+                spec["topologySpreadConstraints"] = json!([{
+                    "maxSkew": 1, "topologyKey": ZONE, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector,
+                }]);
+                spec["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
+                    json!([{"weight": 100, "podAffinityTerm": by_host}]);
+            }
+            Part::AntiAffinity => {
+                spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+                    json!([by_host]);
+            }
+            Part::Templates | Part::Large => {
+                spec["containers"][0]["resources"]["requests"]["cpu"] =
+                    json!(format!("{}m", 10 + index));
+            }
+            Part::Gangs => spec["schedulingGroup"] = json!({"podGroupName": name}),
+        }
+        let deployment = json!({
+            "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
+            "spec": {
+                "replicas": self.replicas, "selector": selector,
+                "template": {"metadata": {"labels": labels}, "spec": spec},
+            },
+        });
+        Request::post("/apis/apps/v1/namespaces/bench/deployments", &deployment)
+    }
+
+    /// What must exist before the Deployment.
+    fn prerequisite(&self, index: usize) -> Option<Request> {
+        let name = format!("{}-{index}", self.name);
+        let (path, object) = match self.part {
+            Part::Spread => (
+                "/api/v1/namespaces/bench/services",
+                json!({
+                    "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+                    "spec": {"selector": {"app": name}, "ports": [{"port": 80}]},
+                }),
+            ),
+            Part::Gangs => (
+                "/apis/scheduling.k8s.io/v1alpha2/namespaces/bench/podgroups",
+                json!({
+                    "apiVersion": "scheduling.k8s.io/v1alpha2", "kind": "PodGroup", "metadata": {"name": name},
+                    "spec": {"schedulingPolicy": {"gang": {"minCount": self.replicas}}},
+                }),
+            ),
+            _ => return None,
+        };
+        Some(Request::post(path, &object))
+    }
+
+    fn measure(&self, server: &Server<'_>, nodes: usize) -> Result<Measured> {
+        let pods = self.deployments * self.replicas;
+        let mut connections = connect(server)?;
+        let indexes = || 0..self.deployments;
+        let first: Vec<_> = indexes().filter_map(|it| self.prerequisite(it)).collect();
+        call_all(&mut connections, &first)?;
+        let deployments: Vec<_> = indexes().map(|it| self.deployment(it)).collect();
+        let mut watch = server.connect()?;
+        let path = format!(
+            "/api/v1/namespaces/bench/pods?watch=1&timeoutSeconds=120&fieldSelector=spec.nodeName!%3D\
+             &labelSelector=load%3D{}",
+            self.name
+        );
+        watch.send(&Request::get(&path, JSON))?;
+        let mut seconds = 0.0;
+        let cpu_ms = server.cost(pods, || {
+            let started = Instant::now();
+            // A rejected manifest must fail before anything waits for the watch.
+            connections[0].call(&deployments[0])?;
+            std::thread::scope(|scope| {
+                let bound = scope.spawn(|| count_added(&mut watch, &path, pods));
+                let created = call_all(&mut connections, &deployments[1..]);
+                created.and(
+                    bound
+                        .join()
+                        .unwrap_or_else(|_| Err(anyhow!("the watch panicked"))),
+                )
+            })?;
+            seconds = started.elapsed().as_secs_f64();
+            Ok(())
+        });
+        let cpu_ms = cpu_ms.with_context(|| format!("{}: {}", server.name, self.name))?;
+        let pods_per_second = pods as f64 / seconds;
+        println!(
+            "{:<8} {:<14} {nodes:>6} {pods:>6} {seconds:>8.2} {pods_per_second:>8.0} {cpu_ms:>11.3}",
+            server.name, self.name
+        );
+        Ok(Measured {
+            seconds,
+            pods_per_second,
+            cpu_ms,
+        })
+    }
+}
+
+/// Reads the open watch of `path` until `count` objects have entered it. A server ends a watch that falls behind,
+/// so it is resumed.
+fn count_added(watch: &mut Connection, path: &str, count: usize) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    let (mut buffer, mut last, mut added) = (Vec::new(), Vec::new(), 0);
+    while added < count {
+        ensure!(
+            Instant::now() < deadline,
+            "{added} of {count} pods were bound in {TIMEOUT:?}"
+        );
+        if !watch.chunk(&mut buffer)? {
+            let event: Value = serde_json::from_slice(&last).unwrap_or_default();
+            let version = event["object"]["metadata"]["resourceVersion"].as_str();
+            // Without a version, as after an error, the watch begins with all objects again.
+            added = version.map_or(0, |_| added);
+            let path = format!("{path}&resourceVersion={}", version.unwrap_or_default());
+            watch.send(&Request::get(path, JSON))?;
+            buffer.clear();
+        }
+        loop {
+            let length = std::io::BufRead::skip_until(&mut &buffer[..], b'\n')?;
+            if !buffer[..length].ends_with(b"\n") {
+                break;
+            }
+            last.clear();
+            last.extend_from_slice(&buffer[..length]);
+            buffer.drain(..length);
+            added += usize::from(last.starts_with(br#"{"type":"ADDED""#));
+        }
+    }
+    Ok(())
+}
+
+/// Creates Ready nodes, and waits until the node controller has removed their taints.
+fn add_nodes(server: &mut Server<'_>, count: usize) -> Result<()> {
+    let node = |index: usize| {
+        let name = format!("n{index}");
+        let labels = json!({"bench": "node", HOST: name, ZONE: format!("z{}", index % 3)});
+        let node = json!({
+            "apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels},
+            "status": {
+                "capacity": {"cpu": "32", "memory": "128Gi", "pods": "110"},
+                "conditions": [{"type": "Ready", "status": "True"}],
+            },
+        });
+        Request::post("/api/v1/nodes", &node)
+    };
+    let mut connections = connect(server)?;
+    call_all(&mut connections, &(0..count).map(node).collect::<Vec<_>>())?;
+    let deadline = Instant::now() + Duration::from_mins(3);
+    loop {
+        let list = connections[0].call(&Request::get("/api/v1/nodes?labelSelector=bench", JSON))?;
+        let list: Value = serde_json::from_slice(&list)?;
+        let mut nodes = list["items"].as_array().into_iter().flatten();
+        if nodes.all(|node| node["spec"]["taints"][0].is_null()) {
+            return Server::measure_idle(std::slice::from_mut(server), IDLE_WINDOW);
+        }
+        ensure!(Instant::now() < deadline, "the nodes are still tainted");
+        sleep(Duration::from_secs(1));
+    }
+}
+
+struct Bench<'a> {
+    workspace: &'a Path,
+    pintle: PathBuf,
+    kubectl: PathBuf,
+    /// etcd and kube-apiserver.
+    peer: Option<(PathBuf, PathBuf)>,
+}
+
+/// The results on one cluster size, in the order of the loads.
+struct Results {
+    ours: Vec<Measured>,
+    peer: Vec<Measured>,
+    peak_mib: f64,
+}
+
+impl Bench<'_> {
+    /// Runs the loads on a new Pintle, and then the first `compared` of them on a new peer.
+    fn run(&self, nodes: usize, loads: &[Load], compared: usize) -> Result<Results> {
+        let place = Place::make(self.workspace, "scheduler", &self.pintle, &self.kubectl)?;
+        // The Nodes send no heartbeats.
+        let config = place.dir.join("config.yaml");
+        let lines = std::fs::read_to_string(&config)? + "nodeMonitorGracePeriod: 1h\n";
+        std::fs::write(&config, lines)?;
+        let mut process = place.start_server()?;
+        let measure = |mut server: Server<'_>, loads: &[Load]| -> Result<Vec<Measured>> {
+            add_nodes(&mut server, nodes)?;
+            loads.iter().map(|it| it.measure(&server, nodes)).collect()
+        };
+        let results = || {
+            let ours = measure(Server::pintle(&place, &self.kubectl)?, loads)?;
+            let peak_mib = peak_rss_mib(process.id())?;
+            let mut peer = Vec::new();
+            if let Some((etcd, apiserver)) = self.peer.as_ref().filter(|_| compared > 0) {
+                let mut server = Server::peer(&place, &self.kubectl, etcd, apiserver)?;
+                server.start_controllers(apiserver)?;
+                peer = measure(server, &loads[..compared])?;
+            }
+            anyhow::Ok(Results {
+                ours,
+                peer,
+                peak_mib,
+            })
+        };
+        let results = results();
+        let removed = place.remove(&mut process);
+        results.and_then(|results| removed.map(|()| results))
+    }
+}
+
+fn details(nodes: usize, loads: &[Load], results: &Results) -> Vec<Figure> {
+    let mut figures = Vec::new();
+    for (server, measured) in [("Pintle", &results.ours), ("peer", &results.peer)] {
+        for (load, it) in loads.iter().zip(measured) {
+            let name = format!("{}, {nodes} nodes: {server}", load.name);
+            figures.push(figure(&name, "pods/s", it.pods_per_second, None));
+            figures.push(figure(&format!("{name}: CPU"), "ms", it.cpu_ms, None));
+        }
+    }
+    figures
+}
+
+/// Measures and reports. Fails if CPU per pod grows too much; a missed target is not an error.
+pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
+    setup::require(&[("ip", "iproute2"), ("openssl", "openssl")])?;
+    let wanted = |part: &Part| options.parts.is_empty() || options.parts.contains(part);
+    let mut compared = vec![
+        Part::Plain,
+        Part::Spread,
+        Part::AntiAffinity,
+        Part::Templates,
+    ];
+    compared.retain(wanted);
+    let (gangs, large) = (wanted(&Part::Gangs), wanted(&Part::Large));
+    let mut bench = Bench {
+        workspace,
+        pintle: std::path::absolute(crate::binary(workspace, options.pintle)?)?,
+        kubectl: setup::debian_kubectl(workspace)?,
+        peer: None,
+    };
+    if !options.no_peer && !compared.is_empty() {
+        let (etcd, apiserver) = (peers::etcd(workspace)?, peers::kube_apiserver(workspace)?);
+        println!(
+            "bench scheduler: the peer is {} with etcd {}",
+            output(Command::new(&apiserver).arg("--version"))?.trim(),
+            peers::etcd_version(&etcd)?
+        );
+        bench.peer = Some((etcd, apiserver));
+    }
+    println!("\nserver   load            nodes   pods  seconds   pods/s  CPU ms/pod");
+
+    let (mut figures, mut stored) = (Vec::new(), Vec::new());
+    let mut run = |nodes: usize, loads: &[Load], compared: usize| {
+        let results = bench.run(nodes, loads, compared)?;
+        stored.extend(details(nodes, loads, &results));
+        anyhow::Ok(results)
+    };
+    let nodes = usize::from(options.nodes);
+    if !compared.is_empty() {
+        let loads = |nodes| -> Vec<_> { compared.iter().map(|it| Load::new(*it, nodes)).collect() };
+        let small = run(nodes / 10, &loads(nodes / 10), compared.len())?;
+        let full = run(nodes, &loads(nodes), compared.len())?;
+        for (index, load) in loads(nodes).iter().enumerate() {
+            let name = format!("{}: CPU per pod, 10 × the nodes", load.name);
+            let growth = full.ours[index].cpu_ms / small.ours[index].cpu_ms;
+            figures.push(Figure {
+                must: Some(MAX_GROWTH),
+                ..figure(&name, "×", growth, None)
+            });
+            if let Some(peer) = full.peer.get(index) {
+                let name = format!("{}: time over the peer's", load.name);
+                let aim = matches!(load.part, Part::Plain | Part::Templates).then_some(0.1);
+                figures.push(figure(
+                    &name,
+                    "×",
+                    full.ours[index].seconds / peer.seconds,
+                    aim,
+                ));
+            }
+        }
+    }
+    if gangs {
+        let gangs = Load::new(Part::Gangs, nodes);
+        let plain = Load {
+            name: "no-gangs",
+            part: Part::Plain,
+            ..gangs
+        };
+        let results = run(nodes, &[plain, gangs], 0)?;
+        let ratio = results.ours[1].seconds / results.ours[0].seconds;
+        figures.push(figure("gangs: time over plain", "×", ratio, Some(1.25)));
+    }
+    if large {
+        let results = run(nodes * 5, &[Load::new(Part::Large, nodes * 5)], 0)?;
+        let (seconds, peak) = (results.ours[0].seconds, results.peak_mib);
+        figures.push(figure(
+            "large: until all are bound",
+            "s",
+            seconds,
+            Some(60.0),
+        ));
+        figures.push(figure(
+            "large: peak memory (RSS)",
+            "MiB",
+            peak,
+            Some(2048.0),
+        ));
+    }
+    report_with_details(workspace, "scheduler", &figures, &stored)
+}
