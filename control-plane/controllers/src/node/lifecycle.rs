@@ -285,8 +285,8 @@ impl NodeLifecycle {
 
     /// Takes the pods of a node that is not ready out of service.
     async fn mark_pods(&self, node: &str) -> Result<(), ReconcileError> {
-        for pod in self.pods.list() {
-            if pods::node_name(&pod) != Some(node) || !pods::is_ready(&pod) {
+        for pod in pods::on_node(&self.pods, node) {
+            if !pods::is_ready(&pod) {
                 continue;
             }
             let now = Time(self.clock.now());

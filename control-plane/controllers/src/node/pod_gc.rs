@@ -110,8 +110,8 @@ impl PodGc {
             _ => return,
         };
         let name = new.or(old).and_then(|node| node.metadata.name.as_deref());
-        for pod in self.pods.list() {
-            if pods::node_name(&pod) == name && (new.is_none() || pods::is_terminating(&pod)) {
+        for pod in pods::on_node(&self.pods, name.unwrap_or_default()) {
+            if new.is_none() || pods::is_terminating(&pod) {
                 self.queue.add_after(object_key(&pod.metadata), delay);
             }
         }

@@ -85,10 +85,8 @@ impl TaintEviction {
         if before.unwrap_or_default() == after.unwrap_or_default() {
             return;
         }
-        for pod in self.pods.list() {
-            if pods::node_name(&pod) == node.metadata.name.as_deref() {
-                self.queue.add(object_key(&pod.metadata));
-            }
+        for pod in pods::on_node(&self.pods, objects::name(&node.metadata)) {
+            self.queue.add(object_key(&pod.metadata));
         }
     }
 

@@ -62,13 +62,14 @@ impl<'a> Owner<'a> {
 }
 
 /// Queues a workload of kind `O` when one of its dependents of kind `K` changes, or an orphan that it
-/// selects appears. Required before [`claim`].
+/// selects appears. Updates that `ignores` accepts queue nothing. Required before [`claim`].
 pub(crate) fn watch<O: Kind, K: Kind>(
     host: &mut Host,
     owners: &Informer<O>,
     dependents: &Informer<K>,
     queue: &WorkQueue,
     selects: fn(&O, &ObjectMeta) -> bool,
+    ignores: fn(&K, &K) -> bool,
 ) {
     dependents.add_index(ORPHANS, |object| {
         match owner::controller_of(object.metadata()) {
@@ -79,6 +80,9 @@ pub(crate) fn watch<O: Kind, K: Kind>(
     let (owners, queue) = (owners.clone(), queue.clone());
     host.watch(dependents, move |event: InformerEvent<K>| {
         let (old, new) = objects::sides(&event);
+        if old.zip(new).is_some_and(|(old, new)| ignores(old, new)) {
+            return;
+        }
         let (old, new) = (old.map(K::metadata), new.map(K::metadata));
         for meta in old.into_iter().chain(new) {
             if let Some(owner) = owner::controller_of(meta).filter(|owner| owner.kind == O::KIND) {

@@ -52,7 +52,10 @@ impl PodControl {
         queue: &WorkQueue,
         selects: fn(&O, &ObjectMeta) -> bool,
     ) {
-        adoption::watch(host, owners, &self.pods, queue, selects);
+        // A sync reads all pods of the workload, and only a DaemonSet cares where they are.
+        let ignores =
+            |old: &Pod, new: &Pod| O::KIND != "DaemonSet" && pods::was_only_bound(old, new);
+        adoption::watch(host, owners, &self.pods, queue, selects, ignores);
         let queue = queue.clone();
         host.watch(owners, move |event| {
             if let Some(owner) = objects::latest(&event) {

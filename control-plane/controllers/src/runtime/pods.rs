@@ -5,6 +5,30 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use pintle_client::Informer;
+
+/// The pods bound to a node. The index is built at first use.
+pub(crate) fn on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
+    const BY_NODE: &str = "node";
+    pods.add_index(BY_NODE, |pod| {
+        node_name(pod).map(str::to_owned).into_iter().collect()
+    });
+    pods.by_index(BY_NODE, node)
+}
+
+/// Whether the pod was bound and has not changed otherwise, as far as a count of pods can tell.
+pub(crate) fn was_only_bound(old: &Pod, new: &Pod) -> bool {
+    let (before, after) = (&old.metadata, &new.metadata);
+    node_name(old).is_none()
+        && node_name(new).is_some()
+        && [old, new]
+            .iter()
+            .all(|pod| phase(pod) == "Pending" && !is_terminating(pod) && !is_ready(pod))
+        && before.labels == after.labels
+        && before.annotations == after.annotations
+        && before.finalizers == after.finalizers
+        && before.owner_references == after.owner_references
+}
 
 /// A condition of the pod by type.
 pub(crate) fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {

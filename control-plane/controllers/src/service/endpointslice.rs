@@ -121,11 +121,9 @@ impl EndpointSlices {
         if old.is_some() == new.is_some() && old.and_then(zone) == new.and_then(zone) {
             return;
         }
-        for pod in self.pods.list() {
-            if pods::node_name(&pod) == Some(name) {
-                for key in membership::concerned(&self.services, None, Some(&pod)) {
-                    self.queue.add(key);
-                }
+        for pod in pods::on_node(&self.pods, name) {
+            for key in membership::concerned(&self.services, None, Some(&pod)) {
+                self.queue.add(key);
             }
         }
     }

@@ -51,6 +51,14 @@ pub(crate) fn concerned(
     let Some(pod) = new.or(old) else {
         return keys;
     };
+    // A pod without an address is no endpoint.
+    if old
+        .into_iter()
+        .chain(new)
+        .all(|it| addresses(it).is_empty())
+    {
+        return keys;
+    }
     let relabelled = match (old, new) {
         (Some(old), Some(new)) => {
             let relabelled = old.metadata.labels != new.metadata.labels;

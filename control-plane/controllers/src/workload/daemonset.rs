@@ -59,7 +59,14 @@ impl DaemonSets {
         });
         let (sets, queue) = (this.sets.clone(), this.queue.clone());
         this.control.watch(host, &sets, &queue, selects);
-        adoption::watch(host, &sets, &this.history.revisions, &queue, selects);
+        adoption::watch(
+            host,
+            &sets,
+            &this.history.revisions,
+            &queue,
+            selects,
+            |_, _| false,
+        );
         host.watch(&this.nodes, move |event| {
             let (old, new) = objects::sides(&event);
             if placement::may_change_fit(old, new) {

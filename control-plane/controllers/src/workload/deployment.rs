@@ -10,11 +10,10 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{
-    Client, DeleteParams, EventRecorder, Informer, InformerEvent, Patch, object_key,
-};
+use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent, object_key};
 use pintle_kube_types::{Status, hash};
 
+use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
@@ -86,10 +85,7 @@ impl Deployments {
                 }
             });
         }
-        {
-            let controller = Arc::clone(&this);
-            host.watch(&this.sets, move |event| controller.on_replica_set(&event));
-        }
+        adoption::watch(host, &this.cache, &this.sets, &queue, selects, |_, _| false);
         {
             let controller = Arc::clone(&this);
             host.watch(&this.pods, move |event| controller.on_pod(&event));
@@ -100,39 +96,6 @@ impl Deployments {
             controller.sets.synced().await;
             controller.pods.synced().await;
         });
-    }
-
-    fn on_replica_set(&self, event: &InformerEvent<ReplicaSet>) {
-        let (old, new) = objects::sides(event);
-        let owner_key = |rs: &ReplicaSet| {
-            owner::controller_of(&rs.metadata)
-                .filter(|owner| owner.kind == "Deployment")
-                .map(|owner| objects::sibling(&rs.metadata, &owner.name))
-        };
-        let before = old.and_then(owner_key);
-        let after = new.and_then(owner_key);
-        if before != after
-            && let Some(key) = before
-        {
-            self.queue.add(key);
-        }
-        if let Some(key) = after {
-            self.queue.add(key);
-            return;
-        }
-        // Nobody's replica set: whoever selects it may adopt it.
-        let Some(rs) = new.filter(|rs| owner::controller_of(&rs.metadata).is_none()) else {
-            return;
-        };
-        for deployment in self.cache.list_namespace(objects::namespace(&rs.metadata)) {
-            let selects = deployment.spec.as_ref().is_some_and(|spec| {
-                !selector::is_empty(&spec.selector)
-                    && selector::matches(&spec.selector, rs.metadata.labels.as_ref())
-            });
-            if selects {
-                self.queue.add(object_key(&deployment.metadata));
-            }
-        }
     }
 
     /// A deployment that recreates its pods waits for the last old one to go.
@@ -312,64 +275,9 @@ impl Deployments {
     /// The deployment's replica sets: its own, and those it adopts because they match and belong to
     /// nobody. Own ones that match no more are let go.
     async fn claim(&self, deployment: &Deployment) -> Result<Vec<Arc<ReplicaSet>>, ReconcileError> {
-        let meta = &deployment.metadata;
-        let uid = objects::uid(meta);
-        let deleting = meta.deletion_timestamp.is_some();
-        let mut checked = false;
-        let mut owned = Vec::new();
-        for rs in self.sets.list_namespace(objects::namespace(meta)) {
-            let selected = deployment
-                .spec
-                .as_ref()
-                .is_some_and(|spec| selector::matches(&spec.selector, rs.metadata.labels.as_ref()));
-            let patch = match owner::claim(&rs.metadata, uid, deleting, selected) {
-                owner::Claim::Keep => {
-                    owned.push(rs);
-                    continue;
-                }
-                owner::Claim::Ignore => continue,
-                owner::Claim::Release => owner::release_patch([uid], objects::uid(&rs.metadata)),
-                owner::Claim::Adopt => {
-                    if !checked {
-                        self.check_still_there(deployment).await?;
-                        checked = true;
-                    }
-                    let reference = owner::controller_reference(deployment);
-                    owner::adopt_patch(&reference, objects::uid(&rs.metadata))
-                }
-            };
-            let patched = self
-                .client
-                .patch::<ReplicaSet>(
-                    rs.metadata.namespace.as_deref(),
-                    objects::name(&rs.metadata),
-                    &Patch::Strategic(patch),
-                    None,
-                )
-                .await;
-            match patched {
-                Ok(adopted) if selected => owned.push(Arc::new(adopted)),
-                Ok(_) => {}
-                Err(error) if error.is_not_found() => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(owned)
-    }
-
-    /// Adoption is decided on the live object, because a cached one may have been deleted and made
-    /// anew under the same name.
-    async fn check_still_there(&self, deployment: &Deployment) -> Result<(), ReconcileError> {
-        let meta = &deployment.metadata;
-        let live: Deployment = self
-            .client
-            .get(meta.namespace.as_deref(), objects::name(meta))
-            .await?;
-        if live.metadata.uid == meta.uid && live.metadata.deletion_timestamp.is_none() {
-            Ok(())
-        } else {
-            Err(ReconcileError::Stale)
-        }
+        let selected = |rs: &ReplicaSet| Some(selects(deployment, &rs.metadata));
+        let owner = Owner::of(deployment);
+        adoption::claim(&self.client, &self.sets, &owner, &selected, None).await
     }
 
     /// Gives the new replica set the next revision, making it first if `create` says so, and the
@@ -667,6 +575,13 @@ impl Reconcile for Deployments {
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         self.sync(key).await
     }
+}
+
+fn selects(deployment: &Deployment, set: &ObjectMeta) -> bool {
+    deployment.spec.as_ref().is_some_and(|spec| {
+        !selector::is_empty(&spec.selector)
+            && selector::matches(&spec.selector, set.labels.as_ref())
+    })
 }
 
 fn classify(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> Sets {

@@ -103,6 +103,12 @@ impl Disruption {
 
     fn on_pod(&self, event: &InformerEvent<Pod>) {
         let (old, new) = objects::sides(event);
+        if old
+            .zip(new)
+            .is_some_and(|(old, new)| pods::was_only_bound(old, new))
+        {
+            return;
+        }
         for pod in [old, new].into_iter().flatten() {
             for budget in self.budgets_of(pod) {
                 self.queue.add(object_key(&budget.metadata));

@@ -83,6 +83,7 @@ impl StatefulSets {
             &this.history.revisions,
             &this.queue,
             selects,
+            |_, _| false,
         );
         claims::watch(host, &this.sets, &this.claims, &this.queue);
         let queue = this.queue.clone();
