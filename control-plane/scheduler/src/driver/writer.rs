@@ -302,6 +302,8 @@ impl Writer {
                 self.urgent.extend(reports.binding.take());
                 if reports.due.is_some() {
                     self.reports_due.push_back(uid);
+                } else if reports.last.is_none() {
+                    self.reports.remove(&uid);
                 }
             }
             Done::Recorded => self.background_in_flight -= 1,
