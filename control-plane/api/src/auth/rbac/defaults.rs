@@ -30,7 +30,7 @@ pub(crate) fn objects() -> Vec<Object> {
         if !rules.is_empty() {
             role.set_path(&["rules"], json!(rules));
         }
-        let mut subjects = Vec::new();
+        let (mut subjects, mut binding_name) = (Vec::new(), name);
         if let Some(account) = name.strip_prefix("system:controller:") {
             subjects.push(
                 json!({"kind": "ServiceAccount", "namespace": "kube-system", "name": account}),
@@ -40,6 +40,7 @@ pub(crate) fn objects() -> Vec<Object> {
         for option in options.split_whitespace() {
             match option.split_once('=') {
                 Some(("into", target)) => role.set_label(&label(target), "true"),
+                Some(("binding", name)) => binding_name = name,
                 Some((kind, name)) => {
                     subjects.push(json!({"apiGroup": GROUP, "kind": kind, "name": name}));
                 }
@@ -56,7 +57,7 @@ pub(crate) fn objects() -> Vec<Object> {
             } else {
                 "ClusterRoleBinding"
             };
-            let mut binding = empty(binding_kind, namespace, name);
+            let mut binding = empty(binding_kind, namespace, binding_name);
             binding.set_path(
                 &["roleRef"],
                 json!({"apiGroup": GROUP, "kind": kind, "name": name}),
