@@ -128,6 +128,28 @@ claim:
     body: {metadata: {name: a}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, csi: {driver: a, volumeHandle: b}}}
     status: {reason: Test}
 
+storage:
+  - {send: LIFECYCLE /apis/storage.k8s.io/v1/storageclasses, body: {metadata: {name: a}, provisioner: a}}
+  - {send: LIFECYCLE /apis/storage.k8s.io/v1/volumeattributesclasses, body: {metadata: {name: a}, driverName: a, parameters: {b: c}}}
+  - {send: LIFECYCLE /apis/storage.k8s.io/v1/csidrivers, body: {metadata: {name: a}}}
+  - {send: LIFECYCLE /apis/storage.k8s.io/v1/csinodes, body: {metadata: {name: a}}}
+  - {send: LIFECYCLE /apis/storage.k8s.io/v1/~/csistoragecapacities, body: {metadata: {name: a}, storageClassName: a}}
+
+devices:
+  - {send: LIFECYCLE /apis/resource.k8s.io/v1/deviceclasses, body: {metadata: {name: a}}}
+  - {send: LIFECYCLE /apis/resource.k8s.io/v1/~/resourceclaims, body: {metadata: {name: a}}, status: {allocation: {devices: {}}}}
+  - {send: LIFECYCLE /apis/resource.k8s.io/v1/~/resourceclaimtemplates, body: {metadata: {name: a}}}
+  - send: LIFECYCLE /apis/resource.k8s.io/v1/resourceslices
+    body: {metadata: {name: a}, spec: {driver: a, allNodes: true, pool: {name: a, resourceSliceCount: 1}}}
+
+second-scheduler:
+  - send: POST /apis/authorization.k8s.io/v1/subjectaccessreviews
+    body:
+      spec:
+        user: system:kube-scheduler
+        resourceAttributes: {verb: list, resource: configmaps, namespace: kube-system, name: extension-apiserver-authentication}
+    has: {status: {allowed: true}}
+
 service:
   - send: LIFECYCLE /api/v1/~/services
     body: {metadata: {name: a}, spec: {type: LoadBalancer, loadBalancerClass: example.com/a, ports: [{port: 80}]}}
