@@ -25,6 +25,7 @@ mod dual_stack;
 mod etcdctl;
 mod five;
 mod foreign;
+mod gangs;
 mod joining;
 mod linearizable;
 mod network_policy;

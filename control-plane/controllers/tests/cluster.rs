@@ -52,6 +52,8 @@ mod batch;
 mod crashing;
 #[path = "cluster/daemon_set.rs"]
 mod daemon_set;
+#[path = "cluster/gangs.rs"]
+mod gangs;
 #[path = "cluster/local.rs"]
 mod local;
 #[path = "cluster/mirroring.rs"]

@@ -15,6 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
 use crate::framework::{Framework, Input, Plugin, Policy};
+use crate::gang::Batch;
+use crate::gang::api::Live;
 use crate::{SchedulerConfig, SchedulerError};
 
 mod inputs;
@@ -33,8 +35,9 @@ fn plugins(client: &Client) -> Vec<Box<dyn Plugin>> {
     vec![Box::new(crate::volumes::Volumes::new(client))]
 }
 
-fn policy(_client: &Client, _config: &SchedulerConfig) -> Option<Box<dyn Policy>> {
-    None
+fn policy(client: &Client, config: &SchedulerConfig) -> Box<dyn Policy> {
+    let api = Live::new(client, &config.scheduler_name);
+    Box::new(Batch::new(Box::new(api)))
 }
 
 struct Scheduler {
@@ -54,7 +57,7 @@ pub(crate) async fn run(
     let mut cluster = Cluster::default();
     cluster.scoring = config.scoring;
     cluster.plugins = plugins(&client);
-    let mut policy = policy(&client, &config);
+    let mut policy = Some(policy(&client, &config));
     let synced = async {
         let inputs = Inputs::synced(&client).await;
         for plugin in &mut cluster.plugins {

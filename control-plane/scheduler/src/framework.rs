@@ -95,8 +95,7 @@ pub(crate) trait Policy: Send {
 
     /// Offers a pending, ungated pod of this scheduler: when it appears, when it changes, when the
     /// default queue is about to schedule it, and after the backoff of a failed binding. With `true`
-    /// the policy owns it until it is placed, [released](Framework::release) or
-    /// [withdrawn](Change::PodWithdrawn).
+    /// the policy owns it until it is placed or [withdrawn](Change::PodWithdrawn).
     fn hold(&mut self, framework: &mut Framework, pod: &Arc<PodInfo>) -> bool;
 
     /// Reports every change, including those that the policy committed, but none of a what-if.
@@ -202,13 +201,6 @@ impl Framework {
     /// Begins a trial that is rolled back unless it is committed.
     pub(crate) fn what_if(&mut self) -> WhatIf<'_> {
         WhatIf::new(self)
-    }
-
-    /// Hands a held pod to the default queue, which offers it once more before scheduling it.
-    pub(crate) fn release(&mut self, pod: Arc<PodInfo>) {
-        if self.queue.contains(pod.uid()) && self.cluster.pod(pod.uid()).is_none() {
-            self.queue.upsert(pod);
-        }
     }
 
     /// Reports why a pod stays Pending, along with its current nomination.

@@ -16,10 +16,12 @@ mod cluster;
 mod core;
 mod driver;
 mod framework;
+mod gang;
 mod plugins;
 mod pod;
 mod preemption;
 mod queue;
+mod queues;
 mod resources;
 #[cfg(test)]
 mod test_objects;

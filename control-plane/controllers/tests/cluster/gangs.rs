@@ -1,0 +1,247 @@
+//! Gangs and queues through the API. Each node has 4 CPUs.
+
+use std::time::Duration;
+
+use k8s_openapi::api::admissionregistration::v1::{
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+};
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
+use pintle_api::storage::fence::Fence;
+use pintle_client::{DeleteParams, Patch};
+use pintle_kube_types::Object;
+use pintle_kube_types::job::finished;
+use pintle_kube_types::scheduling::{GANG_ANNOTATION, QUEUE_LABEL, QUEUES, queue_name};
+use pintle_scheduler::SchedulerConfig;
+use serde_json::{Value, json};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Cluster;
+
+/// A pod template with one CPU.
+fn template(app: &str) -> Value {
+    let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": "1"}}});
+    json!({"metadata": {"labels": {"app": app}}, "spec": {"containers": [container]}})
+}
+
+/// The names of an app's pods that are on nodes, unfinished and not terminating.
+fn bound(cluster: &Cluster, app: &str) -> Vec<String> {
+    let pods = cluster.all::<Pod>().into_iter().filter(|pod| {
+        pod.metadata.labels.as_ref().unwrap()["app"] == app
+            && pod.spec.as_ref().unwrap().node_name.is_some()
+            && pod.metadata.deletion_timestamp.is_none()
+            && pod.status.as_ref().unwrap().phase.as_deref() != Some("Succeeded")
+    });
+    pods.filter_map(|pod| pod.metadata.name.clone()).collect()
+}
+
+async fn create_queue(cluster: &Cluster, name: &str, weight: i32) {
+    let queue = json!({"metadata": {"name": name}, "spec": {"weight": weight}});
+    let queue = Object::from_value(queue).unwrap();
+    let client = &cluster.client;
+    client
+        .dyn_create(&QUEUES, None, None, None, queue)
+        .await
+        .unwrap();
+}
+
+async fn queue_shows(cluster: &Cluster, name: &str, status: Value) {
+    let queues = cluster.client.dyn_informer(&QUEUES);
+    let mut events = queues.subscribe();
+    let shown = || queues.get(name)?.object.0.get("status").cloned();
+    let wait = async {
+        while shown().as_ref() != Some(&status) {
+            events.next().await;
+        }
+    };
+    let waited = tokio::time::timeout(Duration::from_mins(1), wait).await;
+    assert!(waited.is_ok(), "{name} shows {:?}", shown());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queues_weighted_1_and_3_converge_to_that_share() {
+    let cluster = Cluster::start().await;
+    cluster.add_node("node2").await;
+    // The first borrows the whole cluster, and the second reclaims its share.
+    for (name, weight, running) in [("light", 1, 8), ("heavy", 3, 6)] {
+        create_queue(&cluster, name, weight).await;
+        let mut template = template(name);
+        template["metadata"]["labels"][QUEUE_LABEL] = name.into();
+        let spec = json!({"replicas": 10, "selector": {"matchLabels": {"app": name}}, "template": template});
+        let set = json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec});
+        cluster.create::<ReplicaSet>(set).await;
+        cluster
+            .until(name, || bound(&cluster, name).len() == running)
+            .await;
+    }
+    for (name, share, running) in [("light", "25%", 2), ("heavy", "75%", 6)] {
+        let allocated = json!({"cpu": running.to_string()});
+        let status = json!({"share": share, "running": running, "pending": 10 - running, "allocated": allocated});
+        queue_shows(&cluster, name, status).await;
+    }
+    // New room is divided without preemption.
+    cluster.add_node("node3").await;
+    let counts = || ["light", "heavy"].map(|app| bound(&cluster, app).len());
+    cluster.until("3 and 9 pods", || counts() == [3, 9]).await;
+    let reclaimed = || cluster.messages("Preempted");
+    cluster.until("6 events", || reclaimed().len() == 6).await;
+    assert!(reclaimed().iter().all(|it| it.ends_with("of Queue heavy")));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_runs_as_a_gang_and_survives_its_preemption() {
+    let cluster = Cluster::start().await;
+    create_queue(&cluster, "q", 1).await;
+    let mut pods = template("job");
+    pods["spec"]["restartPolicy"] = "Never".into();
+    let job = cluster.create::<Job>(json!({
+        "metadata": {
+            "name": "j", "namespace": "default",
+            "labels": {QUEUE_LABEL: "q"}, "annotations": {GANG_ANNOTATION: "true"},
+        },
+        "spec": {"parallelism": 4, "completions": 5, "backoffLimit": 0, "template": pods},
+    }));
+    let uid = job.await.metadata.uid.unwrap();
+    let running = || bound(&cluster, "job");
+    cluster.until("the gang", || running().len() == 4).await;
+    let group = cluster.all::<PodGroup>().remove(0);
+    assert_eq!(
+        group.metadata.owner_references.as_ref().unwrap()[0].uid,
+        uid
+    );
+    assert_eq!(queue_name(&group.metadata), Some("q"));
+
+    let mut urgent = template("urgent");
+    urgent["metadata"]["name"] = "urgent".into();
+    urgent["metadata"]["namespace"] = "default".into();
+    urgent["spec"]["priorityClassName"] = "system-cluster-critical".into();
+    cluster.create::<Pod>(urgent).await;
+    let expected = "only 3 of 4 pods fit: 0/1 nodes are available: 1 Insufficient cpu.".to_owned();
+    let waits = || cluster.messages("FailedScheduling").contains(&expected);
+    cluster.until("the gang's Event", waits).await;
+    assert_eq!((running().len(), bound(&cluster, "urgent").len()), (0, 1));
+
+    let now = DeleteParams::default();
+    let deleted = cluster
+        .client
+        .delete::<Pod>(Some("default"), "urgent", &now);
+    deleted.await.unwrap();
+    // The fifth pod runs alone.
+    for count in [4, 1] {
+        cluster.until("the pods", || running().len() == count).await;
+        let names = running();
+        for name in &names {
+            let patch = Patch::Merge(json!({"status": {"phase": "Succeeded"}}));
+            let is_started = || {
+                let pod = cluster.get::<Pod>(&format!("default/{name}")).unwrap();
+                pod.status.as_ref().unwrap().pod_ip.is_some()
+            };
+            cluster.until(name, is_started).await;
+            let client = &cluster.client;
+            let patched = client.patch::<Pod>(Some("default"), name, &patch, Some("status"));
+            patched.await.unwrap();
+        }
+        let ended = || running().iter().all(|name| !names.contains(name));
+        cluster.until("their end", ended).await;
+    }
+    let status = || {
+        cluster
+            .get::<Job>("default/j")
+            .unwrap()
+            .status
+            .clone()
+            .unwrap()
+    };
+    let is_finished = || finished(&status()).is_some();
+    cluster.until("the Job's end", is_finished).await;
+    assert_eq!((status().succeeded, status().failed), (Some(5), None));
+    cluster.stop().await;
+}
+
+/// Starts a scheduler named `mortal`, and fences off its predecessor.
+async fn lead(cluster: &Cluster) -> AbortOnDropHandle<()> {
+    let config = SchedulerConfig {
+        scheduler_name: "mortal".to_owned(),
+        ..SchedulerConfig::new(cluster.client.fenced(fence(cluster).await))
+    };
+    let run = pintle_scheduler::run(config, cluster.stop.clone());
+    AbortOnDropHandle::new(tokio::spawn(async { run.await.unwrap() }))
+}
+
+async fn fence(cluster: &Cluster) -> Fence {
+    let store = cluster.election.lock().await.clone().into();
+    let raised = Fence::raise(&store, "/pintle/leader/mortal", "test").await;
+    raised.unwrap()
+}
+
+async fn create_pod(cluster: &Cluster, app: &str, name: &str, mut spec: Value) {
+    let mut pod = template(app);
+    pod["metadata"]["name"] = name.into();
+    pod["metadata"]["namespace"] = "default".into();
+    spec["containers"] = pod["spec"]["containers"].take();
+    spec["schedulerName"] = "mortal".into();
+    pod["spec"] = spec;
+    cluster.create::<Pod>(pod).await;
+}
+
+/// The leader of a gang of 4 dies after `binds` bindings, and other pods compete for the rest of the node.
+async fn die_in_mid_bind(binds: usize, room_is_taken: bool) {
+    let cluster = Cluster::start().await;
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods/binding"]});
+    let policy = json!({"metadata": {"name": "stall"}, "spec": {
+        "matchConstraints": {"resourceRules": [rule]},
+        "validations": [{"expression": "!request.name.startsWith('z-late')"}],
+    }});
+    cluster.create::<ValidatingAdmissionPolicy>(policy).await;
+    let binding = json!({"metadata": {"name": "stall"}, "spec": {"policyName": "stall", "validationActions": ["Deny"]}});
+    cluster
+        .create::<ValidatingAdmissionPolicyBinding>(binding)
+        .await;
+    let spec = json!({"schedulingPolicy": {"gang": {"minCount": 4}}});
+    let group = json!({"metadata": {"name": "g", "namespace": "default"}, "spec": spec});
+    cluster.create::<PodGroup>(group).await;
+    for i in 0..4 {
+        let name = format!("z-{}-{i}", if i < binds { "early" } else { "late" });
+        let member = json!({"schedulingGroup": {"podGroupName": "g"}});
+        create_pod(&cluster, "gang", &name, member).await;
+    }
+    let members = || bound(&cluster, "gang").len();
+    let leader = lead(&cluster).await;
+    cluster.until("the first", || members() == binds).await;
+    drop(leader);
+    fence(&cluster).await;
+
+    let (client, now) = (&cluster.client, DeleteParams::default());
+    let deleted = client.delete::<ValidatingAdmissionPolicyBinding>(None, "stall", &now);
+    deleted.await.unwrap();
+    for i in 0..4 {
+        let is_bound = room_is_taken && i == 0;
+        let spec = json!({"nodeName": is_bound.then_some("node1")});
+        create_pod(&cluster, "rival", &format!("a-{i}"), spec).await;
+    }
+    cluster
+        .until("the rivals", || cluster.all::<Pod>().len() == 8)
+        .await;
+    let _leader = lead(&cluster).await;
+    let expected = if room_is_taken { (0, 4) } else { (4, 0) };
+    let counts = || (members(), bound(&cluster, "rival").len());
+    cluster.until("all or none", || counts() == expected).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_leader_completes_a_gang_in_mid_bind() {
+    for binds in 1..4 {
+        Box::pin(die_in_mid_bind(binds, false)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_leader_releases_a_gang_in_mid_bind_that_no_longer_fits() {
+    for binds in 1..4 {
+        Box::pin(die_in_mid_bind(binds, true)).await;
+    }
+}

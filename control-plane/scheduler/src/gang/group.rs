@@ -1,0 +1,234 @@
+//! The members of each PodGroup: how many must still be placed together, and which fall together.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
+use pintle_client::object_key;
+use pintle_kube_types::scheduling::queue_name;
+use tokio::time::Instant;
+
+use super::report::{Verdict, scheduled_condition};
+use super::{Batch, Key, Name, Order, RELEASE_AFTER, Timer};
+use crate::cluster::Cluster;
+use crate::framework::Framework;
+use crate::pod::PodInfo;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct GroupSpec {
+    uid: Option<String>,
+    /// 0 with the `basic` policy.
+    pub(super) min_count: usize,
+    pub(super) queue: Option<Name>,
+    /// `disruptionMode: PodGroup`.
+    indivisible: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    /// `None` while only pods name the group.
+    pub(super) object: Option<Arc<PodGroup>>,
+    pub(super) spec: Option<GroupSpec>,
+    pub(super) pending: BTreeMap<Order, Arc<PodInfo>>,
+    /// The members on nodes that are not terminating.
+    pub(super) active: BTreeMap<Order, Arc<PodInfo>>,
+    leaving: BTreeMap<Order, Arc<PodInfo>>,
+    /// The active members whose binding is in flight.
+    assumed: BTreeSet<Order>,
+    /// How many pending members must be placed together.
+    pub(super) need: usize,
+    /// Whether pending members are scheduled one by one.
+    pub(super) open: bool,
+    /// Whether `minCount` members have been bound since it last had none on a node.
+    pub(super) started: bool,
+    pub(super) preempted: bool,
+    incomplete_since: Option<Instant>,
+    released: Option<Instant>,
+    pub(super) verdict: Option<Verdict>,
+    pub(super) written: Option<Instant>,
+}
+
+impl Group {
+    pub(super) fn add_placed(&mut self, pod: &Arc<PodInfo>, order: Order, leaving: bool) {
+        if leaving {
+            self.leaving.insert(order, Arc::clone(pod));
+            return;
+        }
+        self.active.insert(order, Arc::clone(pod));
+        if pod.node_name().is_none() {
+            self.assumed.insert(order);
+        }
+    }
+
+    pub(super) fn remove(&mut self, order: Order) {
+        self.pending.remove(&order);
+        self.active.remove(&order);
+        self.leaving.remove(&order);
+        self.assumed.remove(&order);
+    }
+
+    /// Whether it has been incomplete for too long.
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        let since = self.incomplete_since;
+        since.is_some_and(|since| since + RELEASE_AFTER <= now)
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Arc<PodInfo>> {
+        let placed = self.active.values().chain(self.leaving.values());
+        placed.chain(self.pending.values())
+    }
+}
+
+impl Batch {
+    pub(super) fn set_group(&mut self, fw: &mut Framework, object: &Arc<PodGroup>, exists: bool) {
+        let key: Name = object_key(&object.metadata).into();
+        let gang = object.spec.scheduling_policy.gang.as_ref();
+        let spec = exists.then(|| GroupSpec {
+            uid: object.metadata.uid.clone(),
+            min_count: gang.map_or(0, |gang| gang.min_count.try_into().unwrap_or(0)),
+            queue: queue_name(&object.metadata).map(Name::from),
+            indivisible: object.spec.disruption_mode.as_deref() == Some("PodGroup"),
+        });
+        let group = self.groups.entry(key.clone()).or_default();
+        if group.object.is_none() {
+            group.started = scheduled_condition(object).is_some_and(|it| it.status == "True");
+        }
+        group.object = exists.then(|| Arc::clone(object));
+        if group.spec != spec {
+            group.spec = spec;
+            let members = group.members().cloned().collect();
+            self.retrack(fw, members);
+            self.dirty.insert(key.clone());
+        }
+        self.report_group(&key, fw.now);
+    }
+
+    /// Decides what a group needs after it or its members have changed.
+    pub(super) fn evaluate(&mut self, fw: &mut Framework, key: &Name) {
+        let Some(group) = self.groups.get_mut(key) else {
+            return;
+        };
+        let (active, pending) = (group.active.len(), group.pending.len());
+        if group.spec.is_none() && group.members().next().is_none() {
+            self.groups.remove(key);
+            return;
+        }
+        let min_count = group.spec.as_ref().map(|spec| spec.min_count);
+        let missing = min_count.unwrap_or(0).saturating_sub(active);
+        // A running gang that waits for nothing may lose members: it blocks no other gang.
+        let at_rest = pending == 0 && (group.started || active == 0);
+        group.need = missing;
+        if missing > 0 && !at_rest {
+            let finished = self.api.succeeded(key);
+            let finished = finished.iter().filter(|it| !self.pods.contains_key(&***it));
+            group.need = missing.saturating_sub(finished.count());
+        }
+        let open = min_count.is_some() && group.need == 0;
+        let bound = active.saturating_sub(group.assumed.len());
+        let is_running =
+            open && bound > 0 && (group.assumed.is_empty() || Some(bound) >= min_count);
+        if is_running {
+            (group.started, group.preempted) = (true, false);
+        } else if active == 0 && pending > 0 && !open {
+            group.started = false;
+        }
+        if is_running || at_rest || active == 0 || min_count.is_none() {
+            group.incomplete_since = None;
+        } else if !open && group.incomplete_since.is_none() {
+            group.incomplete_since = Some(fw.now);
+            let timer = (fw.now + RELEASE_AFTER, Timer::Group(key.clone()));
+            self.timers.insert(timer);
+        }
+        let (need, preempted) = (group.need, group.preempted);
+        let was_waiting = group.verdict.as_ref().is_some_and(|it| !it.is_scheduled());
+        let (incomplete, expired) = (group.incomplete_since.is_some(), group.is_expired(fw.now));
+        if std::mem::replace(&mut group.open, open) != open {
+            let members = group.pending.values().cloned().collect();
+            self.retrack(fw, members);
+        }
+
+        let line = Key::Gang(key.clone());
+        if is_running {
+            self.set_verdict(key, Verdict::scheduled(), fw.now);
+        } else if active + pending == 0 && (preempted || was_waiting) {
+            let verdict = if preempted {
+                Verdict::new("Preempted", "the scheduler has preempted its pods")
+            } else if self.api.succeeded(key).is_empty() {
+                Verdict::new("WaitingForPods", "it has no pending pods")
+            } else {
+                Verdict::scheduled()
+            };
+            self.set_verdict(key, verdict, fw.now);
+        }
+        if open || (pending == 0 && !incomplete) {
+            return;
+        }
+        if expired && !self.lines.is_preempting(&line) {
+            self.release(fw, key);
+        } else if min_count.is_some() && pending >= need {
+            self.lines.activate(&line, active > 0);
+        } else {
+            let verdict = match min_count {
+                None => Verdict::new("PodGroupNotFound", "it does not exist"),
+                Some(min_count) => {
+                    let ready = min_count - need + pending;
+                    let message =
+                        format!("only {ready} of {min_count} pods exist without scheduling gates");
+                    Verdict::new("WaitingForPods", message)
+                }
+            };
+            self.drop_claim(fw, &line);
+            self.lines.suspend(&line);
+            self.set_wait(&line, verdict, fw.now);
+        }
+    }
+
+    /// Deletes the placed members of an incomplete gang, so that it holds nothing.
+    pub(super) fn release(&mut self, fw: &mut Framework, key: &Name) {
+        // A deletion that is refused must not be repeated at once.
+        let may_release = |at: Instant| at + RELEASE_AFTER <= fw.now;
+        let group = self.groups.get_mut(key);
+        let Some(group) = group.filter(|it| it.released.is_none_or(may_release)) else {
+            return;
+        };
+        group.released = Some(fw.now);
+        let members: Vec<_> = group.active.values().cloned().collect();
+        let why = format!("PodGroup {key} has fewer than minCount pods on nodes");
+        for pod in &members {
+            fw.evict(
+                pod,
+                &format!("releasing: {why}"),
+                format!("Released: {why}"),
+            );
+        }
+        self.retrack(fw, members);
+    }
+
+    /// The group of a pod, if it is this policy's.
+    pub(super) fn group_key(&self, pod: &PodInfo) -> Option<&Name> {
+        self.pods.get(pod.uid())?.group.as_ref()
+    }
+
+    /// The members that must go with `victims`, because their group cannot run without them.
+    pub(super) fn collateral(
+        &self,
+        cluster: &Cluster,
+        victims: &[Arc<PodInfo>],
+    ) -> Vec<Arc<PodInfo>> {
+        let evicted = victims.iter().filter(|pod| !cluster.is_leaving(pod.uid()));
+        let keys: BTreeSet<_> = evicted.filter_map(|pod| self.group_key(pod)).collect();
+        let mut all = Vec::new();
+        for group in keys.into_iter().filter_map(|key| self.groups.get(key)) {
+            let Some(spec) = &group.spec else { continue };
+            let gone: HashSet<_> = victims.iter().map(|pod| pod.uid()).collect();
+            let rest = group.active.values().filter(|pod| {
+                let uid = pod.uid();
+                !gone.contains(uid) && cluster.pod(uid).is_some() && !cluster.is_leaving(uid)
+            });
+            if spec.indivisible || rest.clone().take(spec.min_count).count() < spec.min_count {
+                all.extend(rest.cloned());
+            }
+        }
+        all
+    }
+}
