@@ -129,15 +129,9 @@ pub(crate) struct Cluster {
     topology: Topology,
     topology_base: usize,
     templates: Templates,
-    version: u64,
 }
 
 impl Cluster {
-    /// Changes with everything that can change why a pod fits nowhere, plugins aside.
-    pub(crate) fn version(&self) -> u64 {
-        self.version
-    }
-
     /// The nodes that exist.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeInfo)> {
         let nodes = self.objects.nodes.iter().enumerate();
@@ -208,7 +202,6 @@ impl Cluster {
                 self.topology.count(pod, id, 1, &self.objects);
             }
             self.templates.node_changed(id);
-            self.version += 1;
         } else {
             old.node = new.node;
         }
@@ -240,7 +233,6 @@ impl Cluster {
         {
             self.rebuild_topology();
         }
-        self.version += 1;
         true
     }
 
@@ -284,7 +276,6 @@ impl Cluster {
         *self.priorities.entry(pod.priority).or_default() += 1;
         objects.pods[slot] = Some((pod, node));
         self.templates.pods_changed(node);
-        self.version += 1;
     }
 
     pub(crate) fn remove_pod(&mut self, uid: &str) -> Option<(Arc<PodInfo>, NodeId)> {
@@ -308,7 +299,6 @@ impl Cluster {
         }
         self.count(&pod, node, -1);
         self.templates.pods_changed(node);
-        self.version += 1;
         Some((pod, node))
     }
 
@@ -351,7 +341,6 @@ impl Cluster {
         self.topology.count(&pod, node, 0, &self.objects);
         self.nominations.insert(pod.uid().to_owned(), node);
         self.nominated.entry(node).or_default().push(pod);
-        self.version += 1;
     }
 
     pub(crate) fn clear_nomination(&mut self, uid: &str) -> Option<NodeId> {
@@ -361,7 +350,6 @@ impl Cluster {
         if pods.is_empty() {
             self.nominated.remove(&node);
         }
-        self.version += 1;
         Some(node)
     }
 

@@ -17,9 +17,8 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, NodeId};
-use crate::core::Failure;
 use crate::pod::PodInfo;
-use crate::queue::{Class, Queue};
+use crate::queue::Queue;
 
 mod cycle;
 mod hints;
@@ -174,8 +173,6 @@ pub(crate) struct Framework {
     /// The `spec.schedulerName` of its pods.
     pub(crate) name: String,
     queue: Queue,
-    /// The failures since the cache had this version.
-    failures: (u64, foldhash::HashMap<Class, Failure>),
     policy_went_last: bool,
     actions: Vec<Action>,
     /// Not yet delivered to the queue and the policy.
@@ -190,7 +187,6 @@ impl Framework {
             now,
             name: crate::DEFAULT_NAME.to_owned(),
             queue: Queue::default(),
-            failures: Default::default(),
             policy_went_last: false,
             actions: Vec::new(),
             changes: Vec::new(),

@@ -137,7 +137,7 @@ fn dry_run(
     let violations = cluster.budgets.violations(&pods);
     let mut order: Vec<_> = pods.into_iter().zip(violations).collect();
     // Pods that are leaving anyway are the cheapest victims.
-    order.sort_by_key(|(pod, violates)| (cluster.is_leaving(pod.uid()), !violates));
+    order.sort_by_cached_key(|(pod, violates)| (cluster.is_leaving(pod.uid()), !violates));
     let (mut victims, mut violations) = (Vec::new(), 0);
     for (pod, violates) in order {
         cluster.count(&pod, node, 1);

@@ -2,7 +2,7 @@
 //!
 //! Unschedulable pods wait in classes of pods that fail for the same reasons. A change is checked
 //! once for each class, and wakes only its first pod, the probe. The next one follows only if the
-//! probe does not return to the class.
+//! probe does not return to the class. A new pod joins a waiting class without being tried.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use foldhash::HashMap;
 use tokio::time::Instant;
 
+use crate::core::Failure;
 use crate::plugins::Causes;
 use crate::pod::{PodInfo, Template};
 
@@ -23,6 +24,8 @@ const UNSCHEDULABLE_BACKOFF: (Duration, Duration) =
 const ERROR_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// After this time a waiting pod is tried again even if nothing seems to have changed.
 const LONGEST_WAIT: Duration = Duration::from_mins(5);
+/// For this long a class's failure also stands for pods that have not been tried.
+const EXPLANATION_TTL: Duration = Duration::from_mins(1);
 
 fn backoff((first, longest): (Duration, Duration), failures: u32) -> Duration {
     let doublings = failures.saturating_sub(1).min(16);
@@ -98,6 +101,8 @@ struct Group {
     pods: BTreeSet<Rank>,
     /// One of its pods is about to be tried.
     probing: bool,
+    /// The message of the last attempt, and until when it may be reused.
+    explanation: Option<(String, Instant)>,
 }
 
 #[derive(Debug, Clone)]
@@ -298,17 +303,50 @@ impl Queue {
     }
 
     /// The pod fits nowhere, and waits for a change.
-    pub(crate) fn reject(&mut self, class: Class, causes: Causes, now: Instant) {
-        let Some((rank, entry)) = self.entry(class.pod.uid()) else {
+    pub(crate) fn reject(&mut self, class: Class, failure: &Failure, now: Instant) {
+        let pod = Arc::clone(&class.pod);
+        let key = Arc::new((class, failure.causes));
+        let shared = self.groups(&key).get_key_value(&key);
+        let key = shared.map_or(key, |(key, _)| Arc::clone(key));
+        self.park(&pod, &key, now);
+        if let Some(group) = self.groups(&key).get_mut(&key) {
+            group.explanation = Some((failure.message.clone(), now + EXPLANATION_TTL));
+        }
+    }
+
+    /// Lets the pod wait without an attempt if pods like it failed lately, and no change has woken
+    /// them since. Returns their message.
+    pub(crate) fn join_class(&mut self, pod: &Arc<PodInfo>, now: Instant) -> Option<String> {
+        let mut lookups = [
+            (Likeness::Template, false, true),
+            (Likeness::Template, false, false),
+            (Likeness::Topology, true, true),
+            (Likeness::Topology, true, false),
+        ]
+        .into_iter();
+        let (key, message) = lookups.find_map(|(likeness, topology, capacity)| {
+            let causes = Causes {
+                capacity,
+                topology,
+                plugin: false,
+            };
+            let key = (Class::new(pod, likeness), causes);
+            let (key, group) = self.groups[usize::from(topology)].get_key_value(&key)?;
+            let (message, until) = group.explanation.as_ref()?;
+            (!group.probing && now < *until).then(|| (Arc::clone(key), message.clone()))
+        })?;
+        self.park(pod, &key, now);
+        Some(message)
+    }
+
+    fn park(&mut self, pod: &PodInfo, key: &GroupKey, now: Instant) {
+        let Some((rank, entry)) = self.entry(pod.uid()) else {
             return;
         };
         entry.failures = entry.failures.saturating_add(1);
         entry.not_before = Some(now + backoff(UNSCHEDULABLE_BACKOFF, entry.failures));
-        let key = Arc::new((class, causes));
-        let shared = self.groups(&key).get_key_value(&key);
-        let key = shared.map_or(key, |(key, _)| Arc::clone(key));
-        self.set_state(rank, State::Waiting(Arc::clone(&key), now + LONGEST_WAIT));
-        self.end_probe(rank, Some(&key));
+        self.set_state(rank, State::Waiting(Arc::clone(key), now + LONGEST_WAIT));
+        self.end_probe(rank, Some(key));
     }
 
     /// A write for the pod failed: it is tried again after a backoff.

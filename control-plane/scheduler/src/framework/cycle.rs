@@ -255,17 +255,11 @@ impl Framework {
                 return self.fail(Class::new(pod, Likeness::Unique), pod, failure);
             }
         };
-        let shared = prepared.states.is_empty() && self.cluster.nomination(pod.uid()).is_none();
-        if self.failures.0 != self.cluster.version() {
-            self.failures = (self.cluster.version(), foldhash::HashMap::default());
-        }
-        if shared && !self.failures.1.is_empty() {
-            for likeness in [Likeness::Template, Likeness::Topology] {
-                let class = Class::new(pod, likeness);
-                if let Some(failure) = self.failures.1.get(&class) {
-                    return self.fail(class, pod, failure.clone());
-                }
-            }
+        if prepared.states.is_empty()
+            && self.cluster.nomination(pod.uid()).is_none()
+            && let Some(message) = self.queue.join_class(pod, self.now)
+        {
+            return self.reject(pod, message);
         }
         let tie = self.random();
         let mut failure = match core::select(&mut self.cluster, &prepared, tie) {
@@ -287,15 +281,11 @@ impl Framework {
         } else {
             Likeness::Template
         };
-        let class = Class::new(pod, likeness);
-        if shared && likeness != Likeness::Unique {
-            self.failures.1.insert(class.clone(), failure.clone());
-        }
-        self.fail(class, pod, failure);
+        self.fail(Class::new(pod, likeness), pod, failure);
     }
 
     fn fail(&mut self, class: Class, pod: &Arc<PodInfo>, failure: Failure) {
-        self.queue.reject(class, failure.causes, self.now);
+        self.queue.reject(class, &failure, self.now);
         self.reject(pod, failure.message);
     }
 

@@ -105,6 +105,23 @@ fn a_change_wakes_only_the_waiting_pods_that_it_helps() {
 }
 
 #[test]
+fn a_pod_joins_its_waiting_class_without_an_attempt() {
+    let mut it = framework(&["n1"]);
+    it.add_on("n1", sized("big", "3", 0));
+    it.add(sized("a", "2", 0));
+    it.run();
+    // Every attempt draws a tie-breaker.
+    let seed = it.seed;
+    it.add_on("n1", pod("unrelated"));
+    it.add(sized("b", "2", 0));
+    let no_victims = "b: 1 No preemption victims found for incoming pod.";
+    assert_eq!(it.run(), [no_victims]);
+    assert_eq!(it.seed, seed);
+    it.delete("big");
+    assert_eq!(it.run(), ["bind a n1", "bind b n1"]);
+}
+
+#[test]
 fn a_failed_binding_frees_the_node_and_is_retried_after_a_backoff() {
     let mut it = framework(&["n1"]);
     it.add(sized("a", "4", 0));
