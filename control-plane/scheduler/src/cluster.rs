@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 use k8s_openapi::api::core::v1::{Node, Taint};
+use pintle_kube_types::scheduling::queue_name;
 
 use crate::Scoring;
 use crate::framework::{Plugin, PluginState, PreBind};
@@ -333,7 +334,13 @@ impl Cluster {
         node: NodeId,
     ) -> impl Iterator<Item = &'a Arc<PodInfo>> {
         let nominated = self.nominated.get(&node).into_iter().flatten();
-        nominated.filter(|other| other.priority >= pod.priority && other.uid() != pod.uid())
+        // A queue's pod that took the room of a preemptor outside queues could lose it to reclaim by the
+        // victim's queue, and the preemption would repeat forever.
+        let is_queued = |pod: &PodInfo| queue_name(&pod.pod.metadata).is_some();
+        nominated.filter(move |other| {
+            (other.priority >= pod.priority || (is_queued(pod) && !is_queued(other)))
+                && other.uid() != pod.uid()
+        })
     }
 
     pub(crate) fn nominate(&mut self, pod: Arc<PodInfo>, node: NodeId) {

@@ -249,6 +249,19 @@ fn a_third_queue_does_not_take_reclaimed_room_by_priority() {
 }
 
 #[test]
+fn a_queue_leaves_the_room_of_a_preemptor_outside_queues() {
+    let mut sim = Sim::new(1, 0);
+    for (name, priority) in [("low", 0), ("high", 2)] {
+        sim.queue(name, &json!({}));
+        sim.create(&ranked(queued(name, 1), priority), 4);
+    }
+    sim.run();
+    sim.create(&ranked(job("plain", 2), 1), 1);
+    sim.converge();
+    assert_eq!(sim.counts(["plain", "low", "high"]), [1, 1, 1]);
+}
+
+#[test]
 fn reclaim_takes_a_whole_gang_and_no_more_than_it_needs() {
     let mut sim = Sim::new(2, 0);
     sim.queue("a", &json!({}));
