@@ -33,6 +33,12 @@ pub(super) enum Operation {
     Unstage,
 }
 
+impl Operation {
+    fn is_undo(self) -> bool {
+        matches!(self, Self::Unpublish | Self::Unstage)
+    }
+}
+
 /// One operation.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
@@ -308,20 +314,22 @@ impl Machine {
     fn begin(&mut self, operation: Operation, uid: &str) -> Step {
         let pod = self.pod(uid).cloned();
         let publication = self.use_of(uid).map(|state| state.publication.clone());
-        let before = match (operation, self.uses.get_mut(uid)) {
-            (Operation::Republish, _) => Progress::Done,
-            (Operation::Publish | Operation::Unpublish, Some(usage)) => {
-                std::mem::replace(&mut usage.state.progress, Progress::Uncertain)
-            }
-            _ => std::mem::replace(&mut self.staged, Progress::Uncertain),
+        let progress = match (operation, self.uses.get_mut(uid)) {
+            (Operation::Stage | Operation::Unstage, _) | (_, None) => &mut self.staged,
+            (_, Some(usage)) => &mut usage.state.progress,
         };
+        let is_dirty = progress.is_dirty();
+        // Removing the directories of a failed attempt must not count as holding the volume.
+        if operation != Operation::Republish && (is_dirty || !operation.is_undo()) {
+            *progress = Progress::Uncertain;
+        }
         self.in_flight = Some(operation);
         Step {
             operation,
             volume: self.volume.clone(),
             publication,
             pod,
-            is_dirty: before.is_dirty(),
+            is_dirty,
         }
     }
 
@@ -331,7 +339,9 @@ impl Machine {
         let progress = match (&outcome, step.operation) {
             (Ok(_), Operation::Unpublish | Operation::Unstage) => Progress::New,
             (Ok(_), _) | (Err(_), Operation::Republish) => Progress::Done,
-            (Err(PluginError::Uncertain(_)), _) => Progress::Uncertain,
+            (Err(PluginError::Uncertain(_)), Operation::Stage | Operation::Publish) => {
+                Progress::Uncertain
+            }
             (Err(_), _) if step.is_dirty => Progress::Uncertain,
             (Err(_), _) => Progress::Absent,
         };

@@ -162,6 +162,9 @@ impl World {
         let mut published = self.machine.published();
         assert!(published.all(|it| self.mounted.contains(&it.pod_uid)));
         assert!(self.mode != "ReadWriteOncePod" || self.mounted.len() <= 1);
+        // Two holders would wait for each other.
+        let holders = self.machine.uses().filter(|it| it.progress.is_dirty());
+        assert!(self.mode != "ReadWriteOncePod" || holders.count() <= 1);
     }
 
     /// Every worker repeats its wish, and the faults end.
