@@ -167,8 +167,12 @@ impl Problem {
                 !matches!(error, PluginError::Waiting(_)),
             ),
             Some(Obstacle::InFlight(operation)) => {
-                let (operation, plugin) = (operation_name(operation), &machine.volume.plugin);
-                let cause = format!("waiting for {plugin}, or for the change to fsGroup");
+                let mut cause = format!("waiting for {}", machine.volume.plugin);
+                let group = machine.use_of(uid).and_then(|it| it.publication.fs_group);
+                if operation == Operation::Publish && group.is_some() {
+                    cause.push_str(", or applying fsGroup");
+                }
+                let operation = operation_name(operation);
                 let message =
                     format!("{operation} has not finished for volume \"{name}\" : {cause}");
                 (message, false)

@@ -127,7 +127,11 @@ impl Task {
             _ => guarded(Box::pin(self.perform(step))).await,
         };
         if let Err(error) = &outcome {
-            tracing::info!(volume = self.name, ?operation, %error, "volume operation failed");
+            if matches!(error, PluginError::Waiting(_)) {
+                tracing::debug!(volume = self.name, ?operation, %error, "volume operation waits");
+            } else {
+                tracing::warn!(volume = self.name, ?operation, %error, "volume operation failed");
+            }
             if let Some(pod) = step.pod.as_ref().filter(|_| !is_recorded) {
                 let message = super::describe_error(operation, step.volume.source.name(), error);
                 (self.manager.0.events).pod_warning(pod, "FailedMount", message);
