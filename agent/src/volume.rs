@@ -101,6 +101,16 @@ pub enum VolumeError {
         /// As given.
         path: String,
     },
+    /// A `subPath` cannot be mounted.
+    #[error("failed to prepare subPath for volumeMount \"{volume}\" of container \"{container}\"")]
+    SubPath {
+        /// The volume's name.
+        volume: String,
+        /// The container's name.
+        container: String,
+        /// Why.
+        source: Box<VolumeError>,
+    },
     /// Variables of a `subPathExpr` are unset or empty.
     #[error("missing value for {0}")]
     MissingValue(String),
@@ -452,7 +462,11 @@ impl Volumes {
             .join(SUB_PATHS)
             .join(&container.name)
             .join(index.to_string());
-        subpath::bind(&volume, &inner, &private)?;
+        subpath::bind(&volume, &inner, &private).map_err(|source| VolumeError::SubPath {
+            volume: mount.name.clone(),
+            container: container.name.clone(),
+            source: Box::new(source),
+        })?;
         Ok(private)
     }
 

@@ -1,7 +1,7 @@
 //! A path inside a volume that cannot lead out of it.
 //!
 //! A program in a pod can replace parts of its volume by symlinks at any time. So the path is
-//! resolved by the kernel with the volume as its root (openat2, RESOLVE_IN_ROOT, Linux 5.6),
+//! resolved by the kernel, which refuses to leave the volume (openat2, RESOLVE_BENEATH, Linux 5.6),
 //! and what was found is bound, by its descriptor, to a private place that the container's
 //! mount then starts from.
 
@@ -35,6 +35,11 @@ pub fn bind(volume: &Path, inner: &str, private: &Path) -> Result<(), VolumeErro
     };
     let root = mounted::open_root(volume).map_err(failed)?;
     let found = match open_in(&root, &relative) {
+        Err(Errno::XDEV) => {
+            return Err(failed(io::Error::other(
+                "a symlink leads outside the volume",
+            )));
+        }
         Err(Errno::NOENT) => {
             let mode = rustix::fs::fstat(&root).map_err(|error| failed(error.into()))?;
             make_exactly(&root, &relative, Mode::from_raw_mode(mode.st_mode)).map_err(failed)?;
@@ -72,7 +77,7 @@ fn open_in<Fd: AsFd>(root: Fd, path: &Path) -> Result<OwnedFd, Errno> {
         path,
         OFlags::PATH | OFlags::CLOEXEC,
         Mode::empty(),
-        ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
+        ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
     )
 }
 
@@ -160,13 +165,15 @@ mod tests {
         std::fs::write(dir.path().join("outside"), "no").unwrap();
         std::os::unix::fs::symlink("../../../../etc", volume.join("up")).unwrap();
         let root = mounted::open_root(&volume).unwrap();
-        let found = open_in(&root, Path::new("up")).unwrap();
+        std::os::unix::fs::symlink("/etc", volume.join("absolute")).unwrap();
+        std::os::unix::fs::symlink("etc/../etc", volume.join("inside")).unwrap();
+        let found = open_in(&root, Path::new("inside")).unwrap();
         let real = std::fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd())).unwrap();
         assert_eq!(real, volume.canonicalize().unwrap().join("etc"));
-        assert_eq!(
-            open_in(&root, Path::new("up/../../outside")).unwrap_err(),
-            Errno::NOENT
-        );
+        for name in ["up", "up/absent", "absolute"] {
+            let error = bind(&volume, name, &dir.path().join("p")).unwrap_err();
+            assert!(crate::describe::chain(&error).ends_with("leads outside the volume"));
+        }
         assert!(matches!(
             bind(&volume, "../outside", &dir.path().join("p")),
             Err(VolumeError::Path { .. })
