@@ -32,6 +32,12 @@ boot_1() {
     check upgrade-leaves-pods-untouched prints "$before" pods
     check upgrade-loses-no-request prints ok sort -u requests
 
+    # PostgreSQL's volume is on the root file system, which has no project quotas.
+    check postgres-imports pintle image import postgres-15.tar
+    check postgres-applies kubectl apply --validate=false -f manifests/postgres.yaml
+    eventually postgres-commits commits_exceed 4
+    eventually unenforced-size-is-reported event_exists VolumeSizeNotEnforced data-postgres-0
+
     check db-applies kubectl apply --validate=false -f manifests/shutdown.yaml
     eventually db-starts prints start cat /srv/db
     # Units stop in reverse order, so this one sees what Pintle leaves for systemd to wait for.
@@ -40,11 +46,17 @@ boot_1() {
 }
 
 boot_2() {
+    local acknowledged
+    acknowledged=$(wc -l </srv/acknowledged)
     eventually starts-at-boot units_are active inactive
     eventually web-reachable-after-reboot web_reachable
     eventually reboot-stops-pods-gracefully prints 'start hook term clean start' paste -sd ' ' /srv/db
     check reboot-waits-for-no-shim prints '' cat survivors
     check reboot-keeps-the-cluster prints "$(<identity)" identity
+
+    eventually postgres-commits-after-reboot commits_exceed "$((acknowledged + 2))"
+    eventually reboot-keeps-every-committed-row rows_are_kept
+    check writer-stops kubectl delete pod writer
 
     check package-removes dpkg --remove pintle
     check removal-stops-the-units units_are inactive inactive
@@ -57,6 +69,51 @@ boot_2() {
     check tarball-installs install_tarball
     eventually web-reachable-from-the-kept-data web_reachable
     check removal-keeps-the-cluster prints "$(<identity)" identity
+    eventually removal-keeps-every-committed-row rows_are_kept
+
+    check postgres-is-deleted kubectl delete statefulset/postgres pvc/data-postgres-0
+    eventually postgres-volume-is-deleted no_volumes
+    project_quota xfs -f
+    project_quota ext4 -F -I 256 -O quota,project
+}
+
+# Two claims of 8 MiB on a disk with project quotas.
+project_quota() { # FILE_SYSTEM MKFS_OPTION...
+    local fs=$1 volumes=/var/lib/pintle/volumes
+    truncate -s 320M "$fs.img"
+    check "$fs-is-created" "mkfs.$fs" -q "${@:2}" "$fs.img"
+    check "$fs-mounts" mount -o loop,prjquota "$fs.img" $volumes
+    check "$fs-claims-apply" kubectl apply --validate=false -f manifests/quota.yaml
+    eventually "$fs-takes-6-mib" fill a/first 6
+    check "$fs-refuses-12-mib" is_full a/second 6
+    check "$fs-limits-each-claim-separately" fill b/first 6
+    check "$fs-usage-is-reported" usage_is b 6
+    check "$fs-claim-expands" kubectl patch pvc a -p '{"spec":{"resources":{"requests":{"storage":"16Mi"}}}}'
+    eventually "$fs-claim-has-grown" prints 16Mi get pvc/a '{.status.capacity.storage}'
+    check "$fs-takes-12-mib" fill a/second 6
+    check "$fs-refuses-18-mib" is_full a/third 6
+    check "$fs-is-not-reported-as-unenforced" eval '! event_exists VolumeSizeNotEnforced a'
+    check "$fs-claims-are-deleted" kubectl delete -f manifests/quota.yaml
+    eventually "$fs-volumes-are-deleted" no_volumes
+    check "$fs-unmounts" umount $volumes
+}
+
+fill() { kubectl exec quota -- dd if=/dev/zero "of=/$1" bs=1M "count=$2" conv=fsync; } # FILE MIB
+is_full() { { ! fill "$@"; } 2>&1 | grep -E 'No space left|quota exceeded'; }
+no_volumes() { prints '' kubectl get pv -o name && prints '' find /var/lib/pintle/volumes -name 'pvc-*'; }
+event_exists() { kubectl get events -o name --field-selector "reason=$1,involvedObject.name=$2" | grep .; }
+commits_exceed() { [ "$(wc -l </srv/acknowledged)" -gt "$1" ]; }
+
+usage_is() { # CLAIM MIB
+    local bytes
+    bytes=$(kubectl get --raw /api/v1/nodes/vm/proxy/metrics | grep -oP "^kubelet_volume_stats_used_bytes.*=\"$1\"} \K.+") &&
+        prints "$2" echo $((bytes >> 20))
+}
+
+rows_are_kept() {
+    sort /srv/acknowledged >/run/expected &&
+        kubectl exec postgres-0 -- psql -Atc 'select id from rows' | sort >/run/rows &&
+        prints '' comm -23 /run/expected /run/rows
 }
 
 get() { kubectl get --request-timeout=60s "$1" -o "jsonpath=$2"; }

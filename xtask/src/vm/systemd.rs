@@ -17,7 +17,8 @@ use crate::dist::{self, Compression, copy};
 use crate::{images, setup};
 
 /// Installed in the guest besides Debian's essential packages. A change invalidates the cache.
-const PACKAGES: &str = "busybox,ca-certificates,dbus,iproute2,kmod,systemd-sysv,udev";
+const PACKAGES: &str =
+    "busybox,ca-certificates,dbus,e2fsprogs,iproute2,kmod,systemd-sysv,udev,xfsprogs";
 
 /// Debian's cloud kernel has NVMe and ext4 built in, so it needs no initramfs.
 const KERNEL_PARAMETERS: &str = "root=/dev/nvme0n1 rootwait rw systemd.show_status=false \
@@ -85,6 +86,10 @@ fn add_test(workspace: &Path, pintle: &Path, root: &Path) -> Result<()> {
     quiet(
         Command::new("cp")
             .args(images::run(workspace)?)
+            .arg(images::build_if_missing(
+                workspace,
+                &images::postgres::RECIPE,
+            )?)
             .arg(&inputs),
     )
 }
