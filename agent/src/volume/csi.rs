@@ -37,13 +37,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+use super::bind;
 use super::kubelet_dir::KubeletDir;
 use super::plugin::{
     Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
+    blocking,
 };
 use crate::clock::Clock;
 use crate::session::{ClusterState, ControlPlane, PodChange, StorageChange};
-use client::{Capabilities, TIMEOUT, call};
+use client::{CallError, Capabilities, TIMEOUT, call};
 use files::DataFile;
 use registration::{Driver, Registry};
 use spec::Spec;
@@ -225,6 +227,23 @@ impl Csi {
     }
 }
 
+/// Unmounts a volume that its driver no longer knows, as when it was deleted right after a force-deleted pod.
+/// The kubelet retries for ever, and leaks the mount and the attachment.
+async fn unmount_if_unknown(result: Result<(), CallError>, path: &Path) -> Result<(), PluginError> {
+    match result {
+        Err(error) if error.is_not_found() => {
+            let (error, path) = (error.to_string(), path.to_owned());
+            tracing::warn!(
+                ?path,
+                error,
+                "unmounting a volume that its CSI driver does not know"
+            );
+            blocking(move || bind::unmount(&path)).await
+        }
+        result => Ok(result?),
+    }
+}
+
 #[async_trait]
 impl VolumePlugin for Csi {
     fn name(&self) -> &'static str {
@@ -313,7 +332,8 @@ impl VolumePlugin for Csi {
                 volume_id: spec.handle.clone(),
                 staging_target_path: self.for_driver(path),
             };
-            call(request, TIMEOUT, |it| client.node_unstage_volume(it)).await?;
+            let result = call(request, TIMEOUT, |it| client.node_unstage_volume(it)).await;
+            unmount_if_unknown(result.map(drop), path).await?;
         }
         DataFile::of_staging(self.kubelet_dir.path(), &volume.source, path).remove()
     }
@@ -377,7 +397,8 @@ impl VolumePlugin for Csi {
             volume_id: spec.handle.clone(),
             target_path: self.for_driver(publication.target.path()),
         };
-        call(request, TIMEOUT, |it| client.node_unpublish_volume(it)).await?;
+        let result = call(request, TIMEOUT, |it| client.node_unpublish_volume(it)).await;
+        unmount_if_unknown(result.map(drop), publication.target.path()).await?;
         self.tokens.forget(&publication.pod_uid);
         DataFile::of_target(self.kubelet_dir.path(), &volume.source, publication).remove()
     }

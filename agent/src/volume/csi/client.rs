@@ -66,6 +66,10 @@ impl CallError {
         )
     }
 
+    pub(super) fn is_not_found(&self) -> bool {
+        self.code == Code::NotFound
+    }
+
     /// Whether an expansion that failed with this error can never succeed.
     pub(super) fn is_infeasible(&self) -> bool {
         matches!(
