@@ -75,6 +75,21 @@ boot_2() {
     eventually postgres-volume-is-deleted no_volumes
     project_quota xfs -f
     project_quota ext4 -F -I 256 -O quota,project
+    late_quota
+}
+
+# Quotas are enabled on a disk that already has data.
+late_quota() {
+    local volumes=/var/lib/pintle/volumes
+    check disk-mounts-without-quotas mount -o loop xfs.img $volumes
+    check unlimited-claims-apply kubectl apply --validate=false -f manifests/quota.yaml
+    eventually unlimited-claim-takes-6-mib fill a/first 6
+    check unlimited-pod-is-deleted kubectl delete pod quota
+    check disk-unmounts umount $volumes
+    check disk-mounts-with-quotas mount -o loop,prjquota xfs.img $volumes
+    check limited-pod-applies kubectl apply --validate=false -f manifests/quota.yaml
+    eventually limited-claim-takes-1-mib fill a/second 1
+    check earlier-files-count is_full a/second 6
 }
 
 # Two claims of 8 MiB on a disk with project quotas.
