@@ -186,7 +186,9 @@ fn seccomp_follows_the_profile_and_the_setting() {
 fn a_field_that_cannot_be_honoured_keeps_the_pod_from_running() {
     let Some(node) = Node::start() else { return };
     node.import_images();
-    let claim = json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "absent"}]});
+    // The scheduler would refuse it before the node does.
+    let claims = json!([{"name": "gpu", "resourceClaimName": "absent"}]);
+    let claim = json!({"nodeName": node.name(), "resourceClaims": claims});
     let volume = json!({"volumes": [{"name": "v", "fc": {"wwids": ["1"]}}]});
     let profile = json!({"type": "Localhost", "localhostProfile": "not-loaded"});
     let armor = json!({"securityContext": {"appArmorProfile": profile}});
