@@ -74,6 +74,8 @@ mod stateful_set;
 mod storage;
 #[path = "cluster/upgrade.rs"]
 mod upgrade;
+#[path = "cluster/volume_binding.rs"]
+mod volume_binding;
 
 struct Nobody;
 
