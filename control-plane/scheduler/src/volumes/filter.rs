@@ -259,17 +259,8 @@ impl Cache {
         let drivers: BTreeSet<_> = plan.csi.iter().map(|(driver, _)| driver).collect();
         for driver in drivers {
             let mut installed = installed.into_iter().flatten();
-            let Some(installed) = installed.find(|it| it.name == *driver) else {
-                let spec = self.drivers.get(driver).map(|it| &it.spec);
-                if spec.is_some_and(|it| it.prevent_pod_scheduling_if_missing == Some(true)) {
-                    return Some(Rejection {
-                        reasons: vec![format!("{driver} CSI driver is not installed on the node")],
-                        resolvable: false,
-                    });
-                }
-                continue;
-            };
-            let Some(limit) = installed.allocatable.as_ref().and_then(|it| it.count) else {
+            let installed = installed.find(|it| it.name == *driver);
+            let Some(limit) = installed.and_then(|it| it.allocatable.as_ref()?.count) else {
                 continue;
             };
             let used = self.used_on.of(node).filter_map(|it| self.csi_volume(it));
