@@ -113,7 +113,7 @@ fn categories(pod_uid: &str) -> String {
     format!("s0:c{},c{}", first.min(second), first.max(second))
 }
 
-/// Labels the sources of a container's mounts, except for `hostPath` volumes and the read-only `image` volumes.
+/// Labels the sources of a container's mounts, except for `hostPath`, `image` and persistent volumes.
 pub(super) async fn relabel_volumes(
     pod: &Pod,
     container: &Container,
@@ -123,7 +123,10 @@ pub(super) async fn relabel_volumes(
     let keeps_labels = |name: &str| {
         let mut volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
         volumes.any(|volume| {
-            volume.name == name && (volume.host_path.is_some() || volume.image.is_some())
+            volume.name == name
+                && (volume.host_path.is_some()
+                    || volume.image.is_some()
+                    || crate::volume::manager::is_managed(volume))
         })
     };
     let kept: Vec<PathBuf> = (container.volume_mounts.iter().flatten())
