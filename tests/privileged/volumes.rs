@@ -315,6 +315,7 @@ fn mounts_propagate_also_on_a_host_without_shared_mounts() {
 const MOUNT_NFS: &str = r#"#!/bin/sh
 case $1 in
 denied:*) echo "access denied by server" >&2; exit 32 ;;
+silent:*) exit 0 ;;
 hung:*) touch "$0.hung"; exec sleep 600 ;;
 esac
 echo "$4" >>"$0.options"
@@ -343,7 +344,7 @@ fn nfs_is_mounted_by_the_hosts_helper_and_a_hung_one_blocks_only_its_pod() {
     up(&mut node);
     node.import_images();
     let nfs = |server: &str| json!({"server": server, "path": export});
-    for server in ["hung", "denied"] {
+    for server in ["hung", "denied", "silent"] {
         let volume = json!({"name": "v", "nfs": nfs(server)});
         create_pod(&node, server, json!({"volumes": [volume]}), json!({}));
     }
@@ -351,6 +352,7 @@ fn nfs_is_mounted_by_the_hosts_helper_and_a_hung_one_blocks_only_its_pod() {
         node.path("bin/mount.nfs.hung").exists()
     });
     wait_for_warning(&node, "denied", "access denied by server");
+    wait_for_warning(&node, "silent", "is not mounted");
 
     let volume = json!({"nfs": nfs("nas"), "mountOptions": ["hard", "vers=4.2"]});
     create_volume(&node, "shared", volume);
@@ -369,7 +371,7 @@ fn nfs_is_mounted_by_the_hosts_helper_and_a_hung_one_blocks_only_its_pod() {
 
     // The agent stops without waiting for the helper, and the next one undoes the attempt.
     node.kubectl("delete pod hung --wait=false");
-    node.kubectl("delete pod denied user");
+    node.kubectl("delete pod denied silent user");
     node.signal(Signal::SIGTERM);
     up(&mut node);
     wait_until_released(&node);

@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use self::machine::{Machine, Obstacle, Operation};
-use self::record::{Progress, Records};
+use self::record::{Progress, RecordedUse, Records};
 pub use self::resolve::is_managed;
 use self::task::Task;
 use super::kubelet_dir::KubeletDir;
@@ -189,6 +189,24 @@ impl Problem {
     }
 }
 
+/// Whether a target that was a mount point still is one.
+fn is_intact(usage: &RecordedUse) -> bool {
+    !usage.is_mount_point
+        || mounted::is_mount_point(usage.publication.target.path()).unwrap_or(false)
+}
+
+/// Whether two definitions of one volume are mounted in the same way.
+fn mount_alike(known: &Source, new: &Source) -> bool {
+    match (known, new) {
+        (Source::Persistent(a), Source::Persistent(b)) if a.metadata.uid != b.metadata.uid => {
+            let [a, b] =
+                [known, new].map(|it| it.persistent().map(|it| (&it.csi, &it.mount_options)));
+            a == b
+        }
+        _ => true,
+    }
+}
+
 fn operation_name(operation: Operation) -> &'static str {
     match operation {
         Operation::Stage => "MountVolume.MountDevice",
@@ -225,10 +243,7 @@ impl VolumeManager {
         let records = config.records();
         let mut state = State::default();
         for (record, is_same_boot) in records.load()? {
-            let machine = Machine::resume(record, |usage| {
-                let is_mounted = || mounted::is_mount_point(usage.publication.target.path());
-                is_same_boot && (!usage.is_mount_point || is_mounted().unwrap_or(false))
-            });
+            let machine = Machine::resume(record, |usage| is_same_boot && is_intact(usage));
             let unique_name = machine.volume.unique_name.clone();
             for usage in machine.uses() {
                 let names = usage.names.iter();
@@ -375,6 +390,17 @@ impl VolumeManager {
         let (unique_name, is_block) = (plan.unique_name, source.is_block());
         let mut guard = self.0.state.lock();
         let state = &mut *guard;
+        if let Some(known) = state
+            .volumes
+            .get(&unique_name)
+            .map(|it| &it.machine.volume.source)
+            && !mount_alike(known, &source)
+        {
+            return Err(PluginError::Waiting(format!(
+                "volume {unique_name} is in use through PersistentVolume \"{}\", which has other attributes or mountOptions",
+                known.name()
+            )));
+        }
         let entry = state.volumes.entry(unique_name.clone()).or_insert_with(|| {
             self.0.added.notify_one();
             Entry::new(Machine::new(Volume {
@@ -477,10 +503,16 @@ impl VolumeManager {
         self.0.state.lock().pods.contains_key(uid)
     }
 
-    /// A volume of a pod, if it is published.
+    /// A volume of a pod, if it is published. If its mount is gone, it is published again.
     pub fn mounted(&self, uid: &str, volume: &core::Volume) -> Option<Mounted> {
         let mut state = self.0.state.lock();
-        let machine = &state.entry(uid, &volume.name)?.machine;
+        let entry = state.entry(uid, &volume.name)?;
+        let usage = entry.machine.use_of(uid)?;
+        if usage.progress == Progress::Done && !is_intact(usage) {
+            entry.machine.lose(uid);
+            entry.wake.notify_one();
+        }
+        let machine = &entry.machine;
         let publication = machine.published().find(|it| it.pod_uid == uid)?;
         let group = match &machine.volume.source {
             Source::Persistent(definition) => {

@@ -54,6 +54,11 @@ impl VolumePlugin for Nfs {
     fn plan(&self, source: &Source, pod: &Pod) -> Result<Plan, PluginError> {
         source.refuse_block("nfs")?;
         device(source)?;
+        if source.joined_options(false).split(',').any(|it| it == "bg") {
+            let message =
+                "the mount option bg is not supported: the pod would start without its data";
+            return Err(PluginError::Failed(message.to_owned()));
+        }
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         Ok(Plan {
             unique_name: source.unique_name(self.name(), pod),
@@ -89,7 +94,13 @@ impl VolumePlugin for Nfs {
                 "mounting {device} timed out after {MOUNT_TIMEOUT:?}"
             )));
         };
-        result.map(|()| Published::default())
+        result?;
+        if !bind::is_mounted(target)? {
+            return Err(PluginError::Uncertain(format!(
+                "mount.nfs reported success, but {device} is not mounted"
+            )));
+        }
+        Ok(Published::default())
     }
 
     async fn unpublish(&self, _: &Volume, publication: &Publication) -> Result<(), PluginError> {

@@ -240,6 +240,14 @@ impl Machine {
         }
     }
 
+    /// A pod's mount is gone: the volume is staged and published again.
+    pub(super) fn lose(&mut self, uid: &str) {
+        if let Some(usage) = self.uses.get_mut(uid) {
+            (usage.state.progress, usage.retry) = (Progress::Uncertain, Retry::default());
+            self.staged = Progress::Uncertain;
+        }
+    }
+
     fn forget(&mut self, uid: &str) {
         self.uses.remove(uid);
         if self.uses.is_empty() {
@@ -364,7 +372,7 @@ impl Machine {
         match outcome {
             Ok(_) if is_released && progress == Progress::New => self.forget(uid),
             Ok(success) => {
-                usage.state.is_mount_point = success.is_mount_point;
+                usage.state.is_mount_point |= success.is_mount_point;
                 usage.state.republish_after = success.republish_after;
                 usage.retry = Retry::default();
                 let period = success.republish_after.filter(|_| is_still_needed);

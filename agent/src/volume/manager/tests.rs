@@ -252,6 +252,63 @@ async fn a_restart_adopts_a_reboot_mounts_again_and_no_api_object_is_needed() {
 }
 
 #[tokio::test]
+async fn a_mount_that_is_gone_is_made_again_before_a_container_gets_it() {
+    let bench = Bench::new();
+    let (pod, (manager, mut agent)) = (bench.pod("v"), bench.start(""));
+    manager.acquire(&pod).await;
+    agent.shutdown().await;
+    let volume = &pod.spec.as_ref().unwrap().volumes.as_ref().unwrap()[0];
+    assert!(manager.mounted("v", volume).is_some());
+
+    // As if the target had been a mount point.
+    let (manager, _agent) = bench.start("");
+    manager.acquire(&pod).await;
+    bench.fake.take();
+    let success = machine::Success {
+        is_mount_point: true,
+        republish_after: None,
+    };
+    {
+        let mut state = manager.0.state.lock();
+        let machine = &mut state.entry("v", "data").unwrap().machine;
+        let step = machine::Step {
+            operation: Operation::Republish,
+            volume: machine.volume.clone(),
+            publication: machine.published().next().cloned(),
+            pod: None,
+            is_dirty: true,
+        };
+        machine.finish(Instant::now(), &step, Ok(success));
+    }
+    assert_eq!(manager.mounted("v", volume), None);
+    manager.acquire(&pod).await;
+    assert_eq!(bench.fake.take(), ["stage v", "publish v"]);
+    // The plugin reported success without mounting anything.
+    assert_eq!(manager.mounted("v", volume), None);
+}
+
+#[tokio::test]
+async fn a_volume_is_not_published_with_another_definition() {
+    let bench = Bench::new();
+    let (first, (manager, _agent)) = (bench.pod("v"), bench.start(""));
+    manager.acquire(&first).await;
+    bench.fake.take();
+    bench.bind("v", |it| {
+        it["volume"]["metadata"]["uid"] = "recreated".into();
+        it["volume"]["spec"]["mountOptions"] = json!(["noatime"]);
+    });
+    let second = pod("second", "v");
+    let published = manager.acquire(&second);
+    assert!(!manager.has_pod("second"));
+    manager.release(&first).await;
+    published.await;
+    assert_eq!(
+        bench.fake.take(),
+        ["unpublish v", "unstage v", "stage v", "publish v"]
+    );
+}
+
+#[tokio::test]
 async fn an_uncertain_operation_is_reported_and_undone() {
     for (name, cause) in [("unsure", "timeout"), ("buggy", "the plugin panicked")] {
         let bench = Bench::new();
