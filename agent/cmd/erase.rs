@@ -50,8 +50,8 @@ pub(crate) fn parts(data_dir: &Path, found: Vec<PathBuf>) -> Result<()> {
 pub(crate) fn remove(path: &Path) -> Result<()> {
     let removed = remove::is_mount_point(path).and_then(|is_mounted| match part(path) {
         _ if !is_mounted => remove::tree(path),
-        Some(_) => remove::contents(path),
-        None => {
+        Some(name) if path.ends_with(name) => remove::contents(path),
+        _ => {
             eprintln!("kept {}: it is a mount point", path.display());
             Ok(())
         }
