@@ -57,6 +57,23 @@ const REPUBLISH: Duration = Duration::from_mins(1);
 /// A map in a CSI request.
 type Map = HashMap<String, String>;
 
+/// The controller removes a volume from the Node's status before it detaches it.
+fn check_attached(
+    node: Option<&k8s_openapi::api::core::v1::Node>,
+    volume: &Volume,
+) -> Result<(), PluginError> {
+    let attached = node.and_then(|node| node.status.as_ref()?.volumes_attached.as_ref());
+    if attached
+        .into_iter()
+        .flatten()
+        .any(|it| it.name == volume.unique_name)
+    {
+        return Ok(());
+    }
+    let message = "Volume not attached according to node status";
+    Err(PluginError::Waiting(message.to_owned()))
+}
+
 /// The CSI volume plugin.
 pub struct Csi {
     node_name: String,
@@ -274,18 +291,8 @@ impl VolumePlugin for Csi {
         self.driver(&spec)?;
         spec.check_lifecycle_mode()?;
         self.publish_context(&spec)?;
-        // The controller removes the entry before it detaches, which it may already have decided to do.
-        let is_listed = self.state.node().is_some_and(|node| {
-            let mut attached = node
-                .status
-                .iter()
-                .flat_map(|it| &it.volumes_attached)
-                .flatten();
-            attached.any(|it| it.name == volume.unique_name)
-        });
-        if spec.is_attachable() && !is_listed {
-            let message = "Volume not attached according to node status";
-            return Err(PluginError::Waiting(message.to_owned()));
+        if spec.is_attachable() {
+            check_attached(self.state.node().as_deref(), volume)?;
         }
         Ok(())
     }
@@ -299,6 +306,13 @@ impl VolumePlugin for Csi {
         let (Some(source), Some(path)) = (spec.persistent(), &volume.staging_path) else {
             return Ok(());
         };
+        if spec.is_attachable() {
+            // The local copy of the Node may be older than the write of `volumesInUse`.
+            let node = self.control_plane.get(None, &self.node_name).await;
+            let node = node
+                .map_err(|error| PluginError::Failed(format!("failed to get the Node: {error}")))?;
+            check_attached(Some(&node), volume)?;
+        }
         let publish_context = self.publish_context(&spec)?;
         let (mut client, capabilities) = self.open(&spec).await?;
         let is_staged = capabilities.has(Capability::StageUnstageVolume);
