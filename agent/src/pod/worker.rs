@@ -166,6 +166,8 @@ pub struct Worker {
     refresh_at: Option<Timestamp>,
     /// The volumes have been prepared once.
     prepared: bool,
+    /// Something that they are made of changed before that.
+    changed_early: bool,
     /// Cancelled when the pod must end.
     ending: CancellationToken,
     published: Option<PodStatus>,
@@ -218,6 +220,7 @@ impl Worker {
             pre_stops: HashMap::new(),
             refresh_at: None,
             prepared: false,
+            changed_early: false,
             ending: CancellationToken::new(),
             published: None,
             silent,
@@ -274,6 +277,14 @@ impl Worker {
         self.apply(Event::Tick);
     }
 
+    fn refresh_volumes(&mut self) {
+        if !self.prepared {
+            self.changed_early = true;
+        } else if !self.machine.must_end() {
+            self.prepare_volumes(false);
+        }
+    }
+
     fn told(&mut self, message: Message) {
         match message {
             Message::Spec(pod) => {
@@ -284,8 +295,8 @@ impl Worker {
                 if let Some(stored) = stored {
                     self.rooms.status.compare(&self.uid, &stored);
                 }
-                if labels_changed && self.prepared && !self.machine.must_end() {
-                    self.prepare_volumes(false);
+                if labels_changed {
+                    self.refresh_volumes();
                 }
             }
             Message::Gone => self.apply(Event::Gone),
@@ -293,8 +304,8 @@ impl Worker {
                 let used = crate::volume::references(self.machine.pod())
                     .get(kind)
                     .is_some_and(|names| names.contains(&name));
-                if used && self.prepared && !self.machine.must_end() {
-                    self.prepare_volumes(false);
+                if used {
+                    self.refresh_volumes();
                 }
                 self.apply(Event::Retry);
             }
@@ -318,7 +329,10 @@ impl Worker {
                 Ok(prepared) => {
                     self.prepared = true;
                     self.refresh_at = prepared.refresh_at;
-                    if asked {
+                    // The files were written before the wait for persistent volumes.
+                    if std::mem::take(&mut self.changed_early) && !self.machine.must_end() {
+                        self.prepare_volumes(asked);
+                    } else if asked {
                         self.apply(Event::VolumesReady);
                     }
                 }
