@@ -171,6 +171,10 @@ impl VolumePlugin for Local {
         }
     }
 
+    fn applies_fs_group_once(&self) -> bool {
+        true
+    }
+
     async fn publish(
         &self,
         volume: &Volume,

@@ -4,13 +4,14 @@
 //! DATA_DIR/volumes/NAME/volume.json   the record, written after `data` is durable
 //!                       data/         what pods see
 //!                       deleted/      `data` while it is being deleted, so no pod sees half of it
+//! DATA_DIR/agent/volumes-disk         exists if `volumes` has been a disk of its own
 //! ```
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use pintle_kube_types::quantity::{Format, Quantity};
@@ -34,6 +35,17 @@ pub enum StoreError {
         .0.display()
     )]
     Lost(PathBuf),
+    /// The volumes were on a disk of their own, which is not there.
+    #[error(
+        "the disk of {} is not mounted: mount it, or remove {} if it is gone for good",
+        root.display(), note.display()
+    )]
+    NoDisk {
+        /// The volumes' directory.
+        root: PathBuf,
+        /// The file that records that it had a disk.
+        note: PathBuf,
+    },
     /// A system call failed.
     #[error("failed to {action} {}", path.display())]
     File {
@@ -170,6 +182,22 @@ impl Store {
             .map_err(failed("write", &path))
     }
 
+    /// Fails if the volumes had a disk of their own and now have none: what is absent is then not gone.
+    fn check_disk(&self) -> Result<(), StoreError> {
+        let (root, note) = (&self.root, self.root.with_file_name("agent/volumes-disk"));
+        let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+        let has_disk = remove::is_mount_point(root).map_err(failed("inspect", root))?
+            || device(root).is_some_and(|own| Some(own) != root.parent().and_then(device));
+        match (has_disk, note.exists()) {
+            (true, false) => durable::replace(&note, b"").map_err(failed("write", &note)),
+            (false, true) => Err(StoreError::NoDisk {
+                root: root.clone(),
+                note,
+            }),
+            _ => Ok(()),
+        }
+    }
+
     /// Makes a volume ready for a pod and limits it to `bytes`. Its directory is created only if it
     /// `is_new`: no pod has ever used it.
     pub(super) fn prepare(
@@ -179,6 +207,7 @@ impl Store {
         bytes: u64,
         is_new: bool,
     ) -> Result<Limit, StoreError> {
+        self.check_disk()?;
         let (data, old) = (self.data(name), self.record(name)?);
         if is_new && old.is_none() {
             self.create(name).map_err(failed("create", &data))?;
@@ -231,6 +260,7 @@ impl Store {
 
     /// Deletes a volume durably. Succeeds if nothing of it is left.
     pub(super) fn delete(&self, name: &str) -> Result<(), StoreError> {
+        self.check_disk()?;
         let path = self.root.join(name);
         let directory = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

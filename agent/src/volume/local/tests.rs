@@ -293,3 +293,30 @@ async fn deletion_waits_for_the_last_pod() {
         () = test => assert!(!node.directory.exists()),
     }
 }
+
+#[test]
+fn nothing_is_created_or_taken_for_deleted_while_the_disk_is_missing() {
+    let (data_dir, disk) = (
+        tempfile::tempdir().unwrap(),
+        tempfile::tempdir_in("/dev/shm").unwrap(),
+    );
+    let (store, root) = (Store::new(data_dir.path()), data_dir.path().join("volumes"));
+    std::fs::create_dir(data_dir.path().join("agent")).unwrap();
+    std::os::unix::fs::symlink(disk.path(), &root).unwrap();
+    store.prepare("old", "ns/old", 1, true).unwrap();
+
+    std::fs::remove_file(&root).unwrap();
+    for result in [
+        store.delete("old"),
+        store.prepare("new", "ns/new", 1, true).map(drop),
+    ] {
+        assert!(
+            matches!(result, Err(store::StoreError::NoDisk { .. })),
+            "{result:?}"
+        );
+    }
+    assert!(!root.exists());
+    std::os::unix::fs::symlink(disk.path(), &root).unwrap();
+    store.delete("old").unwrap();
+    assert!(!disk.path().join("old").exists());
+}
