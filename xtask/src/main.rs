@@ -152,6 +152,12 @@ enum Bench {
     },
     /// Deployments until their pods are bound, beside the Kubernetes control plane: pods per second, CPU per pod
     Scheduler(bench::api::scheduler::Options),
+    /// A new claim until its pod runs; CPU per bound claim at 100 and 1 000 claims
+    Storage {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+    },
     /// The store beside etcd 3.5 under the same load: puts, reads, watches, memory, and three
     /// members of each: puts, fail-over
     Store {
@@ -257,6 +263,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Scheduler(options),
         } => bench::api::scheduler::run(&workspace, options),
+        Task::Bench {
+            bench: Bench::Storage { pintle },
+        } => bench::api::storage::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench: Bench::Up { pintle },
         } => bench::up::run(&workspace, &binary(&workspace, pintle)?),

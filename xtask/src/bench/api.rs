@@ -9,6 +9,7 @@ mod http;
 mod loads;
 pub(crate) mod scheduler;
 mod server;
+pub(crate) mod storage;
 
 use std::path::Path;
 use std::process::{Child, Command};

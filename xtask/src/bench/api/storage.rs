@@ -1,0 +1,196 @@
+//! `cargo xtask bench storage`: the time from a new claim to its running pod, and the CPU time per bound claim
+//! at 100 and at 1 000 claims.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+
+use super::figure;
+use super::http::{Connection, JSON, Request};
+use super::loads::{call_all, connect};
+use super::server::Server;
+use crate::bench::place::Place;
+use crate::bench::{Figure, report};
+use crate::{images, setup};
+
+const CLAIMS: &str = "/api/v1/namespaces/bench/persistentvolumeclaims";
+const PODS: &str = "/api/v1/namespaces/bench/pods";
+const ROUNDS: usize = 21;
+const START_MS: f64 = 300.0;
+/// "The same cost", with room for noise.
+const GROWTH: f64 = 1.2;
+
+const ROLE: &str = "
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: storage}
+rules: [{apiGroups: [''], resources: [persistentvolumes, persistentvolumeclaims], verbs: [create, watch]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: storage}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: storage}
+subjects: [{kind: ServiceAccount, name: load, namespace: bench}]
+";
+
+fn claim(name: &str, load: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+        "metadata": {"name": name, "labels": {"load": load}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}},
+    })
+}
+
+/// Opens a watch of the objects with the label `load`.
+fn watch(server: &Server<'_>, path: &str, load: &str) -> Result<Connection> {
+    let mut connection = server.connect()?;
+    let path = format!("{path}?watch=1&timeoutSeconds=120&labelSelector=load%3D{load}");
+    connection.send(&Request::get(path, JSON))?;
+    Ok(connection)
+}
+
+/// Reads a watch until `count` objects have been in `phase`.
+fn await_phase(watch: &mut Connection, phase: &str, count: usize) -> Result<()> {
+    let (mut buffer, mut reached) = (Vec::new(), std::collections::BTreeSet::new());
+    while reached.len() < count {
+        ensure!(
+            watch.chunk(&mut buffer)?,
+            "only {} of {count} objects became {phase}",
+            reached.len()
+        );
+        let end = buffer.iter().rposition(|byte| *byte == b'\n');
+        let lines: Vec<_> = buffer.drain(..end.map_or(0, |end| end + 1)).collect();
+        for event in serde_json::Deserializer::from_slice(&lines).into_iter::<Value>() {
+            let object = &event?["object"];
+            if object["status"]["phase"] == phase {
+                reached.insert(object["metadata"]["name"].to_string());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Milliseconds from the first request until the pod is Running, for each of several pods.
+fn starts(server: &Server<'_>, with_claim: bool) -> Result<Vec<f64>> {
+    let mut connection = server.connect()?;
+    let start = |round| {
+        let name = format!("start-{with_claim}-{round}");
+        let source = if with_claim {
+            json!({"name": "data", "persistentVolumeClaim": {"claimName": name}})
+        } else {
+            json!({"name": "data", "emptyDir": {}})
+        };
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"load": name}},
+            "spec": {"volumes": [source], "serviceAccountName": "load", "containers": [{
+                "name": "main", "image": "busybox:1.36", "command": ["sleep", "1000"],
+                "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+            }], "terminationGracePeriodSeconds": 0},
+        });
+        let mut watch = watch(server, PODS, &name)?;
+        let started = Instant::now();
+        if with_claim {
+            connection.call(&Request::post(CLAIMS, &claim(&name, "start")))?;
+        }
+        connection.call(&Request::post(PODS, &pod))?;
+        await_phase(&mut watch, "Running", 1)?;
+        Ok(started.elapsed().as_secs_f64() * 1000.0)
+    };
+    (0..ROUNDS).map(start).collect()
+}
+
+/// CPU milliseconds per claim: bound to existing volumes, and provisioned by the built-in class.
+fn bind_costs(server: &Server<'_>, count: usize) -> Result<[f64; 2]> {
+    let mut connections = connect(server)?;
+    let volume = |index| {
+        let volume = json!({
+            "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": format!("v{index}")},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Mi"},
+                "hostPath": {"path": format!("/nonexistent/{index}")},
+            },
+        });
+        Request::post("/api/v1/persistentvolumes", &volume)
+    };
+    let volumes: Vec<_> = (0..count).map(volume).collect();
+    call_all(&mut connections, &volumes)?;
+    let mut cost = |load: &str, adjust: fn(&mut Value)| {
+        let request = |index| {
+            let mut claim = claim(&format!("{load}-{index}"), load);
+            adjust(&mut claim);
+            Request::post(CLAIMS, &claim)
+        };
+        let claims: Vec<_> = (0..count).map(request).collect();
+        let mut watch = watch(server, CLAIMS, load)?;
+        server.cost(count, || {
+            std::thread::scope(|scope| {
+                let created = scope.spawn(|| call_all(&mut connections, &claims));
+                let bound = await_phase(&mut watch, "Bound", count);
+                let created = created.join();
+                created.unwrap_or_else(|_| Err(anyhow::anyhow!("the load panicked")))?;
+                bound
+            })
+        })
+    };
+    Ok([
+        cost("static", |claim| {
+            claim["spec"]["storageClassName"] = json!("");
+        })?,
+        cost("built-in", |claim| {
+            claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"] =
+                json!("server");
+        })?,
+    ])
+}
+
+fn on_new_server<T>(
+    workspace: &Path,
+    pintle: &Path,
+    work: impl FnOnce(&Place, &Server<'_>) -> Result<T>,
+) -> Result<T> {
+    let kubectl = setup::debian_kubectl(workspace)?;
+    let place = Place::make(workspace, "storage", pintle, &kubectl)?;
+    let mut process = place.start_server()?;
+    let result = Server::pintle(&place, &kubectl).and_then(|mut server| {
+        place.apply(ROLE)?;
+        Server::measure_idle(std::slice::from_mut(&mut server), Duration::from_secs(2))?;
+        work(&place, &server)
+    });
+    let removed = place.remove(&mut process);
+    result.and_then(|result| removed.map(|()| result))
+}
+
+/// Measures and reports. A missed target is not an error.
+pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
+    setup::require(&[("ip", "iproute2"), ("openssl", "openssl")])?;
+    let pintle = std::path::absolute(pintle)?;
+    let archives = images::run(workspace)?;
+    let mut figures = on_new_server(workspace, &pintle, |place, server| {
+        for archive in &archives {
+            place.pintle(&["image", "import", &archive.to_string_lossy()])?;
+        }
+        let times = |name: &str, with_claim, aim| {
+            anyhow::Ok(Figure {
+                samples: starts(server, with_claim)?,
+                ..figure(name, "ms", 0.0, aim)
+            })
+        };
+        Ok(vec![
+            times("new claim and pod → Running", true, Some(START_MS))?,
+            times("pod with an emptyDir → Running", false, None)?,
+        ])
+    })?;
+    let costs = |count| on_new_server(workspace, &pintle, |_, server| bind_costs(server, count));
+    let (few, many) = (costs(100)?, costs(1000)?);
+    for (index, load) in ["static", "built-in"].into_iter().enumerate() {
+        let (few, many) = (few[index], many[index]);
+        figures.extend([
+            figure(&format!("{load}: CPU per claim of 100"), "ms", few, None),
+            figure(&format!("{load}: CPU per claim of 1 000"), "ms", many, None),
+            figure(&format!("{load}: ratio"), "×", many / few, Some(GROWTH)),
+        ]);
+    }
+    report(workspace, "storage", &figures)
+}
