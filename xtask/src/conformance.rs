@@ -43,6 +43,13 @@ pub(crate) struct Options {
     /// Also run the tests that are obsolete
     #[arg(long)]
     all: bool,
+    /// Let the expression match tests outside [Conformance]. Those of storage mount file systems and create loop
+    /// devices in the mount namespace of PID 1, so use a disposable machine
+    #[arg(long, requires = "focus")]
+    extended: bool,
+    /// Nodes of the cluster
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=9))]
+    nodes: u8,
     /// Tests to run at a time; those marked [Serial] run alone afterwards
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
@@ -60,7 +67,7 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     let dir = std::path::absolute(target_dir(workspace))?.join("conformance");
     let suite = Suite::build(workspace, &dir)?;
     let archives = images::build(workspace, &suite, &dir.join("images"))?;
-    let tests = runner::list(&suite, options.focus.as_deref())?;
+    let tests = runner::list(&suite, options.focus.as_deref(), options.extended)?;
     let pintle = crate::binary(workspace, options.pintle.clone())?;
 
     cluster::ensure_absent(workspace)?;
@@ -82,7 +89,7 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
             servers: "",
             all: NODE_SETTINGS,
         };
-        cluster::up(workspace, &pintle, 1, 1, settings)?;
+        cluster::up(workspace, &pintle, 1, options.nodes - 1, settings)?;
         cluster::import(workspace, &archives)?;
         let kubectl = cluster::kubectl(workspace)?;
         let runner = Runner {

@@ -63,8 +63,8 @@ impl Outcome {
     }
 }
 
-/// The names of the conformance tests that match `focus`.
-pub(super) fn list(suite: &Suite, focus: Option<&str>) -> Result<Vec<String>> {
+/// The names of the conformance tests that match `focus`; with `extended`, of all tests that do.
+pub(super) fn list(suite: &Suite, focus: Option<&str>, extended: bool) -> Result<Vec<String>> {
     let focus = focus.unwrap_or(r"\[Conformance\]");
     let text = output(
         Command::new(suite.program())
@@ -81,7 +81,9 @@ pub(super) fn list(suite: &Suite, focus: Option<&str>) -> Result<Vec<String>> {
         )
     };
     let names = text.lines().filter_map(name);
-    let names: Vec<_> = names.filter(|it| it.contains("[Conformance]")).collect();
+    let names: Vec<_> = names
+        .filter(|it| extended || it.contains("[Conformance]"))
+        .collect();
     ensure!(!names.is_empty(), "no conformance test matches {focus:?}");
     Ok(names)
 }
