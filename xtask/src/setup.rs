@@ -14,13 +14,15 @@ use crate::command::{find, is_root, output, quiet, run};
 pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
 
 /// What tests and benchmarks need besides.
-const TEST_NEEDS: [(&str, &str); 7] = [
+const TEST_NEEDS: [(&str, &str); 9] = [
     ("ip", "iproute2"),
     ("ethtool", "ethtool"),
     ("busybox", "busybox-static"),
     ("etcdctl", "etcd-client"),
     ("iptables", "iptables"),
     ("nft", "nftables"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("losetup", "mount"),
     ("kubectl", KUBECTL_PACKAGE),
 ];
 
