@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 use k8s_openapi::api::core::v1::{Node, Taint};
-use pintle_kube_types::scheduling::queue_name;
 
 use crate::Scoring;
 use crate::framework::{Plugin, PluginState, PreBind};
@@ -114,6 +113,8 @@ pub(crate) struct Cluster {
     pub(crate) workloads: Workloads,
     pub(crate) budgets: Budgets,
     pub(crate) images: Images,
+    /// The UIDs of the pods in a queue, by their own label or their PodGroup's.
+    pub(crate) queued: HashSet<String>,
     objects: Objects,
     node_ids: HashMap<String, NodeId>,
     free_nodes: Vec<NodeId>,
@@ -336,7 +337,7 @@ impl Cluster {
         let nominated = self.nominated.get(&node).into_iter().flatten();
         // A queue's pod that took the room of a preemptor outside queues could lose it to reclaim by the
         // victim's queue, and the preemption would repeat forever.
-        let is_queued = |pod: &PodInfo| queue_name(&pod.pod.metadata).is_some();
+        let is_queued = |pod: &PodInfo| self.queued.contains(pod.uid());
         nominated.filter(move |other| {
             (other.priority >= pod.priority || (is_queued(pod) && !is_queued(other)))
                 && other.uid() != pod.uid()

@@ -107,6 +107,9 @@ pub(crate) trait Policy: Send {
     /// Does one unit of work: one pod or one group.
     fn schedule(&mut self, framework: &mut Framework);
 
+    /// The priority that a preemptor must exceed: the highest of the pods that could go with this one.
+    fn victim_priority(&self, pod: &PodInfo) -> i32;
+
     /// Adds the pods that must go together with the victims of a preemption by the default queue.
     fn extend_victims(&self, framework: &Framework, victims: &mut Vec<Arc<PodInfo>>);
 }
@@ -128,7 +131,7 @@ pub(crate) enum Change {
     PodWithdrawn { uid: String },
     /// A node was added or removed, or its labels, taints or allocatable resources changed.
     Node,
-    /// A nomination for this node ended without a placement there.
+    /// A nomination for this node ended. Its pod may have become a possible victim.
     NominationCleared { node: NodeId },
     /// A namespace's labels changed.
     Namespace,

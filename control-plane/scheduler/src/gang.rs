@@ -176,6 +176,7 @@ impl Batch {
         let queue = inherited.unwrap_or_else(|| label.unwrap_or_default().into());
         if !queue.is_empty() {
             self.top_priority = self.top_priority.max(pod.priority);
+            fw.cluster.queued.insert(pod.uid().to_owned());
         }
         let accounts = self.queues.entry(queue.clone()).or_default();
         let state = if let Some(node) = node {
@@ -215,6 +216,7 @@ impl Batch {
 
     fn untrack(&mut self, fw: &mut Framework, uid: &str) -> Option<Order> {
         let tracked = self.pods.remove(uid)?;
+        fw.cluster.queued.remove(uid);
         if let Some(queue) = self.queues.get_mut(&tracked.queue) {
             match tracked.state {
                 State::Pending(_) => queue.pending -= 1,
@@ -436,6 +438,12 @@ impl Policy for Batch {
         } else if let Some((_, key)) = self.next(fw) {
             self.attempt(fw, &key);
         }
+    }
+
+    fn victim_priority(&self, pod: &PodInfo) -> i32 {
+        let group = self.group_key(pod).and_then(|key| self.groups.get(key));
+        let first = group.and_then(|group| group.active.values().next());
+        first.map_or(pod.priority, |it| it.priority.max(pod.priority))
     }
 
     fn extend_victims(&self, fw: &Framework, victims: &mut Vec<Arc<PodInfo>>) {

@@ -313,6 +313,7 @@ impl Hash for Placement {
         }
         for toleration in self.0.tolerations().unwrap_or_default() {
             (&toleration.key, &toleration.value).hash(state);
+            (&toleration.operator, &toleration.effect).hash(state);
         }
     }
 }

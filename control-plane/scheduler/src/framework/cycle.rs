@@ -303,7 +303,10 @@ impl Framework {
         }
         let is_lower = |other: &PodInfo| other.priority < pod.priority;
         let any_lower = (self.cluster.lowest_priority()).is_some_and(|it| it < pod.priority);
-        let may_evict = any_lower.then_some(&is_lower as &dyn Fn(&PodInfo) -> bool);
+        let is_victim = |other: &PodInfo| {
+            policy.map_or(other.priority, |it| it.victim_priority(other)) < pod.priority
+        };
+        let may_evict = any_lower.then_some(&is_victim as &dyn Fn(&PodInfo) -> bool);
         let offset = self.random();
         let found = preemption::find(&mut self.cluster, prepared, may_evict, offset);
         let Candidate {

@@ -150,7 +150,7 @@ impl<'a> WhatIf<'a> {
                 node: framework.cluster.node(node).name.clone(),
                 pod: Arc::clone(&pod),
             });
-            if let Some(node) = nominated.filter(|nominated| *nominated != node) {
+            if let Some(node) = nominated {
                 framework.changes.push(Change::NominationCleared { node });
             }
             framework.queue.take(Arc::clone(&pod));

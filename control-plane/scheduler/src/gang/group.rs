@@ -37,6 +37,8 @@ pub(super) struct Group {
     assumed: BTreeSet<Order>,
     /// How many pending members must be placed together.
     pub(super) need: usize,
+    /// The most succeeded pods seen since it last had no member: they may be deleted before the rest run.
+    finished: usize,
     /// Whether pending members are scheduled one by one.
     pub(super) open: bool,
     /// Whether `minCount` members have been bound since it last had none on a node.
@@ -121,7 +123,10 @@ impl Batch {
         if missing > 0 && !at_rest {
             let finished = self.api.succeeded(key);
             let finished = finished.iter().filter(|it| !self.pods.contains_key(&***it));
-            group.need = missing.saturating_sub(finished.count());
+            group.finished = group.finished.max(finished.count());
+            group.need = missing.saturating_sub(group.finished);
+        } else if group.members().next().is_none() {
+            group.finished = 0;
         }
         let open = min_count.is_some() && group.need == 0;
         let bound = active.saturating_sub(group.assumed.len());

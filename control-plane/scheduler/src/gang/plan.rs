@@ -11,6 +11,7 @@ use super::claim::{Claim, Purpose};
 use super::{Batch, shape};
 use crate::cluster::NodeId;
 use crate::core::Failure;
+use crate::framework::Policy as _;
 use crate::framework::WhatIf;
 use crate::pod::PodInfo;
 use crate::queues::{Queue, Usage, finishes};
@@ -97,7 +98,8 @@ impl<'a> Trial<'a> {
     }
 
     fn is_leaving(&self, pod: &PodInfo) -> bool {
-        self.what_if.cluster().is_leaving(pod.uid())
+        // The cluster no longer knows a pod that the trial has removed.
+        pod.is_terminating() || self.what_if.cluster().is_leaving(pod.uid())
     }
 
     fn is_member(&self, pod: &PodInfo) -> bool {
@@ -412,11 +414,9 @@ impl<'a> Trial<'a> {
         let Some(tracked) = batch.pods.get(pod.uid()) else {
             return unit.queue.is_empty() && pod.priority < unit.priority;
         };
-        let group = tracked.group.as_ref().and_then(|key| batch.groups.get(key));
-        let first = group.and_then(|group| group.active.values().next());
         (unit.queue.is_empty() || tracked.queue == unit.queue)
             && (unit.group.is_none() || tracked.group != unit.group)
-            && first.map_or(pod.priority, |it| it.priority.max(pod.priority)) < unit.priority
+            && batch.victim_priority(pod) < unit.priority
     }
 
     fn outranks_any(&self) -> bool {

@@ -5,6 +5,7 @@ use serde_json::json;
 use self::sim::{Job, Sim, decode};
 use super::api::Update;
 
+mod edges;
 mod properties;
 mod sim;
 

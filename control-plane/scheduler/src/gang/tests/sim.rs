@@ -28,7 +28,7 @@ pub(super) struct Store {
     pub(super) groups: BTreeMap<String, Value>,
     pub(super) queues: BTreeMap<String, Value>,
     /// UIDs by group.
-    succeeded: BTreeMap<String, Vec<String>>,
+    pub(super) succeeded: BTreeMap<String, Vec<String>>,
     pub(super) writes: usize,
 }
 
