@@ -33,10 +33,10 @@ fn queue(job: &Job) -> Option<&str> {
         .or_else(|| queue_name(&job.metadata))
 }
 
-/// Whether the scheduler took a member away. Counted as failures, the members of one gang would exhaust
+/// Whether the scheduler took a member of a gang or queue away. Counted as failures, they would exhaust
 /// `backoffLimit` and delay their replacements by minutes.
 pub(super) fn is_preempted_member(pod: &Pod) -> bool {
-    group_name(pod).is_some() && is_preempted(pod)
+    (group_name(pod).is_some() || queue_name(&pod.metadata).is_some()) && is_preempted(pod)
 }
 
 /// Queues a Job whose PodGroup is deleted.

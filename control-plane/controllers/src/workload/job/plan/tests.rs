@@ -251,3 +251,20 @@ proptest! {
         prop_assert_eq!(total(0), nonzero(completions - failed.count()));
     }
 }
+
+#[test]
+fn a_preempted_pod_is_a_failure_only_outside_queues() {
+    use crate::workload::job::policy::{Action, on_failure};
+    let condition =
+        json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
+    let action = |labels: Value| {
+        let pod = json!({"metadata": {"labels": labels}, "status": {"conditions": [condition]}});
+        let pod: Pod = pintle_kube_codec::Codec::from_json_value(&pod).unwrap();
+        on_failure(&k8s_openapi::api::batch::v1::JobSpec::default(), &pod)
+    };
+    assert!(matches!(action(json!({})), Action::Count));
+    assert!(matches!(
+        action(json!({"scheduling.pintle.io/queue": "q"})),
+        Action::Ignore
+    ));
+}
