@@ -20,7 +20,7 @@ fn pod(name: &str, mut spec: Value) -> Value {
 
 fn mounts() -> Value {
     let script = "touch /data/a && echo $(cat /etc/shop/keys/k /etc/shop/extra) \
-        $(stat -c %a /data) $(df -k /memory | grep -o 65536 | head -1)";
+        $(stat -c %a /data /memory) $(df -k /memory | grep -o 65536 | head -1)";
     let more = json!({"resources": {"limits": {"memory": "64Mi"}}, "volumeMounts": [
         {"name": "outer", "mountPath": "/etc/shop"},
         {"name": "inner", "mountPath": "/etc/shop/keys"},
@@ -100,7 +100,7 @@ fn containers_start_on_nested_mounts_and_after_a_failed_setup() {
     assert_eq!(text(&out.stdout), "made\n", "{}", text(&out.stderr));
 
     for (pod, expected) in [
-        ("mounts", "innerinner 2777 65536\n"),
+        ("mounts", "innerinner 2777 3777 65536\n"),
         ("restart-all", "2"),
         ("retry", "started\n"),
     ] {

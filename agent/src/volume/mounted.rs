@@ -33,7 +33,8 @@ pub fn ensure_tmpfs(
     if is_mount_point(directory)? {
         return Ok(());
     }
-    let mut options = format!("mode={:o}", empty_mode(group));
+    // Sticky, as the kubelet leaves a tmpfs.
+    let mut options = format!("mode={:o}", 0o1000 | empty_mode(group));
     if let Some(size) = size {
         options = format!("{options},size={size}");
     }
