@@ -61,7 +61,7 @@ async fn remove(
     progress("removing sandboxes and cgroups".to_owned());
     runtime.teardown_all().await?;
     crate::pod::confinement::apparmor::unload(&config.instance_id);
-    progress("removing volumes".to_owned());
+    progress("removing temporary volumes".to_owned());
     let memory = volume_config(config).memory_dir;
     let left = manager::unmount_recorded(&super::volumes::manager_config(config)).await?;
     if left > 0 {
