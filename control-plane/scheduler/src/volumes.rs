@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
-use pintle_client::{Client, InformerEvent, Kind, object_key};
+use pintle_client::{Client, EventRecorder, InformerEvent, Kind, object_key};
 use tokio::sync::watch;
 
 use crate::framework::{BoxFuture, Plugin, PluginState, PreBind, Rejection};
@@ -27,6 +27,7 @@ type Events = std::pin::Pin<Box<dyn Stream<Item = Event> + Send>>;
 
 pub(crate) struct Volumes {
     client: Client,
+    recorder: EventRecorder,
     cache: Cache,
     events: stream::SelectAll<Events>,
     /// Informers whose initial list is not yet in the cache.
@@ -64,6 +65,7 @@ impl Volumes {
         ];
         Self {
             client: client.clone(),
+            recorder: EventRecorder::new(client, "default-scheduler"),
             cache: Cache::default(),
             unsynced: sources.len(),
             events: stream::select_all(sources),
@@ -149,7 +151,7 @@ impl Plugin for Volumes {
         self.cache.unreserve(&pod.pod);
     }
 
-    fn pre_bind(&mut self, state: PluginState, _: &PodInfo, node: &Node) -> Option<PreBind> {
+    fn pre_bind(&mut self, state: PluginState, pod: &PodInfo, node: &Node) -> Option<PreBind> {
         let mut claims = Vec::new();
         for (key, claim) in &state.downcast_ref::<Plan>()?.unbound {
             let changes = self.waiting.entry(key.clone()).or_default().subscribe();
@@ -168,6 +170,8 @@ impl Plugin for Volumes {
             volumes: self.client.informer::<PersistentVolume>(),
             client: self.client.clone(),
             node: node.metadata.clone(),
+            recorder: self.recorder.clone(),
+            pod: pod.reference(),
         };
         Some(Box::pin(binder.run(claims)))
     }

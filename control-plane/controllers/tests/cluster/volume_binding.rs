@@ -77,6 +77,8 @@ async fn a_pod_is_scheduled_again_when_the_provisioner_gives_its_node_back() {
     cluster.patch::<Claim>("c", give_back).await;
     until_rejected(&cluster, r#"provisioning failed for PVC "c""#).await;
     cluster.until("another try", || selected().is_some()).await;
+    let waits = || !cluster.messages("WaitingForVolume").is_empty();
+    cluster.until("the pod's Event", waits).await;
     assert_eq!(fields::<Pod>(&cluster, NODE), [""; 0]);
 
     let node = selected().unwrap();

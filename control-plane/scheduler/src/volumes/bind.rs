@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, Informer, Kind};
+use pintle_client::{Client, EventRecorder, Informer, Kind};
 use pintle_kube_types::storage;
 use tokio::sync::watch;
 
 use super::cache::{Choice, bound_volume};
 
 const TIMEOUT: Duration = Duration::from_mins(10);
+/// A longer wait for a claim is reported on the pod.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// Attempts at a write that conflicts with the binder's.
 const ATTEMPTS: usize = 5;
 
@@ -32,6 +34,8 @@ pub(super) struct Binder {
     pub(super) claims: Informer<PersistentVolumeClaim>,
     pub(super) volumes: Informer<PersistentVolume>,
     pub(super) node: ObjectMeta,
+    pub(super) recorder: EventRecorder,
+    pub(super) pod: ObjectReference,
 }
 
 fn revision(metadata: &ObjectMeta) -> u64 {
@@ -47,10 +51,18 @@ impl Binder {
                 written.push(Box::pin(self.write(pending)).await?);
             }
             for (pending, written) in claims.iter_mut().zip(written) {
-                while !self.is_bound(pending, written)? {
-                    let changed = pending.changes.changed().await;
-                    changed.map_err(|_closed| "the scheduler is stopping")?;
+                let name = pending.claim.metadata.name.clone().unwrap_or_default();
+                let mut bound = std::pin::pin!(self.wait(pending, written));
+                if let Ok(result) = tokio::time::timeout(REPORT_AFTER, &mut bound).await {
+                    result?;
+                    continue;
                 }
+                let message = format!(
+                    "waiting for persistentvolumeclaim {name:?} to be bound; its Events say why"
+                );
+                self.recorder
+                    .record(self.pod.clone(), "Normal", "WaitingForVolume", message);
+                bound.await?;
             }
             Ok(())
         };
@@ -58,6 +70,14 @@ impl Binder {
         result
             .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
             .map_err(|error| format!("binding volumes: {error}"))
+    }
+
+    async fn wait(&self, pending: &mut Pending, written: u64) -> Result<(), String> {
+        while !self.is_bound(pending, written)? {
+            let changed = pending.changes.changed().await;
+            changed.map_err(|_closed| "the scheduler is stopping")?;
+        }
+        Ok(())
     }
 
     /// Returns the revision from which the object shows the choice.
