@@ -18,27 +18,31 @@ const BPF_FS_MAGIC: i64 = 0xcafe_4a11;
 /// Makes sure that `directory` will be on a bpffs.
 pub(super) fn mount_for(directory: &Path) -> Result<(), DataPathError> {
     let point = mount_point(directory);
-    if is_bpffs(&point) {
-        return Ok(());
-    }
+    let _lock = lock();
     let error = |source| DataPathError::Mount {
         path: point.clone(),
         source,
     };
-    std::fs::create_dir_all(&point).map_err(error)?;
-    rustix::mount::mount(
-        SOURCE,
-        &point,
-        "bpf",
-        MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC,
-        None,
-    )
-    .map_err(|errno| error(errno.into()))
+    if !is_bpffs(&point) {
+        std::fs::create_dir_all(&point).map_err(error)?;
+        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+        rustix::mount::mount(SOURCE, &point, "bpf", flags, None)
+            .map_err(|errno| error(errno.into()))?;
+    }
+    // Another instance that stops now must not find the file system empty.
+    std::fs::create_dir_all(directory).map_err(error)
+}
+
+/// Serialises the instances of one host: a second mount would hide the first one's pins.
+fn lock() -> Option<std::fs::File> {
+    let parent = std::fs::File::open(Path::new(USUAL).parent()?).ok()?;
+    parent.lock().ok().map(|()| parent)
 }
 
 /// Undoes [`mount_for`], unless someone else mounted it or something is left in it.
 pub(super) fn unmount_own(directory: &Path) {
     let point = mount_point(directory);
+    let _lock = lock();
     // The kernel itself puts `maps.debug` and `progs.debug` into every bpffs.
     let is_empty = std::fs::read_dir(&point).is_ok_and(|entries| {
         entries
