@@ -2,30 +2,12 @@
 //!
 //! [`cgroup`](crate::cgroup) enforces the limits, and [`volume`](crate::volume) mounts hugetlbfs.
 
-use std::collections::BTreeMap;
-use std::fs;
-
 use k8s_openapi::api::core::v1::{Container, NodeStatus, Pod};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::quantity::Format;
 use pintle_kube_types::{Quantity, resource_list};
 
-/// Bytes by page size in bytes.
-pub type HugePages = BTreeMap<u64, u64>;
-
-/// The host's preallocated pools, including the empty ones.
-pub fn pools() -> HugePages {
-    let entries = fs::read_dir("/sys/kernel/mm/hugepages");
-    let pool = |entry: fs::DirEntry| {
-        let name = entry.file_name().into_string().ok()?;
-        let kib = name.strip_prefix("hugepages-")?.strip_suffix("kB")?;
-        let size = kib.parse::<u64>().ok()? * 1024;
-        let pages = fs::read_to_string(entry.path().join("nr_hugepages")).ok()?;
-        Some((size, pages.trim().parse::<u64>().ok()? * size))
-    };
-    let entries = entries.into_iter().flatten().flatten();
-    entries.filter_map(pool).collect()
-}
+pub use crate::cgroup::{HugePages, pools};
 
 /// Adds the pools to a Node's resources. Their memory is not allocatable as ordinary memory.
 pub fn advertise(pools: &HugePages, status: &mut NodeStatus) {

@@ -21,25 +21,19 @@
 //! ```
 
 pub mod agent;
-pub mod cgroup;
 pub mod clock;
 pub mod cni;
 pub mod config;
-pub mod describe;
 pub mod dns;
-mod durable;
 pub mod eviction;
 pub mod formats;
 pub mod huge_pages;
-pub mod image;
 pub mod network;
 pub mod node;
 pub mod observe;
 pub mod pod;
 pub mod preflight;
 pub mod probe;
-pub mod remove;
-pub mod runtime;
 pub mod service;
 pub mod session;
 pub mod status;
@@ -47,7 +41,11 @@ pub mod stream;
 pub mod supervisor;
 pub mod sys;
 pub mod volume;
-mod walk;
 
 pub use agent::{Agent, AgentError, cleanup_host};
 pub use config::AgentConfig;
+pub use pintle_host::{describe, remove};
+use pintle_host::{durable, walk};
+pub use pintle_image as image;
+pub use pintle_runtime as runtime;
+pub use pintle_runtime::cgroup;

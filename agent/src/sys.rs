@@ -12,11 +12,8 @@ pub(crate) mod clock;
 pub(crate) mod netns;
 pub(crate) mod packet;
 pub(crate) mod quota;
-mod terminal;
-mod watched;
 mod writeback;
 
 pub use allocator::keep_memory;
-pub use terminal::Terminal;
-pub use watched::watch;
+pub use pintle_host::sys::{Terminal, watch};
 pub use writeback::write_out;

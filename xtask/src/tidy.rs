@@ -61,9 +61,25 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-kube-types",
         ],
     ),
+    ("pintle-host", &[]),
+    ("pintle-image", &["pintle-host", "pintle-shim"]),
+    ("pintle-runtime", &["pintle-host", "pintle-shim"]),
+    (
+        "pintle-cri",
+        &[
+            "pintle-host",
+            "pintle-image",
+            "pintle-runtime",
+            "pintle-shim",
+        ],
+    ),
     (
         "pintle-agent",
         &[
+            "pintle-cri",
+            "pintle-host",
+            "pintle-image",
+            "pintle-runtime",
             "pintle-kube-codec",
             "pintle-proto",
             "pintle-kube-types",
@@ -93,7 +109,12 @@ const BANNED: &[(&str, &[&str])] = &[
 const MAX_LINES: usize = 1000;
 
 /// Where `unsafe` may stand.
-const UNSAFE_ROOMS: &[&str] = &["agent/shim/", "agent/src/sys", "agent-ebpf/"];
+const UNSAFE_ROOMS: &[&str] = &[
+    "agent/shim/",
+    "agent/src/sys",
+    "agent/host/src/sys",
+    "agent-ebpf/",
+];
 
 /// Checks everything and reports all that is wrong at once.
 pub(crate) fn run(workspace: &Path) -> Result<()> {
@@ -170,7 +191,7 @@ fn source(file: &Path, text: &str, faults: &mut Vec<String>) {
     // The workspace denies unsafe code; only lifting that lint lets it in.
     if !in_room && text.contains(concat!("(unsafe", "_code")) {
         faults.push(format!(
-            "{name}: unsafe code outside agent/shim, agent/src/sys and agent-ebpf"
+            "{name}: unsafe code outside agent/shim, the sys modules and agent-ebpf"
         ));
     }
     if path.starts_with("control-plane/store/") && text.contains("SystemTime::now") {

@@ -169,11 +169,38 @@ pub(crate) fn in_mount_namespace(test: impl FnOnce(&Path) + Send) {
 
 #[cfg(test)]
 mod tests {
-    use super::unescape;
+    use std::{fs, io};
+
+    use super::{in_mount_namespace, unescape};
+    use crate::remove::{contents, is_mount_point, tree};
 
     #[test]
     fn octal() {
         assert_eq!(unescape(r"/a\040b"), "/a b");
         assert_eq!(unescape(r"/a\134b\9"), r"/a\b\9");
+    }
+
+    #[test]
+    fn removal_enters_no_mount_not_even_a_bind_mount_of_the_same_file_system() {
+        in_mount_namespace(|dir| {
+            let path = |name: &str| dir.join(name);
+            for name in ["data", "tree/a/volume", "tree/b"] {
+                fs::create_dir_all(path(name)).unwrap();
+            }
+            for name in ["data/file", "tree/a/file", "tree/a/other", "tree/b/file"] {
+                fs::write(path(name), name).unwrap();
+            }
+            rustix::mount::mount_bind(path("data"), path("tree/a/volume")).unwrap();
+            rustix::mount::mount_bind(path("data/file"), path("tree/a/file")).unwrap();
+            for name in ["tree", "tree/a/volume", "tree/a/file"] {
+                let error = tree(&path(name)).unwrap_err();
+                assert_eq!(error.kind(), io::ErrorKind::ResourceBusy, "{name}");
+                assert!(error.to_string().contains("tree/a/"), "{error}");
+                assert_eq!(is_mount_point(&path(name)).unwrap(), name != "tree");
+            }
+            assert!(contents(&path("tree")).is_err());
+            assert_eq!(fs::read(path("data/file")).unwrap(), b"data/file");
+            assert!(!path("tree/b").exists() && !path("tree/a/other").exists());
+        });
     }
 }

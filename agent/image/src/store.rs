@@ -82,7 +82,7 @@ impl AsRef<Path> for Temporary {
 impl Drop for Temporary {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.0) {
-            let error = crate::describe::chain(&error);
+            let error = pintle_host::describe::chain(&error);
             tracing::warn!(error, "failed to remove a temporary file");
         }
     }
@@ -604,5 +604,5 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, ImageError> {
 
 /// Removes a file or tree; what is not there is removed already.
 fn remove(path: &Path) -> Result<(), ImageError> {
-    crate::remove::tree(path).map_err(failed("remove", path))
+    pintle_host::remove::tree(path).map_err(failed("remove", path))
 }

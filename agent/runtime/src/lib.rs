@@ -4,6 +4,7 @@
 //! and the sandboxes' directories. The pod worker asks and reacts to
 //! [`RuntimeEvent`]s; nothing else talks to a shim.
 
+pub mod cgroup;
 mod id_ranges;
 mod link;
 mod output;
@@ -25,11 +26,11 @@ use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinSet;
 
 use crate::cgroup::CgroupTree;
-use crate::sys::Terminal;
 use link::Link;
+use pintle_host::sys::Terminal;
 use sandbox::{Handle, State};
 
-pub(crate) use sandbox::SMALL_HEAP;
+pub use sandbox::SMALL_HEAP;
 
 pub use output::{CommandResult, Output, OutputSource};
 pub use pintle_shim::protocol::Exit;

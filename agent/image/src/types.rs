@@ -144,7 +144,7 @@ impl ImageError {
     /// The error with its causes, bounded and safe in a terminal: registries and archives supply
     /// part of the text.
     pub fn message(&self) -> String {
-        printable(&crate::describe::chain(self), MAX_MESSAGE)
+        printable(&pintle_host::describe::chain(self), MAX_MESSAGE)
     }
 }
 

@@ -221,7 +221,7 @@ fn age(time: Timestamp) -> Duration {
 }
 
 fn log(error: &ImageError) {
-    let error = crate::describe::chain(error);
+    let error = pintle_host::describe::chain(error);
     tracing::warn!(error, "failed to garbage collect images");
 }
 

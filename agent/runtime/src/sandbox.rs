@@ -196,7 +196,7 @@ pub(super) fn write_orders(
 
 /// Environment of small processes that this program becomes: they allocate little and have one
 /// thread, so one arena and no caches.
-pub(crate) const SMALL_HEAP: (&str, &str) = (
+pub const SMALL_HEAP: (&str, &str) = (
     "_RJEM_MALLOC_CONF",
     "narenas:1,tcache:false,dirty_decay_ms:0,muzzy_decay_ms:0",
 );
@@ -287,7 +287,7 @@ fn read_json<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, RuntimeEr
 
 /// Removes a sandbox's directory.
 pub(super) fn remove_dir(dir: &Path) -> Result<(), RuntimeError> {
-    crate::remove::tree(dir).map_err(directory("remove", dir))
+    pintle_host::remove::tree(dir).map_err(directory("remove", dir))
 }
 
 /// Names of the sandboxes' directories.

@@ -128,7 +128,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::volume::mounted::in_mount_namespace;
 
     #[test]
     fn a_tree_goes_and_what_its_symlinks_name_stays() {
@@ -147,29 +146,5 @@ mod tests {
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         assert_eq!(fs::read(path("data/file")).unwrap(), b"kept");
-    }
-
-    #[test]
-    fn no_mount_is_entered_not_even_a_bind_mount_of_the_same_file_system() {
-        in_mount_namespace(|dir| {
-            let path = |name: &str| dir.join(name);
-            for name in ["data", "tree/a/volume", "tree/b"] {
-                fs::create_dir_all(path(name)).unwrap();
-            }
-            for name in ["data/file", "tree/a/file", "tree/a/other", "tree/b/file"] {
-                fs::write(path(name), name).unwrap();
-            }
-            rustix::mount::mount_bind(path("data"), path("tree/a/volume")).unwrap();
-            rustix::mount::mount_bind(path("data/file"), path("tree/a/file")).unwrap();
-            for name in ["tree", "tree/a/volume", "tree/a/file"] {
-                let error = tree(&path(name)).unwrap_err();
-                assert_eq!(error.kind(), io::ErrorKind::ResourceBusy, "{name}");
-                assert!(error.to_string().contains("tree/a/"), "{error}");
-                assert_eq!(is_mount_point(&path(name)).unwrap(), name != "tree");
-            }
-            assert!(contents(&path("tree")).is_err());
-            assert_eq!(fs::read(path("data/file")).unwrap(), b"data/file");
-            assert!(!path("tree/b").exists() && !path("tree/a/other").exists());
-        });
     }
 }

@@ -9,7 +9,7 @@ use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 
 /// Opens an entry of a directory. Follows no symlink, and fails with `EXDEV` on a mount point.
-pub(crate) fn open_entry(
+pub fn open_entry(
     directory: BorrowedFd<'_>,
     name: &OsStr,
     flags: OFlags,
@@ -19,7 +19,7 @@ pub(crate) fn open_entry(
 }
 
 /// The name of the next entry other than `.` and `..`.
-pub(crate) fn next_name(directory: &mut Dir) -> Result<Option<OsString>, Errno> {
+pub fn next_name(directory: &mut Dir) -> Result<Option<OsString>, Errno> {
     for entry in directory {
         let entry = entry?;
         let name = entry.file_name().to_bytes();
@@ -32,7 +32,7 @@ pub(crate) fn next_name(directory: &mut Dir) -> Result<Option<OsString>, Errno> 
 
 /// Calls `visit` for a directory and all below it: a directory after its entries, any other file opened
 /// with `O_PATH`. An error skips a file; each kind of error is returned once.
-pub(crate) fn tree(root: OwnedFd, mut visit: impl FnMut(&File) -> Result<(), Errno>) -> Vec<Errno> {
+pub fn tree(root: OwnedFd, mut visit: impl FnMut(&File) -> Result<(), Errno>) -> Vec<Errno> {
     let (mut open, mut errors) = match Dir::new(root) {
         Ok(root) => (vec![root], Vec::new()),
         Err(error) => return vec![error],

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base64::Engine as _;
-use pintle_agent::image::{ImageRecord, RegistryLogin, VerificationPolicy};
+use pintle_image::{ImageRecord, RegistryLogin, VerificationPolicy};
 use serde_json::{Value, json};
 
 use super::mock::{Reply, Request};

@@ -25,7 +25,7 @@ use super::reference::Reference;
 use super::store::failed;
 use super::types::{ImageConfig, ImageError, Progress, ProgressFn, RegistryLogin};
 use super::{blocking, login, tls};
-use crate::describe;
+use pintle_host::describe;
 
 /// Layers that are downloaded at a time.
 const PARALLEL_DOWNLOADS: usize = 3;

@@ -1,6 +1,6 @@
 //! Errors in full, for Events and statuses.
 //!
-//! Watches and changes nothing. Errors of this crate do not repeat their source, so whoever
+//! Watches and changes nothing. Errors of the node do not repeat their source, so whoever
 //! shows one to people says the whole chain.
 
 use std::error::Error;

@@ -10,7 +10,7 @@ use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
 
 use super::{ExecSpec, Runtime, RuntimeError};
-use crate::sys::Terminal;
+use pintle_host::sys::Terminal;
 
 /// Bytes read after the cutoff, at most: the largest pipe that an unprivileged process can make.
 const BUFFERED_LIMIT: usize = 1 << 20;

@@ -131,8 +131,8 @@ async fn wait_empty(path: &Path, patience: Duration) -> Result<bool, CgroupError
     if !populated(&file).map_err(failed("read", &events))? {
         return Ok(true);
     }
-    let watch =
-        crate::sys::watch(file.into(), Interest::PRIORITY).map_err(failed("watch", &events))?;
+    let watch = pintle_host::sys::watch(file.into(), Interest::PRIORITY)
+        .map_err(failed("watch", &events))?;
     let deadline = Instant::now() + patience;
     loop {
         if !populated(watch.get_ref()).map_err(failed("read", &events))? {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pintle_agent::image::{GcPolicy, ImageRecord};
+use pintle_image::{GcPolicy, ImageRecord};
 
 use super::*;
 

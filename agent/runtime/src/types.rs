@@ -11,7 +11,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
 use crate::cgroup::{CgroupError, CgroupStats, CgroupTree};
-use crate::sys::Terminal;
+use pintle_host::sys::Terminal;
 
 /// What [`super::Runtime`] needs.
 #[derive(Debug, Clone)]

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use pintle_agent::image::{
+use pintle_image::{
     Digest, ImageConfig, ImageError, ImageStore, Progress, ProgressFn, PullRequest,
 };
 
@@ -139,10 +139,7 @@ impl Image {
     }
 }
 
-async fn store(
-    root: &Path,
-    registries: BTreeMap<String, pintle_agent::image::Registry>,
-) -> ImageStore {
+async fn store(root: &Path, registries: BTreeMap<String, pintle_image::Registry>) -> ImageStore {
     ImageStore::open(ImageConfig {
         root: root.to_owned(),
         registries,

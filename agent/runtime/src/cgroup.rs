@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use pintle_shim::spec::{CgroupSpec, QosClass, Resources};
 
+pub use hugetlb::{HugePages, pools};
 pub use stats::CgroupStats;
 
 /// Why a cgroup operation failed.

@@ -1,12 +1,29 @@
 //! Limits of the hugetlb controller.
 
-use std::io;
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::{fs, io};
 
 use super::{CgroupError, CgroupTree, files};
-use crate::huge_pages::{self, HugePages};
 
 pub(super) const CONTROLLER: &str = "hugetlb";
+
+/// Bytes by page size in bytes.
+pub type HugePages = BTreeMap<u64, u64>;
+
+/// The host's preallocated pools, including the empty ones.
+pub fn pools() -> HugePages {
+    let entries = fs::read_dir("/sys/kernel/mm/hugepages");
+    let pool = |entry: fs::DirEntry| {
+        let name = entry.file_name().into_string().ok()?;
+        let kib = name.strip_prefix("hugepages-")?.strip_suffix("kB")?;
+        let size = kib.parse::<u64>().ok()? * 1024;
+        let pages = fs::read_to_string(entry.path().join("nr_hugepages")).ok()?;
+        Some((size, pages.trim().parse::<u64>().ok()? * size))
+    };
+    let entries = entries.into_iter().flatten().flatten();
+    entries.filter_map(pool).collect()
+}
 
 impl CgroupTree {
     /// Limits the huge pages of a pod or container; it gets none of a size without a limit.
@@ -14,7 +31,7 @@ impl CgroupTree {
         if !self.has(CONTROLLER) {
             return Ok(());
         }
-        for size in huge_pages::pools().into_keys() {
+        for size in pools().into_keys() {
             let name = match size.trailing_zeros() {
                 30.. => format!("{}GB", size >> 30),
                 20.. => format!("{}MB", size >> 20),
