@@ -8,6 +8,7 @@
 //! - [`admin`]: the `pintle` command and a running instance, over its unix socket.
 //! - [`cni`]: other container runtimes and a running instance, over the same socket.
 //! - [`csi`], [`registration`]: a node and its storage drivers.
+//! - [`deviceplugin`], [`podresources`]: a node, its device plugins and their monitors.
 //! - [`raft`]: the members of the store's Raft group.
 //! - [`etcd`]: clients of etcd v3 and the store.
 //! - [`pieces`]: long messages of a session, as both sides of it know them.
@@ -62,6 +63,30 @@ pub mod cni;
 #[rustfmt::skip]
 #[path = "generated/csi.v1.rs"]
 pub mod csi;
+
+/// Device plugins.
+#[allow(
+    missing_docs,
+    unreachable_pub,
+    clippy::all,
+    clippy::pedantic,
+    reason = "generated"
+)]
+#[rustfmt::skip]
+#[path = "generated/v1beta1.rs"]
+pub mod deviceplugin;
+
+/// Which container has which device.
+#[allow(
+    missing_docs,
+    unreachable_pub,
+    clippy::all,
+    clippy::pedantic,
+    reason = "generated"
+)]
+#[rustfmt::skip]
+#[path = "generated/v1.rs"]
+pub mod podresources;
 
 /// How a plugin registers with a node.
 #[allow(

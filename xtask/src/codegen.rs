@@ -11,12 +11,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-const PROTOS: [&str; 7] = [
+const PROTOS: [&str; 9] = [
     "node.proto",
     "admin.proto",
     "cni.proto",
     "csi.proto",
     "registration.proto",
+    "deviceplugin.proto",
+    "podresources.proto",
     "raft.proto",
     "etcd/rpc.proto",
 ];

@@ -54,7 +54,8 @@ codecs!(apps: ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet
 codecs!(authentication: SelfSubjectReview, TokenRequest, TokenReview);
 codecs!(authorization: LocalSubjectAccessReview, SelfSubjectAccessReview, SelfSubjectRulesReview,
     SubjectAccessReview);
-codecs!(autoscaling: Scale);
+codecs!(autoscaling: HorizontalPodAutoscaler, Scale);
+codecs!(api::autoscaling::v2::HorizontalPodAutoscaler);
 codecs!(batch: CronJob, Job);
 codecs!(certificates: CertificateSigningRequest);
 codecs!(coordination: Lease);

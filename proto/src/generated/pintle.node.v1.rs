@@ -503,9 +503,16 @@ pub struct PortForwardTarget {
     #[prost(string, tag = "5")]
     pub address: ::prost::alloc::string::String,
 }
-/// A page of metrics of the node, in the OpenMetrics text format, on stdout.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MetricsTarget {}
+/// A page of the node's metrics or statistics, on stdout.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetricsTarget {
+    /// As on a kubelet, such as "/stats/summary". Empty: "/metrics", the only page of 0.1.0.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// Without the "?".
+    #[prost(string, tag = "2")]
+    pub query: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamFrame {
     #[prost(oneof = "stream_frame::Frame", tags = "1, 2, 3, 4, 5, 6")]

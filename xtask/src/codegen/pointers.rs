@@ -436,6 +436,29 @@ pub(super) const POINTERS: &[(&str, &[&str])] = &[
     ),
     ("resource.v1.DeviceClassSpec", &["extendedResourceName"]),
     ("resource.v1.AllocatedDeviceStatus", &["shareID"]),
+    // --- autoscaling
+    (
+        "autoscaling.v1.HorizontalPodAutoscalerSpec",
+        &["minReplicas", "targetCPUUtilizationPercentage"],
+    ),
+    (
+        "autoscaling.v1.HorizontalPodAutoscalerStatus",
+        &["observedGeneration", "currentCPUUtilizationPercentage"],
+    ),
+    (
+        "autoscaling.v2.HorizontalPodAutoscalerSpec",
+        &["minReplicas"],
+    ),
+    (
+        "autoscaling.v2.HPAScalingRules",
+        &["stabilizationWindowSeconds", "selectPolicy"],
+    ),
+    ("autoscaling.v2.MetricTarget", &["averageUtilization"]),
+    (
+        "autoscaling.v2.HorizontalPodAutoscalerStatus",
+        &["observedGeneration"],
+    ),
+    ("autoscaling.v2.MetricValueStatus", &["averageUtilization"]),
     // --- every object
     ("meta.v1.ObjectMeta", &["deletionGracePeriodSeconds"]),
     (

@@ -18,7 +18,9 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// Gathers the page, so that half of one is an error and not an answer.
 pub(crate) async fn metrics(proxy: &dyn NodeProxy, node: &str) -> Result<Response<Body>, Status> {
-    let mut stream = proxy.open(node, Target::Metrics(MetricsTarget {})).await?;
+    let mut stream = proxy
+        .open(node, Target::Metrics(MetricsTarget::default()))
+        .await?;
     let mut page = Vec::new();
     while let Some(frame) = stream.frames_in.recv().await {
         match frame.frame {
