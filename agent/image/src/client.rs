@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
-use http::header::{AUTHORIZATION, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 use reqwest::{Response, Url};
 use serde::Deserialize;
 
 use super::hosts::{self, Endpoint};
-use super::types::{RegistryLogin, printable};
+use super::types::{LoginKind, RegistryLogin, printable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Requests for one object, counting redirects and those repeated with a token.
@@ -308,8 +308,14 @@ impl<'a> Client<'a> {
         let Some(challenge) = challenge else {
             return Ok(None);
         };
-        let basic = self.login.filter(|_| is_own).and_then(|login| {
-            self.has_used_login.store(true, Ordering::Relaxed);
+        let login = self.login.filter(|_| is_own);
+        self.has_used_login
+            .fetch_or(login.is_some(), Ordering::Relaxed);
+        let of_kind = |kind| login.filter(|login| login.kind == kind);
+        if let Some(login) = of_kind(LoginKind::RegistryToken) {
+            return Ok(sensitive(&format!("Bearer {}", login.password)));
+        }
+        let basic = of_kind(LoginKind::Password).and_then(|login| {
             let pair = format!("{}:{}", login.username, login.password);
             let encoded = base64::engine::general_purpose::STANDARD.encode(pair);
             sensitive(&format!("Basic {encoded}"))
@@ -321,7 +327,10 @@ impl<'a> Client<'a> {
         if !url.query_pairs().any(|(_, value)| value == scope.as_str()) {
             url.query_pairs_mut().append_pair("scope", &scope);
         }
-        let token = self.fetch_token(url, basic).await;
+        let token = match of_kind(LoginKind::IdentityToken) {
+            Some(login) => self.refresh_token(url, &login.password).await,
+            None => self.fetch_token(url, basic).await,
+        };
         token.map(Some).map_err(|failure| Failure {
             kind: match failure.kind {
                 // The token service is missing, not the image.
@@ -349,22 +358,47 @@ impl<'a> Client<'a> {
                 url = next;
                 continue;
             }
-            if !response.status().is_success() {
-                return Err(Failure::of_response(response).await);
-            }
-            let body = read_up_to(response, MAX_TOKEN_BYTES).await?;
-            let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-            let token = ["access_token", "token"]
-                .into_iter()
-                .find_map(|key| body.get(key)?.as_str().filter(|token| !token.is_empty()));
-            let value = token.and_then(|token| sensitive(&format!("Bearer {token}")));
-            return value.ok_or_else(|| {
-                let host = hosts::host_of(&url);
-                Failure::new(Kind::Other, format!("{host}: the response has no token"))
-            });
+            return read_token(response).await;
         }
         Err(too_many_redirects(&url))
     }
+
+    /// The OAuth 2.0 refresh grant. Follows no redirect, because the body holds the secret.
+    async fn refresh_token(&self, mut url: Url, secret: &str) -> Result<HeaderValue, Failure> {
+        let (scopes, others): (Vec<_>, Vec<_>) = url
+            .query_pairs()
+            .into_owned()
+            .partition(|(key, _)| key == "scope");
+        let scopes: Vec<String> = scopes.into_iter().map(|(_, scope)| scope).collect();
+        url.query_pairs_mut()
+            .clear()
+            .extend_pairs(others)
+            .append_pair("scope", &scopes.join(" "))
+            .append_pair("client_id", "pintle")
+            .append_pair("grant_type", "refresh_token")
+            .append_pair("refresh_token", secret);
+        let form = url.query().unwrap_or_default().to_owned();
+        url.set_query(None);
+        let request = self.http.post(url.clone()).body(form);
+        let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let response = request.send().await;
+        read_token(response.map_err(|error| Failure::of_transport(&url, &error))?).await
+    }
+}
+
+/// The `Authorization` header for the token in a token service's response.
+async fn read_token(response: Response) -> Result<HeaderValue, Failure> {
+    if !response.status().is_success() {
+        return Err(Failure::of_response(response).await);
+    }
+    let host = hosts::host_of(response.url());
+    let body = read_up_to(response, MAX_TOKEN_BYTES).await?;
+    let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    let token = ["access_token", "token"]
+        .into_iter()
+        .find_map(|key| body.get(key)?.as_str().filter(|token| !token.is_empty()));
+    let value = token.and_then(|token| sensitive(&format!("Bearer {token}")));
+    value.ok_or_else(|| Failure::new(Kind::Other, format!("{host}: the response has no token")))
 }
 
 /// What a 401 asks for.

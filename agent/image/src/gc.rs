@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -118,6 +119,25 @@ impl ImageStore {
     /// containers exist.
     pub fn protect(&self, references: impl Fn() -> Vec<String> + Send + Sync + 'static) {
         *self.inner.wanted.lock() = Some(Wanted(Box::new(references)));
+    }
+
+    /// Whether garbage collection spares an image even when it is unused.
+    pub fn is_pinned(&self, id: &str) -> bool {
+        let origin = self.inner.disk.origin(id);
+        origin.is_some_and(|origin| origin != Origin::Pulled)
+    }
+
+    /// Removes an image with all its names, if it is present. Its content is deleted in the
+    /// background, except for the layers that containers use.
+    pub async fn remove_id(&self, id: &str) -> Result<(), ImageError> {
+        let (disk, id) = (Arc::clone(&self.inner.disk), id.to_owned());
+        blocking(move || {
+            if disk.forget_id(&id)? {
+                tokio::task::spawn_blocking(move || disk.sweep().inspect_err(log));
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Removes unused images until `bytes` of disk space are freed or no image is left to remove.

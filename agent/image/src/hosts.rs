@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::reference::{self, DEFAULT_REGISTRY, Reference};
 use super::tls;
-use super::types::RegistryLogin;
+use super::types::{LoginKind, RegistryLogin};
 
 /// Settings of one host, whether it serves as a registry or as a mirror. Files are read at each
 /// pull, so they can be rotated.
@@ -152,6 +152,7 @@ impl Registry {
             registry: host.to_owned(),
             username,
             password,
+            kind: LoginKind::Password,
             secret_uid: None,
         }))
     }

@@ -42,7 +42,8 @@ pub use hosts::{Mirror, Registry, RegistryError};
 pub use pintle_shim::spec::RootfsSpec;
 pub use reference::Reference;
 pub use types::{
-    ImageConfig, ImageError, ImageRecord, Progress, ProgressFn, PullRequest, RegistryLogin,
+    DiskUsage, ImageConfig, ImageError, ImageRecord, LoginKind, Progress, ProgressFn, PullRequest,
+    RegistryLogin,
 };
 
 use access::Access;
@@ -50,6 +51,9 @@ use archive::Found;
 use gc::{Origin, Usage, Wanted};
 use lease::Lease;
 use store::{Disk, Stored};
+
+/// Hex digits of the shortest ID prefix that finds an image.
+const MIN_ID_PREFIX: usize = 4;
 
 /// Handle to the node's images; cheap to clone.
 #[derive(Debug, Clone)]
@@ -192,6 +196,27 @@ impl ImageStore {
             return Some(record);
         }
         disk.by_reference(&reference.parse().ok()?)
+    }
+
+    /// As [`Self::lookup`], or else by a unique prefix of an ID. Not for a pod's image, whose name
+    /// may look like one.
+    pub fn find(&self, reference: &str) -> Option<ImageRecord> {
+        self.lookup(reference).or_else(|| {
+            let hex = reference.strip_prefix("sha256:").unwrap_or(reference);
+            let prefix = (hex.len() >= MIN_ID_PREFIX).then(|| format!("sha256:{hex}"))?;
+            self.inner.disk.by_id_prefix(&prefix)
+        })
+    }
+
+    /// The store's directory.
+    pub fn root(&self) -> &Path {
+        &self.inner.config.root
+    }
+
+    /// The space that images take, without the writable layers of containers.
+    pub async fn disk_usage(&self) -> Result<DiskUsage, ImageError> {
+        let disk = Arc::clone(&self.inner.disk);
+        blocking(move || Ok(disk.usage())).await
     }
 
     /// Imports an OCI layout directory, an OCI archive or a docker archive

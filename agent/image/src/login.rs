@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
 
 use super::reference::canonical_registry;
-use super::types::RegistryLogin;
+use super::types::{LoginKind, RegistryLogin};
 
 #[derive(Deserialize)]
 struct DockerConfig {
@@ -26,18 +26,21 @@ struct Entry {
 impl Entry {
     /// `auth` takes precedence, and may lack its padding.
     fn credentials(self) -> Option<(String, String)> {
-        let decoded = self.auth.and_then(|auth| {
-            let encoded: String = auth.split_whitespace().collect();
-            let bytes = STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?;
-            let text = String::from_utf8(bytes).ok()?;
-            let (username, password) = text.split_once(':')?;
-            Some((username.to_owned(), password.to_owned()))
-        });
+        let decoded = self.auth.as_deref().and_then(RegistryLogin::decode_auth);
         decoded.or(self.username.zip(self.password))
     }
 }
 
 impl RegistryLogin {
+    /// The username and password in an `auth` field.
+    pub fn decode_auth(auth: &str) -> Option<(String, String)> {
+        let encoded: String = auth.split_whitespace().collect();
+        let bytes = STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?;
+        let text = String::from_utf8(bytes).ok()?;
+        let (username, password) = text.split_once(':')?;
+        Some((username.to_owned(), password.to_owned()))
+    }
+
     /// The logins in a Secret's `.dockerconfigjson` or `.dockercfg`; none if it is malformed.
     pub fn of_secret(secret: &Secret) -> Vec<Self> {
         let content = |key: &str| Some(secret.data.as_ref()?.get(key)?.0.as_slice());
@@ -54,6 +57,7 @@ impl RegistryLogin {
                     registry,
                     username,
                     password,
+                    kind: LoginKind::Password,
                     secret_uid: Some(secret.metadata.uid.clone().unwrap_or_default()),
                 })
             })

@@ -29,7 +29,7 @@ use super::digest::Digest;
 use super::gc::{Origin, Usage};
 use super::layer;
 use super::reference::Reference;
-use super::types::{ImageError, ImageRecord, RegistryLogin};
+use super::types::{DiskUsage, ImageError, ImageRecord, RegistryLogin};
 
 /// Size of a blob that is read into memory.
 const MAX_DOCUMENT_BYTES: u64 = 16 << 20;
@@ -97,6 +97,8 @@ pub(super) struct Disk {
     /// Containers prepared by this process and not yet released: never
     /// garbage, whatever a slightly older list of live ones says.
     prepared: Mutex<BTreeSet<String>>,
+    /// By directory number. A snapshot never changes, so it is measured once.
+    measured: Mutex<BTreeMap<u64, DiskUsage>>,
 }
 
 pub(super) fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ImageError {
@@ -151,6 +153,7 @@ impl Disk {
             index: Mutex::new(index),
             next_temporary: AtomicU64::new(0),
             prepared: Mutex::new(BTreeSet::new()),
+            measured: Mutex::default(),
         };
         disk.discard_unfinished()?;
         Ok(disk)
@@ -306,6 +309,32 @@ impl Disk {
             .images
             .get(id)
             .map(|stored| stored.record.clone())
+    }
+
+    /// The image whose ID starts with `prefix`, if there is only one.
+    pub(super) fn by_id_prefix(&self, prefix: &str) -> Option<ImageRecord> {
+        let index = self.index.lock();
+        let mut found = index.images.iter().filter(|(id, _)| id.starts_with(prefix));
+        let (_, first) = found.next()?;
+        found.next().is_none().then(|| first.record.clone())
+    }
+
+    pub(super) fn origin(&self, id: &str) -> Option<Origin> {
+        Some(self.index.lock().images.get(id)?.usage.origin)
+    }
+
+    /// The space that blobs and snapshots take.
+    pub(super) fn usage(&self) -> DiskUsage {
+        let numbers: Vec<u64> = self.index.lock().snapshots.values().copied().collect();
+        let mut measured = self.measured.lock();
+        let current = numbers.into_iter().map(|number| {
+            let path = self.root.join("snapshots").join(number.to_string());
+            let known = measured.get(&number).copied();
+            (number, known.unwrap_or_else(|| measure(&path)))
+        });
+        *measured = current.collect();
+        let blobs = measure(&self.root.join("blobs"));
+        measured.values().copied().chain([blobs]).sum()
     }
 
     /// Whether `logins` give access to an image, under a repository name or any.
@@ -562,22 +591,27 @@ fn container_layers(dir: &Path) -> Option<Vec<String>> {
 
 /// Deletes files and trees, and returns the disk space that they took.
 fn discard(garbage: Vec<Temporary>) -> u64 {
-    let mut bytes = 0;
-    for tree in garbage {
-        let mut pending = vec![tree.to_path_buf()];
-        while let Some(path) = pending.pop() {
-            let Ok(metadata) = path.symlink_metadata() else {
-                continue;
-            };
-            let mut links = metadata.nlink().max(1);
-            if metadata.is_dir() {
-                links = 1;
-                pending.extend(entries(&path).unwrap_or_default());
-            }
-            bytes += metadata.blocks() * 512 / links;
+    garbage.into_iter().map(|tree| measure(&tree).bytes).sum()
+}
+
+/// Counts a file with several hard links once.
+fn measure(tree: &Path) -> DiskUsage {
+    let mut usage = DiskUsage::default();
+    let mut linked = BTreeSet::new();
+    let mut pending = vec![tree.to_owned()];
+    while let Some(path) = pending.pop() {
+        let Ok(metadata) = path.symlink_metadata() else {
+            continue;
+        };
+        if metadata.is_dir() {
+            pending.extend(entries(&path).unwrap_or_default());
+        } else if metadata.nlink() > 1 && !linked.insert(metadata.ino()) {
+            continue;
         }
+        usage.bytes += metadata.blocks() * 512;
+        usage.inodes += 1;
     }
-    bytes
+    usage
 }
 
 fn merge(into: &mut Vec<String>, from: &[String]) {

@@ -50,8 +50,21 @@ pub struct RegistryLogin {
     pub username: String,
     /// Password or token.
     pub password: String,
+    /// How `password` is presented.
+    pub kind: LoginKind,
     /// UID of the pull secret that holds it; `None`: the node's own login.
     pub secret_uid: Option<String>,
+}
+
+/// The kinds of credentials in a Docker or CRI `AuthConfig`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LoginKind {
+    /// Sent with the username, to the registry or its token service.
+    Password,
+    /// An OAuth 2.0 refresh token, which the token service exchanges for a bearer token.
+    IdentityToken,
+    /// A bearer token for the registry.
+    RegistryToken,
 }
 
 impl std::fmt::Debug for RegistryLogin {
@@ -109,6 +122,19 @@ pub struct ImageRecord {
 }
 
 impl ImageRecord {
+    /// The repository digests that names resolved to: that of an index, without its manifest's.
+    pub fn resolved_digests(&self) -> Vec<String> {
+        let is_resolved = |name: &str| {
+            let repository = name.split('@').next().unwrap_or_default();
+            let latest = format!("{repository}@{}", self.manifest_digest);
+            name == latest || !self.repo_digests.contains(&latest)
+        };
+        let names = self.repo_digests.iter();
+        // A Docker archive has no manifest.
+        let names = names.filter(|name| is_resolved(name) && !name.ends_with(&self.id));
+        names.cloned().collect()
+    }
+
     /// The `imageID` of a container started from `reference`: a repository digest if there is one.
     pub fn image_ref(&self, reference: &str) -> String {
         let name = reference.parse().ok().map(|reference: Reference| {
@@ -119,6 +145,24 @@ impl ImageRecord {
         // A Docker archive has no manifest.
         name.filter(|name| self.repo_digests.contains(name) && !name.ends_with(&self.id))
             .unwrap_or_else(|| self.id.clone())
+    }
+}
+
+/// Space that files take on disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Bytes of allocated blocks.
+    pub bytes: u64,
+    /// Files and directories.
+    pub inodes: u64,
+}
+
+impl std::iter::Sum for DiskUsage {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            bytes: sum.bytes + part.bytes,
+            inodes: sum.inodes + part.inodes,
+        })
     }
 }
 

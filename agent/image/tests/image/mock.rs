@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pintle_image::{Digest, PullRequest};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -16,6 +16,7 @@ pub(crate) struct Request {
     pub(crate) method: String,
     /// With the query.
     pub(crate) path: String,
+    pub(crate) body: String,
     headers: BTreeMap<String, String>,
 }
 
@@ -147,13 +148,17 @@ async fn respond(
     };
     let words: Vec<&str> = first.split(' ').collect();
     let headers = headers.iter().filter_map(|line| line.split_once(':'));
-    let request = Request {
+    let mut request = Request {
+        body: String::new(),
         method: words[0].to_owned(),
         path: words[1].to_owned(),
         headers: headers
             .map(|(name, value)| (name.to_lowercase(), value.trim().to_owned()))
             .collect(),
     };
+    let length = request.header("content-length").parse().unwrap_or(0);
+    let mut body = (&mut stream).take(length);
+    body.read_to_string(&mut request.body).await?;
     let reply = handler(&request);
     let (status, length) = (reply.status, reply.body.len());
     let mut head = format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\n");
@@ -162,7 +167,7 @@ async fn respond(
     }
     head.push_str("connection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).await?;
-    if request.method == "GET" {
+    if request.method != "HEAD" {
         let end = reply.cut.unwrap_or(length).min(length);
         stream.write_all(&reply.body[..end]).await?;
     }

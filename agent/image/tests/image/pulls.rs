@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base64::Engine as _;
-use pintle_image::{ImageRecord, RegistryLogin, VerificationPolicy};
+use pintle_image::{ImageRecord, LoginKind, RegistryLogin, VerificationPolicy};
 use serde_json::{Value, json};
 
 use super::mock::{Reply, Request};
@@ -62,6 +62,7 @@ fn login(registry: &str, password: &str, secret: &str) -> RegistryLogin {
         registry: registry.to_owned(),
         username: "me".to_owned(),
         password: password.to_owned(),
+        kind: LoginKind::Password,
         secret_uid: Some(secret.to_owned()),
     }
 }
@@ -122,6 +123,7 @@ async fn an_index_digest_finds_the_image_and_moves_no_tag() {
     assert_eq!(record.image_ref(&format!("{name}:1")), image_ref);
     assert_eq!(record.image_ref(&record.id), record.id);
     assert_eq!(store.lookup(&image_ref).unwrap(), record);
+    assert_eq!(record.resolved_digests(), [image_ref]);
 }
 
 #[tokio::test]
@@ -278,6 +280,41 @@ async fn tokens_are_renewed_and_credentials_follow_no_redirect() {
     assert_eq!(tokens.count(), 2);
     for request in other.take_requests() {
         assert!(["", "Bearer anonymous"].contains(&request.header("authorization")));
+    }
+}
+
+#[tokio::test]
+async fn identity_and_registry_tokens_are_logins() {
+    if !is_root() {
+        return;
+    }
+    let registry = Registry::start(&image("tokens"), None, |request, reply| {
+        let form = "service=mock&scope=repository%3Alibrary%2Fdemo%3Apull&client_id=pintle\
+                    &grant_type=refresh_token&refresh_token=a%26b";
+        match (request.method.as_str(), request.path.as_str()) {
+            ("POST", "/token") if request.body == form => {
+                Reply::new(200, r#"{"access_token":"good"}"#)
+            }
+            ("POST", _) => Reply::new(401, "invalid grant"),
+            _ => private(request, reply),
+        }
+    })
+    .await;
+    for (kind, secret, is_accepted) in [
+        (LoginKind::IdentityToken, "a&b", true),
+        (LoginKind::IdentityToken, "good", false),
+        (LoginKind::RegistryToken, "good", true),
+        (LoginKind::RegistryToken, "a&b", false),
+    ] {
+        let mut request = registry.request();
+        request.logins = vec![RegistryLogin {
+            kind,
+            ..login(&registry.address, secret, "")
+        }];
+        match pull_fresh(json!({}), request).await {
+            Ok(_) => assert!(is_accepted, "{kind:?}"),
+            Err(error) => assert!(!is_accepted && error.contains("401"), "{kind:?}: {error}"),
+        }
     }
 }
 
