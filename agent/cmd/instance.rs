@@ -360,18 +360,22 @@ fn image(record: &ImageRecord) -> Image {
 
 /// Turns the image store's progress into the admin socket's.
 fn progress(report: Report) -> ProgressFn {
-    let total = AtomicU64::new(0);
+    let (total, received) = (AtomicU64::new(0), AtomicU64::new(0));
     Arc::new(move |step| match step {
         Progress::Resolved { bytes, .. } => {
             total.store(bytes, Ordering::Relaxed);
             report("Resolving", 0, bytes);
         }
         Progress::Downloaded { bytes } => {
+            received.store(bytes, Ordering::Relaxed);
             report("Downloading", bytes, total.load(Ordering::Relaxed));
         }
         Progress::Unpacked { .. } => {
             let total = total.load(Ordering::Relaxed);
-            report("Unpacking", total, total);
+            // Layers are also unpacked while others are downloaded.
+            if received.load(Ordering::Relaxed) >= total {
+                report("Unpacking", total, total);
+            }
         }
     })
 }

@@ -12,14 +12,14 @@ use std::path::{Component, Path, PathBuf};
 use tar::EntryType;
 
 use super::digest::{Digest, HashingReader};
-use super::layer;
+use super::inflate;
 use super::lease::Lease;
 use super::manifest::{self, Descriptor, DockerImage, Document, Index, Manifest, Platform};
 use super::reference::Reference;
 use super::store::{Temporary, failed, read_document};
 use super::types::{ImageError, printable};
 
-/// An image whose blobs are all in the store.
+/// The blobs and names of an image.
 #[derive(Debug)]
 pub(super) struct Found {
     /// The indexes that lead to the manifest, and last the manifest.
@@ -71,7 +71,7 @@ fn stage(archive: &Path, staging: &Path) -> Result<(), ImageError> {
         bad(archive, format!("{expected} ({cause})"))
     };
     let file = File::open(archive).map_err(failed("open", archive))?;
-    let plain = layer::decompress(file).map_err(unreadable)?;
+    let plain = inflate::decompress(file).map_err(unreadable)?;
     let mut tar = tar::Archive::new(plain);
     // Links are resolved by name here, never by the kernel: docker archives
     // use them for layers that occur twice.
@@ -194,13 +194,15 @@ fn read_oci(
         }
         manifest.layers.iter().try_for_each(manifest::check_layer)?;
         let image = Found::new(documents, &manifest, names);
-        for blob in image
-            .documents
-            .iter()
-            .chain([&image.config])
-            .chain(&image.layers)
-        {
-            take_blob(disk, dir, blob)?;
+        for blob in image.documents.iter().chain([&image.config]) {
+            if !disk.has_document(blob) {
+                take_blob(disk, dir, blob)?;
+            }
+        }
+        for blob in &image.layers {
+            if !disk.has_blob(blob) {
+                take_blob(disk, dir, blob)?;
+            }
         }
         found.push(image);
     }
@@ -305,9 +307,6 @@ fn mismatch(what: &str, expected: &Digest, actual: &Digest) -> ImageError {
 
 /// Copies a blob of a layout into the store, verifying it on the way.
 fn take_blob(disk: &Lease, dir: &Path, digest: &Digest) -> Result<(), ImageError> {
-    if disk.has_blob(digest) {
-        return Ok(());
-    }
     let (actual, copy) = copy_in(disk, &layout_blob(dir, digest))?;
     if actual != *digest {
         return Err(mismatch("blob", digest, &actual));

@@ -4,6 +4,7 @@
 //! RESOLVE_IN_ROOT (kernel 5.6), so links in the layer cannot lead out.
 //! Whiteouts become overlayfs' own (a 0/0 device, an `opaque` attribute).
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,7 +16,8 @@ use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, T
 use rustix::io::Errno;
 use tar::EntryType;
 
-use super::digest::{Digest, HashingReader};
+use super::digest::Digest;
+use super::inflate::{self, Inflated};
 use super::member::{self, Member, invalid};
 use super::types::ImageError;
 
@@ -24,24 +26,14 @@ const OPAQUE: &[u8] = b".wh..wh..opq";
 const AUFS: &[u8] = b".wh..wh.";
 
 /// Unpacks a compressed or plain layer; its uncompressed digest must be `diff`.
-/// `lowers` are the unpacked layers below it, the nearest first.
 pub(super) fn unpack(
     blob: File,
     layer: &Digest,
     diff: &Digest,
     dir: &Path,
-    lowers: Vec<PathBuf>,
-) -> Result<(), ImageError> {
-    let failed = |entry: &str| {
-        let (layer, entry) = (layer.to_string(), entry.to_owned());
-        move |source| ImageError::Unpack {
-            layer,
-            entry,
-            source,
-        }
-    };
-    let plain = decompress(blob).map_err(failed("start of the blob"))?;
-    let mut reader = HashingReader::new(plain);
+) -> Result<Implied, ImageError> {
+    let failed = |entry: &str| failed(layer, entry);
+    let mut reader = Inflated::new(blob).map_err(failed("start a thread"))?;
     let root = rustix::fs::open(
         dir,
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -50,7 +42,8 @@ pub(super) fn unpack(
     .map_err(|errno| failed("open the snapshot")(errno.into()))?;
     let mut target = Target {
         root,
-        lowers,
+        implied: Implied::default(),
+        buffer: vec![0; inflate::CHUNK],
         parent: None,
         directories: Vec::new(),
     };
@@ -65,28 +58,73 @@ pub(super) fn unpack(
             actual: actual.to_string(),
         });
     }
-    Ok(())
+    Ok(target.implied)
 }
 
-/// Opens a gzip, zstd or plain stream by its first bytes.
-pub(super) fn decompress(mut file: File) -> io::Result<Box<dyn Read>> {
-    let mut magic = Vec::new();
-    (&mut file).take(4).read_to_end(&mut magic)?;
-    let whole = io::Cursor::new(magic.clone()).chain(file);
-    let buffered = io::BufReader::with_capacity(128 * 1024, whole);
-    Ok(match magic.as_slice() {
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(buffered)),
-        // A frame, or a skippable one.
-        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
-            Box::new(zstd::stream::read::Decoder::with_buffer(buffered)?)
+fn failed(layer: &Digest, entry: &str) -> impl FnOnce(io::Error) -> ImageError + use<> {
+    let (layer, entry) = (layer.to_string(), entry.to_owned());
+    move |source| ImageError::Unpack {
+        layer,
+        entry,
+        source,
+    }
+}
+
+/// The directories that an archive has no entry for, by inode.
+#[derive(Debug, Default)]
+pub(super) struct Implied(BTreeMap<u64, PathBuf>);
+
+impl Implied {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Gives them the owner, mode and attributes that they have in `lowers`, the nearest first,
+    /// since overlayfs shows those of the topmost.
+    pub(super) fn inherit(
+        &self,
+        layer: &Digest,
+        dir: &Path,
+        lowers: &[PathBuf],
+    ) -> Result<(), ImageError> {
+        let root = File::open(dir).map_err(failed(layer, "open the snapshot"))?;
+        for (inode, path) in &self.0 {
+            let inherited = inherit(root.as_fd(), path, *inode, lowers);
+            inherited.map_err(failed(layer, &path.display().to_string()))?;
         }
-        _ => Box::new(buffered),
-    })
+        Ok(())
+    }
+}
+
+fn inherit(root: BorrowedFd<'_>, path: &Path, inode: u64, lowers: &[PathBuf]) -> io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY;
+    let made = match open_in(root, path, flags) {
+        Ok(made) if rustix::fs::fstat(&made)?.st_ino == inode => made,
+        // A later entry replaced it.
+        Ok(_) | Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    };
+    for lower in lowers {
+        let below = match open_in(File::open(lower)?.as_fd(), path, flags) {
+            Err(Errno::NOENT) => continue,
+            // Deleted, or replaced by a file.
+            Err(Errno::NOTDIR | Errno::LOOP) => break,
+            other => other?,
+        };
+        let stat = rustix::fs::fstat(&below)?;
+        let (uid, gid) = (Uid::from_raw(stat.st_uid), Gid::from_raw(stat.st_gid));
+        rustix::fs::fchown(&made, Some(uid), Some(gid))?;
+        rustix::fs::fchmod(&made, Mode::from_raw_mode(stat.st_mode & 0o7777))?;
+        return set_attributes(&made, &attributes(&below)?);
+    }
+    Ok(())
 }
 
 struct Target {
     root: OwnedFd,
-    lowers: Vec<PathBuf>,
+    implied: Implied,
+    /// For the content of files.
+    buffer: Vec<u8>,
     /// The directory of the last entry, since neighbours follow each other.
     parent: Option<(PathBuf, OwnedFd)>,
     /// Times of directories are set last: filling them changes these.
@@ -138,18 +176,23 @@ impl Target {
             EntryType::Directory => {
                 let dir = self.open_parent(&parent)?;
                 let opened = make_directory(dir, &name)?;
-                set_owner_and_mode(dir, Path::new(&name), entry)?;
-                set_attributes(&opened, &entry.xattrs)?;
+                set_metadata(&opened, entry)?;
+                if !self.implied.is_empty() {
+                    self.implied.0.remove(&rustix::fs::fstat(&opened)?.st_ino);
+                }
                 self.directories.push((parent.join(&name), entry.mtime));
                 Ok(())
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                let dir = self.open_parent(&parent)?;
-                write_file(dir, &name, entry, content)
+                let mut file = File::from(create_file(self.open_parent(&parent)?, &name)?);
+                entry.write(content, &mut file, &mut self.buffer)?;
+                let file = OwnedFd::from(file);
+                set_metadata(&file, entry)?;
+                Ok(rustix::fs::futimens(&file, &times(entry.mtime))?)
             }
             EntryType::Symlink => {
                 let dir = self.open_parent(&parent)?;
-                replace(dir, &name, false)?;
+                replace(dir, &name)?;
                 rustix::fs::symlinkat(entry.link.as_os_str(), dir, &name)?;
                 set_owner(dir, &name, entry)?;
                 set_time(dir, &name, entry)
@@ -160,7 +203,7 @@ impl Target {
                 };
                 let from = open_in(self.root.as_fd(), &from, OFlags::PATH | OFlags::DIRECTORY)?;
                 let dir = self.open_parent(&parent)?;
-                replace(dir, &name, false)?;
+                replace(dir, &name)?;
                 Ok(rustix::fs::linkat(
                     from,
                     &from_name,
@@ -193,7 +236,7 @@ impl Target {
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn make_parents(&self, path: &Path) -> io::Result<OwnedFd> {
+    fn make_parents(&mut self, path: &Path) -> io::Result<OwnedFd> {
         let mut done = PathBuf::new();
         let mut current = open_in(self.root.as_fd(), &done, OFlags::PATH | OFlags::DIRECTORY)?;
         for name in path.components() {
@@ -202,7 +245,9 @@ impl Target {
             current = match open_in(self.root.as_fd(), &done, flags) {
                 Err(Errno::NOENT | Errno::NOTDIR) if is_vacant(&current, name.as_os_str()) => {
                     let made = make_directory(current.as_fd(), name.as_os_str())?;
-                    self.inherit(&done, &made)?;
+                    rustix::fs::fchmod(&made, Mode::from_raw_mode(0o755))?;
+                    let inode = rustix::fs::fstat(&made)?.st_ino;
+                    self.implied.0.insert(inode, done.clone());
                     made
                 }
                 other => other?,
@@ -211,28 +256,7 @@ impl Target {
         Ok(current)
     }
 
-    /// Gives a directory that the archive only implies the owner, mode and attributes it has in
-    /// the layers below, since overlayfs shows those of the topmost.
-    fn inherit(&self, path: &Path, made: &OwnedFd) -> io::Result<()> {
-        rustix::fs::fchmod(made, Mode::from_raw_mode(0o755))?;
-        for lower in &self.lowers {
-            let lower = File::open(lower)?;
-            let below = match open_in(lower.as_fd(), path, OFlags::RDONLY | OFlags::DIRECTORY) {
-                Err(Errno::NOENT) => continue,
-                // Deleted, or replaced by a file.
-                Err(Errno::NOTDIR | Errno::LOOP) => break,
-                other => other?,
-            };
-            let stat = rustix::fs::fstat(&below)?;
-            let (uid, gid) = (Uid::from_raw(stat.st_uid), Gid::from_raw(stat.st_gid));
-            rustix::fs::fchown(made, Some(uid), Some(gid))?;
-            rustix::fs::fchmod(made, Mode::from_raw_mode(stat.st_mode & 0o7777))?;
-            return set_attributes(made, &attributes(&below)?);
-        }
-        Ok(())
-    }
-
-    fn finish(self) -> io::Result<()> {
+    fn finish(&self) -> io::Result<()> {
         // Deepest last entries first, so that a parent's time is set after its
         // children's.
         for (path, mtime) in self.directories.iter().rev() {
@@ -282,12 +306,17 @@ fn is_vacant(dir: &OwnedFd, name: &OsStr) -> bool {
 
 /// Makes or keeps a directory. In place of a whiteout or file, it still hides the lower layers.
 fn make_directory(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {
-    let hides = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
-        .is_ok_and(|stat| !FileType::from_raw_mode(stat.st_mode).is_dir());
-    replace(dir, name, true)?;
-    match rustix::fs::mkdirat(dir, name, Mode::from_raw_mode(0o755)) {
-        Err(Errno::EXIST) => {}
-        other => other?,
+    let make = || rustix::fs::mkdirat(dir, name, Mode::from_raw_mode(0o755));
+    let hides = match make() {
+        Err(Errno::EXIST) => {
+            let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            !FileType::from_raw_mode(stat.st_mode).is_dir()
+        }
+        other => other.map(|()| false)?,
+    };
+    if hides {
+        replace(dir, name)?;
+        make()?;
     }
     let opened = open_in(dir, Path::new(name), OFlags::RDONLY | OFlags::DIRECTORY)?;
     if hides {
@@ -297,16 +326,13 @@ fn make_directory(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {
 }
 
 /// Removes what is in the way of a new entry.
-fn replace(dir: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> io::Result<()> {
+fn replace(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
     let stat = match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
     };
     if !FileType::from_raw_mode(stat.st_mode).is_dir() {
         return Ok(rustix::fs::unlinkat(dir, name, AtFlags::empty())?);
-    }
-    if keep_directory {
-        return Ok(());
     }
     let opened = rustix::fs::openat(
         dir,
@@ -318,27 +344,28 @@ fn replace(dir: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> io::Resul
         let child = child?;
         let child = OsStr::from_bytes(child.file_name().to_bytes()).to_owned();
         if child != "." && child != ".." {
-            replace(opened.as_fd(), &child, false)?;
+            replace(opened.as_fd(), &child)?;
         }
     }
     Ok(rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?)
 }
 
-fn write_file(
-    dir: BorrowedFd<'_>,
-    name: &OsStr,
-    entry: &Member,
-    content: &mut dyn Read,
-) -> io::Result<()> {
-    replace(dir, name, false)?;
+fn create_file(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<OwnedFd> {
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = rustix::fs::openat(dir, name, flags, Mode::from_raw_mode(0o600))?;
-    let mut file = File::from(file);
-    entry.write(content, &mut file)?;
-    set_owner_and_mode(dir, Path::new(name), entry)?;
-    let file = OwnedFd::from(file);
-    set_attributes(&file, &entry.xattrs)?;
-    Ok(rustix::fs::futimens(&file, &times(entry.mtime))?)
+    let create = || rustix::fs::openat(dir, name, flags, Mode::from_raw_mode(0o600));
+    match create() {
+        Err(Errno::EXIST) => replace(dir, name)?,
+        other => return Ok(other?),
+    }
+    Ok(create()?)
+}
+
+/// Owner first: changing it clears the set-uid bits and the capabilities.
+fn set_metadata(file: &OwnedFd, entry: &Member) -> io::Result<()> {
+    let (uid, gid) = (Uid::from_raw(id(entry.uid)), Gid::from_raw(id(entry.gid)));
+    rustix::fs::fchown(file, Some(uid), Some(gid))?;
+    rustix::fs::fchmod(file, Mode::from_raw_mode(entry.mode & 0o7777))?;
+    set_attributes(file, &entry.xattrs)
 }
 
 fn make_node(dir: BorrowedFd<'_>, name: &OsStr, kind: EntryType, entry: &Member) -> io::Result<()> {
@@ -359,7 +386,7 @@ fn make_node(dir: BorrowedFd<'_>, name: &OsStr, kind: EntryType, entry: &Member)
         // Would be a whiteout to overlayfs, which layers say with a name.
         return Err(io::ErrorKind::InvalidData.into());
     }
-    replace(dir, name, false)?;
+    replace(dir, name)?;
     rustix::fs::mknodat(dir, name, kind, Mode::from_raw_mode(0o600), device)?;
     set_owner_and_mode(dir, Path::new(name), entry)?;
     set_time(dir, name, entry)
@@ -494,13 +521,7 @@ mod tests {
         let mut blob = tempfile::tempfile().unwrap();
         blob.write_all(bytes).unwrap();
         io::Seek::rewind(&mut blob).unwrap();
-        unpack(
-            blob,
-            &Digest::of(bytes),
-            &Digest::of(plain),
-            dir,
-            Vec::new(),
-        )
+        unpack(blob, &Digest::of(bytes), &Digest::of(plain), dir).map(drop)
     }
 
     #[expect(clippy::print_stdout, reason = "says why a test did nothing")]

@@ -2,8 +2,12 @@
 //!
 //! Blobs and snapshots enter the store only through a lease. They stay until it is dropped, and
 //! after that only if an image or a container refers to them.
+//!
+//! Blobs are not synced, so after a power failure one may be damaged. Every use verifies it: a
+//! document by its digest, a layer by its diff ID.
 
-use std::fs::{self, File};
+use std::collections::BTreeSet;
+use std::fs;
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,11 +18,19 @@ use super::digest::Digest;
 use super::store::{Disk, failed};
 use super::types::ImageError;
 
+/// What a lease keeps. The blob of an uncompressed base layer has the digest of its snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Content {
+    Blob(Digest),
+    /// By chain ID.
+    Snapshot(Digest),
+}
+
 /// Write access to the store's content.
 #[derive(Debug)]
 pub(super) struct Lease {
     disk: Arc<Disk>,
-    held: Mutex<Vec<Digest>>,
+    held: Mutex<BTreeSet<Content>>,
 }
 
 impl Lease {
@@ -29,26 +41,41 @@ impl Lease {
         })
     }
 
-    fn hold(&self, digest: &Digest) {
-        self.disk.hold(digest);
-        self.held.lock().push(digest.clone());
+    fn hold(&self, content: Content) {
+        let mut held = self.held.lock();
+        if held.insert(content.clone()) {
+            self.disk.hold(content);
+        }
     }
 
     /// Whether the blob is present. If so, it stays.
     pub(super) fn has_blob(&self, digest: &Digest) -> bool {
-        self.hold(digest);
+        self.hold(Content::Blob(digest.clone()));
         self.blob_path(digest).exists()
+    }
+
+    /// Whether a manifest or config is present and intact. If so, it stays.
+    pub(super) fn has_document(&self, digest: &Digest) -> bool {
+        let is_intact = |bytes: Vec<u8>| Digest::of(&bytes) == *digest;
+        self.has_blob(digest) && self.read_document(digest).is_ok_and(is_intact)
+    }
+
+    /// Deletes a blob, unless another lease holds it.
+    pub(super) fn discard_blob(&self, digest: &Digest) {
+        if self.held.lock().remove(&Content::Blob(digest.clone())) {
+            self.disk.unhold_and_discard(digest);
+        }
     }
 
     /// Whether the layer is unpacked. It stays, also if it is unpacked later.
     pub(super) fn has_snapshot(&self, chain: &Digest) -> bool {
-        self.hold(chain);
+        self.hold(Content::Snapshot(chain.clone()));
         self.snapshot_path(chain).is_some()
     }
 
     /// Keeps a small blob. The caller has verified it.
     pub(super) fn write_blob(&self, digest: &Digest, bytes: &[u8]) -> Result<(), ImageError> {
-        if self.has_blob(digest) {
+        if self.has_document(digest) {
             return Ok(());
         }
         let path = self.temporary();
@@ -58,10 +85,7 @@ impl Lease {
 
     /// Moves a verified file to its place among the blobs.
     pub(super) fn keep(&self, file: &Path, digest: &Digest) -> Result<(), ImageError> {
-        self.hold(digest);
-        File::open(file)
-            .and_then(|file| file.sync_all())
-            .map_err(failed("sync", file))?;
+        self.hold(Content::Blob(digest.clone()));
         fs::rename(file, self.blob_path(digest)).map_err(failed("keep", file))
     }
 }

@@ -1,13 +1,13 @@
 //! The image store: pull, import, unpack, and root file systems for containers.
 //!
 //! Owns `data-dir/agent/images`. Watches nothing; the pod worker and the
-//! command line ask. Blobs are kept by digest, layers are unpacked once per
+//! command line ask. Documents are kept by digest, layers are unpacked once per
 //! chain id, and an image becomes visible only when all of it is on disk.
 //!
 //! ```text
 //! registry ─┐
-//!           ├─▶ blobs ─▶ layer: snapshots ─▶ index.json ─▶ lookup, prepare
-//! archive ──┘                                    (visible)
+//!           ├─▶ blobs ─▶ install: snapshots ─▶ index.json ─▶ lookup, prepare
+//! archive ──┘                                      (visible)
 //! ```
 
 mod access;
@@ -16,6 +16,8 @@ mod client;
 mod digest;
 mod gc;
 mod hosts;
+mod inflate;
+mod install;
 mod layer;
 mod lease;
 mod login;
@@ -31,9 +33,9 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use oci_spec::image::ImageConfiguration;
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 pub use access::VerificationPolicy;
 pub use digest::Digest;
@@ -48,10 +50,13 @@ pub use types::{
 
 use access::Access;
 use archive::Found;
-use gc::{Origin, Usage, Wanted};
+use gc::{Origin, Wanted};
+use install::Installer;
 use lease::Lease;
-use store::{Disk, Stored};
+use store::Disk;
 
+/// Layers that are unpacked at a time, each by two threads. Fewer on fewer cores.
+const PARALLEL_UNPACKS: usize = 4;
 /// Hex digits of the shortest ID prefix that finds an image.
 const MIN_ID_PREFIX: usize = 4;
 
@@ -68,8 +73,8 @@ struct Inner {
     wanted: Mutex<Option<Wanted>>,
     /// Wakes garbage collection.
     pulled: Notify,
-    /// Layers are unpacked one at a time: the disk is the limit.
-    unpacking: tokio::sync::Mutex<()>,
+    /// Permits to unpack a layer.
+    slots: Arc<Semaphore>,
     pulls: Mutex<HashMap<String, watch::Receiver<Option<Outcome>>>>,
 }
 
@@ -94,13 +99,14 @@ impl ImageStore {
     pub async fn open(config: ImageConfig) -> Result<Self, ImageError> {
         let root = config.root.clone();
         let disk = blocking(move || Disk::open(&root)).await?;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Ok(Self {
             inner: Arc::new(Inner {
                 config,
                 disk: Arc::new(disk),
                 wanted: Mutex::new(None),
                 pulled: Notify::new(),
-                unpacking: tokio::sync::Mutex::new(()),
+                slots: Arc::new(Semaphore::new(cores.min(PARALLEL_UNPACKS))),
                 pulls: Mutex::new(HashMap::new()),
             }),
         })
@@ -165,12 +171,19 @@ impl ImageStore {
         logins: &[RegistryLogin],
         progress: &ProgressFn,
     ) -> Result<ImageRecord, ImageError> {
-        let lease = Lease::new(&self.inner.disk);
-        let fetching = registry::fetch(&self.inner.config, &lease, reference, logins, progress);
-        let (found, login) = Box::pin(fetching).await?;
+        let installer = self.installer(progress);
+        let fetching = registry::fetch(&self.inner.config, &installer, reference, logins);
+        let (image, login) = Box::pin(fetching).await?;
         let access = Access::new(reference.name(), login.as_ref());
-        self.install(&lease, found, Origin::Pulled, access, progress)
-            .await
+        Box::pin(image.commit(Origin::Pulled, access)).await
+    }
+
+    fn installer(&self, progress: &ProgressFn) -> Installer {
+        Installer {
+            lease: Lease::new(&self.inner.disk),
+            slots: Arc::clone(&self.inner.slots),
+            progress: Arc::clone(progress),
+        }
     }
 
     /// Whether a pod with these logins may use an image that is present, without a pull.
@@ -226,93 +239,18 @@ impl ImageStore {
         path: &Path,
         progress: ProgressFn,
     ) -> Result<Vec<ImageRecord>, ImageError> {
-        let lease = Lease::new(&self.inner.disk);
-        let (disk, source) = (Arc::clone(&lease), path.to_owned());
+        let installer = self.installer(&progress);
+        let (disk, source) = (Arc::clone(&installer.lease), path.to_owned());
         let images = blocking(move || archive::read(&disk, &source)).await?;
         progress(Progress::Resolved {
             layers: images.iter().map(|image| image.layers.len()).sum(),
             bytes: 0,
         });
-        let mut records = Vec::with_capacity(images.len());
-        for image in images {
-            let record = self.install(
-                &lease,
-                image,
-                Origin::Imported,
-                Access::default(),
-                &progress,
-            );
-            let record = record.await?;
-            // Reached by two names through different documents: the later record has both.
-            records.retain(|earlier: &ImageRecord| earlier.id != record.id);
-            records.push(record);
-        }
-        Ok(records)
-    }
-
-    /// Unpacks an image whose blobs are there, and makes it visible.
-    async fn install(
-        &self,
-        lease: &Arc<Lease>,
-        found: Found,
-        origin: Origin,
-        access: Access,
-        progress: &ProgressFn,
-    ) -> Result<ImageRecord, ImageError> {
-        let config: ImageConfiguration =
-            manifest::parse("image config", &lease.read_document(&found.config)?)?;
-        let diffs = config
-            .rootfs()
-            .diff_ids()
-            .iter()
-            .map(|diff| diff.parse())
-            .collect::<Result<Vec<Digest>, _>>()?;
-        if diffs.len() != found.layers.len() {
-            return Err(ImageError::DigestMismatch {
-                what: "number of layers".to_owned(),
-                expected: diffs.len().to_string(),
-                actual: found.layers.len().to_string(),
-            });
-        }
-        let mut chains: Vec<Digest> = Vec::with_capacity(diffs.len());
-        for (position, (layer, diff)) in found.layers.iter().zip(&diffs).enumerate() {
-            let chain = digest::chain(chains.last(), diff);
-            if !lease.has_snapshot(&chain) {
-                let _turn = self.inner.unpacking.lock().await;
-                let lease = Arc::clone(lease);
-                let (layer, diff, key) = (layer.clone(), diff.clone(), chain.clone());
-                let parents = chains.clone();
-                blocking(move || lease.unpack(&layer, &diff, &key, &parents)).await?;
-            }
-            progress(Progress::Unpacked { layer: position });
-            chains.push(chain);
-        }
-        let mut repo_digests = Vec::new();
-        for name in &found.names {
-            let digests = found.documents.iter();
-            repo_digests.extend(digests.map(|digest| format!("{}@{digest}", name.name())));
-        }
-        repo_digests.sort();
-        repo_digests.dedup();
-        let blobs = found.documents.iter().chain([&found.config]);
-        let blobs = blobs.chain(&found.layers).cloned().collect();
-        let record = ImageRecord {
-            id: found.config.to_string(),
-            manifest_digest: found.documents.first().unwrap_or(&found.config).to_string(),
-            repo_tags: found.names.iter().filter_map(Reference::tagged).collect(),
-            repo_digests,
-            size: found.size,
-            layers: chains.iter().map(Digest::to_string).collect(),
-            config,
-        };
-        let stored = Stored {
-            record,
-            blobs,
-            usage: Usage::new(origin),
-            access,
-        };
-        let lease = Arc::clone(lease);
-        blocking(move || lease.add(stored)).await
+        let blobs = images.iter().flat_map(|image| &image.layers);
+        let blobs: Vec<Digest> = blobs.cloned().collect();
+        let records = Box::pin(install_all(&installer, images)).await;
+        installer.discard(blobs).await?;
+        records
     }
 
     /// Every image, by id.
@@ -367,6 +305,27 @@ impl ImageStore {
         let live = live.to_vec();
         blocking(move || inner.disk.collect(&live)).await
     }
+}
+
+/// Unpacks the images of an archive, whose blobs are in the store.
+async fn install_all(
+    installer: &Installer,
+    images: Vec<Found>,
+) -> Result<Vec<ImageRecord>, ImageError> {
+    let mut records: Vec<ImageRecord> = Vec::with_capacity(images.len());
+    for found in images {
+        let image = installer.begin(found)?;
+        let mut unpacks = Vec::new();
+        for blob in image.missing() {
+            unpacks.push(image.unpack(blob));
+        }
+        try_join_all(unpacks).await?;
+        let record = image.commit(Origin::Imported, Access::default()).await?;
+        // Reached by two names through different documents: the later record has both.
+        records.retain(|earlier| earlier.id != record.id);
+        records.push(record);
+    }
+    Ok(records)
 }
 
 /// Runs file work where it may block.

@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
@@ -150,9 +150,14 @@ impl Member {
     }
 
     /// Writes a regular file's content.
-    pub(super) fn write(&self, content: &mut dyn Read, file: &mut File) -> io::Result<()> {
+    pub(super) fn write(
+        &self,
+        content: &mut dyn Read,
+        file: &mut File,
+        buffer: &mut [u8],
+    ) -> io::Result<()> {
         let Some(size) = self.sparse_size else {
-            return io::copy(content, file).map(drop);
+            return copy(content, file, buffer);
         };
         // Decimal lines, padded to a block: the number of extents, then each offset and length.
         let (mut numbers, mut line) = (Vec::<u64>::new(), Vec::new());
@@ -177,9 +182,19 @@ impl Member {
         let mut numbers = numbers.into_iter().skip(1);
         while let Some((offset, length)) = numbers.next().zip(numbers.next()) {
             file.seek(SeekFrom::Start(offset))?;
-            io::copy(&mut (&mut *content).take(length), file)?;
+            copy(&mut (&mut *content).take(length), file, buffer)?;
         }
         file.set_len(size)
+    }
+}
+
+/// `io::copy` would make a system call for every 8 KiB.
+fn copy(content: &mut dyn Read, file: &mut File, buffer: &mut [u8]) -> io::Result<()> {
+    loop {
+        match content.read(buffer)? {
+            0 => return Ok(()),
+            length => file.write_all(buffer.get(..length).unwrap_or_default())?,
+        }
     }
 }
 

@@ -1,30 +1,32 @@
 //! Fetches an image's documents and blobs from a registry or its mirrors.
 //!
-//! Changes only the store's blobs. Every document and blob is checked against
-//! its digest before it is kept.
+//! Every document and blob is checked against its digest before it is kept or parsed. A layer is
+//! unpacked as soon as it has arrived, while the others are downloaded.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
-use futures_util::stream::TryStreamExt;
+use futures_util::future::{BoxFuture, try_join_all};
 use http::header::{ACCEPT, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method};
 use reqwest::Response;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWriteExt, BufWriter};
+use tokio::sync::Semaphore;
 
 use super::archive::Found;
 use super::client::{self, Backoff, Client, Failure, Kind, Retry};
 use super::digest::{Digest, Hasher};
 use super::hosts::{self, Endpoint};
+use super::install::{Installation, Installer};
 use super::lease::Lease;
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::reference::Reference;
 use super::store::failed;
-use super::types::{ImageConfig, ImageError, Progress, ProgressFn, RegistryLogin};
-use super::{blocking, login, tls};
+use super::types::{ImageConfig, ImageError, Progress, RegistryLogin};
+use super::{blocking, inflate, login, tls};
 use pintle_host::describe;
 
 /// Layers that are downloaded at a time.
@@ -32,15 +34,14 @@ const PARALLEL_DOWNLOADS: usize = 3;
 const READ_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_MANIFEST_BYTES: usize = 4 << 20;
 
-/// Brings an image's blobs into the store, trying each endpoint with each of its logins. Also
+/// Downloads and unpacks an image, trying each endpoint with each of its logins. Also
 /// returns the login that was needed.
 pub(super) async fn fetch(
     config: &ImageConfig,
-    lease: &Arc<Lease>,
+    installer: &Installer,
     reference: &Reference,
     logins: &[RegistryLogin],
-    progress: &ProgressFn,
-) -> Result<(Found, Option<RegistryLogin>), ImageError> {
+) -> Result<(Installation, Option<RegistryLogin>), ImageError> {
     let endpoints = hosts::endpoints(&config.registries, reference)
         .map_err(|error| settings_error(reference, &reference.registry, &error))?;
     let mut errors = Vec::new();
@@ -60,7 +61,7 @@ pub(super) async fn fetch(
         for login in candidates {
             let source = Source {
                 client: Client::new(&http, endpoint, login),
-                lease,
+                lease: &installer.lease,
                 reference,
             };
             let retry = if position + 1 == endpoints.len() {
@@ -68,9 +69,13 @@ pub(super) async fn fetch(
             } else {
                 Retry::Throttled
             };
-            match Box::pin(source.fetch(retry, progress)).await {
-                Ok(found) => return Ok((found, source.client.used_login().cloned())),
-                Err(error @ (ImageError::Store { .. } | ImageError::Interrupted { .. })) => {
+            match Box::pin(source.fetch(retry, installer)).await {
+                Ok(image) => return Ok((image, source.client.used_login().cloned())),
+                Err(
+                    error @ (ImageError::Store { .. }
+                    | ImageError::Unpack { .. }
+                    | ImageError::Interrupted { .. }),
+                ) => {
                     return Err(error);
                 }
                 Err(error) => {
@@ -145,25 +150,47 @@ struct Source<'a> {
 
 /// A blob while it is downloaded.
 struct Partial {
-    file: tokio::fs::File,
+    file: BufWriter<tokio::fs::File>,
     hasher: Hasher,
     length: u64,
 }
 
 impl Source<'_> {
-    async fn fetch(&self, retry: Retry, progress: &ProgressFn) -> Result<Found, ImageError> {
+    async fn fetch(&self, retry: Retry, installer: &Installer) -> Result<Installation, ImageError> {
         let (documents, manifest) = self.resolve(retry).await?;
         manifest.layers.iter().try_for_each(manifest::check_layer)?;
-        let mut missing: Vec<&Descriptor> = Vec::new();
-        for blob in std::iter::once(&manifest.config).chain(&manifest.layers) {
-            let is_listed = missing.iter().any(|other| other.digest == blob.digest);
-            if !is_listed && !self.lease.has_blob(&blob.digest) {
-                missing.push(blob);
-            }
+        // The config says which layers are unpacked already.
+        if !self.lease.has_document(&manifest.config.digest) {
+            self.download(&manifest.config, &|_| {}).await?;
         }
+        let mut name = self.reference.clone();
+        // With a digest the tag was not resolved, so it must not move.
+        name.tag = name.tag.filter(|_| self.reference.digest.is_none());
+        let image = installer.begin(Found::new(documents, &manifest, vec![name]))?;
+        self.fetch_layers(&manifest, &image, installer).await?;
+        Ok(image)
+    }
+
+    async fn fetch_layers(
+        &self,
+        manifest: &Manifest,
+        image: &Installation,
+        installer: &Installer,
+    ) -> Result<(), ImageError> {
+        let layers: BTreeMap<&Digest, &Descriptor> =
+            manifest.layers.iter().map(|it| (&it.digest, it)).collect();
+        let mut missing: Vec<(&Descriptor, bool)> = Vec::new();
+        for digest in image.missing() {
+            let is_present = self.lease.has_blob(digest);
+            missing.extend(layers.get(digest).map(|blob| (*blob, is_present)));
+        }
+        // The largest first, since it takes the longest to unpack.
+        missing.sort_by_key(|(blob, _)| Reverse(blob.size));
+        let absent = missing.iter().filter(|(_, is_present)| !is_present);
+        let progress = &installer.progress;
         progress(Progress::Resolved {
             layers: manifest.layers.len(),
-            bytes: manifest::size(missing.iter().copied()),
+            bytes: manifest::size(absent.map(|(blob, _)| *blob)),
         });
         let received = AtomicU64::new(0);
         let count = |bytes: u64| {
@@ -172,19 +199,21 @@ impl Source<'_> {
                 bytes: before + bytes,
             });
         };
-        // Boxed, for the compiler cannot see that the mapped futures are Send.
-        let downloads: Vec<BoxFuture<'_, _>> = missing
-            .into_iter()
-            .map(|descriptor| Box::pin(self.download(descriptor, &count)) as _)
-            .collect();
-        futures_util::stream::iter(downloads)
-            .buffer_unordered(PARALLEL_DOWNLOADS)
-            .try_collect::<Vec<()>>()
-            .await?;
-        let mut name = self.reference.clone();
-        // With a digest the tag was not resolved, so it must not move.
-        name.tag = name.tag.filter(|_| self.reference.digest.is_none());
-        Ok(Found::new(documents, &manifest, vec![name]))
+        let (count, downloads) = (&count, &Semaphore::new(PARALLEL_DOWNLOADS));
+        let mut pipelines: Vec<BoxFuture<'_, Result<(), ImageError>>> = Vec::new();
+        for (blob, is_present) in missing {
+            pipelines.push(Box::pin(async move {
+                if !is_present {
+                    let _permit = downloads.acquire().await;
+                    self.download(blob, count).await?;
+                }
+                let unpacked = image.unpack(&blob.digest).await;
+                installer.discard(vec![blob.digest.clone()]).await?;
+                unpacked
+            }));
+        }
+        try_join_all(pipelines).await?;
+        Ok(())
     }
 
     /// Finds the manifest for this machine, and the digests of the documents that lead to it.
@@ -236,7 +265,7 @@ impl Source<'_> {
     }
 
     async fn manifest_by_digest(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
-        if self.lease.has_blob(digest) {
+        if self.lease.has_document(digest) {
             return self.lease.read_document(digest);
         }
         let (object, backoff) = (
@@ -288,7 +317,7 @@ impl Source<'_> {
         // Not on another thread, which could create it after a cancelled pull has cleaned up.
         let file = std::fs::File::create(&path).map(tokio::fs::File::from_std);
         let mut partial = Partial {
-            file: file.map_err(failed("create", &path))?,
+            file: BufWriter::with_capacity(inflate::CHUNK, file.map_err(failed("create", &path))?),
             hasher: Hasher::default(),
             length: 0,
         };

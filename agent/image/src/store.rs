@@ -1,14 +1,14 @@
 //! The image store on disk: blobs, snapshots, containers' directories, index.
 //!
 //! ```text
-//! blobs/sha256/HEX      content, complete and verified
+//! blobs/sha256/HEX      manifests and configs; layers until they are unpacked
 //! ingest/               what is on its way; emptied at start
 //! snapshots/N/          unpacked layers, short names for overlayfs
 //! containers/ID/        upper, work, merged, and the layers it stands on
 //! index.json            images, names and chain ids; replaced as a whole
 //! ```
 //!
-//! Nothing is in the index before all of it is synced, so a crash at any
+//! No snapshot is in the index before all of it is synced, so a crash at any
 //! moment leaves files that [`Disk::open`] and garbage collection remove.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::access::Access;
 use super::digest::Digest;
 use super::gc::{Origin, Usage};
-use super::layer;
+use super::lease::Content;
 use super::reference::Reference;
 use super::types::{DiskUsage, ImageError, ImageRecord, RegistryLogin};
 
@@ -38,7 +38,7 @@ const MAX_DOCUMENT_BYTES: u64 = 16 << 20;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Stored {
     pub(super) record: ImageRecord,
-    /// Manifest, config and layers.
+    /// Manifests and config. Version 0.1.0 also kept the layers.
     pub(super) blobs: Vec<Digest>,
     #[serde(default)]
     pub(super) usage: Usage,
@@ -53,12 +53,29 @@ struct Index {
     snapshots: BTreeMap<Digest, u64>,
     /// By image id.
     images: BTreeMap<String, Stored>,
-    /// Number of leases on each blob and chain ID.
+    /// The same as `snapshots`, for those that may not be on disk yet.
     #[serde(skip)]
-    leased: BTreeMap<Digest, usize>,
+    unsynced: BTreeMap<Digest, u64>,
+    /// Number of leases on each blob and snapshot.
+    #[serde(skip)]
+    leased: BTreeMap<Content, usize>,
     /// Whether `index.json` still lists an image or snapshot that was removed here.
     #[serde(skip)]
     is_dirty: bool,
+}
+
+impl Index {
+    fn snapshot(&self, chain: &Digest) -> Option<u64> {
+        let number = self.snapshots.get(chain).or(self.unsynced.get(chain));
+        number.copied()
+    }
+
+    fn unhold(&mut self, content: &Content) {
+        match self.leased.get_mut(content) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(self.leased.remove(content)),
+        }
+    }
 }
 
 /// A path under `ingest`. Whatever is still there when this is dropped is removed.
@@ -198,59 +215,67 @@ impl Disk {
     }
 
     pub(super) fn snapshot_path(&self, chain: &Digest) -> Option<PathBuf> {
-        let number = *self.index.lock().snapshots.get(chain)?;
+        let number = self.index.lock().snapshot(chain)?;
         Some(self.root.join("snapshots").join(number.to_string()))
     }
 
-    /// Counts a lease on a blob or chain ID.
-    pub(super) fn hold(&self, digest: &Digest) {
-        *self.index.lock().leased.entry(digest.clone()).or_default() += 1;
+    /// Counts a lease.
+    pub(super) fn hold(&self, content: Content) {
+        *self.index.lock().leased.entry(content).or_default() += 1;
     }
 
-    pub(super) fn unhold(&self, digests: &[Digest]) {
+    pub(super) fn unhold(&self, contents: &BTreeSet<Content>) {
         let mut index = self.index.lock();
-        for digest in digests {
-            if let Some(count) = index.leased.get_mut(digest) {
-                *count -= 1;
-            }
+        for content in contents {
+            index.unhold(content);
         }
-        index.leased.retain(|_, count| *count > 0);
     }
 
-    /// Unpacks a layer's blob, unless that was done. One at a time (the caller
-    /// sees to it); the index is written when the whole image is there.
-    pub(super) fn unpack(
-        &self,
-        blob: &Digest,
-        diff: &Digest,
-        chain: &Digest,
-        parents: &[Digest],
-    ) -> Result<(), ImageError> {
-        if self.snapshot_path(chain).is_some() {
+    /// Ends a lease on a blob, and deletes the blob if that was the last.
+    pub(super) fn unhold_and_discard(&self, digest: &Digest) {
+        let (content, garbage) = (Content::Blob(digest.clone()), self.temporary());
+        let mut index = self.index.lock();
+        index.unhold(&content);
+        if !index.leased.contains_key(&content) {
+            // After a failure the next sweep removes it.
+            drop(fs::rename(self.blob_path(digest), &garbage));
+        }
+        // Deleted without the index held.
+        drop(index);
+    }
+
+    /// Makes an unpacked layer the snapshot of `chain`, unless there is one.
+    pub(super) fn place(&self, dir: &Path, chain: &Digest) -> Result<(), ImageError> {
+        let mut index = self.index.lock();
+        if index.snapshot(chain).is_some() {
             return Ok(());
         }
-        let temporary = self.temporary();
-        make_dir(&temporary, 0o755)?;
-        let path = self.blob_path(blob);
-        let file = File::open(&path).map_err(failed("open", &path))?;
-        let lowers = parents.iter().rev().filter_map(|it| self.snapshot_path(it));
-        layer::unpack(file, blob, diff, &temporary, lowers.collect())?;
-        let mut index = self.index.lock();
         index.next_snapshot += 1;
         let number = index.next_snapshot;
         let place = self.root.join("snapshots").join(number.to_string());
-        fs::rename(&temporary, &place).map_err(failed("place", &place))?;
-        index.snapshots.insert(chain.clone(), number);
+        fs::rename(dir, &place).map_err(failed("place", &place))?;
+        index.unsynced.insert(chain.clone(), number);
         Ok(())
     }
 
     /// Makes a complete image visible, durably. Its names leave other images.
-    pub(super) fn add(&self, mut stored: Stored) -> Result<ImageRecord, ImageError> {
-        // Layers are many small files; one sync of the file system for all.
-        File::open(&self.root)
-            .and_then(|dir| rustix::fs::syncfs(&dir).map_err(io::Error::from))
-            .map_err(failed("sync", &self.root))?;
+    pub(super) fn add(
+        &self,
+        mut stored: Stored,
+        chains: &[Digest],
+    ) -> Result<ImageRecord, ImageError> {
+        let is_unsynced = |chain: &Digest| self.index.lock().unsynced.contains_key(chain);
+        if chains.iter().any(is_unsynced) {
+            // Layers are many small files; one sync of the file system for all.
+            File::open(&self.root)
+                .and_then(|dir| rustix::fs::syncfs(&dir).map_err(io::Error::from))
+                .map_err(failed("sync", &self.root))?;
+        }
         let mut index = self.index.lock();
+        for chain in chains {
+            let synced = index.unsynced.remove_entry(chain);
+            index.snapshots.extend(synced);
+        }
         let id = stored.record.id.clone();
         for (other, image) in &mut index.images {
             if *other == id {
@@ -507,7 +532,9 @@ impl Disk {
         let Index { images, leased, .. } = &mut *index;
         let mut candidates = Vec::new();
         for (id, stored) in images {
-            let is_pulling = id.parse().is_ok_and(|id: Digest| leased.contains_key(&id));
+            let is_pulling = id
+                .parse()
+                .is_ok_and(|id| leased.contains_key(&Content::Blob(id)));
             if is_pulling || wanted.contains(id) || containers.contains(&stored.record.layers) {
                 stored.usage.last_used = Timestamp::now();
             } else if may_remove(&stored.usage) {
@@ -533,7 +560,10 @@ impl Disk {
     fn unused_blobs(&self) -> Result<Vec<Temporary>, ImageError> {
         let index = self.index.lock();
         let used = index.images.values().flat_map(|stored| &stored.blobs);
-        let used = used.chain(index.leased.keys());
+        let used = used.chain(index.leased.keys().filter_map(|content| match content {
+            Content::Blob(digest) => Some(digest),
+            Content::Snapshot(_) => None,
+        }));
         let used = used.map(|blob| self.blob_path(blob)).collect();
         self.move_to_ingest("blobs/sha256", &used)
     }
@@ -542,14 +572,16 @@ impl Disk {
         let mut index = self.index.lock();
         let containers = self.containers()?;
         let images = index.images.values().map(|stored| &stored.record.layers);
-        let chains: BTreeSet<Digest> = images
+        let used: BTreeSet<Content> = images
             .chain(&containers)
             .flatten()
-            .filter_map(|chain| chain.parse().ok())
+            .filter_map(|chain| chain.parse().ok().map(Content::Snapshot))
             .chain(index.leased.keys().cloned())
             .collect();
+        let is_used = |chain: &Digest| used.contains(&Content::Snapshot(chain.clone()));
         let before = index.snapshots.len();
-        index.snapshots.retain(|chain, _| chains.contains(chain));
+        index.snapshots.retain(|chain, _| is_used(chain));
+        index.unsynced.retain(|chain, _| is_used(chain));
         index.is_dirty |= index.snapshots.len() < before;
         // Out of the index first: a directory without an entry is removed
         // at the next start, an entry without a directory would be wrong.
@@ -558,7 +590,7 @@ impl Disk {
             index.is_dirty = false;
         }
         let snapshots = self.root.join("snapshots");
-        let numbers = index.snapshots.values();
+        let numbers = index.snapshots.values().chain(index.unsynced.values());
         let used = numbers.map(|n| snapshots.join(n.to_string())).collect();
         self.move_to_ingest("snapshots", &used)
     }
@@ -623,7 +655,7 @@ fn merge(into: &mut Vec<String>, from: &[String]) {
     into.sort();
 }
 
-fn make_dir(path: &Path, mode: u32) -> Result<(), ImageError> {
+pub(super) fn make_dir(path: &Path, mode: u32) -> Result<(), ImageError> {
     match fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
         other => other.map_err(failed("create", path))?,

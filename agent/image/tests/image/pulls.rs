@@ -172,8 +172,8 @@ async fn broken_downloads_resume() {
 #[tokio::test]
 async fn a_cancelled_pull_leaves_no_partial_file() {
     let dir = tempfile::tempdir().unwrap();
-    let registry = Registry::start(&image("x"), None, |request, mut reply| {
-        if request.path.contains("/blobs/") {
+    let registry = Registry::start(&image("x"), None, |_, mut reply| {
+        if reply.body.starts_with(&[0x1f, 0x8b]) {
             (reply.cut, reply.stalls) = (Some(10), true);
         }
         reply
@@ -184,9 +184,91 @@ async fn a_cancelled_pull_leaves_no_partial_file() {
     let progress: ProgressFn = Arc::new(move |step| send.send(step).unwrap());
     tokio::select! {
         result = store.pull(registry.request(), progress) => panic!("{result:?}"),
-        () = async { while steps.recv().await != Some(Progress::Downloaded { bytes: 30 }) {} } => {}
+        () = async { while steps.recv().await != Some(Progress::Downloaded { bytes: 20 }) {} } => {}
     }
     assert_eq!(fs::read_dir(dir.path().join("ingest")).unwrap().count(), 0);
+}
+
+#[tokio::test]
+async fn only_layers_without_a_snapshot_are_downloaded_and_none_is_kept() {
+    if !is_root() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let store = configured(dir.path(), json!({})).await;
+    let first = Registry::serve(&image("first")).await;
+    store.pull(first.request(), quiet()).await.unwrap();
+    let (base, twice) = (image("x").plain.remove(0), tar_of(&[("twice", "x")]));
+    let image = image_of(vec![base, twice.clone(), twice], NATIVE);
+    let registry = Registry::serve(&image).await;
+    let record = store.pull(registry.request(), quiet()).await.unwrap();
+    let requests = registry.take_requests();
+    let paths = requests.iter().map(|request| request.path.as_str());
+    let blobs: Vec<_> = paths.filter_map(|it| it.split("/blobs/").nth(1)).collect();
+    let expected = [&image.config, &image.layers[1]].map(|it| Digest::of(it).to_string());
+    assert_eq!(blobs, expected);
+    let rootfs = store.prepare("c", &record.id).await.unwrap();
+    assert!(
+        rootfs.lowers[..2]
+            .iter()
+            .all(|it| it.join("twice").exists())
+    );
+    // An index, a manifest and a config for each image.
+    let kept = fs::read_dir(dir.path().join("blobs/sha256")).unwrap();
+    assert_eq!(kept.count(), 6);
+}
+
+#[tokio::test]
+async fn a_layer_is_unpacked_while_another_stalls_and_is_not_recorded_before_it_is_synced() {
+    if !is_root() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let store = configured(dir.path(), json!({})).await;
+    let image = image("stalled");
+    let lower = image.layers[0].clone();
+    let stalling = Registry::start(&image, None, move |_, mut reply| {
+        if reply.body == lower {
+            (reply.cut, reply.stalls) = (Some(10), true);
+        }
+        reply
+    })
+    .await;
+    let other = Registry::serve(&image_of(vec![tar_of(&[("other", "x")])], NATIVE)).await;
+    let (send, mut steps) = tokio::sync::mpsc::unbounded_channel();
+    let progress: ProgressFn = Arc::new(move |step| send.send(step).unwrap());
+    let meanwhile = async {
+        while steps.recv().await != Some(Progress::Unpacked { layer: 1 }) {}
+        store.pull(other.request(), quiet()).await.unwrap();
+    };
+    tokio::select! {
+        result = store.pull(stalling.request(), progress) => panic!("{result:?}"),
+        () = meanwhile => {}
+    }
+    let snapshots = || fs::read_dir(dir.path().join("snapshots")).unwrap().count();
+    assert_eq!(snapshots(), 2);
+    let restarted = configured(dir.path(), json!({})).await;
+    assert_eq!((restarted.list().len(), snapshots()), (1, 1));
+}
+
+#[tokio::test]
+async fn blobs_that_a_power_failure_damaged_are_downloaded_again() {
+    if !is_root() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let store = configured(dir.path(), json!({})).await;
+    let image = image_of(vec![tar_of(&[("file", "intact")])], NATIVE);
+    for blob in image.blobs() {
+        let path = dir.path().join("blobs/sha256").join(Digest::of(blob).hex());
+        fs::write(path, "").unwrap();
+    }
+    let registry = Registry::serve(&image).await;
+    let error = store.pull(registry.request(), quiet()).await.unwrap_err();
+    assert!(error.message().starts_with("digest mismatch of layer"));
+    let record = store.pull(registry.request(), quiet()).await.unwrap();
+    let rootfs = store.prepare("c", &record.id).await.unwrap();
+    assert_eq!(read_lower(&rootfs.lowers, "file").unwrap(), "intact");
 }
 
 #[tokio::test]

@@ -35,6 +35,7 @@ async fn layers_unpack_as_with_containerd() {
     let note = [("SCHILY.xattr.user.note", &b"kept"[..])];
     lower.append_pax_extensions(note).unwrap();
     add(&mut lower, "home/app/", 0o750, 1000, b"");
+    add(&mut lower, "late/", 0o700, 7, b"");
     add(&mut lower, "deleted/", 0o700, 7, b"");
     let middle = tar_of(&[(".wh.deleted", ""), ("home/.keep", "")]);
 
@@ -43,6 +44,9 @@ async fn layers_unpack_as_with_containerd() {
     for name in ["tmp/x", "home/app/x", "deleted/x", long.as_str()] {
         add(&mut upper, name, 0o644, 0, b"x");
     }
+    add(&mut upper, "late/x", 0o644, 0, b"x");
+    add(&mut upper, "late/", 0o751, 8, b"");
+    add(&mut upper, "program", 0o600, 9, b"replaced below");
     // CAP_DAC_OVERRIDE and CAP_FOWNER make a newline.
     let capabilities = [0x0200_0001_u32, 10, 0, 0, 0]
         .map(u32::to_le_bytes)
@@ -84,6 +88,7 @@ async fn layers_unpack_as_with_containerd() {
         ("home/app", 0o750, 1000),
         ("deleted", 0o755, 0),
         ("new", 0o755, 0),
+        ("late", 0o751, 8),
         (long.as_str(), 0o644, 0),
         ("program", 0o755, 3_000_000),
         ("before/x", 0o644, 0),

@@ -1,0 +1,211 @@
+//! Turns an image's layer blobs into snapshots, several at a time, and then makes the image visible.
+//!
+//! A layer is unpacked without those below it. Only the directories that its archive implies need
+//! them, so such a layer becomes a snapshot last, when the image is committed.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::sync::Arc;
+
+use oci_spec::image::ImageConfiguration;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::access::Access;
+use super::archive::Found;
+use super::digest::{self, Digest};
+use super::gc::{Origin, Usage};
+use super::layer::{self, Implied};
+use super::lease::Lease;
+use super::reference::Reference;
+use super::store::{Stored, Temporary, failed, make_dir};
+use super::types::{ImageError, ImageRecord, Progress, ProgressFn};
+use super::{blocking, manifest};
+
+/// What the images of one pull or import share.
+#[derive(Clone)]
+pub(super) struct Installer {
+    pub(super) lease: Arc<Lease>,
+    /// The store's permits to unpack a layer.
+    pub(super) slots: Arc<Semaphore>,
+    pub(super) progress: ProgressFn,
+}
+
+/// An image whose config is in the store.
+pub(super) struct Installation {
+    installer: Installer,
+    found: Found,
+    config: ImageConfiguration,
+    chains: Vec<Digest>,
+    /// The layers without a snapshot, by blob.
+    missing: BTreeMap<Digest, Vec<Layer>>,
+    /// By position.
+    unfinished: Mutex<BTreeMap<usize, Unfinished>>,
+}
+
+#[derive(Clone)]
+struct Layer {
+    position: usize,
+    blob: Digest,
+    diff: Digest,
+    chain: Digest,
+}
+
+/// An unpacked layer that waits for those below it.
+struct Unfinished {
+    layer: Layer,
+    dir: Temporary,
+    implied: Implied,
+}
+
+impl Installer {
+    /// Reads an image's config and leases the snapshots that exist.
+    pub(super) fn begin(&self, found: Found) -> Result<Installation, ImageError> {
+        let config: ImageConfiguration =
+            manifest::parse("image config", &self.lease.read_document(&found.config)?)?;
+        let diffs = config.rootfs().diff_ids();
+        if diffs.len() != found.layers.len() {
+            return Err(ImageError::DigestMismatch {
+                what: "number of layers".to_owned(),
+                expected: diffs.len().to_string(),
+                actual: found.layers.len().to_string(),
+            });
+        }
+        let mut chains: Vec<Digest> = Vec::with_capacity(diffs.len());
+        let mut missing: BTreeMap<Digest, Vec<Layer>> = BTreeMap::new();
+        for (position, (blob, diff)) in found.layers.iter().zip(diffs).enumerate() {
+            let diff: Digest = diff.parse()?;
+            let chain = digest::chain(chains.last(), &diff);
+            if !self.lease.has_snapshot(&chain) {
+                missing.entry(blob.clone()).or_default().push(Layer {
+                    position,
+                    blob: blob.clone(),
+                    diff,
+                    chain: chain.clone(),
+                });
+            }
+            chains.push(chain);
+        }
+        Ok(Installation {
+            installer: self.clone(),
+            found,
+            config,
+            chains,
+            missing,
+            unfinished: Mutex::default(),
+        })
+    }
+
+    /// Deletes layer blobs that no other pull or import needs. One that failed to unpack goes too,
+    /// since a power failure may have damaged it.
+    pub(super) async fn discard(&self, blobs: Vec<Digest>) -> Result<(), ImageError> {
+        let lease = Arc::clone(&self.lease);
+        blocking(move || {
+            for blob in &blobs {
+                lease.discard_blob(blob);
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+impl Installation {
+    /// The blobs to pass to [`Self::unpack`].
+    pub(super) fn missing(&self) -> Vec<&Digest> {
+        self.missing.keys().collect()
+    }
+
+    /// Unpacks the layers that a blob in the store holds.
+    pub(super) async fn unpack(&self, blob: &Digest) -> Result<(), ImageError> {
+        let Installer {
+            lease,
+            slots,
+            progress,
+        } = &self.installer;
+        for layer in self.missing.get(blob).map_or(&[][..], Vec::as_slice) {
+            let position = layer.position;
+            let slot = Arc::clone(slots).acquire_owned().await;
+            let (lease, layer) = (Arc::clone(lease), layer.clone());
+            // Also completes if the pull is cancelled, so the next attempt finds the snapshot.
+            let unfinished = blocking(move || {
+                let _slot = slot;
+                layer.unpack(&lease)
+            });
+            if let Some(unfinished) = unfinished.await? {
+                self.unfinished.lock().insert(position, unfinished);
+            }
+            progress(Progress::Unpacked { layer: position });
+        }
+        Ok(())
+    }
+
+    /// Makes the image visible, after every missing blob has been unpacked.
+    pub(super) async fn commit(
+        self,
+        origin: Origin,
+        access: Access,
+    ) -> Result<ImageRecord, ImageError> {
+        let (found, chains) = (self.found, self.chains);
+        let mut repo_digests = Vec::new();
+        for name in &found.names {
+            let digests = found.documents.iter();
+            repo_digests.extend(digests.map(|digest| format!("{}@{digest}", name.name())));
+        }
+        repo_digests.sort();
+        repo_digests.dedup();
+        let record = ImageRecord {
+            id: found.config.to_string(),
+            manifest_digest: found.documents.first().unwrap_or(&found.config).to_string(),
+            repo_tags: found.names.iter().filter_map(Reference::tagged).collect(),
+            repo_digests,
+            size: found.size,
+            layers: chains.iter().map(Digest::to_string).collect(),
+            config: self.config,
+        };
+        let stored = Stored {
+            record,
+            blobs: found.documents.into_iter().chain([found.config]).collect(),
+            usage: Usage::new(origin),
+            access,
+        };
+        let (lease, unfinished) = (self.installer.lease, self.unfinished.into_inner());
+        blocking(move || {
+            for Unfinished {
+                layer,
+                dir,
+                implied,
+            } in unfinished.into_values()
+            {
+                let below = chains.iter().take(layer.position).rev();
+                let lowers: Vec<_> = below.filter_map(|it| lease.snapshot_path(it)).collect();
+                implied.inherit(&layer.blob, &dir, &lowers)?;
+                lease.place(&dir, &layer.chain)?;
+            }
+            lease.add(stored, &chains)
+        })
+        .await
+    }
+}
+
+impl Layer {
+    fn unpack(self, lease: &Lease) -> Result<Option<Unfinished>, ImageError> {
+        // Another pull may have been faster.
+        if lease.has_snapshot(&self.chain) {
+            return Ok(None);
+        }
+        let dir = lease.temporary();
+        make_dir(&dir, 0o755)?;
+        let path = lease.blob_path(&self.blob);
+        let file = File::open(&path).map_err(failed("open", &path))?;
+        let implied = layer::unpack(file, &self.blob, &self.diff, &dir)?;
+        if self.position == 0 || implied.is_empty() {
+            return lease.place(&dir, &self.chain).map(|()| None);
+        }
+        Ok(Some(Unfinished {
+            layer: self,
+            dir,
+            implied,
+        }))
+    }
+}
