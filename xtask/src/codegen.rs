@@ -1,5 +1,5 @@
-//! `cargo xtask codegen`: compiles `proto/proto/*.proto` into `proto/src/generated/`, and collects the
-//! field numbers of Kubernetes' protobuf messages for the API ([`wire`]).
+//! `cargo xtask codegen`: compiles `proto/proto/*.proto` into `proto/src/generated/` (CRI into
+//! `agent/cri/src/generated/`), and collects the field numbers of Kubernetes' protobuf messages for the API ([`wire`]).
 //!
 //! protox parses in Rust, so neither `protoc` nor a build script is needed, and the
 //! result is committed. `check` is what the freshness test calls.
@@ -7,7 +7,7 @@
 mod pointers;
 mod wire;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 
@@ -23,9 +23,31 @@ const PROTOS: [&str; 9] = [
     "etcd/rpc.proto",
 ];
 
+/// Sources that are compiled into one directory.
+struct Target {
+    directory: &'static str,
+    protos: &'static [&'static str],
+    ordered_maps: bool,
+}
+
+const TARGETS: [Target; 2] = [
+    Target {
+        directory: "proto/src/generated",
+        protos: &PROTOS,
+        ordered_maps: false,
+    },
+    Target {
+        directory: "agent/cri/src/generated",
+        protos: &["cri.proto"],
+        ordered_maps: true,
+    },
+];
+
 /// Writes the generated code into the workspace.
 pub(crate) fn run(workspace: &Path) -> Result<()> {
-    generate(workspace, &generated_dir(workspace))?;
+    for target in &TARGETS {
+        generate(workspace, target, &workspace.join(target.directory))?;
+    }
     let (file, text) = wire::generate(workspace)?;
     std::fs::write(&file, text).with_context(|| format!("writing {}", file.display()))
 }
@@ -33,13 +55,15 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
 /// Fails when the committed code is not what its sources give.
 #[cfg(test)]
 pub(crate) fn check(workspace: &Path) -> Result<()> {
-    let fresh = tempfile::tempdir().context("creating a folder for generated code")?;
-    generate(workspace, fresh.path())?;
-    for entry in std::fs::read_dir(fresh.path())? {
-        let name = entry?.file_name();
-        let committed = generated_dir(workspace).join(&name);
-        let want = std::fs::read(fresh.path().join(&name))?;
-        is_fresh(&committed, &want)?;
+    for target in &TARGETS {
+        let fresh = tempfile::tempdir().context("creating a folder for generated code")?;
+        generate(workspace, target, fresh.path())?;
+        for entry in std::fs::read_dir(fresh.path())? {
+            let name = entry?.file_name();
+            let committed = workspace.join(target.directory).join(&name);
+            let want = std::fs::read(fresh.path().join(&name))?;
+            is_fresh(&committed, &want)?;
+        }
     }
     let (committed, want) = wire::generate(workspace)?;
     is_fresh(&committed, want.as_bytes())
@@ -57,16 +81,16 @@ fn is_fresh(committed: &Path, want: &[u8]) -> Result<()> {
     Ok(())
 }
 
-fn generated_dir(workspace: &Path) -> PathBuf {
-    workspace.join("proto/src/generated")
-}
-
-fn generate(workspace: &Path, out: &Path) -> Result<()> {
+fn generate(workspace: &Path, target: &Target, out: &Path) -> Result<()> {
     let root = workspace.join("proto/proto");
-    let set =
-        protox::compile(PROTOS.map(|p| root.join(p)), [&root]).context("compiling .proto files")?;
+    let set = protox::compile(target.protos.iter().map(|p| root.join(p)), [&root])
+        .context("compiling .proto files")?;
     std::fs::create_dir_all(out)?;
-    tonic_prost_build::configure()
+    let mut builder = tonic_prost_build::configure();
+    if target.ordered_maps {
+        builder = builder.btree_map(".");
+    }
+    builder
         .out_dir(out)
         .bytes(".")
         .emit_rerun_if_changed(false)
