@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::lookup::{at, entries, items, text};
 use crate::quantity::Format;
-use crate::resource_list::{self, ResourceList, is_native, pod_total};
+use crate::resize::held;
+use crate::resource_list::{self, ResourceList, is_native};
 use crate::time::parse_time;
 use crate::{Object, Quantity};
 
@@ -79,7 +80,7 @@ fn usage(resource: &str, object: &Object, now: Timestamp) -> ResourceList {
         "pods" if is_finished(object) || expiry(object).is_some_and(|end| end <= now) => {
             return usage;
         }
-        "pods" => compute_usage(spec, &mut usage),
+        "pods" => compute_usage(object, &mut usage),
         CLAIMS => claim_usage(object, count(1), &mut usage),
         DEVICE_CLAIMS => device_usage(spec, &mut usage),
         "services" if matches!(text(&spec["type"]), "NodePort" | "LoadBalancer") => {
@@ -136,9 +137,9 @@ pub fn storage_class(object: &Object) -> &str {
     annotation.as_str().unwrap_or_else(field)
 }
 
-fn compute_usage(spec: &Value, usage: &mut ResourceList) {
-    let mut overhead = resource_list::parse(&spec["overhead"]);
-    let (mut requests, mut limits) = (pod_total(spec, "requests"), pod_total(spec, "limits"));
+fn compute_usage(pod: &Object, usage: &mut ResourceList) {
+    let mut overhead = resource_list::parse(at(pod, "/spec/overhead"));
+    let (mut requests, mut limits) = (held(pod, "requests"), held(pod, "limits"));
     resource_list::add(&mut requests, &overhead);
     overhead.retain(|name, _| limits.get(name).is_some_and(|limit| !limit.is_zero()));
     resource_list::add(&mut limits, &overhead);

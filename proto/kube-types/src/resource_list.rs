@@ -48,7 +48,13 @@ pub fn is_native(name: &str) -> bool {
 
 /// The effective `requests` or `limits` of a pod spec, without its overhead.
 pub fn pod_total(spec: &Value, field: &str) -> ResourceList {
-    let of = |owner: &Value| parse(&owner["resources"][field]);
+    let mut total = container_total(spec, |container| parse(&container["resources"][field]));
+    total.extend(pod_level(spec, field));
+    total
+}
+
+/// The most that a pod's containers need at one time, given what each needs.
+pub fn container_total(spec: &Value, of: impl Fn(&Value) -> ResourceList) -> ResourceList {
     let mut total = ResourceList::new();
     // Each init container runs alone with the sidecars that were started before it.
     let mut phases = Vec::new();
@@ -68,7 +74,6 @@ pub fn pod_total(spec: &Value, field: &str) -> ResourceList {
         let peak = total.entry(name).or_default();
         *peak = amount.max(*peak);
     }
-    total.extend(pod_level(spec, field));
     total
 }
 

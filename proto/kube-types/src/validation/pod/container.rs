@@ -1,8 +1,11 @@
 //! Rules of a pod's containers.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Container, ContainerPort, EphemeralContainer, PodSpec};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerPort, EphemeralContainer, PodSpec, ResourceRequirements,
+};
 
 use super::probe::{self, Purpose};
 use super::{Volumes, env, mount, resources, security};
@@ -12,20 +15,25 @@ use crate::validation::{invalid_each, one_of, one_of_if_set, one_of_or_none, req
 
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 
-/// The init containers and the regular ones of the spec at `path`.
+/// The init, regular and ephemeral containers of the spec at `path`.
 pub(super) fn with_paths<'a>(
     spec: &'a PodSpec,
     path: &'a Path,
-) -> impl Iterator<Item = (&'a Container, Path)> {
+) -> impl Iterator<Item = (Cow<'a, Container>, Path)> {
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let lists = [
         ("initContainers", init),
         ("containers", spec.containers.as_slice()),
     ];
-    lists.into_iter().flat_map(move |(field, list)| {
+    let own = lists.into_iter().flat_map(move |(field, list)| {
         let items = list.iter().enumerate();
-        items.map(move |(i, item)| (item, path.child(field).index(i)))
-    })
+        items.map(move |(i, item)| (Cow::Borrowed(item), path.child(field).index(i)))
+    });
+    let added = spec.ephemeral_containers.iter().flatten().enumerate();
+    own.chain(added.map(move |(i, item)| {
+        let path = path.child("ephemeralContainers").index(i);
+        (Cow::Owned(as_container(item)), path)
+    }))
 }
 
 /// Rules of all containers of a pod.
@@ -51,12 +59,11 @@ pub(super) fn containers(
     if spec.host_network == Some(true) {
         host_network(&spec.containers, template, &regular_path, errors);
     }
-    let mut init_names = names.clone();
     for (i, item) in spec.init_containers.iter().flatten().enumerate() {
         let path = path.child("initContainers").index(i);
         container(item, spec, volumes, template, &path, errors);
         init(item, spec, &path, errors);
-        unique(&item.name, &mut init_names, &path, errors);
+        unique(&item.name, &mut names, &path, errors);
     }
     for item in spec.init_containers.iter().flatten() {
         host_ports(
@@ -68,18 +75,59 @@ pub(super) fn containers(
     for (i, item) in spec.ephemeral_containers.iter().flatten().enumerate() {
         let path = path.child("ephemeralContainers").index(i);
         container(&as_container(item), spec, volumes, false, &path, errors);
-        unique(&item.name, &mut init_names, &path, errors);
+        unique(&item.name, &mut names, &path, errors);
+        let mut targets = spec
+            .init_containers
+            .iter()
+            .flatten()
+            .chain(&spec.containers);
         if let Some(target) = item
             .target_container_name
             .as_deref()
             .filter(|t| !t.is_empty())
-            && !names.contains(target)
+            && !targets.any(|it| it.name == target)
         {
             errors.push(FieldError::not_found(
                 &path.child("targetContainerName"),
                 target,
             ));
         }
+        ephemeral(item, &path, errors);
+    }
+}
+
+/// An ephemeral container has no resources, takes no traffic and is never restarted.
+fn ephemeral(item: &EphemeralContainer, path: &Path, errors: &mut ErrorList) {
+    let mut forbid = |path: &Path, fields: &[(&str, bool)]| {
+        for (field, _) in fields.iter().filter(|(_, is_set)| *is_set) {
+            let detail = "cannot be set for an Ephemeral Container";
+            errors.push(FieldError::forbidden(&path.child(field), detail));
+        }
+    };
+    let has_resources =
+        (item.resources.as_ref()).is_some_and(|it| *it != ResourceRequirements::default());
+    forbid(
+        path,
+        &[
+            ("ports", item.ports.is_some()),
+            ("resources", has_resources),
+            ("resizePolicy", item.resize_policy.is_some()),
+            ("restartPolicy", item.restart_policy.is_some()),
+            ("restartPolicyRules", item.restart_policy_rules.is_some()),
+            ("livenessProbe", item.liveness_probe.is_some()),
+            ("readinessProbe", item.readiness_probe.is_some()),
+            ("startupProbe", item.startup_probe.is_some()),
+            ("lifecycle", item.lifecycle.is_some()),
+        ],
+    );
+    for (i, mount) in item.volume_mounts.iter().flatten().enumerate() {
+        forbid(
+            &path.child("volumeMounts").index(i),
+            &[
+                ("subPath", mount.sub_path.is_some()),
+                ("subPathExpr", mount.sub_path_expr.is_some()),
+            ],
+        );
     }
 }
 
@@ -97,7 +145,11 @@ fn as_container(item: &EphemeralContainer) -> Container {
         image_pull_policy: item.image_pull_policy.clone(),
         env: item.env.clone(),
         env_from: item.env_from.clone(),
+        ports: item.ports.clone(),
+        resources: item.resources.clone(),
+        resize_policy: item.resize_policy.clone(),
         volume_mounts: item.volume_mounts.clone(),
+        volume_devices: item.volume_devices.clone(),
         security_context: item.security_context.clone(),
         termination_message_policy: item.termination_message_policy.clone(),
         ..Container::default()
