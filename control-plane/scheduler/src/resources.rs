@@ -179,7 +179,18 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
         .as_ref()
         .and_then(|resources| resources.requests.as_ref());
     if let Some(list) = whole {
-        let amounts = Resources::from_list(Some(list));
+        let mut amounts = Resources::from_list(Some(list));
+        if let Some(status) = pod.status.as_ref().filter(|it| it.resources.is_some()) {
+            if resize_is_infeasible(status) {
+                (amounts.milli_cpu, amounts.memory) = (0, 0);
+            }
+            let actual = requested(status.resources.as_ref());
+            for held in [actual, status.allocated_resources.as_ref()] {
+                let mut held = Resources::from_list(held);
+                held.scalar.clear();
+                amounts.raise(&held);
+            }
+        }
         if list.contains_key("cpu") {
             total.milli_cpu = amounts.milli_cpu;
         }
@@ -280,6 +291,26 @@ mod tests {
         assert_eq!(resizing("1", "2", "Deferred"), 2000);
         assert_eq!(resizing("3", "2", "Deferred"), 3000);
         assert_eq!(resizing("300", "2", "Infeasible"), 2000);
+    }
+
+    #[test]
+    fn a_pod_level_resize_holds_the_larger_requests() {
+        let requests = |cpu| container(cpu, false).resources;
+        for (desired, allocated, actual) in [("3", "2", "1"), ("1", "3", "2"), ("1", "1", "3")] {
+            let pod = Pod {
+                spec: Some(PodSpec {
+                    resources: requests(desired),
+                    ..PodSpec::default()
+                }),
+                status: Some(PodStatus {
+                    allocated_resources: requests(allocated).and_then(|it| it.requests),
+                    resources: requests(actual),
+                    ..PodStatus::default()
+                }),
+                ..Pod::default()
+            };
+            assert_eq!(pod_requests(&pod).milli_cpu, 3000);
+        }
     }
 
     #[test]
