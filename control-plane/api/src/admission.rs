@@ -26,6 +26,7 @@ pub(crate) mod node;
 mod ownership;
 pub(crate) mod pod;
 pub(crate) mod pod_group;
+pub(crate) mod pod_node;
 pub(crate) mod pod_security;
 pub(crate) mod policy;
 pub(crate) mod priority;

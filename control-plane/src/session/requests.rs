@@ -393,6 +393,7 @@ pub(super) fn merge_pod_status(stored: PodStatus, mut reported: PodStatus) -> Po
         .unwrap_or_default()
         .into_iter()
         .filter(|old| conditions.iter().all(|new| new.type_ != old.type_))
+        .filter(|old| !pintle_kube_types::resize::is_condition(&old.type_))
         .collect();
     conditions.extend(theirs);
     reported.conditions = Some(conditions).filter(|c| !c.is_empty());
@@ -474,6 +475,7 @@ mod tests {
             conditions: Some(vec![
                 condition("PodScheduled", "True"),
                 condition("Ready", "False"),
+                condition("PodResizePending", "True"),
             ]),
             qos_class: Some("Burstable".to_owned()),
             ..PodStatus::default()

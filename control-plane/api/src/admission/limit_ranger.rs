@@ -1,5 +1,5 @@
-//! `LimitRanger`: applies the defaults and bounds of a namespace's LimitRanges to new pods, and the
-//! bounds to claims.
+//! `LimitRanger`: applies the defaults and bounds of a namespace's LimitRanges to new and resized pods,
+//! and the bounds to claims.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -25,7 +25,9 @@ pub(crate) struct LimitRanger(pub(crate) Lister);
 #[async_trait]
 impl Plugin for LimitRanger {
     fn handles(&self, review: &Review<'_>) -> bool {
-        review.creates("", "pods") || writes_claim(review)
+        review.creates("", "pods")
+            || review.attributes.target() == ("", "pods", Some("resize"))
+            || writes_claim(review)
     }
 
     async fn mutate(&self, review: &mut Review<'_>, pod: &mut Object) -> Result<(), Status> {

@@ -40,8 +40,10 @@ impl Plugin for ResourceQuota {
             (_, ("" | "events.k8s.io", "events", _)) => false,
             // A server cannot start without the `kubernetes` Service.
             (_, ("", "services", _)) if attributes.user.name == "system:apiserver" => false,
-            // It holds the allocated size and the VolumeAttributesClasses in effect.
-            (_, ("", "persistentvolumeclaims", Some("status"))) => true,
+            // A claim's status holds the allocated size and the VolumeAttributesClasses in effect.
+            (_, ("", "persistentvolumeclaims", Some("status")) | ("", "pods", Some("resize"))) => {
+                true
+            }
             (Operation::Create, _)
             | (Operation::Update, ("", "persistentvolumeclaims" | "pods" | "services", _)) => {
                 attributes.resource.namespaced && matches!(attributes.action(), Ok(None))

@@ -1,5 +1,6 @@
 //! Server-side apply: the client says which fields it wants, and owns them.
 
+use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::patch::apply;
 use pintle_kube_types::status::Status;
 
@@ -34,6 +35,11 @@ impl Core {
             configuration.set_name(attributes.name()?);
         }
         check_name(attributes, &mut configuration)?;
+        if let Some(reduce) = manager.spec_part()
+            && let Some(spec) = object_at(&mut configuration.0, "spec")
+        {
+            reduce(spec);
+        }
         let missing = match attributes.subresource {
             None => Missing::Create,
             Some(_) => Missing::NotFound,

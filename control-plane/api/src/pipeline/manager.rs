@@ -2,6 +2,7 @@
 
 use pintle_kube_types::patch::apply::{ManagedFields, Write};
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path, Status};
+use serde_json::{Map, Value};
 
 use crate::clock::rfc3339;
 use crate::pipeline::Core;
@@ -56,9 +57,15 @@ impl Manager<'_> {
             ignored: match self.subresource {
                 "" if self.resource.subresource("status").is_some() => &[&["status"]],
                 "" | "scale" => &[],
+                _ if self.spec_part().is_some() => &[&["metadata"], &["status"]],
                 _ => self.resource.strategy.reset_by_subresources(),
             },
         }
+    }
+
+    /// See [`Subresource::spec_part`](crate::registry::Subresource::spec_part).
+    pub(super) fn spec_part(&self) -> Option<fn(&mut Map<String, Value>)> {
+        self.resource.subresource(self.subresource)?.spec_part
     }
 
     pub(super) fn applies(&self) -> bool {

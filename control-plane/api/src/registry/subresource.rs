@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use axum::body::Body;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::{ErrorList, GroupVersionKind, Object, Status};
+use serde_json::{Map, Value};
 
 use crate::auth::authorize::Authorizers;
 use crate::config::ApiConfig;
@@ -31,6 +32,8 @@ pub struct Subresource {
     pub verbs: &'static [&'static str],
     /// How it is served.
     pub action: Action,
+    /// For one that writes a part of the spec: reduces a spec to that part, which is all that an apply may own.
+    pub spec_part: Option<fn(&mut Map<String, Value>)>,
 }
 
 impl Subresource {
@@ -47,6 +50,7 @@ impl Subresource {
             schema: Some(schema),
             verbs,
             action,
+            spec_part: None,
         }
     }
 
@@ -83,6 +87,7 @@ impl Subresource {
             schema: None,
             verbs,
             action: Action::Connect(Box::new(connect)),
+            spec_part: None,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::admission::devices::AdminAccess;
 use crate::admission::ingress_class::DefaultIngressClass;
 use crate::admission::pod_group::PodGroupWorkloadExists;
+use crate::admission::pod_node::PodNode;
 use crate::admission::policy::access::ParamAccess;
 use crate::admission::policy::{mutating::MutatingPolicies, validating::ValidatingPolicies};
 use crate::admission::service_addresses::ServiceAddresses;
@@ -54,6 +55,7 @@ pub(super) fn admission(
         Box::new(priority::Priority(lister.clone())),
         Box::new(PodGroupWorkloadExists(lister.clone())),
         Box::new(runtime_class::RuntimeClass(lister.clone())),
+        Box::new(PodNode(lister.clone())),
         Box::new(AdminAccess(lister.clone())),
         Box::new(certificate::Certificates(authorizers.clone())),
         Box::new(escalation::Escalation(lister.clone(), authorizers.clone())),

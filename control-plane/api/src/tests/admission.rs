@@ -8,6 +8,7 @@ use crate::storage::value::Encoded;
 
 mod claims;
 mod devices;
+mod pod_updates;
 mod quota;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";

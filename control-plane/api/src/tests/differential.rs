@@ -13,6 +13,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use ::http::Method;
+use pintle_kube_types::patch::merge::merge_patch;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -41,6 +42,9 @@ struct Base {
     skip: Vec<String>,
     /// The subresource that writes the status, if not `status`.
     subresource: Option<String>,
+    /// A subresource that writes a part of the spec, and a merge patch of the object to send to it.
+    /// The mutations go there, instead of to a create and an update.
+    spec_update: Option<(String, Value)>,
     /// kube-apiserver refuses the object, so it is sent once and not mutated.
     #[serde(default)]
     refused: bool,
@@ -299,6 +303,32 @@ impl Run {
             .await
     }
 
+    /// Creates an object and updates it through a subresource: from the created spec, then from the patched one.
+    async fn update_spec(
+        &mut self,
+        case: &str,
+        collection: &str,
+        object: &Value,
+        (subresource, patch): (&str, &Value),
+        mutations: &[Mutation],
+    ) {
+        let created = self.write(case, Method::POST, collection, [object; 2]);
+        let Some(created) = created.await else { return };
+        let path = format!("{collection}/{}", text(&object["metadata"]["name"]));
+        let target = format!("{path}/{subresource}");
+        let wanted = created.map(|it| merge_patch(&it, patch).unwrap());
+        let both = wanted.each_ref();
+        self.send_mutations(case, Method::PUT, &target, both, mutations, Tier::Validity)
+            .await;
+        if let Some(stored) = self.write(case, Method::PUT, &target, both).await {
+            let (case, both) = (format!("{case}-again"), stored.each_ref());
+            self.send_mutations(&case, Method::PUT, &target, both, mutations, Tier::Change)
+                .await;
+        }
+        let options = serde_json::json!({"propagationPolicy": "Background"});
+        self.write(case, Method::DELETE, &path, [&options; 2]).await;
+    }
+
     /// Takes one base object through its life: create, update, status update, delete.
     async fn exercise(&mut self, base: &Base, served: &Served, mutations: Vec<Mutation>) {
         let object = &base.object;
@@ -316,6 +346,11 @@ impl Run {
                     .push(format!("{create} => invalid base object: not refused"));
             }
             return;
+        }
+        if let Some((subresource, patch)) = &base.spec_update {
+            let case = case(subresource);
+            let update = (subresource.as_str(), patch);
+            return (self.update_spec(&case, &collection, object, update, &mutations)).await;
         }
         let (of_status, of_rest): (Vec<_>, Vec<_>) = mutations
             .into_iter()
@@ -465,7 +500,10 @@ async fn responses_match_kube_apiserver() {
         let before = run.requests;
         for base in bases.iter().filter(|it| type_meta(&it.object) == *meta) {
             let covers = |pointer: &str| !base.refused && base.covers(pointer);
-            let mutations = generator.mutations(&schema, &base.object, &covers);
+            let patched = (base.spec_update.as_ref())
+                .map(|(_, patch)| merge_patch(&base.object, patch).unwrap());
+            let mutated = patched.as_ref().unwrap_or(&base.object);
+            let mutations = generator.mutations(&schema, mutated, &covers);
             run.exercise(base, resource, mutations).await;
         }
         if run.requests == before {

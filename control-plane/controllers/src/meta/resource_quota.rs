@@ -57,6 +57,8 @@ fn may_release(resource: &str, json: &[u8]) -> bool {
         "pods" => Object::from_slice(json).is_ok_and(|pod| {
             quota::is_finished(&pod)
                 || pod.deletion_timestamp().is_some()
+                // It may have been resized.
+                || pod.generation() > 1
                 || pod.pointer("/spec/activeDeadlineSeconds").is_some()
         }),
         other => matches!(other, "persistentvolumeclaims" | "services"),

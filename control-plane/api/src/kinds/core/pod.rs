@@ -8,18 +8,23 @@ use k8s_openapi::api::policy::v1::Eviction;
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::validation::pod::{annotations, ephemeral_claims, spec};
+use pintle_kube_types::validation::ratchet;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
 use serde_json::{Map, Value, json};
 
 use crate::kinds::warnings;
-use crate::registry::strategy::{Caller, Change, Rules, Strategy, Termination};
-use crate::registry::{Attributes, Connect, Context, Resource, Subresource};
+use crate::registry::strategy::{Caller, Change, Rules, Strategy, Termination, decode};
+use crate::registry::{
+    Action, Attributes, Connect, Context, GET_PATCH_UPDATE, Part, Resource, Subresource,
+};
 use crate::stream;
 
 pub(crate) mod binding;
 mod budget;
+mod ephemeral;
 mod eviction;
 mod prepare;
+mod resize;
 pub(crate) mod status;
 mod status_rules;
 mod table;
@@ -41,6 +46,12 @@ pub(crate) fn resource() -> Resource {
         .field("status.nominatedNodeName")
         .field_at("spec.hostNetwork", "spec.hostNetwork", "false")
         .with_status()
+        .with(spec_part(
+            "ephemeralcontainers",
+            ephemeral::PART,
+            ephemeral::reduce,
+        ))
+        .with(spec_part("resize", resize::PART, resize::reduce))
         .with(super::proxy::to_pod())
         .with(Subresource::create(
             "binding",
@@ -71,6 +82,40 @@ pub(crate) fn resource() -> Resource {
             &["create", "get"],
             Stream,
         ))
+}
+
+/// A subresource that changes a part of the spec which an update may not.
+fn spec_part(name: &'static str, part: Part, reduce: fn(&mut Map<String, Value>)) -> Subresource {
+    let schema = KindSchema::of::<Pod>();
+    Subresource {
+        spec_part: Some(reduce),
+        ..Subresource::new(name, schema, GET_PATCH_UPDATE, Action::Part(part))
+    }
+}
+
+/// The rules of any pod's spec, for an update through such a subresource.
+fn changed_spec(new: &Object, old: &Object, errors: &mut ErrorList) {
+    let check = |object: &Object| {
+        let mut errors = ErrorList::new();
+        if let Some(pod) = decode::<Pod>(object, &mut errors).and_then(|pod| pod.spec) {
+            spec(&pod, &Path::new("spec"), false, &mut errors);
+        }
+        errors
+    };
+    let mut found = check(new);
+    ratchet(&mut found, || check(old));
+    errors.extend(found);
+}
+
+/// Refuses a mirror pod, whose spec comes from a file on its node.
+fn static_pod(pod: &Object, detail: &str) -> Option<FieldError> {
+    pod.annotation("kubernetes.io/config.mirror")?;
+    Some(whole_pod(detail))
+}
+
+/// A refusal that names no field, as Kubernetes prints it.
+fn whole_pod(detail: &str) -> FieldError {
+    FieldError::forbidden(&Path::new("[]"), detail)
 }
 
 struct PodStrategy;

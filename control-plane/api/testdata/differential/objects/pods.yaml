@@ -339,3 +339,34 @@
     kind: Binding
     metadata: {name: unbound}
     target: {apiVersion: v1, kind: Node, name: node1}
+- only: [/spec/ephemeralContainers, /spec/activeDeadlineSeconds, /metadata/labels]
+  skip: [/spec/ephemeralContainers/0/env, /spec/ephemeralContainers/0/securityContext]
+  object:
+    apiVersion: v1
+    kind: Pod
+    metadata: {name: debugged, labels: {a: b}}
+    spec:
+      automountServiceAccountToken: false
+      volumes: [{name: data, emptyDir: {}}]
+      initContainers: [{name: first, image: "init:1"}]
+      containers: [{name: app, image: "app:1"}]
+  specUpdate:
+    - ephemeralcontainers
+    - spec:
+        ephemeralContainers:
+          - {name: debugger, image: "tools:1", targetContainerName: first, volumeMounts: [{name: data, mountPath: /data}]}
+- only: [/spec/containers/0/resources, /spec/containers/0/resizePolicy, /spec/containers/0/name, /spec/containers/0/image,
+         /spec/initContainers/0/resources, /metadata/labels]
+  object:
+    apiVersion: v1
+    kind: Pod
+    metadata: {name: resized, labels: {a: b}}
+    spec:
+      automountServiceAccountToken: false
+      initContainers: [{name: sidecar, image: "proxy:1", restartPolicy: Always, resources: {limits: {cpu: 1, memory: 1Gi}}}]
+      containers: [{name: app, image: "app:1", resources: {limits: {cpu: 1, memory: 1Gi}}}]
+  specUpdate:
+    - resize
+    - spec:
+        containers:
+          - {name: app, image: "app:1", resources: {requests: {cpu: 2, memory: 1Gi}, limits: {cpu: 2, memory: 1Gi}}}

@@ -151,7 +151,7 @@ pub(super) fn app_armor_annotations(new: &ObjectMeta, old: &ObjectMeta, errors: 
 }
 
 /// Lines of what differs: `-` what is stored, `+` what was asked for.
-fn describe(new: &Value, old: &Value, path: &str, out: &mut String) {
+pub(super) fn describe(new: &Value, old: &Value, path: &str, out: &mut String) {
     match (new, old) {
         (Value::Object(a), Value::Object(b)) => {
             let names: std::collections::BTreeSet<&String> = a.keys().chain(b.keys()).collect();
