@@ -1,5 +1,7 @@
 //! The Container Runtime Interface (`runtime.v1`), served from the node's runtime and image store.
 
+pub mod images;
+
 /// The messages, servers and clients of `runtime.v1`.
 #[allow(
     missing_docs,
