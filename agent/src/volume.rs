@@ -32,7 +32,7 @@ pub mod kubelet_dir;
 pub mod local;
 pub mod manager;
 pub mod mounted;
-pub mod nested;
+mod nested;
 pub mod nfs;
 mod ownership;
 pub mod payload;

@@ -23,6 +23,7 @@ mod lease;
 mod login;
 mod manifest;
 mod member;
+pub mod process;
 mod reference;
 mod registry;
 mod store;
@@ -224,6 +225,12 @@ impl ImageStore {
     /// The store's directory.
     pub fn root(&self) -> &Path {
         &self.inner.config.root
+    }
+
+    /// The directory of a container's writable layer.
+    pub fn writable_layer(&self, container_id: &str) -> std::path::PathBuf {
+        let container = self.root().join("containers").join(container_id);
+        container.join("upper")
     }
 
     /// The space that images take, without the writable layers of containers.

@@ -1,7 +1,7 @@
 //! From a Pod to what the runtime starts. Pure.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{
     Capabilities, Container, Pod, PodSecurityContext, SecurityContext,
@@ -17,7 +17,7 @@ use super::environment::expand;
 use super::resources;
 use super::support::{self, Unsupported};
 use crate::huge_pages;
-use crate::volume::nested::clean;
+use crate::image::process;
 
 /// Longest host name.
 const HOST_NAME_MAX: usize = 63;
@@ -167,7 +167,7 @@ pub fn container(
     let image = run.config.config().as_ref();
     // `$(NAME)` does not see the image's variables.
     let args = command(container, image, &run.environment)?;
-    let environment = merge_environment(
+    let environment = process::environment(
         image.and_then(|config| config.env().as_ref()),
         run.environment,
         run.hostname,
@@ -205,7 +205,7 @@ pub fn container(
             .collect(),
         cwd: cwd.into(),
         user,
-        image_volumes: image_volumes(image, &run.mounts),
+        image_volumes: process::volumes(image, &run.mounts),
         mounts: run.mounts,
         devices: Vec::new(),
         resources: resources::container_limits(container),
@@ -246,54 +246,7 @@ pub fn container(
     })
 }
 
-/// The image's `VOLUME` paths that no other mount covers. Unlike containerd's, one below a
-/// volume of the pod is skipped: it would divert data that the pod means to keep.
-fn image_volumes(image: Option<&oci_spec::image::Config>, mounts: &[Mount]) -> Vec<PathBuf> {
-    let declared = image.and_then(|config| config.volumes().as_ref());
-    let mut paths: Vec<PathBuf> = declared
-        .into_iter()
-        .flatten()
-        .map(|path| clean(Path::new(path)))
-        .collect();
-    paths.sort();
-    let mut covered: Vec<PathBuf> = mounts.iter().map(|mount| clean(&mount.target)).collect();
-    paths.retain(|path| {
-        let wanted = path.parent().is_some() && !covered.iter().any(|it| path.starts_with(it));
-        covered.extend(wanted.then(|| path.clone()));
-        wanted
-    });
-    paths
-}
-
-/// The image's variables, overridden by the container's.
-fn merge_environment(
-    image: Option<&Vec<String>>,
-    own: Vec<(String, String)>,
-    hostname: &str,
-) -> Vec<(String, String)> {
-    let mut merged: Vec<(String, String)> = Vec::new();
-    let mut set =
-        |name: String, value: String| match merged.iter_mut().find(|(known, _)| *known == name) {
-            Some((_, old)) => *old = value,
-            None => merged.push((name, value)),
-        };
-    set(
-        "PATH".to_owned(),
-        "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
-    );
-    set("HOSTNAME".to_owned(), hostname.to_owned());
-    for variable in image.into_iter().flatten() {
-        let (name, value) = variable.split_once('=').unwrap_or((variable, ""));
-        set(name.to_owned(), value.to_owned());
-    }
-    for (name, value) in own {
-        set(name, value);
-    }
-    merged
-}
-
-/// Program and arguments: the spec's `command` replaces the image's entrypoint and command,
-/// `args` alone replaces the command.
+/// Program and arguments, with `$(NAME)` expanded.
 fn command(
     container: &Container,
     image: Option<&oci_spec::image::Config>,
@@ -310,20 +263,7 @@ fn command(
             .filter(|list| !list.is_empty())
             .map(|list| list.iter().map(|word| expand(word, look)).collect())
     };
-    // `ENTRYPOINT [""]` resets the entrypoint of a base image.
-    let entrypoint = image
-        .and_then(|config| config.entrypoint().clone())
-        .filter(|entrypoint| *entrypoint != [""]);
-    let default_args = image.and_then(|config| config.cmd().clone());
-    let words = match (given(&container.command), given(&container.args)) {
-        (Some(command), args) => [command, args.unwrap_or_default()].concat(),
-        (None, Some(args)) => [entrypoint.unwrap_or_default(), args].concat(),
-        (None, None) => [
-            entrypoint.unwrap_or_default(),
-            default_args.unwrap_or_default(),
-        ]
-        .concat(),
-    };
+    let words = process::arguments(image, given(&container.command), given(&container.args));
     if words.is_empty() {
         return Err(BuildError::NoCommand);
     }
@@ -480,7 +420,7 @@ mod tests {
             target: target.into(),
             ..Mount::default()
         });
-        let found = image_volumes(image.config().as_ref(), &mounts);
+        let found = process::volumes(image.config().as_ref(), &mounts);
         assert_eq!(found, ["/data", "/var"].map(PathBuf::from));
     }
 

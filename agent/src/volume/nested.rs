@@ -2,11 +2,12 @@
 //!
 //! These volumes are mounted read-only, so the shim cannot create a mount point below them.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 
 use pintle_shim::spec::Mount;
 
 use super::{VolumeError, subpath};
+use crate::image::process::clean;
 
 /// Creates the mount points that lie in a directory of `payloads`.
 pub(super) fn make_mount_points(mounts: &[Mount], payloads: &[PathBuf]) -> Result<(), VolumeError> {
@@ -24,21 +25,6 @@ pub(super) fn make_mount_points(mounts: &[Mount], payloads: &[PathBuf]) -> Resul
         }
     }
     Ok(())
-}
-
-/// A path in a container as an absolute one without `.` and `..`.
-pub fn clean(path: &Path) -> PathBuf {
-    let mut result = PathBuf::from("/");
-    for component in path.components() {
-        match component {
-            Component::Normal(name) => result.push(name),
-            Component::ParentDir => {
-                result.pop();
-            }
-            Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
-        }
-    }
-    result
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl Volumes {
             let volume = self.managed(pod, &device.name)?.ok_or_else(missing)?;
             spec.devices.push(Device {
                 source: volume.path,
-                target: super::nested::clean(Path::new(&device.device_path)),
+                target: crate::image::process::clean(Path::new(&device.device_path)),
                 readonly: volume.read_only,
             });
         }
