@@ -6,10 +6,11 @@
 //! | IPAM | `agent/ipam/` | `ipam` in `agent/formats.json` |
 //! | checkpoint | `agent/state.log` | `checkpoint` in `agent/formats.json` |
 //! | volume records | `agent/mounts/` | `version` in each file |
-//! | shim state and protocol | `RUN_DIR/pods/UID/` | `format` in each `sandbox.json` |
+//! | shim state and protocol | `RUN_DIR/pods/ID/` | `format` in each `sandbox.json` |
 //!
 //! A missing marker means version 1, which Pintle 0.1.0 wrote. Each sandbox has its own marker
-//! because shims of several releases run side by side after an upgrade.
+//! because shims of several releases run side by side after an upgrade. What a shim can do within
+//! one format is its [`protocol::REVISION`].
 //!
 //! The readers of this state discard what they cannot parse, as the remains of a crash. [`check`]
 //! therefore runs before any of them. When a change would make the previous release misread a

@@ -418,6 +418,7 @@ impl Volumes {
                 readonly: mount.read_only.unwrap_or(false)
                     || is_read_only
                     || is_payload(pod, &mount.name),
+                ..Mount::default()
             });
         }
         // Mounts on top of mounts come later.
@@ -510,6 +511,7 @@ impl Volumes {
                 target,
                 readonly: false,
                 propagation: Propagation::Private,
+                ..Mount::default()
             })
             .collect())
     }

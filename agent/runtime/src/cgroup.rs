@@ -11,12 +11,14 @@ mod qos;
 mod stats;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use pintle_shim::spec::{CgroupSpec, QosClass, Resources};
 
 pub use hugetlb::{HugePages, pools};
+pub use limits::Limits;
+pub(crate) use limits::validate;
 pub use stats::CgroupStats;
 
 /// Why a cgroup operation failed.
@@ -25,6 +27,12 @@ pub enum CgroupError {
     /// No cgroup2 file system is mounted.
     #[error("no cgroup v2 hierarchy is mounted (looked in /proc/self/mountinfo)")]
     NoHierarchy,
+    /// A setting cannot be applied on this host, or is malformed.
+    #[error("{message}")]
+    Invalid {
+        /// What is wrong.
+        message: String,
+    },
     /// A file or directory of the hierarchy refused.
     #[error("cannot {operation} {path}")]
     Io {
@@ -49,7 +57,7 @@ pub enum CgroupError {
 pub const WANTED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
 /// Leaf of the pod's shim, beside those of its containers.
-const SHIM: &str = "shim";
+pub(crate) const SHIM: &str = "shim";
 
 /// One instance's cgroups; cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -158,35 +166,62 @@ impl CgroupTree {
         .collect()
     }
 
-    /// Creates a pod's cgroup with its limits and the shim's leaf.
-    pub fn create_pod(&self, pod_uid: &str, spec: &CgroupSpec) -> Result<PathBuf, CgroupError> {
-        let path = self.pod_path(spec.qos, pod_uid);
-        files::create(&path)?;
-        self.apply(&path, &spec.resources)?;
-        self.enable(&path)?;
-        files::create(&path.join(SHIM))?;
+    /// Where a new pod's cgroup goes: below its class, or below the parent that it names.
+    pub(crate) fn place_pod(&self, id: &str, spec: &CgroupSpec) -> Result<PathBuf, CgroupError> {
+        let Some(parent) = &spec.parent else {
+            return Ok(self.pod_path(spec.qos, id));
+        };
+        let invalid = |expected: &str| CgroupError::Invalid {
+            message: format!(
+                "invalid cgroup parent \"{}\": expected {expected}",
+                parent.display()
+            ),
+        };
+        let relative = parent.strip_prefix("/").ok();
+        let relative = relative
+            .filter(|path| {
+                path.components()
+                    .all(|it| matches!(it, Component::Normal(_)))
+            })
+            .ok_or_else(|| invalid("an absolute cgroupfs path"))?;
+        let path = find_hierarchy()?.join(relative).join(format!("pod{id}"));
+        if path.starts_with(&self.root) {
+            return Err(invalid("a path outside Pintle's own cgroups"));
+        }
         Ok(path)
     }
 
+    /// Creates a pod's cgroup with its limits and the shim's leaf.
+    pub(crate) fn create_pod(&self, path: &Path, spec: &CgroupSpec) -> Result<(), CgroupError> {
+        if spec.parent.is_some() {
+            for parent in files::lineage(path) {
+                files::create(parent)?;
+                self.enable(parent)?;
+            }
+        }
+        files::create(path)?;
+        self.apply(path, &spec.resources)?;
+        self.enable(path)?;
+        files::create(&path.join(SHIM))
+    }
+
     /// Creates a container's cgroup with its limits.
-    pub fn create_container(
+    pub(crate) fn create_container(
         &self,
-        pod: &Path,
-        container_id: &str,
+        path: &Path,
         resources: &Resources,
-    ) -> Result<PathBuf, CgroupError> {
-        let path = pod.join(container_id);
-        files::create(&path)?;
+    ) -> Result<(), CgroupError> {
+        files::create(path)?;
         if self.has("memory") {
             // As the kubelet does on cgroup v2: a container dies as a whole.
-            files::write(&path, "memory.oom.group", "1")?;
+            files::write(path, "memory.oom.group", "1")?;
         }
-        self.apply(&path, resources)?;
-        Ok(path)
+        self.apply(path, resources)
     }
 
     /// Brings limits of an existing cgroup up to date.
     pub fn apply(&self, path: &Path, resources: &Resources) -> Result<(), CgroupError> {
+        validate(resources)?;
         limits::plan(resources)
             .into_iter()
             .filter(|setting| self.has(setting.controller))
@@ -199,7 +234,28 @@ impl CgroupTree {
                     }
                     other => other,
                 },
-            )
+            )?;
+        limits::explicit(resources).try_for_each(|(file, value)| self.set(path, file, value))
+    }
+
+    /// Writes a controller's file, and enables that controller at its first use.
+    fn set(&self, path: &Path, file: &str, value: &str) -> Result<(), CgroupError> {
+        let controller = file.split('.').next().unwrap_or(file);
+        if !self.has(controller) {
+            let message =
+                format!("failed to set {file}: the {controller} controller is not on cgroup v2");
+            return Err(CgroupError::Invalid { message });
+        }
+        if !path.join(file).exists() {
+            for parent in files::lineage(path) {
+                files::enable(parent, controller)?;
+            }
+        }
+        // Files such as io.max take one line per write.
+        value
+            .split('\n')
+            .filter(|line| !line.is_empty() || value.is_empty())
+            .try_for_each(|line| files::write(path, file, &format!("{line}\n")))
     }
 
     /// Ids of a pod's containers that have processes.

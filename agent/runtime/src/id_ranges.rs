@@ -19,13 +19,36 @@ use super::types::RuntimeError;
 const FIRST: u32 = 0x7000_0000;
 const RANGES: u32 = 4094;
 
-/// Writes a sandbox's file, with a free range if it has a user namespace.
+/// Refuses a user namespace that the kernel or the shim cannot provide.
+pub(super) fn validate(spec: &SandboxSpec) -> Result<(), RuntimeError> {
+    let Some(IdRange { first, length }) = spec.user_namespace else {
+        return Ok(());
+    };
+    let problem = if spec.host_network || spec.host_pid || spec.host_ipc {
+        "it excludes the node's network, PID and IPC namespaces"
+    } else if length == 0 || first.checked_add(length).is_none() {
+        "expected a range that is not empty and ends below 4294967295"
+    } else {
+        return Ok(());
+    };
+    let message = format!("invalid user namespace: {problem}");
+    Err(RuntimeError::Invalid { message })
+}
+
+/// The allocatable ranges that overlap `range`, by their first ID.
+fn overlapping(range: IdRange) -> impl Iterator<Item = u32> {
+    let start = range.first - range.first % IdRange::LENGTH;
+    (start..range.first.saturating_add(range.length)).step_by(IdRange::LENGTH as usize)
+}
+
+/// Writes a sandbox's file, with a free range if it asks for one.
 pub(super) fn write_orders(
     dir: &Path,
     cgroup: &Path,
     spec: &mut SandboxSpec,
 ) -> Result<(), RuntimeError> {
-    let Some(pods) = dir.parent().filter(|_| spec.user_namespace.is_some()) else {
+    let allocates = spec.user_namespace.is_some_and(|range| range.first == 0);
+    let Some(pods) = dir.parent().filter(|_| allocates) else {
         return sandbox::write_orders(dir, cgroup, spec);
     };
     let _lock = File::open(pods)
@@ -34,7 +57,9 @@ pub(super) fn write_orders(
     let mut taken = BTreeSet::new();
     for uid in sandbox::list_dirs(pods)? {
         match sandbox::read_orders(&pods.join(uid)) {
-            Ok(orders) => taken.extend(orders.spec.user_namespace.map(|range| range.first)),
+            Ok(orders) => {
+                taken.extend(orders.spec.user_namespace.into_iter().flat_map(overlapping));
+            }
             Err(RuntimeError::Directory { source, .. })
                 if source.raw_os_error().is_some_and(|it| it != libc::ENOENT) =>
             {
@@ -44,7 +69,7 @@ pub(super) fn write_orders(
             Err(_) => {}
         }
     }
-    let range = free_range(&spec.pod_uid, &taken).ok_or(RuntimeError::NoIdRange)?;
+    let range = free_range(&spec.id, &taken).ok_or(RuntimeError::NoIdRange)?;
     spec.user_namespace = Some(range);
     sandbox::write_orders(dir, cgroup, spec)
 }
@@ -57,7 +82,10 @@ fn free_range(pod_uid: &str, taken: &BTreeSet<u32>) -> Option<IdRange> {
     (start..start + RANGES)
         .map(|index| FIRST + index % RANGES * IdRange::LENGTH)
         .find(|first| !taken.contains(first))
-        .map(|first| IdRange { first })
+        .map(|first| IdRange {
+            first,
+            ..IdRange::default()
+        })
 }
 
 #[cfg(test)]
@@ -83,9 +111,16 @@ mod tests {
     }
 
     #[test]
+    fn a_given_range_takes_every_range_that_it_touches() {
+        let taken = |first, length| overlapping(IdRange { first, length }).collect::<Vec<_>>();
+        assert_eq!(taken(FIRST, 65_536), [FIRST]);
+        assert_eq!(taken(FIRST + 1, 65_536), [FIRST, FIRST + 65_536]);
+    }
+
+    #[test]
     fn the_search_wraps_and_ends() {
         let mut taken: BTreeSet<u32> = (1..RANGES).map(|index| FIRST + (index << 16)).collect();
-        assert_eq!(free_range("u", &taken), Some(IdRange { first: FIRST }));
+        assert_eq!(free_range("u", &taken).map(|it| it.first), Some(FIRST));
         taken.insert(FIRST);
         assert_eq!(free_range("u", &taken), None);
     }

@@ -1,14 +1,19 @@
 //! Talks to shims: the life cycle of sandboxes and containers, exec, adoption.
 //!
 //! Watches the shims' sockets under `run-dir/pods`; changes processes, cgroups
-//! and the sandboxes' directories. The pod worker asks and reacts to
+//! and the sandboxes' directories. The pod worker and the CRI server call it and react to
 //! [`RuntimeEvent`]s; nothing else talks to a shim.
+//!
+//! Every `pod_uid` outside [`SandboxSpec`] is a sandbox's id. The two are equal for the pod worker.
 
 pub mod cgroup;
+mod containers;
 mod id_ranges;
 mod link;
 mod output;
+mod record;
 mod sandbox;
+mod signal;
 mod types;
 
 use std::collections::BTreeMap;
@@ -20,24 +25,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pintle_shim::protocol::{Answer, Call, CallError, Event, FdRole};
+use pintle_shim::protocol::{Answer, Call, Event, FdRole, Message};
 use tokio::net::unix::pipe;
 use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinSet;
 
-use crate::cgroup::CgroupTree;
+use crate::cgroup::{CgroupError, CgroupTree};
 use link::Link;
 use pintle_host::sys::Terminal;
-use sandbox::{Handle, State};
+use sandbox::Handle;
 
 pub use sandbox::SMALL_HEAP;
 
-pub use output::{CommandResult, Output, OutputSource};
-pub use pintle_shim::protocol::Exit;
+pub use cgroup::Limits;
+pub use output::{CommandResult, ExecOutput, Output, OutputSource};
+pub use pintle_shim::protocol::{CallError, Exit, REVISION};
 pub use pintle_shim::spec::{
-    CgroupSpec, ContainerSpec, Device, ExecSpec, Mount, Propagation, QosClass, Resources,
-    RootfsSpec, SandboxSpec, Seccomp, UserSpec, default_masked_paths, default_readonly_paths,
+    CgroupSpec, ContainerSpec, Device, DeviceKind, DeviceNode, ExecSpec, Hook, HookStage, IdRange,
+    Mount, NamespaceMode, Owner, Propagation, QosClass, ResolvedUser, Resources, RootfsSpec,
+    SandboxSpec, SeLinuxLabels, Seccomp, UserSpec, default_masked_paths, default_readonly_paths,
 };
+pub use signal::signal_number;
 pub use types::{
     AttachSession, ContainerInfo, ContainerState, ContainerStatus, ExecSession, PodStats,
     RuntimeConfig, RuntimeError, RuntimeEvent, Sandbox, SandboxState,
@@ -93,7 +101,7 @@ impl Runtime {
     /// Finds the shims that outlived an earlier agent and takes up with them.
     /// Sandboxes whose shim is dead are listed with `alive: false`, their
     /// processes killed; the pod worker reads their last states and removes
-    /// them. What has neither is cleaned up here.
+    /// them. What has neither is cleaned up here. Returns [`Runtime::list`].
     pub async fn adopt(&self) -> Result<Vec<SandboxState>, RuntimeError> {
         let dirs = sandbox::list_dirs(&self.inner.config.run_dir.join("pods"))?;
         for pod_uid in &dirs {
@@ -116,11 +124,10 @@ impl Runtime {
     async fn adopt_one(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let dir = self.sandbox_dir(pod_uid);
         let orders = sandbox::read_orders(&dir)?;
+        let records = record::read_all(&dir)?;
+        let handle = |link| Handle::new(dir.clone(), orders.clone(), records.clone(), link);
         let taken_up = match sandbox::connect(&dir, pod_uid).await {
-            Ok(link) => {
-                self.take_up(orders.spec.clone(), orders.cgroup.clone(), link)
-                    .await
-            }
+            Ok(link) => self.take_up(handle(Some(Arc::clone(&link))), link).await,
             Err(error) => Err(error),
         };
         let error = match taken_up {
@@ -129,18 +136,10 @@ impl Runtime {
             Err(error @ (RuntimeError::Connection { .. } | RuntimeError::ShimGone { .. })) => error,
             Err(error) => return Err(error),
         };
-        tracing::info!(pod_uid, %error, "the shim died while no agent watched");
+        tracing::info!(pod_uid, %error, "the sandbox is stopped");
         self.kill_cgroup(pod_uid, &orders.cgroup)?;
-        let shim = sandbox::read_state(&dir)?;
-        let handle = Handle {
-            spec: orders.spec,
-            cgroup: orders.cgroup,
-            link: None,
-            state: Mutex::new(State {
-                shim,
-                ..State::default()
-            }),
-        };
+        let handle = handle(None);
+        handle.state.lock().shim = sandbox::read_state(&dir)?;
         handle.shim_gone(now_nanos());
         self.inner
             .sandboxes
@@ -151,9 +150,11 @@ impl Runtime {
 
     /// Starts a sandbox; the network namespace exists when this returns.
     /// Asking again for a sandbox that runs gives that sandbox.
-    pub async fn run_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
-        let pod_uid = spec.pod_uid.clone();
-        sandbox::check_name("pod UID", &pod_uid)?;
+    pub async fn run_sandbox(&self, mut spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
+        sandbox::complete_ids(&mut spec);
+        let pod_uid = spec.id.clone();
+        sandbox::check_name("sandbox id", &pod_uid)?;
+        id_ranges::validate(&spec)?;
         if let Ok(handle) = self.handle(&pod_uid)
             && handle.state.lock().alive
         {
@@ -179,39 +180,32 @@ impl Runtime {
         mut spec: SandboxSpec,
         dir: PathBuf,
     ) -> Result<Arc<Handle>, RuntimeError> {
-        let pod_uid = spec.pod_uid.clone();
+        let pod_uid = spec.id.clone();
         let cgroups = &self.inner.config.cgroups;
         let cgroup = cgroups
-            .create_pod(&pod_uid, &spec.cgroup)
-            .and_then(|path| {
-                cgroups
-                    .limit_huge_pages(&path, &spec.huge_pages)
-                    .map(|()| path)
-            })
-            .map_err(|source| RuntimeError::Cgroup {
-                pod_uid: pod_uid.clone(),
-                source,
-            })?;
+            .place_pod(&pod_uid, &spec.cgroup)
+            .map_err(cgroup_error(&pod_uid))?;
+        // First, since only this file names a cgroup outside the instance's tree.
         id_ranges::write_orders(&dir, &cgroup, &mut spec)?;
+        cgroups
+            .create_pod(&cgroup, &spec.cgroup)
+            .and_then(|()| cgroups.limit_huge_pages(&cgroup, &spec.huge_pages))
+            .map_err(cgroup_error(&pod_uid))?;
         sandbox::spawn(&self.inner.config, &dir, &pod_uid).await?;
         let link = sandbox::connect(&dir, &pod_uid).await?;
-        self.take_up(spec, cgroup, link).await
+        let orders = sandbox::Orders {
+            spec,
+            cgroup,
+            has_format: true,
+        };
+        let handle = Handle::new(dir, orders, BTreeMap::new(), Some(Arc::clone(&link)));
+        self.take_up(handle, link).await
     }
 
     /// Starts reading a shim's messages and learns its state.
-    async fn take_up(
-        &self,
-        spec: SandboxSpec,
-        cgroup: PathBuf,
-        link: Arc<Link>,
-    ) -> Result<Arc<Handle>, RuntimeError> {
-        let pod_uid = spec.pod_uid.clone();
-        let handle = Arc::new(Handle {
-            spec,
-            cgroup,
-            link: Some(Arc::clone(&link)),
-            state: Mutex::new(State::default()),
-        });
+    async fn take_up(&self, handle: Handle, link: Arc<Link>) -> Result<Arc<Handle>, RuntimeError> {
+        let pod_uid = handle.spec.id.clone();
+        let handle = Arc::new(handle);
         let reader = Reader {
             link,
             handle: Arc::clone(&handle),
@@ -223,96 +217,12 @@ impl Runtime {
             while readers.try_join_next().is_some() {}
             readers.spawn(reader.run());
         }
-        sandbox::subscribe(&handle).await?;
+        handle.call(Call::Subscribe).await?;
         self.inner
             .sandboxes
             .lock()
             .insert(pod_uid, Arc::clone(&handle));
         Ok(handle)
-    }
-
-    /// Creates the container's cgroup and starts the container; returns when
-    /// its program has been executed. A program that ends at once may have its
-    /// [`RuntimeEvent::ContainerExited`] sent before this returns.
-    pub async fn create_container(
-        &self,
-        pod_uid: &str,
-        spec: ContainerSpec,
-    ) -> Result<ContainerInfo, RuntimeError> {
-        let handle = self.handle(pod_uid)?;
-        sandbox::check_name("container id", &spec.id)?;
-        let id = spec.id.clone();
-        let cgroups = &self.inner.config.cgroups;
-        let failed = |source| RuntimeError::Cgroup {
-            pod_uid: pod_uid.to_owned(),
-            source,
-        };
-        let cgroup = cgroups
-            .create_container(&handle.cgroup, &id, &spec.resources)
-            .and_then(|path| {
-                cgroups
-                    .limit_huge_pages(&path, &spec.huge_pages)
-                    .map(|()| path)
-            })
-            .map_err(failed)?;
-        let call = Call::Create {
-            cgroup: cgroup.clone(),
-            spec: Box::new(spec),
-        };
-        let reply = match handle.call(call).await {
-            Ok(reply) => reply,
-            Err(error) => {
-                let taken = matches!(error, RuntimeError::Refused(CallError::Exists { .. }));
-                if !taken && let Err(leftover) = cgroups.remove(&cgroup).await {
-                    tracing::warn!(id, error = %leftover, "failed to clean up a failed container");
-                }
-                return Err(error);
-            }
-        };
-        let Ok(Answer::Created(state)) = reply.result else {
-            return Err(RuntimeError::Protocol {
-                pod_uid: pod_uid.to_owned(),
-            });
-        };
-        // The state was noted from the event that came before the reply.
-        Ok(ContainerInfo {
-            pid: state.pid,
-            started_at: state.started_at,
-        })
-    }
-
-    /// Sends `signal`, waits up to `grace`, then kills; returns how it ended.
-    /// A second call with a shorter grace shortens the wait.
-    pub async fn stop_container(
-        &self,
-        pod_uid: &str,
-        id: &str,
-        signal: i32,
-        grace: Duration,
-    ) -> Result<Exit, RuntimeError> {
-        let handle = self.handle(pod_uid)?;
-        if let Some(exit) = handle.exit_of(id) {
-            return Ok(exit);
-        }
-        let grace_millis = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-        let call = Call::Stop {
-            container: id.to_owned(),
-            signal,
-            grace_millis,
-        };
-        match handle.call(call).await {
-            Ok(link::Reply {
-                result: Ok(Answer::Stopped(exit)),
-                ..
-            }) => Ok(exit),
-            Ok(_) => Err(RuntimeError::Protocol {
-                pod_uid: pod_uid.to_owned(),
-            }),
-            Err(RuntimeError::ShimGone { pod_uid }) => {
-                handle.exit_of(id).ok_or(RuntimeError::ShimGone { pod_uid })
-            }
-            Err(error) => Err(error),
-        }
     }
 
     /// Sends a signal to a container's first process.
@@ -346,36 +256,8 @@ impl Runtime {
         self.handle(pod_uid)?.call(call).await.map(drop)
     }
 
-    /// Forgets an exited container and removes its cgroup. The caller releases
-    /// its root file system (`ImageStore::release`). Idempotent.
-    pub async fn remove_container(&self, pod_uid: &str, id: &str) -> Result<(), RuntimeError> {
-        let handle = self.handle(pod_uid)?;
-        match handle
-            .call(Call::Remove {
-                container: id.to_owned(),
-            })
-            .await
-        {
-            Ok(_)
-            | Err(
-                RuntimeError::Refused(CallError::NotFound { .. }) | RuntimeError::ShimGone { .. },
-            ) => {}
-            Err(error) => return Err(error),
-        }
-        handle.state.lock().shim.containers.remove(id);
-        sandbox::check_name("container id", id)?;
-        self.inner
-            .config
-            .cgroups
-            .remove(&handle.cgroup.join(id))
-            .await
-            .map_err(|source| RuntimeError::Cgroup {
-                pod_uid: pod_uid.to_owned(),
-                source,
-            })
-    }
-
-    /// Kills everything in the sandbox and ends its shim. Idempotent.
+    /// Kills everything in the sandbox and ends its shim. The sandbox stays listed, also after a
+    /// restart of the agent, until it is removed. Idempotent.
     pub async fn stop_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let Ok(handle) = self.handle(pod_uid) else {
             return Ok(());
@@ -389,38 +271,88 @@ impl Runtime {
         Ok(())
     }
 
+    /// As [`Runtime::stop_sandbox`], for a caller that is not the sandbox's owner: the owner receives
+    /// [`RuntimeEvent::SandboxGone`].
+    pub async fn interrupt_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
+        let was_alive = self.handle(pod_uid).is_ok_and(|it| it.state.lock().alive);
+        self.stop_sandbox(pod_uid).await?;
+        if was_alive {
+            let pod_uid = pod_uid.to_owned();
+            let _no_listener = self
+                .inner
+                .events
+                .send(RuntimeEvent::SandboxGone { pod_uid });
+        }
+        Ok(())
+    }
+
+    /// Replaces the limits of the pod's cgroup, in place.
+    pub fn update_sandbox(&self, pod_uid: &str, resources: &Resources) -> Result<(), RuntimeError> {
+        let handle = self.handle(pod_uid)?;
+        let applied = self.cgroups().apply(&handle.cgroup, resources);
+        applied.map_err(cgroup_error(pod_uid))
+    }
+
+    /// Reads the limits of a started container's cgroup, or with `None` of the pod's.
+    pub fn limits(&self, pod_uid: &str, container: Option<&str>) -> Result<Limits, RuntimeError> {
+        let handle = self.handle(pod_uid)?;
+        let cgroup = match container {
+            Some(id) => handle.container_cgroup(id)?,
+            None => handle.cgroup.clone(),
+        };
+        self.cgroups()
+            .limits(&cgroup)
+            .map_err(cgroup_error(pod_uid))
+    }
+
     /// As [`Runtime::stop_sandbox`], then removes the cgroups and the
     /// sandbox's directory. Idempotent; works for a pod it never heard of.
     pub async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
-        sandbox::check_name("pod UID", pod_uid)?;
+        sandbox::check_name("sandbox id", pod_uid)?;
         self.stop_sandbox(pod_uid).await?;
         let cgroups = &self.inner.config.cgroups;
-        if let Some(cgroup) = cgroups.find_pod(pod_uid) {
-            cgroups
-                .remove(&cgroup)
-                .await
-                .map_err(|source| RuntimeError::Cgroup {
-                    pod_uid: pod_uid.to_owned(),
-                    source,
-                })?;
+        let dir = self.sandbox_dir(pod_uid);
+        let cgroup = (self
+            .handle(pod_uid)
+            .ok()
+            .map(|handle| handle.cgroup.clone()))
+        .or_else(|| cgroups.find_pod(pod_uid))
+        .or_else(|| Some(sandbox::read_orders(&dir).ok()?.cgroup));
+        if let Some(cgroup) = cgroup {
+            let removed = cgroups.remove(&cgroup).await;
+            removed.map_err(cgroup_error(pod_uid))?;
         }
-        sandbox::remove_dir(&self.sandbox_dir(pod_uid))?;
+        sandbox::remove_dir(&dir)?;
         self.inner.sandboxes.lock().remove(pod_uid);
         Ok(())
     }
 
-    /// Every sandbox, from memory.
+    /// The pod worker's sandboxes, from memory.
     pub fn list(&self) -> Vec<SandboxState> {
-        let handles: Vec<Arc<Handle>> = self.inner.sandboxes.lock().values().cloned().collect();
+        let mut handles = self.handles();
+        handles.retain(|handle| handle.spec.owner == Owner::PodWorker);
         handles.iter().map(|handle| handle.snapshot()).collect()
+    }
+
+    /// The sandboxes of every owner, from memory.
+    pub fn list_all(&self) -> Vec<SandboxState> {
+        let handles = self.handles();
+        handles.iter().map(|handle| handle.snapshot()).collect()
+    }
+
+    /// A container of any sandbox, with that sandbox's id, from memory.
+    pub fn container(&self, id: &str) -> Option<(String, ContainerState)> {
+        self.handles().iter().find_map(|handle| {
+            let container = handle.state.lock().container(id)?;
+            Some((handle.spec.id.clone(), container))
+        })
     }
 
     /// Ids of all containers that may have a root file system. A shim does not tell of one before its program
     /// runs; until then there are processes in its cgroup, whichever agent asked for it.
     pub fn container_ids(&self) -> Vec<String> {
-        let handles: Vec<Arc<Handle>> = self.inner.sandboxes.lock().values().cloned().collect();
         let mut ids = Vec::new();
-        for handle in handles {
+        for handle in self.handles() {
             // In this order one that begins to run meanwhile is not missed.
             let populated = self
                 .inner
@@ -428,7 +360,7 @@ impl Runtime {
                 .cgroups
                 .populated_containers(&handle.cgroup);
             ids.extend(populated);
-            ids.extend(handle.state.lock().shim.containers.keys().cloned());
+            ids.extend(handle.state.lock().container_ids().cloned());
         }
         ids
     }
@@ -451,6 +383,7 @@ impl Runtime {
         spec: ExecSpec,
     ) -> Result<ExecSession, RuntimeError> {
         let handle = self.handle(pod_uid)?;
+        handle.refuse_unstarted(container_id)?;
         // Unique across agents too: an adopted shim may know an older one's ids.
         let serial = self.inner.next_exec.fetch_add(1, Ordering::Relaxed);
         let exec_id = format!("{:x}-{serial}", now_nanos());
@@ -497,7 +430,9 @@ impl Runtime {
         let call = Call::Attach {
             container: container_id.to_owned(),
         };
-        let reply = self.handle(pod_uid)?.call(call).await?;
+        let handle = self.handle(pod_uid)?;
+        handle.refuse_unstarted(container_id)?;
+        let reply = handle.call(call).await?;
         let streams = Streams::from_fds(reply.fds).map_err(|source| RuntimeError::Connection {
             pod_uid: pod_uid.to_owned(),
             source,
@@ -567,6 +502,10 @@ impl Runtime {
         &self.inner.config.cgroups
     }
 
+    fn handles(&self) -> Vec<Arc<Handle>> {
+        self.inner.sandboxes.lock().values().cloned().collect()
+    }
+
     fn handle(&self, pod_uid: &str) -> Result<Arc<Handle>, RuntimeError> {
         self.inner
             .sandboxes
@@ -579,14 +518,17 @@ impl Runtime {
     }
 
     fn kill_cgroup(&self, pod_uid: &str, cgroup: &Path) -> Result<(), RuntimeError> {
-        self.inner
-            .config
-            .cgroups
-            .kill(cgroup)
-            .map_err(|source| RuntimeError::Cgroup {
-                pod_uid: pod_uid.to_owned(),
-                source,
-            })
+        self.cgroups().kill(cgroup).map_err(cgroup_error(pod_uid))
+    }
+}
+
+fn cgroup_error(pod_uid: &str) -> impl FnOnce(CgroupError) -> RuntimeError {
+    move |source| match source {
+        CgroupError::Invalid { message } => RuntimeError::Invalid { message },
+        source => RuntimeError::Cgroup {
+            pod_uid: pod_uid.to_owned(),
+            source,
+        },
     }
 }
 
@@ -600,16 +542,16 @@ struct Reader {
 
 impl Reader {
     async fn run(self) {
-        let pod_uid = &self.handle.spec.pod_uid;
+        let pod_uid = &self.handle.spec.id;
         self.link
-            .read(|event| {
-                self.handle.note(&event);
-                if let Event::ContainerExited { container, exit } = event {
+            .read(|message| {
+                self.handle.note(message);
+                if let Message::Event(Event::ContainerExited { container, exit }) = message {
                     // Nobody may be listening yet.
                     let _no_listener = self.events.send(RuntimeEvent::ContainerExited {
                         pod_uid: pod_uid.clone(),
-                        container_id: container,
-                        exit,
+                        container_id: container.clone(),
+                        exit: exit.clone(),
                     });
                 }
             })

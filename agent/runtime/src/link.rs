@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use pintle_shim::protocol::{Answer, Call, CallError, Event, FdRole, MAX_FRAME, Message, Request};
+use pintle_shim::protocol::{Answer, Call, CallError, FdRole, MAX_FRAME, Message, Request};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use tokio::io::Interest;
 use tokio::net::UnixStream;
@@ -30,8 +30,8 @@ pub(super) struct Reply {
 #[derive(Debug)]
 pub(super) struct Link {
     socket: UnixStream,
-    /// Held while a frame is written, so that frames do not mix.
-    writing: tokio::sync::Mutex<()>,
+    /// Bytes not yet written. The next call completes the frame of one that was cancelled.
+    writing: tokio::sync::Mutex<Vec<u8>>,
     /// `None` once the shim is gone.
     waiting: Mutex<Option<HashMap<u64, oneshot::Sender<Reply>>>>,
     next: AtomicU64,
@@ -54,7 +54,7 @@ impl Link {
         let socket = UnixStream::connect(path).await?;
         Ok(Arc::new(Self {
             socket,
-            writing: tokio::sync::Mutex::new(()),
+            writing: tokio::sync::Mutex::new(Vec::new()),
             waiting: Mutex::new(Some(HashMap::new())),
             next: AtomicU64::new(1),
         }))
@@ -79,20 +79,21 @@ impl Link {
             None => return Err(io::ErrorKind::BrokenPipe.into()),
         };
         {
-            let _turn = self.writing.lock().await;
-            self.write_all(&length.to_le_bytes()).await?;
-            self.write_all(&body).await?;
+            let mut pending = self.writing.lock().await;
+            pending.extend(length.to_le_bytes());
+            pending.extend(body);
+            self.flush(&mut pending).await?;
         }
         receiver
             .await
             .map_err(|_gone| io::ErrorKind::BrokenPipe.into())
     }
 
-    async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
+    async fn flush(&self, pending: &mut Vec<u8>) -> io::Result<()> {
+        while !pending.is_empty() {
             self.socket.writable().await?;
-            match self.socket.try_write(bytes) {
-                Ok(written) => bytes = bytes.get(written..).unwrap_or_default(),
+            match self.socket.try_write(pending) {
+                Ok(written) => *pending = pending.split_off(written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
@@ -100,13 +101,17 @@ impl Link {
         Ok(())
     }
 
-    /// Reads until the shim is gone.
-    pub(super) async fn read(&self, mut on_event: impl FnMut(Event)) {
+    /// Reads until the shim is gone. `observe` sees every message in order, before any caller does.
+    pub(super) async fn read(&self, mut observe: impl FnMut(&Message)) {
         let mut input = Input::default();
         while let Ok(true) = input.fill(&self.socket).await {
             loop {
-                match input.next_message() {
-                    Ok(Some(Message::Event(event))) => on_event(event),
+                let message = input.next_message();
+                if let Ok(Some(message)) = &message {
+                    observe(message);
+                }
+                match message {
+                    Ok(Some(Message::Event(_))) => {}
                     Ok(Some(Message::Reply {
                         id,
                         fds: roles,

@@ -1,6 +1,6 @@
 //! One sandbox as the agent holds it: its files, its link and its last state.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pintle_shim::protocol::{
-    Answer, Call, Event, Exit, SANDBOX_FILE, STATE_FILE, Sandbox as SandboxFile,
-    SandboxState as ShimState,
+    Answer, Call, CallError, Event, Exit, Message, SANDBOX_FILE, STATE_FILE,
+    Sandbox as SandboxFile, SandboxState as ShimState,
 };
-use pintle_shim::spec::SandboxSpec;
+use pintle_shim::spec::{Owner, SandboxSpec};
 use tokio::sync::oneshot;
 
 use super::link::{Link, Reply};
+use super::record::Record;
 use super::types::{
     ContainerState, ContainerStatus, RuntimeConfig, RuntimeError, Sandbox, SandboxState,
 };
@@ -23,6 +24,9 @@ use super::types::{
 /// A sandbox with or without a living shim.
 #[derive(Debug)]
 pub(super) struct Handle {
+    pub(super) dir: PathBuf,
+    /// Revision of a shim that reports none.
+    implied_revision: u32,
     pub(super) spec: SandboxSpec,
     pub(super) cgroup: PathBuf,
     pub(super) link: Option<Arc<Link>>,
@@ -32,10 +36,45 @@ pub(super) struct Handle {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) shim: ShimState,
+    /// The containers of `Runtime::create_container`. Once one has started, `shim` has its status.
+    pub(super) records: BTreeMap<String, Record>,
     pub(super) alive: bool,
     /// Its end has been asked for, so it is no news.
     pub(super) ending: bool,
     pub(super) execs: HashMap<String, oneshot::Sender<Exit>>,
+}
+
+/// The content of a sandbox's file.
+#[derive(Debug, Clone)]
+pub(super) struct Orders {
+    pub(super) spec: SandboxSpec,
+    pub(super) cgroup: PathBuf,
+    /// False when 0.1.0 wrote it.
+    pub(super) has_format: bool,
+}
+
+impl State {
+    pub(super) fn container_ids(&self) -> impl Iterator<Item = &String> {
+        let unstarted = self
+            .records
+            .keys()
+            .filter(|id| self.unstarted(id).is_some());
+        self.shim.containers.keys().chain(unstarted)
+    }
+
+    /// The record of a container that the shim has not started.
+    pub(super) fn unstarted(&self, id: &str) -> Option<&Record> {
+        let record = self.records.get(id);
+        record.filter(|_| !self.shim.containers.contains_key(id))
+    }
+
+    pub(super) fn container(&self, id: &str) -> Option<ContainerState> {
+        let started = self.shim.containers.get(id).map(container_state);
+        match self.records.get(id) {
+            Some(record) => Some(record.state(started)),
+            None => started,
+        }
+    }
 }
 
 /// The exit of a container whose shim died: nobody saw it.
@@ -49,18 +88,84 @@ fn lost(finished_at: i64) -> Exit {
 }
 
 impl Handle {
+    pub(super) fn new(
+        dir: PathBuf,
+        orders: Orders,
+        records: BTreeMap<String, Record>,
+        link: Option<Arc<Link>>,
+    ) -> Self {
+        Self {
+            dir,
+            implied_revision: if orders.has_format { 2 } else { 1 },
+            spec: orders.spec,
+            cgroup: orders.cgroup,
+            link,
+            state: Mutex::new(State {
+                records,
+                ..State::default()
+            }),
+        }
+    }
+
     pub(super) fn shim_gone(&self, now: i64) {
         let mut state = self.state.lock();
         state.alive = false;
         state.execs.clear();
+        let mut changed = false;
         for container in state.shim.containers.values_mut() {
+            changed |= container.exit.is_none();
             container.exit.get_or_insert_with(|| lost(now));
+        }
+        if changed && let Err(error) = self.save_state(&state) {
+            tracing::warn!(sandbox = self.spec.id, %error, "failed to record lost containers");
+        }
+    }
+
+    /// Replaces the state that a dead shim left, so that the next agent reads the same.
+    pub(super) fn save_state(&self, state: &State) -> Result<(), RuntimeError> {
+        write_json(&self.dir.join(STATE_FILE), &state.shim)
+    }
+
+    pub(super) fn revision(&self) -> u32 {
+        let reported = self.state.lock().shim.revision;
+        reported.unwrap_or(self.implied_revision)
+    }
+
+    pub(super) fn container_cgroup(&self, id: &str) -> Result<PathBuf, RuntimeError> {
+        check_name("container id", id)?;
+        if id == crate::cgroup::SHIM {
+            let message = format!("invalid container id {id:?}: the name is reserved");
+            return Err(RuntimeError::Invalid { message });
+        }
+        Ok(self.cgroup.join(id))
+    }
+
+    /// The shim would answer that it does not know a container that was never started.
+    pub(super) fn refuse_unstarted(&self, id: &str) -> Result<(), RuntimeError> {
+        match self.state.lock().unstarted(id) {
+            Some(record) => Err(wrong_state(id, &record.status())),
+            None => Ok(()),
         }
     }
 
     /// Brings the state up to date with what a shim reported.
-    pub(super) fn note(&self, event: &Event) {
+    pub(super) fn note(&self, message: &Message) {
         let mut state = self.state.lock();
+        let event = match message {
+            Message::Event(event) => event,
+            Message::Reply {
+                result: Ok(Answer::State(shim)),
+                ..
+            } => {
+                state.shim.clone_from(shim);
+                if let Some(pid) = self.link.as_ref().and_then(|link| link.peer()) {
+                    state.shim.shim_pid = pid;
+                }
+                state.alive = true;
+                return;
+            }
+            Message::Reply { .. } => return,
+        };
         match event {
             Event::ContainerStarted(container) => {
                 let id = container.id.clone();
@@ -88,7 +193,8 @@ impl Handle {
     pub(super) fn sandbox(&self) -> Sandbox {
         let shim_pid = self.state.lock().shim.shim_pid;
         Sandbox {
-            pod_uid: self.spec.pod_uid.clone(),
+            pod_uid: self.spec.id.clone(),
+            revision: self.revision(),
             shim_pid,
             netns: PathBuf::from(format!("/proc/{shim_pid}/ns/net")),
             cgroup: self.cgroup.clone(),
@@ -98,12 +204,8 @@ impl Handle {
     pub(super) fn snapshot(&self) -> SandboxState {
         let (alive, created_at, containers) = {
             let state = self.state.lock();
-            let containers = state
-                .shim
-                .containers
-                .values()
-                .map(container_state)
-                .collect();
+            let containers = state.container_ids().filter_map(|id| state.container(id));
+            let containers = containers.collect();
             (state.alive, state.shim.created_at, containers)
         };
         SandboxState {
@@ -118,7 +220,7 @@ impl Handle {
     /// Asks the shim; its refusals become errors.
     pub(super) async fn call(&self, call: Call) -> Result<Reply, RuntimeError> {
         let gone = || RuntimeError::ShimGone {
-            pod_uid: self.spec.pod_uid.clone(),
+            pod_uid: self.spec.id.clone(),
         };
         let link = self.link.as_ref().ok_or_else(gone)?;
         let reply = link.call(call).await.map_err(|source| {
@@ -126,7 +228,7 @@ impl Handle {
                 gone()
             } else {
                 RuntimeError::Connection {
-                    pod_uid: self.spec.pod_uid.clone(),
+                    pod_uid: self.spec.id.clone(),
                     source,
                 }
             }
@@ -152,6 +254,31 @@ fn container_state(state: &pintle_shim::protocol::ContainerState) -> ContainerSt
         },
         log_path: state.log_path.clone(),
         labels: state.labels.clone(),
+        created_at: state.started_at,
+        user: state.user.clone(),
+        stop_signal: state.stop_signal.clone(),
+        ..ContainerState::default()
+    }
+}
+
+pub(super) fn wrong_state(id: &str, status: &ContainerStatus) -> RuntimeError {
+    let state = match status {
+        ContainerStatus::Created => "created",
+        ContainerStatus::Running => "running",
+        ContainerStatus::Exited(_) => "exited",
+    };
+    RuntimeError::Refused(CallError::WrongState {
+        container: id.to_owned(),
+        state: state.to_owned(),
+    })
+}
+
+/// A sandbox with only one of its two ids uses it for both.
+pub(super) fn complete_ids(spec: &mut SandboxSpec) {
+    if spec.id.is_empty() {
+        spec.id.clone_from(&spec.pod_uid);
+    } else if spec.pod_uid.is_empty() && spec.owner == Owner::PodWorker {
+        spec.pod_uid.clone_from(&spec.id);
     }
 }
 
@@ -241,7 +368,7 @@ pub(super) async fn spawn(
 }
 
 /// Connects to a shim that serves. The caller runs the link's reader, and only
-/// then asks [`subscribe`].
+/// then subscribes.
 pub(super) async fn connect(dir: &Path, pod_uid: &str) -> Result<Arc<Link>, RuntimeError> {
     Link::connect(dir)
         .await
@@ -251,26 +378,22 @@ pub(super) async fn connect(dir: &Path, pod_uid: &str) -> Result<Arc<Link>, Runt
         })
 }
 
-/// Gets the shim's state and its events from then on.
-pub(super) async fn subscribe(handle: &Handle) -> Result<(), RuntimeError> {
-    let reply = handle.call(Call::Subscribe).await?;
-    let Ok(Answer::State(shim)) = reply.result else {
-        return Err(RuntimeError::Protocol {
-            pod_uid: handle.spec.pod_uid.clone(),
-        });
-    };
-    let mut state = handle.state.lock();
-    state.shim = shim;
-    if let Some(pid) = handle.link.as_ref().and_then(|link| link.peer()) {
-        state.shim.shim_pid = pid;
+/// Reads a sandbox's file.
+pub(super) fn read_orders(dir: &Path) -> Result<Orders, RuntimeError> {
+    #[derive(serde::Deserialize)]
+    struct File {
+        format: Option<u64>,
+        spec: SandboxSpec,
+        cgroup: PathBuf,
     }
-    state.alive = true;
-    Ok(())
-}
 
-/// Reads what a sandbox's directory says, when its shim is dead.
-pub(super) fn read_orders(dir: &Path) -> Result<SandboxFile, RuntimeError> {
-    read_json(&dir.join(SANDBOX_FILE))
+    let mut file: File = read_json(&dir.join(SANDBOX_FILE))?;
+    complete_ids(&mut file.spec);
+    Ok(Orders {
+        spec: file.spec,
+        cgroup: file.cgroup,
+        has_format: file.format.is_some(),
+    })
 }
 
 /// The state a shim wrote last.
@@ -278,7 +401,17 @@ pub(super) fn read_state(dir: &Path) -> Result<ShimState, RuntimeError> {
     read_json(&dir.join(STATE_FILE))
 }
 
-fn read_json<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, RuntimeError> {
+/// Replaces a file atomically. The run directory does not outlive the kernel, so nothing is synced.
+pub(super) fn write_json(file: &Path, value: &impl serde::Serialize) -> Result<(), RuntimeError> {
+    let temporary = file.with_extension("tmp");
+    serde_json::to_vec(value)
+        .map_err(io::Error::from)
+        .and_then(|text| fs::write(&temporary, text))
+        .and_then(|()| fs::rename(&temporary, file))
+        .map_err(directory("write", file))
+}
+
+pub(super) fn read_json<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, RuntimeError> {
     let text = fs::read(file).map_err(directory("read", file))?;
     serde_json::from_slice(&text)
         .map_err(io::Error::from)

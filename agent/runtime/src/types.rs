@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use pintle_shim::protocol::{CallError, Exit};
-use pintle_shim::spec::SandboxSpec;
+use pintle_shim::spec::{ResolvedUser, Resources, SandboxSpec};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
@@ -28,8 +28,10 @@ pub struct RuntimeConfig {
 /// A running sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
-    /// Pod UID.
+    /// Id of the sandbox.
     pub pod_uid: String,
+    /// The [`super::REVISION`] of the build that started the shim.
+    pub revision: u32,
     /// Process id of the shim.
     pub shim_pid: i32,
     /// `/proc/PID/ns/net` of the shim.
@@ -63,7 +65,7 @@ pub struct SandboxState {
 }
 
 /// One container of a sandbox.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerState {
     /// Id.
     pub id: String,
@@ -76,6 +78,8 @@ pub struct ContainerState {
     /// Process id of the first process while it runs.
     pub pid: i32,
     /// Nanoseconds since the epoch.
+    pub created_at: i64,
+    /// Nanoseconds since the epoch; 0 when it never started.
     pub started_at: i64,
     /// Whether it runs or how it ended.
     pub state: ContainerStatus,
@@ -83,11 +87,26 @@ pub struct ContainerState {
     pub log_path: PathBuf,
     /// Labels of the spec.
     pub labels: BTreeMap<String, String>,
+    /// Annotations given to [`super::Runtime::create_container`].
+    pub annotations: BTreeMap<String, String>,
+    /// Opaque data given to [`super::Runtime::create_container`].
+    pub metadata: String,
+    /// The limits last requested, for a container of [`super::Runtime::create_container`].
+    pub resources: Option<Resources>,
+    /// User and groups, once started. A shim before revision 3 does not report them.
+    pub user: Option<ResolvedUser>,
+    /// Stop signal of the spec. A shim before revision 3 does not report it.
+    pub stop_signal: Option<String>,
+    /// Why [`super::Runtime::start_container`] failed.
+    pub start_error: Option<String>,
 }
 
 /// Whether a container runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ContainerStatus {
+    /// It waits for [`super::Runtime::start_container`].
+    #[default]
+    Created,
     /// Its first process runs.
     Running,
     /// It ended.
@@ -161,6 +180,23 @@ pub enum RuntimeError {
     /// Every range of host IDs belongs to a pod.
     #[error("failed to allocate a user namespace: no ID range is free")]
     NoIdRange,
+    /// The spec cannot be carried out.
+    #[error("{message}")]
+    Invalid {
+        /// What is wrong.
+        message: String,
+    },
+    /// The shim was started by a release that lacks a feature.
+    #[error(
+        "pod {pod_uid} was started by an older Pintle release, whose shim does not support \
+         {feature}; hint: recreate the pod"
+    )]
+    ShimTooOld {
+        /// Pod.
+        pod_uid: String,
+        /// What the container needs.
+        feature: &'static str,
+    },
     /// No such sandbox.
     #[error("no sandbox for pod {pod_uid}")]
     SandboxNotFound {

@@ -111,6 +111,14 @@ impl Caps {
         Ok(Self(set))
     }
 
+    /// Exactly the named capabilities.
+    pub(crate) fn named(names: &[String]) -> Result<Self, UnknownCapability> {
+        if names.iter().any(|name| name.eq_ignore_ascii_case("ALL")) {
+            return Ok(Self::ALL);
+        }
+        Self::of(false, names, &["ALL".to_owned()])
+    }
+
     fn has(self, number: usize) -> bool {
         self.0 >> number & 1 == 1
     }
@@ -143,11 +151,16 @@ pub(crate) fn limit_bounding(caps: Caps) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes `caps` (as far as this process has them) the permitted and effective
-/// set. The inheritable and ambient sets stay empty, as in Kubernetes.
-pub(crate) fn apply(caps: Caps) -> io::Result<()> {
+/// Makes `caps` the permitted and effective set and `ambient` the inheritable and ambient set, as
+/// far as this process has them.
+pub(crate) fn apply(caps: Caps, ambient: Caps) -> io::Result<()> {
     let allowed = caps.0 & sys::permitted_capabilities()?;
-    sys::capset(allowed, allowed, 0)
+    let ambient = Caps(ambient.0 & allowed);
+    sys::capset(allowed, allowed, ambient.0)?;
+    let raise = u64::from(libc::PR_CAP_AMBIENT_RAISE.cast_unsigned());
+    (0..NAMES.len())
+        .filter(|number| ambient.has(*number))
+        .try_for_each(|number| sys::prctl(libc::PR_CAP_AMBIENT, raise, number as u64))
 }
 
 #[cfg(test)]

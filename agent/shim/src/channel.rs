@@ -1,7 +1,7 @@
 //! One-way channel from a process being set up to its shim.
 //!
 //! A seqpacket socket pair, close-on-exec: at most one `Terminal` with its
-//! descriptor, then either `Failed` or the end of file that exec causes.
+//! descriptor and one `User`, then either `Failed` or the end of file that exec causes.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -14,12 +14,15 @@ use rustix::net::{
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::CallError;
+use crate::spec::ResolvedUser;
 
 /// What the process says.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Note {
     /// Comes with the master side of its terminal.
     Terminal,
+    /// The IDs that it will run with.
+    User(ResolvedUser),
     /// It gives up.
     Failed(CallError),
 }
@@ -59,7 +62,12 @@ pub(crate) enum Received {
 
 /// Reads one note without waiting.
 pub(crate) fn receive(channel: BorrowedFd<'_>) -> Received {
-    let mut bytes = [0; 4096];
+    let peek = RecvFlags::DONTWAIT | RecvFlags::PEEK | RecvFlags::TRUNC;
+    let mut bytes = match rustix::net::recv(channel, &mut [0_u8; 1], peek) {
+        Ok((_, length)) => vec![0; length],
+        Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => return Received::Nothing,
+        Err(_) => return Received::End,
+    };
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut slices = [IoSliceMut::new(&mut bytes)];

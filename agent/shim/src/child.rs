@@ -14,12 +14,16 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::caps::{self, Caps};
 use crate::channel::{self, Note};
+use crate::device_nodes;
+use crate::hooks::Hooks;
 use crate::lsm;
+use crate::mount_source;
+use crate::namespaces::{Choice, Namespaces};
 use crate::program;
 use crate::protocol::CallError;
 use crate::rootfs;
 use crate::seccomp::{self, Filter, SeccompError};
-use crate::spec::{ContainerSpec, ExecSpec, IdRange, SandboxSpec};
+use crate::spec::{ContainerSpec, ExecSpec, ResolvedUser, SandboxSpec};
 use crate::sys;
 use crate::user::{self, Identity, UserError};
 use crate::userns::UserNamespace;
@@ -81,10 +85,10 @@ pub(crate) struct Stdio {
 
 /// Everything a container's first process needs of the shim.
 pub(crate) struct Create<'a> {
-    pub(crate) sandbox: &'a SandboxSpec,
     pub(crate) spec: &'a ContainerSpec,
-    /// Mount namespace of the pod's /dev/shm, and the host's to come back to.
-    pub(crate) shm: Option<(BorrowedFd<'a>, BorrowedFd<'a>)>,
+    pub(crate) namespaces: &'a Namespaces,
+    pub(crate) ipc: Choice<'a>,
+    pub(crate) hooks: Option<Hooks<'a>>,
     pub(crate) stdio: Option<Stdio>,
     pub(crate) channel: OwnedFd,
 }
@@ -106,6 +110,7 @@ pub(crate) fn complete_spec(
 ) -> Result<(), SetupError> {
     spec.user_namespace = sandbox.user_namespace;
     spec.seccomp = seccomp::load(&spec.seccomp)?;
+    spec.devices = device_nodes::resolve(&spec.devices)?;
     Ok(())
 }
 
@@ -121,10 +126,17 @@ pub(crate) fn create(context: &Create<'_>) -> ! {
                 &spec.cwd
             };
             let env = environment(spec, &identity, &[], spec.tty);
-            start(spec, &identity, cwd, &spec.args, &env)
+            let hooks = || context.hooks.as_ref().map_or(Ok(()), Hooks::start);
+            match drop_privileges(spec, &identity, cwd).and_then(|()| hooks()) {
+                Ok(()) => run(&spec.args, &env),
+                Err(error) => error,
+            }
         }
         Err(error) => error,
     };
+    if let Some(hooks) = &context.hooks {
+        hooks.abort();
+    }
     give_up(channel, error)
 }
 
@@ -132,22 +144,13 @@ fn prepare_container(context: &Create<'_>) -> Result<Identity, SetupError> {
     let spec = context.spec;
     begin()?;
     set_oom_score(spec);
-    lsm::confine_next_exec(spec)?;
     let users = UserNamespace::open(spec)?;
-    let shm = context
-        .shm
-        .map(|(holder, host)| {
-            setns(holder, CloneFlags::CLONE_NEWNS).map_err(step("enter the pod's /dev/shm"))?;
-            let tree = rootfs::clone_shm()?;
-            setns(host, CloneFlags::CLONE_NEWNS).map_err(step("leave the pod's /dev/shm"))?;
-            Ok::<_, SetupError>(tree)
-        })
-        .transpose()?;
+    let shm = context.namespaces.join_ipc(context.ipc)?;
     lsm::label_new_files(spec, shm.as_ref().map(AsFd::as_fd))?;
     if let (Some(users), Some(shm)) = (&users, &shm) {
         users.own(shm.as_fd()).map_err(step("own /dev/shm"))?;
     }
-    let sources = rootfs::collect(context.sandbox, spec, shm)?;
+    let sources = rootfs::collect(spec, shm)?;
     let own_namespaces = || {
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP)
             .map_err(step("unshare namespaces"))
@@ -155,17 +158,31 @@ fn prepare_container(context: &Create<'_>) -> Result<Identity, SetupError> {
     own_namespaces()?;
     if let Some(users) = &users {
         for (mount, tree) in sources.binds(spec) {
-            users.idmap(tree, &mount.source)?;
+            if mount_source::is_idmapped(mount) {
+                users.idmap(tree, &mount.source)?;
+            }
         }
-        users.prepare_rootfs(&spec.rootfs)?;
+        users.prepare_rootfs(spec)?;
     }
-    rootfs::enter(spec, sources)?;
+    let root = rootfs::build(spec, sources)?;
+    if let Some(hooks) = &context.hooks {
+        hooks.create()?;
+    }
+    // After the hooks, which would inherit the request.
+    lsm::confine_next_exec(spec)?;
+    root.enter(spec)?;
     if let Some(users) = users {
         users.join(context.stdio.as_ref())?;
         // These copies belong to the user namespace.
         own_namespaces()?;
     }
     let identity = identity(spec)?;
+    let user = Note::User(ResolvedUser {
+        uid: identity.uid,
+        gid: identity.gid,
+        groups: identity.groups.clone(),
+    });
+    channel::send(context.channel.as_fd(), &user, None).map_err(step("report the user"))?;
     connect_stdio(
         context.stdio.as_ref(),
         context.channel.as_fd(),
@@ -188,7 +205,10 @@ pub(crate) fn exec(context: &Exec<'_>) -> ! {
             };
             let tty = context.spec.tty;
             let env = environment(container, &identity, &context.spec.env, tty);
-            start(container, &identity, cwd, &context.spec.args, &env)
+            match drop_privileges(container, &identity, cwd) {
+                Ok(()) => run(&context.spec.args, &env),
+                Err(error) => error,
+            }
         }
         Err(error) => error,
     };
@@ -202,7 +222,7 @@ fn prepare_exec(context: &Exec<'_>) -> Result<Identity, SetupError> {
     let users = UserNamespace::open(context.container)?;
     setns(
         context.target,
-        CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP,
+        CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP | CloneFlags::CLONE_NEWIPC,
     )
     .map_err(step("join the container's namespaces"))?;
     if let Some(users) = users {
@@ -256,12 +276,13 @@ fn identity(spec: &ContainerSpec) -> Result<Identity, SetupError> {
     };
     let identity = user::resolve(&spec.user, &text("/etc/passwd"), &text("/etc/group"))?;
     let ids = [&identity.groups[..], &[identity.uid, identity.gid]].concat();
-    if spec.user_namespace.is_some()
-        && let Some(id) = ids.iter().find(|id| **id >= IdRange::LENGTH)
+    if let Some(range) = spec.user_namespace
+        && let Some(id) = ids.iter().find(|id| **id >= range.length)
     {
+        let last = range.length - 1;
         return Err(SetupError::Refused(CallError::Setup {
             step: "set user".to_owned(),
-            message: format!("invalid ID {id}: expected at most 65535 with hostUsers: false"),
+            message: format!("invalid ID {id}: expected at most {last} with hostUsers: false"),
         }));
     }
     Ok(identity)
@@ -367,30 +388,14 @@ fn environment(
     env
 }
 
-/// Drops privileges and executes; returns only on failure.
-fn start(
-    spec: &ContainerSpec,
-    identity: &Identity,
-    cwd: &Path,
-    args: &[String],
-    env: &[String],
-) -> SetupError {
-    match drop_privileges(spec, identity, cwd) {
-        Ok(()) => run(args, env),
-        Err(error) => error,
-    }
-}
-
 fn drop_privileges(
     spec: &ContainerSpec,
     identity: &Identity,
     cwd: &Path,
 ) -> Result<(), SetupError> {
-    let caps = Caps::of(
-        spec.privileged,
-        &spec.capabilities_add,
-        &spec.capabilities_drop,
-    )?;
+    let added = [&spec.capabilities_add[..], &spec.capabilities_ambient[..]].concat();
+    let caps = Caps::of(spec.privileged, &added, &spec.capabilities_drop)?;
+    let ambient = Caps(Caps::named(&spec.capabilities_ambient)?.0 & caps.0);
     let filter = if spec.privileged {
         None
     } else {
@@ -412,8 +417,12 @@ fn drop_privileges(
         // Without no_new_privs a filter needs SYS_ADMIN, so it comes first.
         install()?;
     }
+    if ambient.0 != 0 {
+        sys::prctl(libc::PR_SET_KEEPCAPS, 1, 0).map_err(step("keep capabilities"))?;
+    }
     sys::set_ids(identity.uid, identity.gid, &identity.groups).map_err(step("set user"))?;
-    caps::apply(caps).map_err(step("set capabilities"))?;
+    let kept = if identity.uid == 0 { caps } else { ambient };
+    caps::apply(kept, ambient).map_err(step("set capabilities"))?;
     if spec.no_new_privs {
         sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).map_err(step("set no_new_privs"))?;
         install()?;

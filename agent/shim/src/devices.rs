@@ -16,7 +16,8 @@ pub(crate) struct Rule {
     pub(crate) block: bool,
     pub(crate) major: u32,
     pub(crate) minor: Option<u32>,
-    pub(crate) readonly: bool,
+    /// [`ACCESS_READ`] and [`ACCESS_WRITE`] bits.
+    pub(crate) denied: u32,
 }
 
 /// Nodes every container has: name, major, minor.
@@ -50,7 +51,7 @@ pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()>
             block: false,
             major: *major,
             minor: Some(*minor),
-            readonly: false,
+            denied: 0,
         })
         .collect();
     // /dev/console, /dev/ptmx and every pseudo terminal.
@@ -59,7 +60,7 @@ pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()>
             block: false,
             major,
             minor,
-            readonly: false,
+            denied: 0,
         });
     }
     rules.extend_from_slice(extra);
@@ -69,7 +70,8 @@ pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()>
 const TYPE_BLOCK: u32 = 1;
 const TYPE_CHAR: u32 = 2;
 const ACCESS_MKNOD: u32 = 1;
-const ACCESS_WRITE: u32 = 4;
+pub(crate) const ACCESS_READ: u32 = 2;
+pub(crate) const ACCESS_WRITE: u32 = 4;
 
 /// One eBPF instruction: opcode, registers, offset, immediate.
 fn instruction(opcode: u8, dst: u8, src: u8, offset: i16, immediate: u32) -> u64 {
@@ -105,14 +107,14 @@ fn program(rules: &[Rule]) -> Vec<u64> {
     ];
     for rule in rules {
         let kind = if rule.block { TYPE_BLOCK } else { TYPE_CHAR };
-        let tests = 2 + i16::from(rule.minor.is_some()) + i16::from(rule.readonly);
+        let tests = 2 + i16::from(rule.minor.is_some()) + i16::from(rule.denied != 0);
         code.push(instruction(JUMP_NOT_EQUAL, 2, 0, tests + 1, kind));
         code.push(instruction(JUMP_NOT_EQUAL, 4, 0, tests, rule.major));
         if let Some(minor) = rule.minor {
             code.push(instruction(JUMP_NOT_EQUAL, 5, 0, tests - 1, minor));
         }
-        if rule.readonly {
-            code.push(instruction(JUMP_IF_SET, 3, 0, 2, ACCESS_WRITE));
+        if rule.denied != 0 {
+            code.push(instruction(JUMP_IF_SET, 3, 0, 2, rule.denied));
         }
         code.push(instruction(MOVE_IMMEDIATE, 0, 0, 0, 1));
         code.push(instruction(EXIT, 0, 0, 0, 0));
@@ -158,19 +160,19 @@ mod tests {
                 block: false,
                 major: 1,
                 minor: Some(3),
-                readonly: false,
+                denied: 0,
             },
             Rule {
                 block: false,
                 major: 136,
                 minor: None,
-                readonly: false,
+                denied: 0,
             },
             Rule {
                 block: true,
                 major: 7,
                 minor: Some(0),
-                readonly: true,
+                denied: ACCESS_WRITE,
             },
         ];
         let code = program(&rules);

@@ -50,6 +50,9 @@ impl Log {
 
     /// Opens the path anew, as after someone else moved the file away.
     pub(crate) fn reopen(&mut self) -> io::Result<()> {
+        if self.path.as_os_str().is_empty() {
+            return Ok(());
+        }
         let file = OpenOptions::new()
             .append(true)
             .create(true)
@@ -86,7 +89,11 @@ impl Log {
                 other => other?,
             }
         }
-        fs::rename(&self.path, numbered(1))?;
+        match fs::rename(&self.path, numbered(1)) {
+            // A CRI client has rotated it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            other => other?,
+        }
         self.reopen()
     }
 }

@@ -9,11 +9,20 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::{ContainerSpec, ExecSpec};
+use crate::spec::{ContainerSpec, Device, ExecSpec, Mount, ResolvedUser};
 
 /// Format version of a sandbox's files and of its shim's messages. A shim keeps its version for
 /// the life of its pod, across upgrades of the agent.
 pub const FORMAT: u64 = 1;
+/// What this build's shim can do; see [`unsupported`]. Unlike a new [`FORMAT`], a new revision only
+/// adds fields, so an older agent can still drive the shim.
+///
+/// | revision | recognized by |
+/// |---|---|
+/// | 1 (Pintle 0.1.0) | no `format` in [`SANDBOX_FILE`] |
+/// | 2 | no `revision` in the [`SandboxState`] |
+/// | 3 and later | [`SandboxState::revision`] |
+pub const REVISION: u32 = 3;
 /// Longest frame either side accepts (environments can carry whole ConfigMaps).
 pub const MAX_FRAME: usize = 16 * 1024 * 1024;
 /// Socket in the sandbox's directory.
@@ -38,6 +47,61 @@ pub struct Sandbox {
 /// Pintle 0.1.0 wrote no version.
 fn unmarked_format() -> u64 {
     1
+}
+
+/// The first feature of `spec` that a shim of this revision would ignore.
+pub fn unsupported(revision: u32, spec: &ContainerSpec) -> Option<&'static str> {
+    let mounts = |uses: fn(&Mount) -> bool| spec.mounts.iter().any(uses);
+    let devices = |uses: fn(&Device) -> bool| spec.devices.iter().any(uses);
+    let features = [
+        (
+            2,
+            "image VOLUME directories",
+            !spec.image_volumes.is_empty(),
+        ),
+        (2, "AppArmor profiles", spec.apparmor_profile.is_some()),
+        (2, "SELinux labels", spec.selinux.is_some()),
+        (2, "read-only devices", devices(|it| it.readonly)),
+        (
+            3,
+            "joining another PID namespace",
+            spec.pid_namespace.is_some(),
+        ),
+        (
+            3,
+            "joining another IPC namespace",
+            spec.ipc_namespace.is_some(),
+        ),
+        (3, "OCI hooks", !spec.hooks.is_empty()),
+        (
+            3,
+            "ambient capabilities",
+            !spec.capabilities_ambient.is_empty(),
+        ),
+        (3, "image mounts", mounts(|it| !it.layers.is_empty())),
+        (
+            3,
+            "mount options",
+            mounts(|it| {
+                it.fs_type.is_some()
+                    || !it.options.is_empty()
+                    || it.writable_submounts
+                    || it.unmapped
+            }),
+        ),
+        (
+            3,
+            "device options",
+            devices(|it| {
+                it.node.is_some()
+                    || it.permissions.is_some()
+                    || it.mode.or(it.uid).or(it.gid).is_some()
+            }),
+        ),
+    ];
+    features
+        .into_iter()
+        .find_map(|(since, name, used)| (used && revision < since).then_some(name))
 }
 
 /// A request with the id its reply will carry.
@@ -194,8 +258,10 @@ pub struct Exit {
 /// Everything a shim knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxState {
-    /// Pod UID.
+    /// Id of the sandbox.
     pub pod_uid: String,
+    /// The shim's [`REVISION`]; absent before 3.
+    pub revision: Option<u32>,
     /// The shim's process id.
     pub shim_pid: i32,
     /// Its start time in clock ticks after boot; tells a recycled id apart.
@@ -229,6 +295,10 @@ pub struct ContainerState {
     pub log_path: std::path::PathBuf,
     /// Labels of the spec.
     pub labels: BTreeMap<String, String>,
+    /// User and groups of the first process; absent before revision 3.
+    pub user: Option<ResolvedUser>,
+    /// Stop signal of the spec; absent before revision 3.
+    pub stop_signal: Option<String>,
 }
 
 /// Why a request failed, in words fit for a pod's status.
@@ -251,7 +321,7 @@ pub enum CallError {
     WrongState {
         /// Id asked for.
         container: String,
-        /// `running` or `exited`.
+        /// `created`, `running` or `exited`.
         state: String,
     },
     /// Setting the process up failed before its program ran.
@@ -276,4 +346,25 @@ pub enum CallError {
         /// What is wrong.
         message: String,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::NamespaceMode;
+
+    #[test]
+    fn features_need_the_revision_that_added_them() {
+        let by_revision = |spec: &ContainerSpec| [1, 2, REVISION].map(|it| unsupported(it, spec));
+        let mut spec = ContainerSpec::default();
+        spec.mounts.push(Mount::default());
+        spec.devices.push(Device::default());
+        assert_eq!(by_revision(&spec), [None; 3]);
+        spec.apparmor_profile = Some("web".to_owned());
+        assert_eq!(by_revision(&spec), [Some("AppArmor profiles"), None, None]);
+        spec.apparmor_profile = None;
+        spec.pid_namespace = Some(NamespaceMode::Target("web".to_owned()));
+        let joining = Some("joining another PID namespace");
+        assert_eq!(by_revision(&spec), [joining, joining, None]);
+    }
 }

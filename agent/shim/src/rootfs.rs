@@ -8,11 +8,9 @@
 
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
@@ -22,9 +20,8 @@ use rustix::mount::{
 };
 
 use crate::child::SetupError;
-use crate::devices;
-use crate::spec::{ContainerSpec, Mount, Propagation, RootfsSpec, SandboxSpec, SeLinuxLabels};
-use crate::sys;
+use crate::spec::{ContainerSpec, Device, Mount, RootfsSpec, SeLinuxLabels};
+use crate::{device_nodes, devices, mount_source, sys};
 
 const SET_READONLY: u64 = 0x1;
 const NOSUID_NODEV_NOEXEC: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
@@ -40,57 +37,39 @@ fn step<E: Into<io::Error>>(what: impl Display) -> impl FnOnce(E) -> SetupError 
 
 /// What is taken from the host's mount namespace before leaving it.
 pub(crate) struct Sources {
-    binds: Vec<OwnedFd>,
+    /// In the order of [`sorted`]; `None` for an image, which is mounted later.
+    binds: Vec<Option<OwnedFd>>,
     shm: Option<OwnedFd>,
-    devices: Vec<(PathBuf, DeviceNode)>,
+    host_devices: Vec<Device>,
 }
 
 impl Sources {
-    /// Each bind mount with its detached source.
+    /// Each mount with its detached source.
     pub(crate) fn binds<'a>(
         &'a self,
         spec: &'a ContainerSpec,
     ) -> impl Iterator<Item = (&'a Mount, BorrowedFd<'a>)> {
-        sorted(&spec.mounts).zip(self.binds.iter().map(AsFd::as_fd))
+        let binds = sorted(&spec.mounts).zip(&self.binds);
+        binds.filter_map(|(mount, tree)| Some((mount, tree.as_ref()?.as_fd())))
     }
-}
-
-struct DeviceNode {
-    block: bool,
-    number: u64,
 }
 
 /// Clones every bind mount's source, with its propagation and mode.
-pub(crate) fn collect(
-    sandbox: &SandboxSpec,
-    spec: &ContainerSpec,
-    shm: Option<OwnedFd>,
-) -> Result<Sources, SetupError> {
+pub(crate) fn collect(spec: &ContainerSpec, shm: Option<OwnedFd>) -> Result<Sources, SetupError> {
     let binds = sorted(&spec.mounts)
-        .map(clone_source)
+        .map(|mount| mount.layers.is_empty().then(|| mount_source::detach(mount)))
+        .map(Option::transpose)
         .collect::<Result<_, _>>()?;
-    let shm = if sandbox.host_ipc {
-        let path = Path::new("/dev/shm");
-        path.exists()
-            .then(|| clone_tree(CWD, path, false))
-            .transpose()?
-    } else {
-        shm
-    };
-    let mut devices = Vec::new();
     // The nodes would belong to the root of a user namespace, and give it the host's disks.
-    if spec.privileged && spec.user_namespace.is_none() {
-        host_devices(Path::new("/dev"), &mut devices, 0);
-    }
-    for device in &spec.devices {
-        let node = device_node(&device.source)
-            .map_err(step(format_args!("device {}", device.source.display())))?;
-        devices.push((device.target.clone(), node));
-    }
+    let host_devices = if spec.privileged && spec.user_namespace.is_none() {
+        device_nodes::of_host()
+    } else {
+        Vec::new()
+    };
     Ok(Sources {
         binds,
         shm,
-        devices,
+        host_devices,
     })
 }
 
@@ -101,7 +80,12 @@ fn sorted(mounts: &[Mount]) -> impl Iterator<Item = &Mount> {
     order.into_iter()
 }
 
-fn clone_tree(dir: BorrowedFd<'_>, path: &Path, recursive: bool) -> Result<OwnedFd, SetupError> {
+/// Makes a detached copy of the mount at `path`.
+pub(crate) fn clone_tree(
+    dir: BorrowedFd<'_>,
+    path: &Path,
+    recursive: bool,
+) -> Result<OwnedFd, SetupError> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     if recursive {
         flags |= OpenTreeFlags::AT_RECURSIVE;
@@ -113,117 +97,74 @@ fn clone_tree(dir: BorrowedFd<'_>, path: &Path, recursive: bool) -> Result<Owned
         .map_err(step(format_args!("mount source {}", path.display())))
 }
 
-fn clone_source(mount: &Mount) -> Result<OwnedFd, SetupError> {
-    let tree = clone_tree(CWD, &mount.source, true)?;
-    let propagation = match mount.propagation {
-        Propagation::Private => libc::MS_PRIVATE,
-        Propagation::HostToContainer => libc::MS_SLAVE,
-        Propagation::Bidirectional => libc::MS_SHARED,
-    };
-    let set = if mount.readonly { SET_READONLY } else { 0 };
-    sys::mount_setattr(tree.as_fd(), set, propagation, true)
-        .map_err(step(format_args!("mount {}", mount.target.display())))?;
-    Ok(tree)
-}
-
-fn device_node(path: &Path) -> io::Result<DeviceNode> {
-    let metadata = fs::metadata(path)?;
-    let kind = metadata.file_type();
-    if !kind.is_block_device() && !kind.is_char_device() {
-        return Err(io::Error::from_raw_os_error(libc::ENODEV));
-    }
-    Ok(DeviceNode {
-        block: kind.is_block_device(),
-        number: metadata.rdev(),
-    })
-}
-
-/// A privileged container sees the host's devices, pseudo terminals aside.
-fn host_devices(dir: &Path, found: &mut Vec<(PathBuf, DeviceNode)>, depth: u32) {
-    const SKIPPED: [&str; 6] = ["pts", "shm", "mqueue", "fd", "console", "ptmx"];
-    let Ok(entries) = fs::read_dir(dir) else {
-        return;
-    };
-    for entry in entries.flatten() {
-        let path = entry.path();
-        if depth == 0 && SKIPPED.iter().any(|name| entry.file_name() == *name) {
-            continue;
-        }
-        match entry.file_type() {
-            Ok(kind) if kind.is_dir() && depth < 4 => host_devices(&path, found, depth + 1),
-            Ok(kind) if kind.is_char_device() || kind.is_block_device() => {
-                if let Ok(node) = device_node(&path) {
-                    found.push((path, node));
-                }
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Device filter rules for the devices a container asked for.
-pub(crate) fn device_rules(spec: &ContainerSpec) -> Vec<devices::Rule> {
-    spec.devices
-        .iter()
-        .filter_map(|device| Some((device_node(&device.source).ok()?, device.readonly)))
-        .map(|(node, readonly)| devices::Rule {
-            readonly,
-            block: node.block,
-            major: rustix::fs::major(node.number),
-            minor: Some(rustix::fs::minor(node.number)),
-        })
-        .collect()
-}
-
-/// Builds the tree and pivots into it. The mount namespace must be new.
-pub(crate) fn enter(spec: &ContainerSpec, sources: Sources) -> Result<(), SetupError> {
+/// Builds the tree, for [`Root::enter`]. The mount namespace must be new.
+pub(crate) fn build(spec: &ContainerSpec, sources: Sources) -> Result<Root, SetupError> {
     // Nothing of this namespace may reach the host's, or the other way round;
     // the clones in `sources` keep the propagation they were given.
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", private).map_err(step("make / private"))?;
-    mount_overlay(&spec.rootfs, spec.selinux.as_ref())?;
-    let root = rustix::fs::open(
-        &spec.rootfs.merged,
-        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-    .map_err(step("open the root file system"))?;
-    let root = Root(root);
+    let merged = &spec.rootfs.merged;
+    let binds = sorted(&spec.mounts)
+        .zip(sources.binds)
+        .map(|(mount, tree)| Ok((mount, tree.map_or_else(|| detach_image(mount, spec), Ok)?)))
+        .collect::<Result<Vec<_>, SetupError>>()?;
+    let labels = spec.selinux.as_ref();
+    mount_overlay(&spec.rootfs.lowers, Some(&spec.rootfs), merged, labels)?;
+    let root = Root(open_directory(merged).map_err(step("open the root file system"))?);
     for (index, target) in spec.image_volumes.iter().enumerate() {
         let directory = spec.rootfs.upper.with_file_name(format!("volume-{index}"));
         root.image_volume(target, &directory)?;
     }
-    standard_mounts(&root, spec, sources.shm, &sources.devices)?;
-    for (mount, tree) in sorted(&spec.mounts).zip(sources.binds) {
-        root.bind(&tree, &mount.target, mount.source.is_dir())
+    standard_mounts(&root, spec, sources.shm, &sources.host_devices)?;
+    for (mount, tree) in binds {
+        rustix::fs::fstat(&tree)
+            .map(|stat| rustix::fs::FileType::from_raw_mode(stat.st_mode).is_dir())
+            .and_then(|directory| root.bind(&tree, &mount.target, directory))
             .map_err(step(format_args!("mount {}", mount.target.display())))?;
     }
-    if !spec.privileged {
-        for path in &spec.readonly_paths {
-            root.make_readonly(Path::new(path))?;
-        }
-        for path in &spec.masked_paths {
-            root.mask(Path::new(path))?;
-        }
+    Ok(root)
+}
+
+fn open_directory(path: &Path) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    rustix::fs::open(path, flags, Mode::empty())
+}
+
+/// Makes a detached read-only mount of a path in an image. Only an attached mount can be cloned, so
+/// the image borrows the mount point of the root file system.
+fn detach_image(mount: &Mount, spec: &ContainerSpec) -> Result<OwnedFd, SetupError> {
+    let what = format!("mount image at {}", mount.target.display());
+    let place = &spec.rootfs.merged;
+    let mut layers = mount.layers.clone();
+    // Without an upper directory overlayfs needs two lower ones. The mount point is empty.
+    if layers.len() == 1 {
+        layers.push(place.clone());
     }
-    if !spec.cwd.as_os_str().is_empty() {
-        ensure(root.0.as_fd(), &spec.cwd, true).map_err(step("make working directory"))?;
-    }
-    if spec.read_only_rootfs {
-        sys::mount_setattr(root.0.as_fd(), SET_READONLY, 0, false)
-            .map_err(step("make the root file system read-only"))?;
-    }
-    pivot(&root.0)
+    mount_overlay(&layers, None, place, spec.selinux.as_ref())?;
+    let source = open_directory(place)
+        .and_then(|image| open_in(image.as_fd(), &mount.source, OFlags::PATH))
+        .map_err(step(format_args!(
+            "{what}: open {}",
+            mount.source.display()
+        )))?;
+    let tree = clone_tree(source.as_fd(), Path::new(""), false)?;
+    sys::mount_setattr(tree.as_fd(), SET_READONLY, 0, false).map_err(step(&what))?;
+    rustix::mount::unmount(place, UnmountFlags::DETACH).map_err(step(&what))?;
+    Ok(tree)
 }
 
 /// Mounted by relative names from the directory all layers share: mount data
 /// is limited to one page, and this way more than a hundred layers fit.
-fn mount_overlay(rootfs: &RootfsSpec, labels: Option<&SeLinuxLabels>) -> Result<(), SetupError> {
-    let base = rootfs
-        .lowers
+fn mount_overlay(
+    lowers: &[PathBuf],
+    writable: Option<&RootfsSpec>,
+    place: &Path,
+    labels: Option<&SeLinuxLabels>,
+) -> Result<(), SetupError> {
+    let base = lowers
         .first()
         .map(|first| {
-            rootfs.lowers.iter().fold(first.clone(), |common, path| {
+            lowers.iter().fold(first.clone(), |common, path| {
                 common
                     .ancestors()
                     .find(|base| path.starts_with(base))
@@ -233,7 +174,7 @@ fn mount_overlay(rootfs: &RootfsSpec, labels: Option<&SeLinuxLabels>) -> Result<
         })
         .unwrap_or_default();
     // With a single layer the layer itself would be the base.
-    let base = if rootfs.lowers.len() == 1 {
+    let base = if lowers.len() == 1 {
         base.parent().unwrap_or(&base)
     } else {
         &base
@@ -241,7 +182,7 @@ fn mount_overlay(rootfs: &RootfsSpec, labels: Option<&SeLinuxLabels>) -> Result<
     std::env::set_current_dir(base)
         .map_err(step(format_args!("open image layers {}", base.display())))?;
     let mut data = b"lowerdir=".to_vec();
-    for (index, lower) in rootfs.lowers.iter().enumerate() {
+    for (index, lower) in lowers.iter().enumerate() {
         if index > 0 {
             data.push(b':');
         }
@@ -251,13 +192,15 @@ fn mount_overlay(rootfs: &RootfsSpec, labels: Option<&SeLinuxLabels>) -> Result<
             b"\\:,",
         );
     }
-    for (key, path) in [(",upperdir=", &rootfs.upper), (",workdir=", &rootfs.work)] {
-        data.extend_from_slice(key.as_bytes());
-        escape(&mut data, path, b"\\,");
+    if let Some(rootfs) = writable {
+        for (key, path) in [(",upperdir=", &rootfs.upper), (",workdir=", &rootfs.work)] {
+            data.extend_from_slice(key.as_bytes());
+            escape(&mut data, path, b"\\,");
+        }
+        // The upper layer dies with the container, so it need never be synced
+        // (kernel 5.10).
+        data.extend_from_slice(b",volatile");
     }
-    // The upper layer dies with the container, so it need never be synced
-    // (kernel 5.10).
-    data.extend_from_slice(b",volatile");
     if let Some(labels) = labels {
         data.extend_from_slice(format!(",context=\"{}\"", labels.files).as_bytes());
     }
@@ -266,14 +209,14 @@ fn mount_overlay(rootfs: &RootfsSpec, labels: Option<&SeLinuxLabels>) -> Result<
     })?;
     let mounted = rustix::mount::mount(
         "overlay",
-        &rootfs.merged,
+        place,
         "overlay",
         MountFlags::empty(),
         Some(data.as_c_str()),
     );
     mounted.map_err(step(format_args!(
         "mount overlay of {} layers",
-        rootfs.lowers.len()
+        lowers.len()
     )))?;
     std::env::set_current_dir("/").map_err(step("leave the image layers"))
 }
@@ -287,7 +230,8 @@ fn escape(out: &mut Vec<u8>, path: &Path, special: &[u8]) {
     }
 }
 
-fn file_system(
+/// Creates a detached file system. An option with an empty value is a flag.
+pub(crate) fn file_system(
     kind: &str,
     options: &[(&str, &str)],
     attributes: MountAttrFlags,
@@ -295,7 +239,11 @@ fn file_system(
     let make = || -> rustix::io::Result<OwnedFd> {
         let context = rustix::mount::fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
         for (key, value) in options {
-            rustix::mount::fsconfig_set_string(context.as_fd(), *key, *value)?;
+            if value.is_empty() {
+                rustix::mount::fsconfig_set_flag(context.as_fd(), *key)?;
+            } else {
+                rustix::mount::fsconfig_set_string(context.as_fd(), *key, *value)?;
+            }
         }
         rustix::mount::fsconfig_create(context.as_fd())?;
         rustix::mount::fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, attributes)
@@ -307,7 +255,7 @@ fn standard_mounts(
     root: &Root,
     spec: &ContainerSpec,
     shm: Option<OwnedFd>,
-    extra_devices: &[(PathBuf, DeviceNode)],
+    host_devices: &[Device],
 ) -> Result<(), SetupError> {
     let mount = |tree: OwnedFd, target: &str| {
         root.bind(&tree, Path::new(target), true)
@@ -328,13 +276,15 @@ fn standard_mounts(
     let dev = file_system("tmpfs", &dev, dev_attributes)?;
     fill_dev(dev.as_fd(), spec)?;
     mount(dev, "/dev")?;
-    for (target, node) in extra_devices {
-        // The host's copies of the standard nodes yield, but a requested device replaces any node.
-        let replaces = spec.devices.iter().any(|device| device.target == *target);
-        root.device(target, node, replaces)
-            .map_err(step(format_args!("make {}", target.display())))?;
+    let first_id = spec.user_namespace.map_or(0, |ids| ids.first);
+    // The host's copies of the standard nodes yield, but a requested device replaces any node.
+    for (devices, replaces) in [(host_devices, false), (&spec.devices[..], true)] {
+        for device in devices {
+            root.device(device, first_id, replaces)
+                .map_err(step(format_args!("make {}", device.target.display())))?;
+        }
     }
-    let tty_group = (spec.user_namespace.map_or(0, |ids| ids.first) + 5).to_string();
+    let tty_group = (first_id + 5).to_string();
     let pts = [
         ("newinstance", "1"),
         ("ptmxmode", "0666"),
@@ -488,9 +438,30 @@ fn ensure_once(root: BorrowedFd<'_>, path: &Path, directory: bool) -> rustix::io
     Ok(Made::Opened(parent))
 }
 
-struct Root(OwnedFd);
+/// A container's root directory.
+pub(crate) struct Root(OwnedFd);
 
 impl Root {
+    /// Applies the masks and the read-only flag, and pivots into the tree.
+    pub(crate) fn enter(self, spec: &ContainerSpec) -> Result<(), SetupError> {
+        if !spec.privileged {
+            for path in &spec.readonly_paths {
+                self.make_readonly(Path::new(path))?;
+            }
+            for path in &spec.masked_paths {
+                self.mask(Path::new(path))?;
+            }
+        }
+        if !spec.cwd.as_os_str().is_empty() {
+            ensure(self.0.as_fd(), &spec.cwd, true).map_err(step("make working directory"))?;
+        }
+        if spec.read_only_rootfs {
+            sys::mount_setattr(self.0.as_fd(), SET_READONLY, 0, false)
+                .map_err(step("make the root file system read-only"))?;
+        }
+        pivot(&self.0)
+    }
+
     /// Moves a detached mount to `target`, which is made when missing.
     fn bind(&self, tree: &OwnedFd, target: &Path, directory: bool) -> rustix::io::Result<()> {
         let place = ensure(self.0.as_fd(), target, directory)?;
@@ -498,18 +469,13 @@ impl Root {
     }
 
     /// Makes a device node. No volume is mounted yet, so it lands in /dev or the writable layer.
-    fn device(&self, target: &Path, node: &DeviceNode, replaces: bool) -> rustix::io::Result<()> {
+    fn device(&self, device: &Device, first_id: u32, replaces: bool) -> rustix::io::Result<()> {
+        let target = &device.target;
         let (Some(parent), Some(name)) = (target.parent(), target.file_name()) else {
             return Err(rustix::io::Errno::ISDIR);
         };
         let parent = ensure(self.0.as_fd(), parent, true)?;
-        let kind = if node.block {
-            rustix::fs::FileType::BlockDevice
-        } else {
-            rustix::fs::FileType::CharacterDevice
-        };
-        let mode = Mode::from_raw_mode(0o660);
-        let make = || rustix::fs::mknodat(&parent, name, kind, mode, node.number);
+        let make = || device_nodes::create(parent.as_fd(), name, device, first_id);
         match make() {
             Err(rustix::io::Errno::EXIST) if replaces => {
                 rustix::fs::unlinkat(&parent, name, rustix::fs::AtFlags::empty())?;
@@ -615,19 +581,16 @@ fn cover_root(root: &OwnedFd) -> Result<(), SetupError> {
 pub(crate) fn shm_namespace(size: u64) -> Result<(), SetupError> {
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", private).map_err(step("make / private"))?;
-    let size = size.to_string();
-    let shm = file_system(
-        "tmpfs",
-        &[("mode", "1777"), ("size", &size)],
-        NOSUID_NODEV_NOEXEC,
-    )?;
+    let shm = new_shm(size)?;
     let place = rustix::fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .map_err(step("open /proc"))?;
     attach(shm.as_fd(), place.as_fd()).map_err(step("mount /dev/shm"))?;
     pivot(&shm)
 }
 
-/// Clones the pod's /dev/shm out of the current (holder's) mount namespace.
-pub(crate) fn clone_shm() -> Result<OwnedFd, SetupError> {
-    clone_tree(CWD, Path::new("/"), false)
+/// Creates a detached file system for /dev/shm.
+pub(crate) fn new_shm(size: u64) -> Result<OwnedFd, SetupError> {
+    let size = size.to_string();
+    let options = [("mode", "1777"), ("size", size.as_str())];
+    file_system("tmpfs", &options, NOSUID_NODEV_NOEXEC)
 }

@@ -12,20 +12,21 @@ mod reap;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::Instant;
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{Mode, OFlags};
 
 use crate::clock;
 use crate::connection::{Closed, Connection};
 use crate::log::Source;
+use crate::namespaces::{self, Namespaces};
 use crate::protocol::{
-    Answer, Call, CallError, Event, FdRole, Message, SOCKET, STATE_FILE, Sandbox, SandboxState,
+    Answer, Call, CallError, Event, FdRole, Message, REVISION, SOCKET, STATE_FILE, Sandbox,
+    SandboxState,
 };
 use crate::start::{StartError, step};
 use container::Container;
@@ -42,21 +43,13 @@ pub(crate) struct Server {
     setups: Vec<Setup>,
     containers: BTreeMap<String, Container>,
     execs: Vec<ExecProcess>,
+    /// Process ids of the hook runners.
+    runners: Vec<i32>,
     created_at: i64,
     start_time: u64,
     shutdown: Option<Caller>,
     /// The machine is shutting down: when the remaining containers are killed.
     kill_at: Option<Instant>,
-}
-
-/// Namespaces that children go through.
-struct Namespaces {
-    /// The host's mount namespace.
-    mount: OwnedFd,
-    /// Where this shim's children get their PIDs when nothing else is said.
-    pid_for_children: OwnedFd,
-    /// Mount namespace that holds the pod's /dev/shm; made at first use.
-    shm: Option<OwnedFd>,
 }
 
 /// Whom to answer.
@@ -108,17 +101,8 @@ impl Server {
         dir: PathBuf,
         sandbox: Sandbox,
         listener: OwnedFd,
+        namespaces: Namespaces,
     ) -> Result<Self, StartError> {
-        let namespace = |name: &str| {
-            let path = format!("/proc/self/ns/{name}");
-            rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
-                .map_err(step(&format!("open {path}")))
-        };
-        let namespaces = Namespaces {
-            mount: namespace("mnt")?,
-            pid_for_children: namespace("pid_for_children")?,
-            shm: None,
-        };
         let mut mask = SigSet::empty();
         mask.add(Signal::SIGCHLD);
         // The shim ends with its sandbox, on SIGKILL, and on init's SIGTERM.
@@ -140,6 +124,7 @@ impl Server {
             setups: Vec::new(),
             containers: BTreeMap::new(),
             execs: Vec::new(),
+            runners: Vec::new(),
             created_at: clock::now_nanos(),
             start_time: container::start_time(own_pid),
             shutdown: None,
@@ -156,11 +141,12 @@ impl Server {
                 complain(&format!("event loop: {error}"));
             }
         }
+        self.namespaces.kill_init();
         let _gone_already = fs::remove_file(self.dir.join(SOCKET));
         if let Some(caller) = self.shutdown {
             self.reply(caller, Ok(Answer::Done), Vec::new());
         } else if let Err(error) = fs::write(self.sandbox.cgroup.join("cgroup.kill"), "1") {
-            // No agent removes the cgroup, and the init of a shared PID namespace ignores SIGTERM.
+            // No agent removes the cgroup, and what hooks left may ignore SIGTERM.
             complain(&format!("failed to kill the pod's cgroup: {error}"));
         }
     }
@@ -168,6 +154,7 @@ impl Server {
     fn finished(&self) -> bool {
         (self.shutdown.is_some() || self.kill_at.is_some())
             && self.setups.is_empty()
+            && self.runners.is_empty()
             && self
                 .containers
                 .values()
@@ -327,7 +314,8 @@ impl Server {
 
     fn state(&self) -> SandboxState {
         SandboxState {
-            pod_uid: self.sandbox.spec.pod_uid.clone(),
+            pod_uid: self.sandbox.spec.id.clone(),
+            revision: Some(REVISION),
             shim_pid: i32::try_from(std::process::id()).unwrap_or_default(),
             shim_start_time: self.start_time,
             created_at: self.created_at,
@@ -352,22 +340,6 @@ impl Server {
             complain(&format!("write state.json: {error}"));
         }
     }
-
-    /// The namespace of the pod's /dev/shm, made when a container first wants it.
-    fn shm(&mut self) -> io::Result<Option<BorrowedFd<'_>>> {
-        if self.sandbox.spec.host_ipc {
-            return Ok(None);
-        }
-        if self.namespaces.shm.is_none() {
-            let size = self
-                .sandbox
-                .spec
-                .shm_size
-                .unwrap_or(crate::spec::limits::SHM_DEFAULT_BYTES);
-            self.namespaces.shm = Some(container::make_shm(size)?);
-        }
-        Ok(self.namespaces.shm.as_ref().map(AsFd::as_fd))
-    }
 }
 
 /// Diagnostics go to shim.log in the sandbox's directory.
@@ -386,8 +358,9 @@ impl Server {
                 self.reply(caller, Ok(Answer::State(state)), Vec::new());
                 // The agent now sets the network up; the first container will
                 // find this done.
-                if let Err(error) = self.shm() {
-                    complain(&format!("make /dev/shm: {error}"));
+                let modes = namespaces::modes(&self.sandbox.spec, None, None);
+                if let Err(error) = self.namespaces.prepare(&modes) {
+                    complain(&error.to_string());
                 }
                 return;
             }

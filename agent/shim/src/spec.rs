@@ -3,6 +3,9 @@
 //! The agent's pod worker builds these from a Pod and an image config; the
 //! agent's runtime turns `resources` into cgroups; the shim does the rest. No
 //! field needs a look at Kubernetes to be understood.
+//!
+//! An older shim ignores fields that it does not know. A new field that a shim acts on therefore
+//! needs an entry in [`crate::protocol::unsupported`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,8 +20,17 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SandboxSpec {
-    /// Pod UID; also the name of the sandbox's directory and cgroup.
+    /// Unique on the node; also the name of the sandbox's directory and cgroup. The runtime replaces
+    /// an empty one with `pod_uid`. It is stored under the key by which 0.1.0 identifies a sandbox.
+    #[serde(rename = "pod_uid")]
+    pub id: String,
+    /// Pod UID. Several sandboxes may have the same.
+    #[serde(rename = "uid")]
     pub pod_uid: String,
+    /// The component that manages the sandbox.
+    pub owner: Owner,
+    /// Number of earlier sandboxes of this pod.
+    pub attempt: u32,
     /// Pod namespace.
     pub namespace: String,
     /// Pod name.
@@ -33,7 +45,7 @@ pub struct SandboxSpec {
     pub host_ipc: bool,
     /// One PID namespace for all containers of the pod (shareProcessNamespace).
     pub share_process_namespace: bool,
-    /// The pod has a user namespace (`hostUsers: false`). The runtime allocates the range.
+    /// The pod has a user namespace (`hostUsers: false`).
     pub user_namespace: Option<IdRange>,
     /// Size of the pod's /dev/shm in bytes; 64 MiB when absent.
     pub shm_size: Option<u64>,
@@ -47,18 +59,44 @@ pub struct SandboxSpec {
     pub log_dir: PathBuf,
     /// Free-form labels, given back by `Runtime::list`.
     pub labels: BTreeMap<String, String>,
+    /// Free-form annotations.
+    pub annotations: BTreeMap<String, String>,
+    /// Opaque data of the owner.
+    pub metadata: String,
+}
+
+/// The component that creates and removes a sandbox.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Owner {
+    /// The agent's pod worker.
+    #[default]
+    PodWorker,
+    /// A client of the CRI socket.
+    Cri,
 }
 
 /// The host's user and group IDs that a user namespace maps its own to.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct IdRange {
-    /// The host ID of the pod's root. The shim refuses 0.
+    /// The host ID of the pod's root. With 0 the runtime allocates a range; the shim refuses 0.
     pub first: u32,
+    /// Number of IDs.
+    pub length: u32,
 }
 
 impl IdRange {
-    /// Number of IDs.
+    /// Number of IDs in an allocated range.
     pub const LENGTH: u32 = 65_536;
+}
+
+impl Default for IdRange {
+    fn default() -> Self {
+        Self {
+            first: 0,
+            length: Self::LENGTH,
+        }
+    }
 }
 
 /// Kubernetes quality-of-service class, which picks the parent cgroup.
@@ -81,6 +119,8 @@ pub struct CgroupSpec {
     pub qos: QosClass,
     /// Limits of the pod as a whole.
     pub resources: Resources,
+    /// Absolute path in the cgroup hierarchy that replaces the cgroup of the QoS class.
+    pub parent: Option<PathBuf>,
 }
 
 /// Limits of one cgroup. Absent means unlimited (or the kernel's default).
@@ -93,10 +133,18 @@ pub struct Resources {
     pub cpu_quota: Option<i64>,
     /// Length of a period in microseconds; 100000 when absent.
     pub cpu_period: Option<u64>,
-    /// Hard memory limit in bytes. Swap is always 0 when set.
+    /// Hard memory limit in bytes.
     pub memory_max: Option<u64>,
     /// Most processes and threads.
     pub pids_max: Option<u64>,
+    /// Swap limit in bytes; `u64::MAX` is unlimited. When absent, `memory_max` disables swap.
+    pub swap_max: Option<u64>,
+    /// CPUs in the list format of cpuset(7).
+    pub cpuset_cpus: Option<String>,
+    /// Memory nodes in the list format of cpuset(7).
+    pub cpuset_mems: Option<String>,
+    /// Values by the name of a controller's file, such as `memory.high`. They override the fields above.
+    pub unified: BTreeMap<String, String>,
 }
 
 /// Directories of a container's overlay root file system.
@@ -125,11 +173,12 @@ pub enum Propagation {
     Bidirectional,
 }
 
-/// A bind mount into a container.
+/// A mount in a container: a bind mount unless `fs_type` or `layers` is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mount {
-    /// File or directory on the host; must exist.
+    /// File or directory on the host; must exist. With `fs_type`, the file system's source. With
+    /// `layers`, a path in the image.
     pub source: PathBuf,
     /// Absolute path in the container; made when missing.
     pub target: PathBuf,
@@ -137,18 +186,104 @@ pub struct Mount {
     pub readonly: bool,
     /// Propagation.
     pub propagation: Propagation,
+    /// `readonly` does not apply to mounts below `source`.
+    pub writable_submounts: bool,
+    /// Type of a new file system, such as `tmpfs`.
+    pub fs_type: Option<String>,
+    /// Options as in the OCI runtime specification. They override the fields above.
+    pub options: Vec<String>,
+    /// Layers of an image to mount read-only, uppermost first.
+    pub layers: Vec<PathBuf>,
+    /// In a user namespace, the mount is not idmapped.
+    pub unmapped: bool,
 }
 
 /// A device node made in a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Device {
-    /// Device on the host.
+    /// Device on the host, or a directory of devices. Not read when `node` is set.
     pub source: PathBuf,
     /// Absolute path in the container.
     pub target: PathBuf,
     /// It cannot be opened for writing, except by a privileged container.
     pub readonly: bool,
+    /// Type and numbers; those of `source` when absent.
+    pub node: Option<DeviceNode>,
+    /// Permission bits; when absent those of `source`, or 0666 with `node`.
+    pub mode: Option<u32>,
+    /// Owner; root when absent.
+    pub uid: Option<u32>,
+    /// Group; root when absent.
+    pub gid: Option<u32>,
+    /// Access that the cgroup allows, a subset of `rwm`; all when absent. Creating a node is never
+    /// denied, since opening it is checked.
+    pub permissions: Option<String>,
+}
+
+/// Type and numbers of a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceNode {
+    /// Type.
+    pub kind: DeviceKind,
+    /// Major number.
+    pub major: u32,
+    /// Minor number.
+    pub minor: u32,
+}
+
+/// Type of a device node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeviceKind {
+    /// Character device.
+    Char,
+    /// Block device.
+    Block,
+    /// Named pipe.
+    Fifo,
+}
+
+/// Which PID or IPC namespace a container uses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NamespaceMode {
+    /// The sandbox's, which is the node's with `host_pid` or `host_ipc`.
+    Pod,
+    /// A new one.
+    Container,
+    /// The node's.
+    Node,
+    /// That of a running container of the same sandbox, by id.
+    Target(String),
+}
+
+/// An OCI hook: a program that receives the container's state on standard input.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hook {
+    /// When and where it runs. Hooks of one stage run in the order of their list.
+    pub stage: HookStage,
+    /// Absolute path of the program.
+    pub path: PathBuf,
+    /// Arguments, starting with `argv[0]`; may be empty.
+    pub args: Vec<String>,
+    /// Environment as `NAME=value`.
+    pub env: Vec<String>,
+    /// Time until it is killed; [`limits::HOOK_TIMEOUT_SECONDS`] when absent.
+    pub timeout_seconds: Option<u32>,
+}
+
+/// A point in a container's life cycle. A hook that fails before the start fails the start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HookStage {
+    /// In the node's namespaces, when the container's mounts exist. Also serves `prestart`.
+    CreateRuntime,
+    /// In the container's namespaces, before `pivot_root`.
+    CreateContainer,
+    /// In the container, as its user, before its program.
+    StartContainer,
+    /// In the node's namespaces, after the program was executed.
+    Poststart,
+    /// In the node's namespaces, after the container exited or failed to start.
+    Poststop,
 }
 
 /// Which system calls a container may make.
@@ -196,6 +331,17 @@ pub struct UserSpec {
     pub strict_groups: bool,
 }
 
+/// The IDs that a container's first process started with.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResolvedUser {
+    /// User.
+    pub uid: u32,
+    /// Primary group.
+    pub gid: u32,
+    /// All groups, the primary one first.
+    pub groups: Vec<u32>,
+}
+
 /// One container.
 #[expect(
     clippy::struct_excessive_bools,
@@ -239,6 +385,14 @@ pub struct ContainerSpec {
     pub capabilities_add: Vec<String>,
     /// Capabilities removed; `ALL` for all.
     pub capabilities_drop: Vec<String>,
+    /// Capabilities added to the ambient set, so that a user other than root has them.
+    pub capabilities_ambient: Vec<String>,
+    /// PID namespace; when absent, `Pod` if the sandbox shares one, else `Container`.
+    pub pid_namespace: Option<NamespaceMode>,
+    /// IPC namespace and /dev/shm; `Pod` when absent.
+    pub ipc_namespace: Option<NamespaceMode>,
+    /// OCI hooks.
+    pub hooks: Vec<Hook>,
     /// All capabilities and devices, nothing masked, no seccomp.
     pub privileged: bool,
     /// Root file system mounted read-only.
@@ -264,12 +418,16 @@ pub struct ContainerSpec {
     pub stdin: bool,
     /// Close standard input when the first attach ends.
     pub stdin_once: bool,
-    /// CRI log file; parent directories are made.
+    /// CRI log file; parent directories are made. Output is discarded when empty.
     pub log_path: PathBuf,
     /// Image's stop signal (`SIGQUIT`, `3`); SIGTERM when absent.
     pub stop_signal: Option<String>,
     /// Free-form labels, given back by `Runtime::list`.
     pub labels: BTreeMap<String, String>,
+    /// Free-form annotations; hooks receive them. Only `Runtime::create_container` stores them.
+    pub annotations: BTreeMap<String, String>,
+    /// Opaque data of the caller. Only `Runtime::create_container` stores it.
+    pub metadata: String,
 }
 
 /// A further process in a running container.
@@ -298,6 +456,8 @@ pub mod limits {
     pub const LOG_MAX_LINE: usize = 16 * 1024;
     /// Size of a pod's /dev/shm when nothing else is asked for.
     pub const SHM_DEFAULT_BYTES: u64 = 64 * 1024 * 1024;
+    /// Timeout of a hook that has none: the kubelet's timeout for a runtime request.
+    pub const HOOK_TIMEOUT_SECONDS: u32 = 120;
 }
 
 /// Paths a container sees as empty unless privileged or `procMount: Unmasked`.

@@ -12,9 +12,10 @@ use std::path::{Path, PathBuf};
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{Mode, OFlags};
 
+use crate::namespaces::Namespaces;
 use crate::protocol::{SANDBOX_FILE, SOCKET, Sandbox};
 use crate::server::Server;
-use crate::spec::{IdRange, SandboxSpec};
+use crate::spec::SandboxSpec;
 use crate::{sys, userns};
 
 /// Why a shim did not start.
@@ -51,11 +52,15 @@ pub(crate) fn start(dir: &Path) -> Result<(), StartError> {
         path: file.clone(),
         source,
     })?;
-    let sandbox: Sandbox = serde_json::from_slice(&text).map_err(|source| StartError::Parse {
-        path: file.clone(),
-        source,
-    })?;
+    let mut sandbox: Sandbox =
+        serde_json::from_slice(&text).map_err(|source| StartError::Parse {
+            path: file.clone(),
+            source,
+        })?;
     drop(text);
+    // Only the agent reads these, and they can be large.
+    sandbox.spec.annotations.clear();
+    sandbox.spec.metadata = String::new();
     // Born in its cgroup: moving there afterwards waits for an RCU grace
     // period, which is most of the time a sandbox would take to start.
     let cgroup = sandbox.cgroup.join("shim");
@@ -94,17 +99,15 @@ fn open(path: impl rustix::path::Arg, flags: OFlags) -> rustix::io::Result<Owned
 fn prepare(dir: &Path, sandbox: Sandbox) -> Result<Server, StartError> {
     leave_agent(dir)?;
     let spec = &sandbox.spec;
+    let namespaces = Namespaces::open(spec).map_err(step("open the node's namespaces"))?;
     match spec.user_namespace {
         Some(ids) => userns::create(ids, || make_namespaces(spec))?,
         None => make_namespaces(spec)?,
     }
-    if spec.share_process_namespace && !spec.host_pid {
-        start_pod_init()?;
-    }
     std::env::set_current_dir(dir).map_err(step("enter the sandbox's directory"))?;
     let listener = listen()?;
     std::env::set_current_dir("/").map_err(step("leave the sandbox's directory"))?;
-    Server::new(dir.to_owned(), sandbox, listener)
+    Server::new(dir.to_owned(), sandbox, listener, namespaces)
 }
 
 fn leave_agent(dir: &Path) -> Result<(), StartError> {
@@ -144,7 +147,7 @@ fn make_namespaces(spec: &SandboxSpec) -> Result<(), StartError> {
         // own. Kernels without one of these go on without it.
         let last_group = spec
             .user_namespace
-            .map_or(0x7fff_ffff, |_| IdRange::LENGTH - 1);
+            .map_or(0x7fff_ffff, |ids| (ids.length - 1).min(0x7fff_ffff));
         for (name, value) in [
             ("ip_unprivileged_port_start", "0"),
             ("ping_group_range", format!("0 {last_group}").as_str()),
@@ -157,18 +160,6 @@ fn make_namespaces(spec: &SandboxSpec) -> Result<(), StartError> {
         let mut path = Path::new("/proc/sys").to_owned();
         path.extend(name.split('.').map(|part| part.replace('/', ".")));
         fs::write(&path, value).map_err(step(&format!("set sysctl {name}")))?;
-    }
-    Ok(())
-}
-
-/// First process of a PID namespace that all containers share: it reaps what
-/// they orphan and does nothing else.
-fn start_pod_init() -> Result<(), StartError> {
-    unshare(CloneFlags::CLONE_NEWPID).map_err(step("unshare the PID namespace"))?;
-    if sys::fork().map_err(step("start the pod's init"))? {
-        sys::set_name(c"pause");
-        sys::close_files_from(0);
-        sys::reap_for_ever()
     }
     Ok(())
 }

@@ -68,14 +68,6 @@ pub(crate) fn clone3(namespaces: libc::c_int, cgroup: Option<BorrowedFd<'_>>) ->
     Ok(Fork::Parent { pid, pidfd })
 }
 
-/// Forks to leave the caller's process group; true in the child.
-pub(crate) fn fork() -> io::Result<bool> {
-    // SAFETY: called before any thread exists, so the child's copy of every
-    // lock is free.
-    let pid = unsafe { libc::fork() };
-    Ok(check(libc::c_long::from(pid))? == 0)
-}
-
 /// Ends the process without running destructors or handlers of its parent.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any code and does not return.
@@ -94,6 +86,15 @@ pub(crate) fn mount_setattr(
     attr.attr_set = set;
     attr.propagation = propagation;
     set_mount_attr(mount, &attr, recursive)
+}
+
+/// Sets and clears attributes of one mount.
+pub(crate) fn mount_change_flags(mount: BorrowedFd<'_>, set: u64, clear: u64) -> io::Result<()> {
+    // SAFETY: mount_attr is plain integers, for which all zeroes is valid.
+    let mut attr: libc::mount_attr = unsafe { zeroed() };
+    attr.attr_set = set;
+    attr.attr_clr = clear;
+    set_mount_attr(mount, &attr, false)
 }
 
 /// Maps the IDs of a detached mount tree through a user namespace.
@@ -387,6 +388,21 @@ pub(crate) fn close_files_from(first: u32) {
     // SAFETY: the callers hold no descriptor in that range that they use
     // afterwards.
     unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };
+}
+
+/// Closes every descriptor but the standard streams and these two.
+pub(crate) fn close_files_except(kept: [BorrowedFd<'_>; 2]) {
+    let mut kept = kept.map(|fd| fd.as_raw_fd().cast_unsigned());
+    kept.sort_unstable();
+    let [low, high] = kept;
+    for (first, last) in [
+        (3, low.saturating_sub(1)),
+        (low + 1, high.saturating_sub(1)),
+    ] {
+        // SAFETY: the caller uses no other descriptor afterwards. An empty range only fails.
+        unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
+    }
+    close_files_from(high + 1);
 }
 
 /// Waits for ever while the kernel reaps children by itself.

@@ -20,7 +20,7 @@ use rustix::fs::{AtFlags, CWD, FileType};
 use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
 
 use crate::child::{SetupError, Stdio, step};
-use crate::spec::{ContainerSpec, IdRange, RootfsSpec};
+use crate::spec::{ContainerSpec, IdRange};
 use crate::start::{self, StartError};
 use crate::sys;
 
@@ -54,7 +54,7 @@ pub(crate) fn create(
     };
     drop(theirs);
     let mut adopt = || -> io::Result<()> {
-        let map = format!("0 {} {}", ids.first, IdRange::LENGTH);
+        let map = format!("0 {} {}", ids.first, ids.length);
         fs::write(format!("/proc/{pid}/uid_map"), &map)?;
         fs::write(format!("/proc/{pid}/gid_map"), &map)?;
         ours.write_all(&[0])?;
@@ -110,10 +110,13 @@ impl UserNamespace {
 
     /// Covers each image layer with an idmapped mount of itself, and makes the pod's root the owner
     /// of the writable layer and of all that this process creates. The mount namespace must be new.
-    pub(crate) fn prepare_rootfs(&self, rootfs: &RootfsSpec) -> Result<(), SetupError> {
+    pub(crate) fn prepare_rootfs(&self, spec: &ContainerSpec) -> Result<(), SetupError> {
+        let rootfs = &spec.rootfs;
+        let images = spec.mounts.iter().filter(|mount| !mount.unmapped);
+        let layers = images.flat_map(|mount| &mount.layers).chain(&rootfs.lowers);
         let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
         rustix::mount::mount_change("/", private).map_err(step("make / private"))?;
-        for layer in rootfs.lowers.iter().collect::<BTreeSet<_>>() {
+        for layer in layers.collect::<BTreeSet<_>>() {
             let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
             let tree = rustix::mount::open_tree(CWD, layer, clone).map_err(step("open a layer"))?;
             self.idmap(tree.as_fd(), layer)?;
@@ -122,7 +125,8 @@ impl UserNamespace {
                 .map_err(step("mount a layer"))?;
         }
         // An earlier attempt may have shifted the owner already.
-        let shift = |id: u32| Some(self.ids.first + id % IdRange::LENGTH);
+        let IdRange { first, length } = self.ids;
+        let shift = |id: u32| Some(first + id.checked_sub(first).unwrap_or(id) % length);
         fs::metadata(&rootfs.upper)
             .and_then(|now| {
                 std::os::unix::fs::chown(&rootfs.upper, shift(now.uid()), shift(now.gid()))

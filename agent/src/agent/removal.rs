@@ -55,7 +55,7 @@ async fn remove(
     runtime: &Runtime,
     progress: Progress<'_>,
 ) -> Result<(), AgentError> {
-    let sandboxes = runtime.list();
+    let sandboxes = runtime.list_all();
     progress(format!("stopping {} pods", sandboxes.len()));
     stop_all(runtime, sandboxes).await;
     progress("removing sandboxes and cgroups".to_owned());
@@ -89,7 +89,7 @@ pub(super) async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
             if container.state != ContainerStatus::Running {
                 continue;
             }
-            let (runtime, uid) = (runtime.clone(), sandbox.spec.pod_uid.clone());
+            let (runtime, uid) = (runtime.clone(), sandbox.spec.id.clone());
             stops.spawn(async move {
                 let stopped = runtime
                     .stop_container(&uid, &container.id, TERM, GRACE)

@@ -28,7 +28,8 @@ fn version_1_shim_state_opens() {
 
     let bytes = fs::read(v1("shim/state.json")).unwrap();
     let state: SandboxState = serde_json::from_slice(&bytes).unwrap();
-    assert_eq!(state.pod_uid, sandbox.spec.pod_uid);
+    assert_eq!(state.pod_uid, sandbox.spec.id);
+    assert_eq!(state.revision, None);
     let exit_code = |name: &str| {
         let container = state.containers.values().find(|it| it.name == name);
         container.unwrap().exit.as_ref().map(|exit| exit.code)

@@ -1,6 +1,5 @@
 //! From a Pod to what the runtime starts. Pure.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{
@@ -117,10 +116,11 @@ pub fn sandbox(
         cgroup: CgroupSpec {
             qos: resources::qos(pod),
             resources: resources::pod_limits(pod, pids_max),
+            parent: None,
         },
         huge_pages: huge_pages::of_pod(pod),
         log_dir,
-        labels: BTreeMap::new(),
+        ..SandboxSpec::default()
     }
 }
 
@@ -242,7 +242,7 @@ pub fn container(
             .as_ref()
             .and_then(|lifecycle| lifecycle.stop_signal.clone())
             .or_else(|| image.and_then(|config| config.stop_signal().clone())),
-        labels: BTreeMap::new(),
+        ..ContainerSpec::default()
     })
 }
 
@@ -414,7 +414,8 @@ mod tests {
     #[test]
     fn image_volumes_yield_to_the_mounts_of_the_pod() {
         let paths = ["/", "data/", "/data/in", "/srv", "/srv/db", "/var"];
-        let volumes: BTreeMap<_, _> = paths.into_iter().map(|path| (path, json!({}))).collect();
+        let volumes: std::collections::BTreeMap<_, _> =
+            paths.into_iter().map(|path| (path, json!({}))).collect();
         let image = image(&json!({"Volumes": volumes}));
         let mounts = ["/srv/", "/var/log"].map(|target| Mount {
             target: target.into(),

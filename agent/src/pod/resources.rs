@@ -169,7 +169,7 @@ pub fn container_limits(container: &Container) -> Resources {
         memory_max: limit(resources, "memory")
             .and_then(whole)
             .filter(|bytes| *bytes > 0),
-        pids_max: None,
+        ..Resources::default()
     }
 }
 
@@ -195,6 +195,7 @@ pub fn pod_limits(pod: &Pod, pids_max: Option<u64>) -> Resources {
             .filter(|bytes| *bytes > 0)
             .map(|bytes| bytes.saturating_add(extra_memory)),
         pids_max,
+        ..Resources::default()
     }
 }
 

@@ -66,7 +66,7 @@ impl Sandboxes for Runtime {
         pod_uid: &str,
         spec: ContainerSpec,
     ) -> Result<ContainerInfo, RuntimeError> {
-        Runtime::create_container(self, pod_uid, spec).await
+        Runtime::run_container(self, pod_uid, spec).await
     }
 
     async fn stop_container(

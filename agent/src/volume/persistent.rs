@@ -67,6 +67,7 @@ impl Volumes {
                 source: volume.path,
                 target: crate::image::process::clean(Path::new(&device.device_path)),
                 readonly: volume.read_only,
+                ..Device::default()
             });
         }
         let groups = &mut spec.user.supplementary_groups;

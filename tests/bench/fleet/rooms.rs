@@ -36,6 +36,7 @@ impl Sandboxes for HollowSandboxes {
     async fn run_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
         let sandbox = Sandbox {
             pod_uid: spec.pod_uid.clone(),
+            revision: pintle_agent::runtime::REVISION,
             // No process has it, so nobody waits for a port of it to listen.
             shim_pid: i32::MAX,
             netns: "/dev/null".into(),
@@ -71,6 +72,7 @@ impl Sandboxes for HollowSandboxes {
             state: ContainerStatus::Running,
             log_path: spec.log_path,
             labels: spec.labels,
+            ..ContainerState::default()
         });
         Ok(ContainerInfo {
             pid: i32::MAX,

@@ -64,6 +64,23 @@ pub(super) fn enable(dir: &Path, controller: &str) -> Result<(), CgroupError> {
     write(dir, "cgroup.subtree_control", &format!("+{controller}"))
 }
 
+/// The ancestors of a cgroup, which need not exist, from the root of the hierarchy down.
+pub(super) fn lineage(path: &Path) -> Vec<&Path> {
+    let mut parents: Vec<&Path> = path.ancestors().skip(1).collect();
+    parents.reverse();
+    let outside = |parent: &&Path| !parent.join("cgroup.controllers").exists();
+    parents.into_iter().skip_while(outside).collect()
+}
+
+/// The content of a file; `None` when the cgroup lacks its controller.
+pub(super) fn read(dir: &Path, file: &str) -> Result<Option<String>, CgroupError> {
+    let path = dir.join(file);
+    match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && dir.exists() => Ok(None),
+        other => other.map(Some).map_err(failed("read", &path)),
+    }
+}
+
 pub(super) fn children(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else {
         return Vec::new();

@@ -1,6 +1,89 @@
-//! Turns limits into the files and values of cgroup v2. Pure.
+//! Turns limits into the files and values of cgroup v2, and reads them back.
+
+use std::path::Path;
 
 use pintle_shim::spec::Resources;
+
+use super::{CgroupError, CgroupTree, files};
+
+const DEFAULT_PERIOD: u64 = 100_000;
+
+/// The limits that a cgroup has. `None` means unlimited, or that the controller is missing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// `cpu.weight`.
+    pub cpu_weight: Option<u64>,
+    /// CPU time per period, in microseconds.
+    pub cpu_quota: Option<i64>,
+    /// Length of a period in microseconds.
+    pub cpu_period: Option<u64>,
+    /// `memory.max`, which the kernel rounds down to whole pages.
+    pub memory_max: Option<u64>,
+    /// `pids.max`.
+    pub pids_max: Option<u64>,
+}
+
+impl CgroupTree {
+    /// Reads a cgroup's limits.
+    pub fn limits(&self, path: &Path) -> Result<Limits, CgroupError> {
+        let text = |file| files::read(path, file).map(Option::unwrap_or_default);
+        let number = |file| text(file).map(|text| text.trim().parse::<u64>().ok());
+        let cpu = text("cpu.max")?;
+        let (quota, period) = cpu.trim().split_once(' ').unwrap_or_default();
+        Ok(Limits {
+            cpu_weight: number("cpu.weight")?,
+            cpu_quota: quota.parse().ok(),
+            cpu_period: period.parse().ok(),
+            memory_max: number("memory.max")?,
+            pids_max: number("pids.max")?,
+        })
+    }
+
+    /// Whether [`CgroupTree::apply`] would leave these limits as they are.
+    pub fn matches(&self, limits: &Limits, wanted: &Resources) -> bool {
+        let weight = wanted.cpu_shares.map(weight_from_shares);
+        let cpu = weight.is_none_or(|weight| limits.cpu_weight == Some(weight))
+            && limits.cpu_quota == wanted.cpu_quota.filter(|quota| *quota > 0)
+            && limits.cpu_period == Some(wanted.cpu_period.unwrap_or(DEFAULT_PERIOD));
+        let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE);
+        let page = page.ok().flatten().map_or(4096, i64::unsigned_abs);
+        let memory = limits.memory_max == wanted.memory_max.map(|bytes| bytes - bytes % page);
+        [
+            ("cpu", cpu),
+            ("memory", memory),
+            ("pids", limits.pids_max == wanted.pids_max),
+        ]
+        .into_iter()
+        .all(|(controller, equal)| equal || !self.has(controller))
+    }
+}
+
+/// Refuses a `unified` key that is not a controller's file.
+pub(crate) fn validate(resources: &Resources) -> Result<(), CgroupError> {
+    let is_valid = |key: &str| {
+        let controller = key.split_once('.').map(|(controller, _)| controller);
+        !key.contains('/') && controller.is_some_and(|name| !matches!(name, "" | "cgroup"))
+    };
+    match resources.unified.keys().find(|key| !is_valid(key)) {
+        Some(key) => Err(CgroupError::Invalid {
+            message: format!("invalid cgroup setting {key:?}: expected CONTROLLER.PARAMETER"),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// The files and values that are an error without their controller.
+pub(super) fn explicit(resources: &Resources) -> impl Iterator<Item = (&str, &str)> {
+    let cpusets = [
+        ("cpuset.cpus", &resources.cpuset_cpus),
+        ("cpuset.mems", &resources.cpuset_mems),
+    ];
+    let cpusets = cpusets
+        .into_iter()
+        .filter_map(|(file, list)| Some((file, list.as_deref()?)));
+    let unified = resources.unified.iter();
+    cpusets.chain(unified.map(|(file, value)| (file.as_str(), value.as_str())))
+}
 
 /// One value to write.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +114,7 @@ pub(super) fn plan(resources: &Resources) -> Vec<Setting> {
             false,
         );
     }
-    let period = resources.cpu_period.unwrap_or(100_000);
+    let period = resources.cpu_period.unwrap_or(DEFAULT_PERIOD);
     match resources.cpu_quota {
         Some(quota) if quota > 0 => push("cpu", "cpu.max", format!("{quota} {period}"), false),
         _ => push("cpu", "cpu.max", format!("max {period}"), false),
@@ -39,8 +122,11 @@ pub(super) fn plan(resources: &Resources) -> Vec<Setting> {
     let memory = resources
         .memory_max
         .map_or_else(|| "max".to_owned(), |m| m.to_string());
-    if resources.memory_max.is_some() {
-        push("memory", "memory.swap.max", "0".to_owned(), true);
+    // Without swap accounting the file is missing, and a limit of 0 or none holds anyway.
+    match resources.swap_max.or(resources.memory_max.map(|_| 0)) {
+        Some(u64::MAX) => push("memory", "memory.swap.max", "max".to_owned(), true),
+        Some(bytes) => push("memory", "memory.swap.max", bytes.to_string(), bytes == 0),
+        None => {}
     }
     push("memory", "memory.max", memory, false);
     let pids = resources
@@ -93,6 +179,7 @@ mod tests {
             cpu_period: None,
             memory_max: Some(1 << 20),
             pids_max: Some(64),
+            ..Resources::default()
         });
         let text: Vec<String> = plan
             .iter()
@@ -108,6 +195,75 @@ mod tests {
                 "pids.max=64"
             ]
         );
+    }
+
+    /// A directory with the files of a cgroup. Unlike those, they keep what a shorter write leaves.
+    fn fake_cgroup(controllers: &[&str], files: &[&str]) -> (tempfile::TempDir, CgroupTree) {
+        let dir = tempfile::tempdir().unwrap();
+        for file in files {
+            std::fs::write(dir.path().join(file), "").unwrap();
+        }
+        let tree = CgroupTree {
+            root: dir.path().to_owned(),
+            available: controllers.iter().map(|it| (*it).to_owned()).collect(),
+        };
+        (dir, tree)
+    }
+
+    #[test]
+    fn applied_limits_read_back() {
+        let files = [
+            "cpu.weight",
+            "cpu.max",
+            "memory.max",
+            "memory.swap.max",
+            "memory.high",
+        ];
+        let (dir, tree) = fake_cgroup(&["cpu", "memory"], &files);
+        let mut wanted = Resources {
+            cpu_shares: Some(1024),
+            cpu_quota: Some(50_000),
+            memory_max: Some(1 << 20),
+            swap_max: Some(4096),
+            pids_max: Some(9),
+            unified: [("memory.high".to_owned(), "8192".to_owned())].into(),
+            ..Resources::default()
+        };
+        tree.apply(dir.path(), &wanted).unwrap();
+        let limits = tree.limits(dir.path()).unwrap();
+        let expected = Limits {
+            cpu_weight: Some(100),
+            cpu_quota: Some(50_000),
+            cpu_period: Some(100_000),
+            memory_max: Some(1 << 20),
+            pids_max: None,
+        };
+        assert_eq!(limits, expected);
+        let content = |file| std::fs::read_to_string(dir.path().join(file)).unwrap();
+        assert_eq!(content("memory.swap.max"), "4096");
+        assert_eq!(content("memory.high"), "8192\n");
+        wanted.memory_max = Some((1 << 20) + 1);
+        assert!(tree.matches(&limits, &wanted));
+        wanted.cpu_quota = None;
+        assert!(!tree.matches(&limits, &wanted));
+    }
+
+    #[test]
+    fn explicit_settings_are_applied_or_refused() {
+        let (dir, tree) = fake_cgroup(&[], &[]);
+        for (key, message) in [
+            ("io.max", "the io controller is not on cgroup v2"),
+            ("cgroup.procs", "invalid cgroup setting"),
+            ("memory.x/../../y", "invalid cgroup setting"),
+            ("tasks", "invalid cgroup setting"),
+        ] {
+            let resources = Resources {
+                unified: [(key.to_owned(), "1".to_owned())].into(),
+                ..Resources::default()
+            };
+            let error = tree.apply(dir.path(), &resources).unwrap_err().to_string();
+            assert!(error.contains(message), "{error}");
+        }
     }
 
     #[test]

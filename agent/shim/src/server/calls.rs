@@ -1,25 +1,26 @@
 //! What the agent can ask for, call by call.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, setns};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process_group, pidfd_send_signal};
 
 use super::attached::Attached;
 use super::container::{Container, Output, nonblocking, pipes};
-use super::{Caller, Server, Setup, SetupKind};
+use super::{Caller, Server, Setup, SetupKind, complain};
 use crate::channel;
-use crate::child;
+use crate::child::{self, Stdio};
+use crate::device_nodes;
 use crate::devices;
+use crate::hooks::Hooks;
 use crate::log::{Log, Source};
+use crate::namespaces::{self, Choice};
 use crate::program;
 use crate::protocol::{CallError, ContainerState, Exit, FdRole};
-use crate::rootfs;
-use crate::spec::{ContainerSpec, ExecSpec};
+use crate::spec::{ContainerSpec, ExecSpec, NamespaceMode};
 use crate::sys;
 
 fn refused(step: &str) -> impl FnOnce(io::Error) -> CallError {
@@ -55,6 +56,78 @@ impl Server {
         Ok(container)
     }
 
+    /// A container and the pidfd of its first process.
+    fn process(&self, id: &str) -> Result<(&Container, BorrowedFd<'_>), CallError> {
+        let container = self.containers.get(id).ok_or_else(|| CallError::NotFound {
+            container: id.to_owned(),
+        })?;
+        let pidfd = container
+            .pidfd
+            .as_ref()
+            .ok_or_else(|| CallError::WrongState {
+                container: id.to_owned(),
+                state: "exited".to_owned(),
+            })?;
+        Ok((container, pidfd.as_fd()))
+    }
+
+    fn choose(&self, mode: &NamespaceMode) -> Result<Choice<'_>, CallError> {
+        Ok(match mode {
+            NamespaceMode::Pod => Choice::Pod,
+            NamespaceMode::Container => Choice::New,
+            NamespaceMode::Node => Choice::Node,
+            NamespaceMode::Target(id) => {
+                let (_, pidfd) = self.process(id).map_err(|error| CallError::Setup {
+                    step: "join the target's namespace".to_owned(),
+                    message: error.to_string(),
+                })?;
+                Choice::Of(pidfd)
+            }
+        })
+    }
+
+    /// Starts a container's first process and the runner of its hooks.
+    fn fork_container(
+        &mut self,
+        spec: &ContainerSpec,
+        modes: &[NamespaceMode; 2],
+        cgroup: &Path,
+        stdio: Option<Stdio>,
+        channel: OwnedFd,
+    ) -> Result<(i32, OwnedFd), CallError> {
+        self.namespaces.prepare(modes)?;
+        let [pids, ipc] = modes;
+        let (pids, ipc) = (self.choose(pids)?, self.choose(ipc)?);
+        let cgroup = open_cgroup(cgroup)?;
+        if !spec.privileged {
+            devices::restrict(cgroup.as_fd(), &device_nodes::rules(&spec.devices))
+                .map_err(refused("restrict devices"))?;
+        }
+        let (hooks, runner) = Hooks::prepare(spec, &self.dir)?.unzip();
+        let sys::Fork::Parent { pid, pidfd } = self.namespaces.fork(pids, cgroup.as_fd())? else {
+            // Through /proc/self/fd, a path of the image could lead to this directory of the host.
+            drop((cgroup, runner));
+            child::create(&child::Create {
+                spec,
+                namespaces: &self.namespaces,
+                ipc,
+                hooks,
+                stdio,
+                channel,
+            })
+        };
+        drop((hooks, stdio, channel));
+        if let Some(runner) = runner {
+            match sys::clone3(0, None) {
+                Ok(sys::Fork::Child) => runner.serve(&self.namespaces, pid, pidfd.as_fd()),
+                Ok(sys::Fork::Parent { pid, .. }) => self.runners.push(pid),
+                // The container's process finds its peer closed, and fails.
+                Err(error) => complain(&format!("failed to start the hook runner: {error}")),
+            }
+        }
+        Ok((pid, pidfd))
+    }
+
     pub(super) fn create(
         &mut self,
         caller: Caller,
@@ -73,42 +146,17 @@ impl Server {
             return Err(CallError::Exists { container: spec.id });
         }
         child::complete_spec(&self.sandbox.spec, &mut spec)?;
-        let cgroup_fd = rustix::fs::open(
-            &cgroup,
-            OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )
-        .map_err(from_errno("open cgroup"))?;
-        if !spec.privileged {
-            restrict_devices(&cgroup, &spec)?;
-        }
+        let modes = namespaces::modes(
+            &self.sandbox.spec,
+            spec.pid_namespace.as_ref(),
+            spec.ipc_namespace.as_ref(),
+        );
         let log = Log::open(&spec.log_path).map_err(refused("open log"))?;
         let (ours, theirs) = channel::pair().map_err(from_errno("make channel"))?;
-        let mut streams = if spec.tty {
-            None
-        } else {
-            Some(pipes(spec.stdin).map_err(refused("make pipes"))?)
-        };
-        let sandbox = self.sandbox.spec.clone();
-        let shared_pids = sandbox.host_pid || sandbox.share_process_namespace;
-        let flags = if shared_pids { 0 } else { libc::CLONE_NEWPID };
-        self.shm().map_err(refused("make /dev/shm"))?;
-        let shm = self.namespaces.shm.as_ref();
-        let forked = sys::clone3(flags, Some(cgroup_fd.as_fd())).map_err(refused("clone"))?;
-        let (pid, pidfd) = match forked {
-            sys::Fork::Child => {
-                drop(ours);
-                child::create(&child::Create {
-                    sandbox: &sandbox,
-                    spec: &spec,
-                    shm: shm.map(|shm| (shm.as_fd(), self.namespaces.mount.as_fd())),
-                    stdio: streams.take().map(|streams| streams.child),
-                    channel: theirs,
-                })
-            }
-            sys::Fork::Parent { pid, pidfd } => (pid, pidfd),
-        };
-        drop(theirs);
+        let streams = (!spec.tty).then(|| pipes(spec.stdin));
+        let (stdio, streams) = streams.transpose().map_err(refused("make pipes"))?.unzip();
+        let (pid, pidfd) = self.fork_container(&spec, &modes, &cgroup, stdio, theirs)?;
+        let shared_pids = modes[0] != NamespaceMode::Container;
         let state = ContainerState {
             id: spec.id.clone(),
             name: spec.name.clone(),
@@ -117,6 +165,7 @@ impl Server {
             pid,
             log_path: spec.log_path.clone(),
             labels: spec.labels.clone(),
+            stop_signal: spec.stop_signal.clone(),
             ..ContainerState::default()
         };
         let mut container = Container {
@@ -163,53 +212,21 @@ impl Server {
         if taken {
             return Err(CallError::Exists { container: exec_id });
         }
-        let target = self.running(&container)?;
-        let cgroup = rustix::fs::open(
-            &target.cgroup,
-            OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )
-        .map_err(from_errno("open cgroup"))?;
-        let own_pids = !target.shared_pids;
+        let (target, member) = self.process(&container)?;
+        let cgroup = open_cgroup(&target.cgroup)?;
         let (ours, theirs) = channel::pair().map_err(from_errno("make channel"))?;
-        let mut streams = if spec.tty {
-            None
-        } else {
-            Some(pipes(spec.stdin).map_err(refused("make pipes"))?)
-        };
-        let target = self
-            .containers
-            .get(&container)
-            .ok_or_else(|| CallError::NotFound {
-                container: container.clone(),
-            })?;
-        let pidfd = target.pidfd.as_ref().ok_or_else(|| CallError::WrongState {
-            container: container.clone(),
-            state: "exited".to_owned(),
-        })?;
-        if own_pids {
-            setns(pidfd, CloneFlags::CLONE_NEWPID)
-                .map_err(io::Error::from)
-                .map_err(refused("join the container's PID namespace"))?;
-        }
-        let forked = sys::clone3(0, Some(cgroup.as_fd()));
-        if let Ok(sys::Fork::Child) = &forked {
-            drop(ours);
+        let streams = (!spec.tty).then(|| pipes(spec.stdin));
+        let (stdio, streams) = streams.transpose().map_err(refused("make pipes"))?.unzip();
+        let forked = self.namespaces.fork(Choice::Of(member), cgroup.as_fd())?;
+        drop(cgroup);
+        let sys::Fork::Parent { pid, pidfd } = forked else {
             child::exec(&child::Exec {
                 container: &target.spec,
                 spec,
-                target: pidfd.as_fd(),
-                stdio: streams.take().map(|streams| streams.child),
+                target: member,
+                stdio,
                 channel: theirs,
             })
-        }
-        if own_pids {
-            setns(&self.namespaces.pid_for_children, CloneFlags::CLONE_NEWPID)
-                .map_err(io::Error::from)
-                .map_err(refused("leave the container's PID namespace"))?;
-        }
-        let sys::Fork::Parent { pid, pidfd } = forked.map_err(refused("clone"))? else {
-            return Ok(());
         };
         let mut fds = Vec::new();
         if let Some(streams) = streams {
@@ -350,13 +367,7 @@ impl Server {
     }
 }
 
-/// A kernel without cgroup BPF leaves devices to the mount options.
-fn restrict_devices(cgroup: &std::path::Path, spec: &ContainerSpec) -> Result<(), CallError> {
-    let dir = rustix::fs::open(
-        cgroup,
-        OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-    .map_err(from_errno("open cgroup"))?;
-    devices::restrict(dir.as_fd(), &rootfs::device_rules(spec)).map_err(refused("restrict devices"))
+fn open_cgroup(path: &Path) -> Result<OwnedFd, CallError> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    rustix::fs::open(path, flags, Mode::empty()).map_err(from_errno("open cgroup"))
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
@@ -16,7 +16,6 @@ use super::{Caller, complain};
 use crate::child::Stdio;
 use crate::log::{Lines, Log, Source};
 use crate::protocol::{ContainerState, Exit};
-use crate::rootfs;
 use crate::spec::ContainerSpec;
 use crate::sys;
 
@@ -230,15 +229,14 @@ fn realtime(number: i32) -> Option<Signal> {
     Some(name)
 }
 
-/// The two sides of a process's standard streams.
+/// The shim's side of a process's standard streams.
 pub(super) struct Pipes {
-    pub(super) child: Stdio,
     pub(super) stdin: Option<OwnedFd>,
     pub(super) stdout: OwnedFd,
     pub(super) stderr: OwnedFd,
 }
 
-pub(super) fn pipes(with_stdin: bool) -> io::Result<Pipes> {
+pub(super) fn pipes(with_stdin: bool) -> io::Result<(Stdio, Pipes)> {
     let (stdin, our_stdin) = if with_stdin {
         let (read, write) = pipe_with(PipeFlags::CLOEXEC)?;
         (read, Some(write))
@@ -248,16 +246,17 @@ pub(super) fn pipes(with_stdin: bool) -> io::Result<Pipes> {
     };
     let (our_stdout, stdout) = pipe_with(PipeFlags::CLOEXEC)?;
     let (our_stderr, stderr) = pipe_with(PipeFlags::CLOEXEC)?;
-    Ok(Pipes {
-        child: Stdio {
-            stdin,
-            stdout,
-            stderr,
-        },
+    let theirs = Stdio {
+        stdin,
+        stdout,
+        stderr,
+    };
+    let ours = Pipes {
         stdin: our_stdin,
         stdout: our_stdout,
         stderr: our_stderr,
-    })
+    };
+    Ok((theirs, ours))
 }
 
 /// Makes reads of a descriptor return instead of waiting.
@@ -276,47 +275,4 @@ pub(super) fn start_time(pid: i32) -> u64 {
             rest.split_whitespace().nth(19)?.parse().ok()
         })
         .unwrap_or_default()
-}
-
-/// What the process that makes the pod's /dev/shm says when it has.
-const SHM_READY: &str = "\0";
-
-/// Makes the pod's /dev/shm in a mount namespace of its own.
-pub(super) fn make_shm(size: u64) -> io::Result<OwnedFd> {
-    let (ours, theirs) = crate::channel::pair()?;
-    match sys::clone3(libc::CLONE_NEWNS, None)? {
-        sys::Fork::Child => {
-            drop(ours);
-            // A message of one NUL says that the namespace is complete, any other why it is
-            // not; the shim closes its end when it has opened it.
-            let reason = rootfs::shm_namespace(size).err();
-            let words = reason
-                .as_ref()
-                .map_or_else(|| SHM_READY.to_owned(), ToString::to_string);
-            let _shim_gone = rustix::io::write(&theirs, words.as_bytes());
-            let _closed = rustix::io::read(&theirs, &mut [0; 1]);
-            sys::exit_now(i32::from(reason.is_some()))
-        }
-        sys::Fork::Parent { pid, .. } => {
-            drop(theirs);
-            let mut words = [0; 512];
-            let read = rustix::io::read(&ours, &mut words);
-            let path = PathBuf::from(format!("/proc/{pid}/ns/mnt"));
-            let opened = open_namespace(&path);
-            drop(ours);
-            match String::from_utf8_lossy(&words[..read?]).as_ref() {
-                SHM_READY => opened,
-                "" => Err(io::ErrorKind::UnexpectedEof.into()),
-                reason => Err(io::Error::other(reason)),
-            }
-        }
-    }
-}
-
-fn open_namespace(path: &Path) -> io::Result<OwnedFd> {
-    Ok(rustix::fs::open(
-        path,
-        OFlags::RDONLY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?)
 }

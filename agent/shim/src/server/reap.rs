@@ -30,6 +30,11 @@ impl Server {
             match channel::receive(setup.channel.as_fd()) {
                 Received::Nothing => return,
                 Received::Note(Note::Terminal, terminal) => setup.terminal = terminal,
+                Received::Note(Note::User(user), _) => {
+                    if let SetupKind::Container(container) = &mut setup.kind {
+                        container.state.user = Some(user);
+                    }
+                }
                 Received::Note(Note::Failed(error), _) => {
                     let setup = self.setups.swap_remove(index);
                     return self.reply(setup.caller, Err(error), Vec::new());
@@ -131,6 +136,8 @@ impl Server {
     }
 
     fn ended(&mut self, pid: i32, code: i32, signal: Option<i32>) {
+        self.runners.retain(|runner| *runner != pid);
+        self.namespaces.child_exited(pid);
         // It may have executed and ended before its channel was looked at.
         self.advance_setup(pid);
         if let Some(index) = self.setups.iter().position(|setup| setup.pid == pid) {

@@ -48,7 +48,7 @@ pub(super) fn observe(rooms: &Rooms, pod: &Pod) -> Observed {
             let exit = match &container.state {
                 ContainerStatus::Running if state.alive => None,
                 // Nobody saw how it ended.
-                ContainerStatus::Running => return None,
+                ContainerStatus::Running | ContainerStatus::Created => return None,
                 ContainerStatus::Exited(exit) => {
                     let known = spec_of(&container.name).map(|spec| (spec, container.attempt));
                     let mut exit = termination(rooms, pod, known, &container.id, exit);

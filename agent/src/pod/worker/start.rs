@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
 use pintle_shim::protocol::CallError;
+use pintle_shim::spec::ContainerSpec;
 
 use super::exits::at;
 use super::table::log_dir;
 use super::{Rooms, listen};
 use crate::describe;
 use crate::pod::build::{self, Run};
+use crate::pod::confinement::Confinement;
 use crate::pod::env_file;
 use crate::pod::environment::{self, Downward, Sources};
 use crate::pod::machine::{Event, StartFailure};
@@ -138,12 +140,15 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         .apply(pod, &start.container, &mut spec, &rooms.events)
         .await
         .map_err(|error| (StartFailure::Create, describe::chain(&error)))?;
+    let shim = rooms
+        .sandboxes
+        .sandbox(&uid)
+        .and_then(|state| state.sandbox);
+    if shim.as_ref().is_some_and(|shim| shim.revision == 1) {
+        omit_newer_defaults(rooms, pod, &start.container, &mut spec);
+    }
     match rooms.sandboxes.create_container(&uid, spec).await {
         Ok(info) => {
-            let shim = rooms
-                .sandboxes
-                .sandbox(&uid)
-                .and_then(|state| state.sandbox);
             if let Some(shim) = shim {
                 listen::wait(pod, &start.container, &services, shim.shim_pid).await;
             }
@@ -168,6 +173,22 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
             };
             Err((reason, describe::chain(&error)))
         }
+    }
+}
+
+/// Lets a container restart as it ran under 0.1.0, whose shim the pod still has. The runtime refuses
+/// whatever else that shim lacks.
+fn omit_newer_defaults(rooms: &Rooms, pod: &Pod, container: &Container, spec: &mut ContainerSpec) {
+    let has_volumes = !std::mem::take(&mut spec.image_volumes).is_empty();
+    let has_profile = !Confinement::names_apparmor_profile(pod, container)
+        && spec.apparmor_profile.take().is_some();
+    if has_volumes || has_profile {
+        let message = format!(
+            "container {} runs without image VOLUME directories and the default AppArmor profile \
+             because Pintle 0.1.0 started its pod; recreate the pod to apply them",
+            container.name
+        );
+        rooms.events.pod_warning(pod, "OutdatedShim", message);
     }
 }
 

@@ -73,6 +73,7 @@ impl Sandboxes for Fake {
         self.0.refuses("sandbox")?;
         let sandbox = Sandbox {
             pod_uid: spec.pod_uid.clone(),
+            revision: pintle_runtime::REVISION,
             shim_pid: 42,
             netns: "/proc/42/ns/net".into(),
             cgroup: "/c".into(),
@@ -113,6 +114,7 @@ impl Sandboxes for Fake {
             state: ContainerStatus::Running,
             log_path: spec.log_path,
             labels: spec.labels,
+            ..ContainerState::default()
         });
         Ok(ContainerInfo {
             pid: 43,

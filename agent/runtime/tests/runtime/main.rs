@@ -1,5 +1,4 @@
-//! The runtime against real shims: start, exit, logs, exec, adoption, removal. And the other process
-//! that outlives an agent, which keeps its sockets.
+//! The runtime against real shims: start, exit, logs, exec, adoption, removal.
 //!
 //! Needs root and /bin/busybox (a static one). The binary is its own shim:
 //! `runtime shim DIR`. `runtime NAME` runs the cases whose name contains NAME.
@@ -9,22 +8,29 @@
     reason = "a test reports and fails loudly"
 )]
 
+mod hooks;
+mod options;
+mod steps;
 mod support;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use hickory_proto::op::{Message, Query};
-use hickory_proto::rr::{Name, RecordType};
+use hooks::{a_failing_hook_fails_the_start, runs_hooks_at_every_stage};
 use libtest_mimic::{Arguments, Trial};
-use pintle_agent::dns::{Dns, DnsConfig, KeeperConfig, release};
-use pintle_agent::runtime::{
+use options::{
+    applies_mount_options, chooses_namespaces_per_container, creates_devices_as_described,
+    honours_a_cgroup_parent, maps_the_given_ids, mounts_images, raises_ambient_capabilities,
+};
+use pintle_runtime::{
     ContainerStatus, ExecSpec, Mount, Propagation, RuntimeError, RuntimeEvent, Seccomp,
 };
-use pintle_agent::session::ClusterChange;
+use steps::{
+    a_failed_start_leaves_an_exited_container, a_stopped_sandbox_stays_until_removed,
+    creates_and_starts_in_two_steps, exec_sync_kills_what_is_not_awaited,
+    refuses_what_an_older_shim_would_ignore, reopens_the_log,
+};
 use support::{Fixture, free};
-use tokio::net::{TcpStream, UdpSocket};
-use tokio_util::sync::CancellationToken;
 
 type Case = (
     &'static str,
@@ -60,17 +66,28 @@ const CASES: &[Case] = cases![
     shares_one_pid_namespace
     survives_the_agent
     cleans_up_after_a_dead_shim
-    keeps_what_is_asked_for_the_next_agent
+    creates_and_starts_in_two_steps
+    a_failed_start_leaves_an_exited_container
+    a_stopped_sandbox_stays_until_removed
+    refuses_what_an_older_shim_would_ignore
+    exec_sync_kills_what_is_not_awaited
+    reopens_the_log
+    chooses_namespaces_per_container
+    applies_mount_options
+    mounts_images
+    creates_devices_as_described
+    raises_ambient_capabilities
+    maps_the_given_ids
+    honours_a_cgroup_parent
+    runs_hooks_at_every_stage
+    a_failing_hook_fails_the_start
     start_is_fast
 ];
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
-    let first = args.next();
-    match first.as_deref().and_then(std::ffi::OsStr::to_str) {
-        Some("shim") => return pintle_shim::main(args),
-        Some("keep-sockets") => return pintle_shim::keep(args),
-        _ => {}
+    if args.next().is_some_and(|first| first == "shim") {
+        return pintle_shim::main(args);
     }
     let trials = CASES.iter().map(|case| {
         Trial::test(case.0, || {
@@ -90,6 +107,7 @@ fn run((_, case): &Case) {
     } else if !std::path::Path::new("/bin/busybox").exists() {
         println!("skipped: no /bin/busybox");
     } else {
+        support::leave_the_hosts_mounts();
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(case());
@@ -133,7 +151,7 @@ async fn exit_codes_and_signals() {
     f.runtime.remove_container("a", "a-main").await.unwrap();
     let mut spec = f.container("a", &["sleep", "1000"]);
     "a-two".clone_into(&mut spec.id);
-    f.runtime.create_container("a", spec).await.unwrap();
+    f.runtime.run_container("a", spec).await.unwrap();
     f.runtime
         .signal_container("a", "a-two", libc::SIGKILL)
         .await
@@ -160,7 +178,7 @@ async fn names_what_cannot_be_executed() {
     ] {
         let error = f
             .runtime
-            .create_container("a", f.container("a", &[program]))
+            .run_container("a", f.container("a", &[program]))
             .await;
         let Err(error @ RuntimeError::Refused(_)) = error else {
             panic!("{error:?}")
@@ -169,7 +187,7 @@ async fn names_what_cannot_be_executed() {
     }
     let mut spec = f.container("a", &["true"]);
     spec.user.user = Some("nobody".to_owned());
-    let error = f.runtime.create_container("a", spec).await.unwrap_err();
+    let error = f.runtime.run_container("a", spec).await.unwrap_err();
     assert!(
         error.to_string().contains("unable to find user nobody"),
         "{error}"
@@ -180,7 +198,7 @@ async fn names_what_cannot_be_executed() {
         target: "/x".into(),
         ..Mount::default()
     }];
-    let error = f.runtime.create_container("a", spec).await.unwrap_err();
+    let error = f.runtime.run_container("a", spec).await.unwrap_err();
     assert_eq!(
         error.to_string(),
         "mount source /nonesuch: no such file or directory"
@@ -278,7 +296,7 @@ async fn mounts_volumes() {
         source: host.join(source),
         target: target.into(),
         readonly,
-        propagation: Propagation::Private,
+        ..Mount::default()
     };
     let mut spec = f.shell(
         "a",
@@ -352,6 +370,7 @@ async fn propagates_mounts() {
         target: target.into(),
         readonly,
         propagation,
+        ..Mount::default()
     };
     spec.mounts = vec![
         mount("/slave", Propagation::HostToContainer, false),
@@ -360,7 +379,7 @@ async fn propagates_mounts() {
         mount("/ro", Propagation::Private, true),
     ];
     mounted.mount("below", "x");
-    f.runtime.create_container("a", spec).await.unwrap();
+    f.runtime.run_container("a", spec).await.unwrap();
     mounted.mount("later", "x");
     let seen = async {
         while !host.join("from/z").exists() {
@@ -446,10 +465,10 @@ async fn sizes_shared_memory_and_sets_sysctls() {
         log.contains("F 777\n") && log.contains("F 1\n") && log.contains("F 0\n"),
         "{log}"
     );
-    let refused = f.runtime.run_sandbox(pintle_agent::runtime::SandboxSpec {
+    let refused = f.runtime.run_sandbox(pintle_runtime::SandboxSpec {
         pod_uid: "b".to_owned(),
         sysctls: [("no.such".to_owned(), "1".to_owned())].into(),
-        ..pintle_agent::runtime::SandboxSpec::default()
+        ..pintle_runtime::SandboxSpec::default()
     });
     let error = refused.await.unwrap_err();
     assert!(error.to_string().contains("set sysctl no.such"), "{error}");
@@ -492,7 +511,7 @@ async fn execs_with_pipes() {
     let f = Fixture::new();
     f.sandbox("a").await;
     f.runtime
-        .create_container("a", f.container("a", &["sleep", "1000"]))
+        .run_container("a", f.container("a", &["sleep", "1000"]))
         .await
         .unwrap();
     let spec = ExecSpec {
@@ -535,7 +554,7 @@ async fn execs_on_a_terminal() {
     let f = Fixture::new();
     f.sandbox("a").await;
     f.runtime
-        .create_container("a", f.container("a", &["sleep", "1000"]))
+        .run_container("a", f.container("a", &["sleep", "1000"]))
         .await
         .unwrap();
     let spec = ExecSpec {
@@ -572,7 +591,7 @@ async fn runs_on_a_terminal() {
     );
     spec.tty = true;
     spec.stdin = true;
-    f.runtime.create_container("a", spec).await.unwrap();
+    f.runtime.run_container("a", spec).await.unwrap();
     let session = f.runtime.attach("a", "a-main").await.unwrap();
     session
         .terminal
@@ -595,7 +614,7 @@ async fn commands_end_with_their_process_or_their_timeout() {
     let f = Fixture::new();
     f.sandbox("a").await;
     let spec = f.shell("a", "sleep 900 & wait");
-    f.runtime.create_container("a", spec).await.unwrap();
+    f.runtime.run_container("a", spec).await.unwrap();
     let run = async |script: &str, timeout| {
         let command = ["sh", "-c", script].map(str::to_owned);
         let result = f.runtime.run_in("a", "a-main", &command, timeout).await;
@@ -621,7 +640,7 @@ async fn attaches() {
     let mut spec = f.shell("a", "while read line; do echo got $line; done; echo end");
     spec.stdin = true;
     spec.stdin_once = true;
-    f.runtime.create_container("a", spec).await.unwrap();
+    f.runtime.run_container("a", spec).await.unwrap();
     let mut session = f.runtime.attach("a", "a-main").await.unwrap();
     let mut stdin = session.stdin.take().unwrap();
     tokio::io::AsyncWriteExt::write_all(&mut stdin, b"one\ntwo\n")
@@ -641,7 +660,7 @@ async fn stops_with_a_realtime_signal() {
     f.sandbox_with("a", |spec| spec.share_process_namespace = true)
         .await;
     let spec = f.container("a", &["sleep", "900"]);
-    f.runtime.create_container("a", spec).await.unwrap();
+    f.runtime.run_container("a", spec).await.unwrap();
     let grace = Duration::from_secs(20);
     let exit = f.runtime.stop_container("a", "a-main", 37, grace).await;
     assert_eq!(exit.unwrap().code, 128 + 37);
@@ -653,7 +672,7 @@ async fn stops_gracefully_then_hard() {
     f.sandbox("a").await;
     let script = "trap 'echo term; exit 5' TERM; echo ready; while :; do sleep 1 & wait $!; done";
     f.runtime
-        .create_container("a", f.shell("a", script))
+        .run_container("a", f.shell("a", script))
         .await
         .unwrap();
     f.wait_log("a", "ready").await;
@@ -672,7 +691,7 @@ async fn stops_gracefully_then_hard() {
     assert_eq!(again, exit);
     let mut deaf = f.shell("a", "trap '' TERM; echo deaf; while :; do sleep 1; done");
     "a-deaf".clone_into(&mut deaf.id);
-    f.runtime.create_container("a", deaf).await.unwrap();
+    f.runtime.run_container("a", deaf).await.unwrap();
     f.wait_log("a", "deaf").await;
     let long = f
         .runtime
@@ -693,7 +712,7 @@ async fn shares_namespaces_between_containers() {
         "a",
         "echo shared > /dev/shm/x; readlink /proc/self/ns/net; sleep 1000",
     );
-    f.runtime.create_container("a", first).await.unwrap();
+    f.runtime.run_container("a", first).await.unwrap();
     f.wait_log("a", "net:[").await;
     let mut second = f.shell(
         "a",
@@ -728,7 +747,7 @@ async fn shares_one_pid_namespace() {
     f.sandbox_with("a", |spec| spec.share_process_namespace = true)
         .await;
     let first = f.container("a", &["sleep", "12345"]);
-    f.runtime.create_container("a", first).await.unwrap();
+    f.runtime.run_container("a", first).await.unwrap();
     let mut second = f.shell(
         "a",
         "ps | grep -c 'sleep 1234[5]'; echo me=$$; sleep 999 & exit 0",
@@ -755,7 +774,7 @@ async fn survives_the_agent() {
         target: "/go".into(),
         ..Mount::default()
     }];
-    let before = f.runtime.create_container("a", spec).await;
+    let before = f.runtime.run_container("a", spec).await;
     let before = before.unwrap();
     f.restart_agent();
     std::fs::write(go.join("now"), "").unwrap();
@@ -774,7 +793,7 @@ async fn cleans_up_after_a_dead_shim() {
     let mut f = Fixture::new();
     f.sandbox("a").await;
     f.runtime
-        .create_container("a", f.container("a", &["sleep", "1000"]))
+        .run_container("a", f.container("a", &["sleep", "1000"]))
         .await
         .unwrap();
     let mut events = f.runtime.events();
@@ -798,58 +817,6 @@ async fn cleans_up_after_a_dead_shim() {
     f.finish().await;
 }
 
-async fn keeps_what_is_asked_for_the_next_agent() {
-    let f = Fixture::new();
-    let keeper = KeeperConfig {
-        command: vec!["/proc/self/exe".into(), "keep-sockets".into()],
-        file: f.path("dns.pid"),
-    };
-    let build = |listen| {
-        Dns::build(DnsConfig {
-            cluster_domain: "cluster.local".to_owned(),
-            listen,
-            service_ranges: Vec::new(),
-            pod_ranges: Vec::new(),
-            upstreams: Some(Vec::new()),
-            keeper: Some(keeper.clone()),
-        })
-    };
-    let first = build("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let address = first.address();
-    while std::fs::read_to_string(&keeper.file)
-        .unwrap_or_default()
-        .is_empty()
-    {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    drop(first);
-
-    let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    client.connect(address).await.unwrap();
-    let mut question = Message::query();
-    let name = Name::from_ascii("dns-version.cluster.local.").unwrap();
-    question.add_query(Query::query(name, RecordType::TXT));
-    client.send(&question.to_vec().unwrap()).await.unwrap();
-    let connected = TcpStream::connect(address).await;
-    assert!(connected.is_ok(), "{connected:?}");
-
-    let next = build(address).await.unwrap();
-    next.handle().apply(ClusterChange::Synced);
-    let shutdown = CancellationToken::new();
-    let running = tokio::spawn(next.run(shutdown.clone()));
-    let mut answer = [0; 512];
-    let length = client.recv(&mut answer).await.unwrap();
-    let answer = Message::from_vec(&answer[..length]).unwrap();
-    assert_eq!(answer.answers.len(), 1, "{answer:?}");
-    shutdown.cancel();
-    running.await.unwrap().unwrap();
-    release(&keeper.file);
-    while std::net::UdpSocket::bind(address).is_err() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    f.finish().await;
-}
-
 async fn start_is_fast() {
     let f = Fixture::new();
     let mut sandboxes = Vec::new();
@@ -861,7 +828,7 @@ async fn start_is_fast() {
         sandboxes.push(start.elapsed());
         let start = Instant::now();
         f.runtime
-            .create_container(&uid, f.container(&uid, &["sleep", "1000"]))
+            .run_container(&uid, f.container(&uid, &["sleep", "1000"]))
             .await
             .unwrap();
         containers.push(start.elapsed());

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pintle_agent::cgroup::{CgroupTree, instance_root};
-use pintle_agent::runtime::{
+use pintle_host::sys::Terminal;
+use pintle_runtime::cgroup::{CgroupTree, instance_root};
+use pintle_runtime::{
     ContainerSpec, ContainerStatus, Exit, RootfsSpec, Runtime, RuntimeConfig, SandboxSpec,
     default_masked_paths, default_readonly_paths,
 };
-use pintle_agent::sys::Terminal;
 use tokio::io::AsyncReadExt;
 
 pub(crate) struct Fixture {
@@ -112,15 +112,40 @@ impl Fixture {
 
     pub(crate) async fn run_spec(&self, uid: &str, spec: ContainerSpec) -> Exit {
         let id = spec.id.clone();
-        self.runtime.create_container(uid, spec).await.unwrap();
+        self.runtime.run_container(uid, spec).await.unwrap();
         self.wait(&id).await
+    }
+
+    /// Starts a container that sleeps, with the id `<pod>-<name>`.
+    pub(crate) async fn sleeper(
+        &self,
+        uid: &str,
+        name: &str,
+        change: impl FnOnce(&mut ContainerSpec),
+    ) {
+        let mut spec = self.container(uid, &["sleep", "1000"]);
+        spec.id = format!("{uid}-{name}");
+        change(&mut spec);
+        self.runtime.run_container(uid, spec).await.unwrap();
+    }
+
+    /// What a script prints in the running container `<pod>-<name>`, on both streams.
+    pub(crate) async fn ask(&self, uid: &str, name: &str, script: &str) -> String {
+        let command = ["sh", "-c", &format!("exec 2>&1; {script}")].map(str::to_owned);
+        let id = format!("{uid}-{name}");
+        let output = self
+            .runtime
+            .exec_sync(uid, &id, &command, None)
+            .await
+            .unwrap();
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
     pub(crate) async fn wait(&self, id: &str) -> Exit {
         let mut events = self.runtime.events();
         let ended = async {
             loop {
-                for sandbox in self.runtime.list() {
+                for sandbox in self.runtime.list_all() {
                     for container in sandbox.containers {
                         if let (true, ContainerStatus::Exited(exit)) =
                             (container.id == id, container.state)
@@ -195,7 +220,7 @@ fn busybox(root: &Path) {
     for name in [
         "sh", "cat", "ls", "sleep", "id", "hostname", "mkdir", "touch", "grep", "tr", "wc",
         "mount", "unshare", "mknod", "head", "tty", "stty", "ps", "readlink", "df", "tail", "true",
-        "fold",
+        "fold", "stat", "echo",
     ] {
         std::os::unix::fs::symlink("busybox", root.join("bin").join(name)).unwrap();
     }
@@ -212,6 +237,29 @@ fn busybox(root: &Path) {
     .unwrap();
     // A link that leads out of the image must stay inside the container.
     std::os::unix::fs::symlink("/../../escape-host", root.join("link")).unwrap();
+}
+
+/// Gives this thread and those it starts a mount namespace from which nothing propagates.
+pub(crate) fn leave_the_hosts_mounts() {
+    use rustix::mount::{MountPropagationFlags as Flags, mount_change};
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+    mount_change("/", Flags::PRIVATE | Flags::REC).unwrap();
+}
+
+/// Waits until `condition` holds.
+pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let holds = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), holds)
+        .await
+        .expect(what);
+}
+
+pub(crate) fn words(text: &str) -> Vec<String> {
+    text.split_whitespace().map(str::to_owned).collect()
 }
 
 pub(crate) async fn read_all(mut pipe: impl tokio::io::AsyncRead + Unpin) -> String {
