@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cgroup::{CgroupError, CgroupTree};
 use crate::clock::Clock;
 use crate::config::AgentConfig;
+use crate::eviction::measure::Meter;
 use crate::formats::{self, FormatError};
 use crate::image::{ImageConfig, ImageError, ImageStore};
 use crate::network::{CidrError, NetworkError};
@@ -43,6 +44,7 @@ use crate::session::{
     ClusterState, ControlPlane, Link, LinkBuildError, LinkConfig, SessionHandle, checkpoint,
     requests::StreamRequests,
 };
+use crate::stats::{Pages, Sources};
 use crate::status::{EventSink, Events, StatusPublisher};
 use crate::stream::Streams;
 use crate::supervisor::{Kind, Supervisor};
@@ -124,6 +126,7 @@ struct Inner {
     volume_manager: VolumeManager,
     csi: Arc<Csi>,
     table: PodTable,
+    pages: Pages,
     state: ClusterState,
     health: Health,
     ready: watch::Sender<bool>,
@@ -231,6 +234,27 @@ impl Agent {
         let address = NodeAddress::of(config.node_ip, config.towards);
         let address = address.with_second(config.is_dual_stack());
         let host = HostInfo::read(&config.data_dir, address.known());
+        let (table, status) = (PodTable::default(), StatusPublisher::new());
+        let pages = Pages::new(Sources {
+            node_name: config.node_name.clone(),
+            cpus: host.cpus,
+            meter: Meter {
+                data_dir: config.data_dir.clone(),
+                images_dir: config.images_dir(),
+                pods_memory: None,
+                runtime: runtime.clone(),
+                volumes: volumes.clone(),
+            },
+            table: table.clone(),
+            status: status.clone(),
+            volumes: volume_manager.clone(),
+            metrics: Metrics::new(
+                &config.bpffs_dir,
+                state.clone(),
+                certificate::identity(&config),
+                volume_manager.clone(),
+            ),
+        });
         let (flows, flow_reader) = Flows::new();
         Ok(Self {
             inner: Arc::new(Inner {
@@ -243,7 +267,8 @@ impl Agent {
                 volumes,
                 volume_manager,
                 csi,
-                table: PodTable::default(),
+                table,
+                pages,
                 state,
                 health,
                 ready: watch::Sender::new(false),
@@ -258,7 +283,7 @@ impl Agent {
                     service,
                     events,
                     sink,
-                    status: StatusPublisher::new(),
+                    status,
                     streams,
                     flows: flow_reader,
                 })),
@@ -351,12 +376,7 @@ impl Agent {
             inner.runtime.clone(),
             inner.table.clone(),
             inner.session.clone(),
-            Metrics::new(
-                &inner.config.bpffs_dir,
-                inner.state.clone(),
-                inner.identity(),
-                inner.volume_manager.clone(),
-            ),
+            inner.pages.clone(),
             clock.clone(),
         );
         supervisor.spawn(

@@ -36,6 +36,7 @@ pub mod preflight;
 pub mod probe;
 pub mod service;
 pub mod session;
+pub mod stats;
 pub mod status;
 pub mod stream;
 pub mod supervisor;

@@ -36,6 +36,11 @@ const SECOND_ATTEMPT: Duration = Duration::from_secs(1);
 /// What a prober says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
+    /// An attempt that counts has ended.
+    Attempt {
+        /// `None` if it could not be made.
+        healthy: Option<bool>,
+    },
     /// A threshold was crossed.
     Verdict {
         /// To which side.
@@ -85,11 +90,13 @@ pub async fn run(
             }
             continue;
         }
+        let healthy = attempt.healthy();
+        report(Report::Attempt { healthy });
         if let Some((reason, message)) = attempt.event(kind) {
             report(Report::Event { reason, message });
         }
         // An attempt that could not be made says nothing about the container.
-        let Some(healthy) = attempt.healthy() else {
+        let Some(healthy) = healthy else {
             continue;
         };
         if let Some(healthy) = threshold.record(healthy) {

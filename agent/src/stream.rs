@@ -17,7 +17,9 @@ pub mod port_forward;
 
 use bytes::Bytes;
 use pintle_proto::node::open_stream::Target;
-use pintle_proto::node::{Channel, OpenStream, StreamData, StreamFrame, stream_frame::Frame};
+use pintle_proto::node::{
+    Channel, MetricsTarget, OpenStream, StreamData, StreamFrame, stream_frame::Frame,
+};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,11 +28,11 @@ use tonic::Streaming;
 
 use crate::clock::Clock;
 use crate::describe;
-use crate::observe::Metrics;
 use crate::pod::worker::{ContainerEntry, PodEntry, PodTable};
 use crate::runtime::Runtime;
 use crate::session::SessionHandle;
 use crate::session::requests::StreamRequests;
+use crate::stats::{PageError, Pages};
 use outcome::Outcome;
 
 /// Frames that may be under way to the server.
@@ -44,7 +46,7 @@ pub struct Streams {
     runtime: Runtime,
     table: PodTable,
     session: SessionHandle,
-    metrics: Metrics,
+    pages: Pages,
     clock: Clock,
 }
 
@@ -96,14 +98,14 @@ impl Streams {
         runtime: Runtime,
         table: PodTable,
         session: SessionHandle,
-        metrics: Metrics,
+        pages: Pages,
         clock: Clock,
     ) -> Self {
         Self {
             runtime,
             table,
             session,
-            metrics,
+            pages,
             clock,
         }
     }
@@ -225,20 +227,34 @@ impl Streams {
                 };
                 port_forward::serve(&self.runtime, &target, &uid, incoming, sender).await
             }
-            Target::Metrics(_) => {
-                let page = match self.metrics.page().await {
-                    Ok(page) => Bytes::from(page),
-                    Err(error) => return Outcome::Internal(describe::chain(&error)),
-                };
-                for at in (0..page.len()).step_by(CHUNK) {
-                    let chunk = page.slice(at..page.len().min(at + CHUNK));
-                    if sender.data(Channel::Stdout, chunk).await.is_err() {
-                        break;
-                    }
-                }
-                Outcome::Success
+            Target::Metrics(target) => self.page(&target, sender).await,
+        }
+    }
+
+    /// Sends a page on stdout. If the server names a path, the media type comes first, on stderr: an agent of
+    /// 0.1.0 ignores the path, and this tells the two apart.
+    async fn page(&self, target: &MetricsTarget, sender: &Sender) -> Outcome {
+        let is_named = !target.path.is_empty();
+        let path = if is_named {
+            target.path.as_str()
+        } else {
+            "/metrics"
+        };
+        let page = match self.pages.get(path, &target.query).await {
+            Ok(page) => page,
+            Err(error @ PageError::NotFound) => return Outcome::NotFound(error.to_string()),
+            Err(error) => return Outcome::Internal(describe::chain(&error)),
+        };
+        let head = is_named.then(|| (Channel::Stderr, Bytes::from(page.content_type)));
+        let chunks = page.body.chunks(CHUNK);
+        let chunks = chunks.map(|chunk| (Channel::Stdout, page.body.slice_ref(chunk)));
+        let frames: Vec<_> = head.into_iter().chain(chunks).collect();
+        for (channel, data) in frames {
+            if sender.data(channel, data).await.is_err() {
+                break;
             }
         }
+        Outcome::Success
     }
 
     fn find(&self, uid: &str, namespace: &str, name: &str) -> Result<(String, PodEntry), Outcome> {

@@ -8,7 +8,7 @@ mod files;
 mod hugetlb;
 mod limits;
 mod qos;
-mod stats;
+pub(crate) mod stats;
 
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -19,7 +19,6 @@ use pintle_shim::spec::{CgroupSpec, QosClass, Resources};
 pub use hugetlb::{HugePages, pools};
 pub use limits::Limits;
 pub(crate) use limits::validate;
-pub use stats::CgroupStats;
 
 /// Why a cgroup operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -281,9 +280,9 @@ impl CgroupTree {
         self.remove(&self.root).await
     }
 
-    /// Usage of one cgroup; absent controllers leave their fields `None`.
-    pub fn stats(&self, path: &Path) -> CgroupStats {
-        stats::read(path)
+    /// The memory that a cgroup uses; all `None` without the controller.
+    pub fn memory(&self, path: &Path) -> crate::stats::Memory {
+        stats::memory(path)
     }
 
     fn has(&self, controller: &str) -> bool {
@@ -291,7 +290,11 @@ impl CgroupTree {
     }
 
     fn enable(&self, path: &Path) -> Result<(), CgroupError> {
-        for controller in WANTED_CONTROLLERS.into_iter().chain([hugetlb::CONTROLLER]) {
+        // `io` is enabled only for its statistics.
+        for controller in WANTED_CONTROLLERS
+            .into_iter()
+            .chain([hugetlb::CONTROLLER, "io"])
+        {
             if self.has(controller) {
                 files::enable(path, controller)?;
             }

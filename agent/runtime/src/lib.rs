@@ -14,6 +14,7 @@ mod output;
 mod record;
 mod sandbox;
 mod signal;
+pub mod stats;
 mod types;
 
 use std::collections::BTreeMap;
@@ -47,8 +48,8 @@ pub use pintle_shim::spec::{
 };
 pub use signal::signal_number;
 pub use types::{
-    AttachSession, ContainerInfo, ContainerState, ContainerStatus, ExecSession, PodStats,
-    RuntimeConfig, RuntimeError, RuntimeEvent, Sandbox, SandboxState,
+    AttachSession, ContainerInfo, ContainerState, ContainerStatus, ExecSession, RuntimeConfig,
+    RuntimeError, RuntimeEvent, Sandbox, SandboxState,
 };
 
 /// Handle to the node's shims; cheap to clone.
@@ -68,6 +69,7 @@ struct Inner {
     /// One reader per shim; they end with their shim, or with this.
     readers: Mutex<JoinSet<()>>,
     next_exec: AtomicU64,
+    disk: stats::DiskMeter,
 }
 
 fn now_nanos() -> i64 {
@@ -94,6 +96,7 @@ impl Runtime {
                 sandboxes: Mutex::new(BTreeMap::new()),
                 readers: Mutex::new(JoinSet::new()),
                 next_exec: AtomicU64::new(1),
+                disk: stats::DiskMeter::default(),
             }),
         })
     }
@@ -445,25 +448,9 @@ impl Runtime {
         })
     }
 
-    /// Usage of a pod and its containers, as far as the controllers are there.
-    pub fn stats(&self, pod_uid: &str) -> Result<PodStats, RuntimeError> {
-        let handle = self.handle(pod_uid)?;
-        let cgroups = &self.inner.config.cgroups;
-        let ids: Vec<String> = handle
-            .state
-            .lock()
-            .shim
-            .containers
-            .keys()
-            .cloned()
-            .collect();
-        let containers = ids
-            .into_iter()
-            .map(|id| (id.clone(), cgroups.stats(&handle.cgroup.join(id))));
-        Ok(PodStats {
-            pod: cgroups.stats(&handle.cgroup),
-            containers: containers.collect(),
-        })
+    /// Measures directory trees, with one cache for all callers.
+    pub fn disk(&self) -> &stats::DiskMeter {
+        &self.inner.disk
     }
 
     /// Removes every sandbox of this instance and its cgroup tree.

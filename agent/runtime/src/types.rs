@@ -10,7 +10,7 @@ use pintle_shim::spec::{ResolvedUser, Resources, SandboxSpec};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
-use crate::cgroup::{CgroupError, CgroupStats, CgroupTree};
+use crate::cgroup::{CgroupError, CgroupTree};
 use pintle_host::sys::Terminal;
 
 /// What [`super::Runtime`] needs.
@@ -163,15 +163,6 @@ pub struct AttachSession {
     /// For input and resizing, when the container has a terminal. Output still
     /// comes on `stdout`.
     pub terminal: Option<Terminal>,
-}
-
-/// Usage of a pod.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PodStats {
-    /// The pod as a whole.
-    pub pod: CgroupStats,
-    /// Its containers by id.
-    pub containers: BTreeMap<String, CgroupStats>,
 }
 
 /// Why a runtime operation failed.

@@ -2,28 +2,26 @@
 
 use pintle_proto::admin::{Check, Health};
 
-use super::{Agent, Inner};
+use super::Agent;
 use crate::clock::Clock;
+use crate::config::AgentConfig;
 use crate::session::identity::IdentityStore;
 
 /// Renewal is due by 80 % of a certificate's validity.
 const OVERDUE: f64 = 0.85;
 
-impl Inner {
-    pub(super) fn identity(&self) -> IdentityStore {
-        let config = &self.config;
-        IdentityStore::new(
-            config.identity_dir(),
-            config.node_name.clone(),
-            config.ca_pem.clone(),
-        )
-    }
+pub(super) fn identity(config: &AgentConfig) -> IdentityStore {
+    IdentityStore::new(
+        config.identity_dir(),
+        config.node_name.clone(),
+        config.ca_pem.clone(),
+    )
 }
 
 impl Agent {
     /// `None` without a certificate, when the session check fails.
     pub(super) fn certificate_check(&self) -> Option<Check> {
-        let (_, validity) = self.inner.identity().load().ok()??;
+        let (_, validity) = identity(&self.inner.config).load().ok()??;
         let now = Clock::system().now();
         let (health, hint) = if !validity.holds(now) {
             let hint = "it is not valid now: check the clock, or join again with a new token";

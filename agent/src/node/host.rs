@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+pub(crate) use crate::runtime::stats::kib_field as meminfo;
+
 /// What the machine is; read once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostInfo {
@@ -86,14 +88,6 @@ fn cpus(cpuinfo: &str) -> u64 {
         .filter(|line| line.starts_with("processor"))
         .count();
     u64::try_from(listed.max(1)).unwrap_or(1)
-}
-
-pub(crate) fn meminfo(text: &str, name: &str) -> Option<u64> {
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    Some(kib * 1024)
 }
 
 /// Size and free bytes of the file system of a path.

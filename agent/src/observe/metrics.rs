@@ -88,17 +88,16 @@ impl Metrics {
         }
     }
 
-    /// The page, as of now.
-    pub async fn page(&self) -> Result<String, MetricsError> {
+    /// The page as of now, after the series of `others`.
+    pub async fn page(&self, others: Registry) -> Result<String, MetricsError> {
         let (metrics, claims) = (self.clone(), self.volumes.stats().await);
         // Milliseconds, where there are many Services.
-        tokio::task::spawn_blocking(move || metrics.gather(&claims)).await?
+        tokio::task::spawn_blocking(move || metrics.gather(others, &claims)).await?
     }
 
-    fn gather(&self, claims: &ClaimStats) -> Result<String, MetricsError> {
+    fn gather(&self, mut all: Registry, claims: &ClaimStats) -> Result<String, MetricsError> {
         let maps = LiveMaps::open(&self.bpffs_dir)?;
         let names = Names::of(&self.state);
-        let mut all = Registry::default();
         super::volumes::register(claims, &mut all);
         let root = all.sub_registry_with_prefix("pintle");
         if let Ok(Some((_, validity))) = self.identity.load() {

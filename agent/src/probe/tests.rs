@@ -361,7 +361,9 @@ async fn reports(kind: ProbeKind, command: &str) -> (Vec<(u64, Report)>, usize) 
     let (began, mut seen) = (tokio::time::Instant::now(), Vec::new());
     let target = Arc::new(target(commands.clone()));
     let prober = run(probe, kind, target, clock.now(), clock, |report| {
-        seen.push((began.elapsed().as_secs(), report));
+        if !matches!(report, Report::Attempt { .. }) {
+            seen.push((began.elapsed().as_secs(), report));
+        }
     });
     let ended = tokio::time::timeout(Duration::from_secs(25), prober).await;
     assert!(ended.is_err());

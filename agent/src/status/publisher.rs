@@ -125,6 +125,12 @@ impl StatusPublisher {
             });
     }
 
+    /// The newest status of a pod, sent or not.
+    pub fn latest(&self, uid: &str) -> Option<PodStatus> {
+        let latest = self.0.entries.lock().get(uid)?.latest.clone();
+        Some(Arc::unwrap_or_clone(latest))
+    }
+
     /// Holds back the pod's status for a second. Further changes do not extend the delay.
     pub fn spec_changed(&self, uid: &str) {
         if let Some(entry) = self.0.entries.lock().get_mut(uid)

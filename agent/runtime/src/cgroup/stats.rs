@@ -1,46 +1,120 @@
 //! Reads usage from a cgroup's files.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// Usage of one cgroup. A field is `None` when its controller is not there.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CgroupStats {
-    /// CPU time used, in microseconds.
-    pub cpu_usage_usec: Option<u64>,
-    /// Periods in which the cgroup was throttled.
-    pub cpu_throttled_periods: Option<u64>,
-    /// Memory in use, in bytes.
-    pub memory_current: Option<u64>,
-    /// Memory that cannot be reclaimed easily: current less inactive file pages.
-    pub memory_working_set: Option<u64>,
-    /// Processes killed for memory.
-    pub oom_kills: Option<u64>,
-    /// Processes and threads.
-    pub pids_current: Option<u64>,
+use crate::stats::{BlockIo, Cpu, Io, Memory, Pressure, Stall, Usage};
+
+fn file(cgroup: &Path, name: &str) -> String {
+    fs::read_to_string(cgroup.join(name)).unwrap_or_default()
 }
 
-pub(super) fn read(path: &Path) -> CgroupStats {
-    let file = |name: &str| fs::read_to_string(path.join(name)).ok();
-    let cpu = file("cpu.stat");
-    let current = file("memory.current").and_then(|text| text.trim().parse().ok());
-    let inactive = file("memory.stat").and_then(|text| keyed(&text, "inactive_file"));
-    CgroupStats {
-        cpu_usage_usec: cpu.as_deref().and_then(|text| keyed(text, "usage_usec")),
-        cpu_throttled_periods: cpu.as_deref().and_then(|text| keyed(text, "nr_throttled")),
-        memory_current: current,
-        memory_working_set: current
-            .map(|bytes: u64| bytes.saturating_sub(inactive.unwrap_or_default())),
-        oom_kills: file("memory.events").and_then(|text| keyed(&text, "oom_kill")),
-        pids_current: file("pids.current").and_then(|text| text.trim().parse().ok()),
+/// The value of a file with one number; `None` also for `max`.
+fn number(cgroup: &Path, name: &str) -> Option<u64> {
+    file(cgroup, name).trim().parse().ok()
+}
+
+/// What the cgroup's own files tell; `None` if it does not exist.
+pub(crate) fn read(cgroup: &Path) -> Option<Usage> {
+    // This file is there without the cpu controller too.
+    let stat = fs::read_to_string(cgroup.join("cpu.stat")).ok()?;
+    let timestamp = crate::now_nanos();
+    let nanos = |key| keyed(&stat, key)?.checked_mul(1000);
+    let max = file(cgroup, "cpu.max");
+    let mut max = max.split_whitespace().map(|word| word.parse().ok());
+    Some(Usage {
+        timestamp,
+        cpu: Cpu {
+            usage_nanos: nanos("usage_usec"),
+            user_nanos: nanos("user_usec"),
+            system_nanos: nanos("system_usec"),
+            quota: max.next().flatten().zip(max.next().flatten()),
+            periods: keyed(&stat, "nr_periods"),
+            throttled_periods: keyed(&stat, "nr_throttled"),
+            throttled_nanos: nanos("throttled_usec"),
+            pressure: pressure(&file(cgroup, "cpu.pressure")),
+        },
+        memory: Memory {
+            swap: number(cgroup, "memory.swap.current"),
+            limit: number(cgroup, "memory.max"),
+            oom_kills: keyed(&file(cgroup, "memory.events"), "oom_kill"),
+            pressure: pressure(&file(cgroup, "memory.pressure")),
+            ..memory(cgroup)
+        },
+        io: Io {
+            devices: file(cgroup, "io.stat").lines().filter_map(device).collect(),
+            pressure: pressure(&file(cgroup, "io.pressure")),
+        },
+        processes: None,
+        threads: None,
+    })
+}
+
+/// The figures of `memory.current` and `memory.stat`.
+pub(super) fn memory(cgroup: &Path) -> Memory {
+    let (usage, stat) = (
+        number(cgroup, "memory.current"),
+        file(cgroup, "memory.stat"),
+    );
+    let inactive = keyed(&stat, "inactive_file").unwrap_or_default();
+    Memory {
+        usage,
+        working_set: usage.map(|bytes| bytes.saturating_sub(inactive)),
+        rss: keyed(&stat, "anon"),
+        cache: keyed(&stat, "file"),
+        mapped_file: keyed(&stat, "file_mapped"),
+        page_faults: keyed(&stat, "pgfault"),
+        major_page_faults: keyed(&stat, "pgmajfault"),
+        ..Memory::default()
     }
 }
 
+/// A cgroup's children.
+pub(crate) fn subdirectories(cgroup: &Path) -> Vec<PathBuf> {
+    super::files::children(cgroup)
+}
+
 /// The value of `key` in a flat keyed file.
-pub(super) fn keyed(text: &str, key: &str) -> Option<u64> {
+pub(crate) fn keyed(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let (name, value) = line.split_once(' ')?;
         (name == key).then(|| value.trim().parse().ok())?
+    })
+}
+
+/// The value of `key` in a line of a nested keyed file.
+fn nested<T: std::str::FromStr>(line: &str, key: &str) -> Option<T> {
+    let mut pairs = line.split(' ');
+    pairs.find_map(|pair| pair.strip_prefix(key)?.strip_prefix('=')?.parse().ok())
+}
+
+/// Parses a PSI file.
+pub(crate) fn pressure(text: &str) -> Option<Pressure> {
+    let stall = |kind: &str| {
+        let line = text.lines().find(|line| line.starts_with(kind))?;
+        Some(Stall {
+            total_nanos: nested::<u64>(line, "total")?.checked_mul(1000)?,
+            avg10: nested(line, "avg10")?,
+            avg60: nested(line, "avg60")?,
+            avg300: nested(line, "avg300")?,
+        })
+    };
+    Some(Pressure {
+        some: stall("some")?,
+        full: stall("full")?,
+    })
+}
+
+/// Parses a line of `io.stat`.
+fn device(line: &str) -> Option<BlockIo> {
+    let (major, minor) = line.split(' ').next()?.split_once(':')?;
+    Some(BlockIo {
+        major: major.parse().ok()?,
+        minor: minor.parse().ok()?,
+        reads: nested(line, "rios")?,
+        writes: nested(line, "wios")?,
+        read_bytes: nested(line, "rbytes")?,
+        written_bytes: nested(line, "wbytes")?,
     })
 }
 

@@ -210,7 +210,17 @@ impl Worker {
         let clock = self.rooms.clock.clone();
         let (events, pod) = (self.rooms.events.clone(), self.machine.pod().clone());
         let (answer, run) = (self.answer.clone(), id.clone());
+        let (table, uid, name) = (
+            self.rooms.table.clone(),
+            self.uid.clone(),
+            container.to_owned(),
+        );
         let report = move |report| match report {
+            Report::Attempt { healthy } => {
+                if let Some(counts) = table.probes(&uid) {
+                    counts.record(&name, kind, healthy);
+                }
+            }
             Report::Event { reason, message } => events.pod(
                 &pod,
                 Announcement {

@@ -12,6 +12,7 @@ use pintle_proto::admin::PodSummary;
 use tokio::sync::watch;
 
 use crate::pod::machine::{ContainerFacts, Life, Machine, Teardown};
+use crate::stats::probes::ProbeCounts;
 
 /// One container.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +30,7 @@ pub struct ContainerEntry {
 }
 
 /// One pod.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct PodEntry {
     /// For `pintle status`.
     pub summary: PodSummary,
@@ -37,6 +38,8 @@ pub struct PodEntry {
     pub containers: Vec<ContainerEntry>,
     /// Directory of its logs.
     pub log_dir: PathBuf,
+    /// The results of its probes.
+    pub probes: ProbeCounts,
     /// The object.
     pub pod: Arc<Pod>,
     /// A container runs or is being started.
@@ -88,6 +91,11 @@ impl PodTable {
     /// One pod.
     pub fn get(&self, uid: &str) -> Option<PodEntry> {
         self.0.pods.read().get(uid).cloned()
+    }
+
+    /// The probe results of one pod.
+    pub fn probes(&self, uid: &str) -> Option<ProbeCounts> {
+        Some(self.0.pods.read().get(uid)?.probes.clone())
     }
 
     /// The pods that match.
@@ -185,6 +193,7 @@ impl PodTable {
             summary,
             containers,
             log_dir: log_dir(logs_dir, pod),
+            probes: self.probes(uid).unwrap_or_default(),
             pod: pod.clone(),
             is_alive: machine
                 .facts()

@@ -1,0 +1,347 @@
+//! Resource usage of the host, of sandboxes and of containers.
+//!
+//! Reads cgroup files and /proc when called, and blocks meanwhile. Changes nothing. A figure that the kernel does
+//! not provide is `None`.
+//!
+//! - [`procfs`]: the host, network interfaces, and the processes of a cgroup that lacks a controller.
+//! - [`disk`]: sizes of directory trees, with a cache.
+
+mod disk;
+mod procfs;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+pub use disk::{DiskMeter, DiskUsage};
+pub use procfs::{boot_time, host, host_network, host_threads, kib_field, own_process};
+
+use crate::cgroup::stats::{read, subdirectories};
+use crate::{ContainerStatus, SandboxState};
+
+/// Usage of a sandbox.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct SandboxUsage {
+    /// The pod as a whole, including its shim.
+    pub pod: Usage,
+    /// Its running containers, by ID.
+    pub containers: BTreeMap<String, Usage>,
+    /// Its interfaces except `lo`; none in the host's network namespace.
+    pub network: Vec<Interface>,
+}
+
+/// Usage of one cgroup, or of the host.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Usage {
+    /// When the CPU time was read, in nanoseconds since the epoch.
+    pub timestamp: i64,
+    /// CPU.
+    pub cpu: Cpu,
+    /// Memory.
+    pub memory: Memory,
+    /// Block I/O.
+    pub io: Io,
+    /// Number of processes.
+    pub processes: Option<u64>,
+    /// Number of threads.
+    pub threads: Option<u64>,
+}
+
+/// CPU time since the cgroup was created.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Cpu {
+    /// In user and kernel mode.
+    pub usage_nanos: Option<u64>,
+    /// In user mode.
+    pub user_nanos: Option<u64>,
+    /// In kernel mode.
+    pub system_nanos: Option<u64>,
+    /// The limit: microseconds of CPU time per period, and the period.
+    pub quota: Option<(u64, u64)>,
+    /// Elapsed periods of the limit.
+    pub periods: Option<u64>,
+    /// Periods with throttling.
+    pub throttled_periods: Option<u64>,
+    /// Time spent throttled.
+    pub throttled_nanos: Option<u64>,
+    /// Waiting for a CPU.
+    pub pressure: Option<Pressure>,
+}
+
+/// Memory, in bytes.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Memory {
+    /// All that is charged, including the page cache.
+    pub usage: Option<u64>,
+    /// `usage` less inactive file pages. Without the memory controller, the proportional set size (PSS).
+    pub working_set: Option<u64>,
+    /// Anonymous memory.
+    pub rss: Option<u64>,
+    /// Page cache.
+    pub cache: Option<u64>,
+    /// Mapped files.
+    pub mapped_file: Option<u64>,
+    /// Swap in use.
+    pub swap: Option<u64>,
+    /// The limit; for the host, its memory.
+    pub limit: Option<u64>,
+    /// Number of page faults.
+    pub page_faults: Option<u64>,
+    /// Number of major page faults.
+    pub major_page_faults: Option<u64>,
+    /// Number of processes killed by the OOM killer.
+    pub oom_kills: Option<u64>,
+    /// Waiting for memory.
+    pub pressure: Option<Pressure>,
+}
+
+impl Memory {
+    /// The limit less the working set.
+    pub fn available(&self) -> Option<u64> {
+        Some(self.limit?.saturating_sub(self.working_set?))
+    }
+}
+
+/// Block I/O.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Io {
+    /// The devices that were used.
+    pub devices: Vec<BlockIo>,
+    /// Waiting for I/O.
+    pub pressure: Option<Pressure>,
+}
+
+/// I/O on one block device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BlockIo {
+    /// Major device number.
+    pub major: u32,
+    /// Minor device number.
+    pub minor: u32,
+    /// Read operations.
+    pub reads: u64,
+    /// Write operations.
+    pub writes: u64,
+    /// Bytes read.
+    pub read_bytes: u64,
+    /// Bytes written.
+    pub written_bytes: u64,
+}
+
+/// Pressure stall information (PSI).
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Pressure {
+    /// At least one task was stalled.
+    pub some: Stall,
+    /// All tasks were stalled.
+    pub full: Stall,
+}
+
+/// Stalled time: its total, and its share in percent over 10, 60 and 300 seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Stall {
+    /// In total.
+    pub total_nanos: u64,
+    /// Over 10 seconds.
+    pub avg10: f64,
+    /// Over 60 seconds.
+    pub avg60: f64,
+    /// Over 300 seconds.
+    pub avg300: f64,
+}
+
+/// The counters of a network interface.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Interface {
+    /// Its name.
+    pub name: String,
+    /// Received.
+    pub rx: Traffic,
+    /// Transmitted.
+    pub tx: Traffic,
+}
+
+/// One direction of an interface.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Traffic {
+    /// Bytes.
+    pub bytes: u64,
+    /// Packets.
+    pub packets: u64,
+    /// Errors.
+    pub errors: u64,
+    /// Dropped packets.
+    pub dropped: u64,
+}
+
+impl SandboxState {
+    /// Usage of the sandbox and its running containers; `None` unless it is alive. Blocks.
+    pub fn usage(&self) -> Option<SandboxUsage> {
+        let sandbox = self.sandbox.as_ref()?;
+        let (pod, mut containers) = of_pod(&sandbox.cgroup)?;
+        containers.retain(|id, _| {
+            let mut all = self.containers.iter();
+            all.any(|it| it.id == *id && it.state == ContainerStatus::Running)
+        });
+        let network = if self.spec.host_network {
+            Vec::new()
+        } else {
+            procfs::network(&sandbox.shim_pid.to_string())
+        };
+        Some(SandboxUsage {
+            pod,
+            containers,
+            network,
+        })
+    }
+
+    /// Usage of one container; `None` if it has no cgroup or the sandbox is not alive. Blocks.
+    pub fn container_usage(&self, container_id: &str) -> Option<Usage> {
+        let container = self.containers.iter().find(|it| it.id == container_id)?;
+        of_container(&self.sandbox.as_ref()?.cgroup.join(&container.id))
+    }
+}
+
+/// A pod's cgroup and its children by name. Each process is read once.
+fn of_pod(cgroup: &Path) -> Option<(Usage, BTreeMap<String, Usage>)> {
+    let mut pod = read(cgroup)?;
+    let child = |path: &Path| Some((path.file_name()?.to_str()?.to_owned(), of_container(path)?));
+    let children = subdirectories(cgroup);
+    let children: BTreeMap<_, _> = children.iter().filter_map(|path| child(path)).collect();
+    let sum = |value: fn(&Usage) -> Option<u64>| {
+        let known = children.values().filter_map(value);
+        known.reduce(u64::saturating_add)
+    };
+    pod.processes = sum(|it| it.processes);
+    pod.threads = sum(|it| it.threads);
+    if pod.memory.working_set.is_none() {
+        pod.memory.working_set = sum(|it| it.memory.working_set);
+        pod.memory.rss = sum(|it| it.memory.rss);
+        pod.memory.mapped_file = sum(|it| it.memory.mapped_file);
+        pod.memory.swap = sum(|it| it.memory.swap);
+    }
+    Some((pod, children))
+}
+
+/// A container's cgroup. Without the memory controller only gauges come from its processes: a sum of their
+/// counters would fall whenever one exits.
+fn of_container(cgroup: &Path) -> Option<Usage> {
+    let mut usage = read(cgroup)?;
+    let (mut pids, mut threads) = (Vec::new(), 0);
+    let mut open = vec![cgroup.to_owned()];
+    while let Some(cgroup) = open.pop() {
+        let file = |name| fs::read_to_string(cgroup.join(name)).unwrap_or_default();
+        let procs = file("cgroup.procs");
+        pids.extend(procs.lines().filter_map(|pid| pid.parse::<u32>().ok()));
+        threads += file("cgroup.threads").lines().count();
+        open.extend(subdirectories(&cgroup));
+    }
+    usage.processes = Some(pids.len() as u64);
+    usage.threads = Some(threads as u64);
+    if usage.memory.working_set.is_none() {
+        procfs::add_memory(&pids, &mut usage.memory);
+    }
+    Some(usage)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cgroup(path: &Path, files: &[(&str, &str)]) {
+        fs::create_dir_all(path).unwrap();
+        for (name, text) in files {
+            fs::write(path.join(name), text).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_cgroup_with_all_controllers() {
+        let dir = tempfile::tempdir().unwrap();
+        let cpu = "usage_usec 9\nuser_usec 6\nsystem_usec 3\nnr_periods 5\nnr_throttled 2\nthrottled_usec 7\n";
+        let memory =
+            "anon 100\nfile 800\nfile_mapped 50\ninactive_file 300\npgfault 11\npgmajfault 1\n";
+        let pressure = "some avg10=1.50 avg60=0.25 avg300=0.00 total=12\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=4\n";
+        let files = [
+            ("cpu.stat", cpu),
+            ("cpu.max", "50000 100000\n"),
+            ("cpu.pressure", pressure),
+            ("memory.current", "1000\n"),
+            ("memory.max", "4096\n"),
+            ("memory.stat", memory),
+            ("memory.events", "oom 4\noom_kill 2\n"),
+            ("io.stat", "7:0 \n254:16 rbytes=1 wbytes=2 rios=3 wios=4\n"),
+            ("cgroup.procs", "1\n"),
+            ("cgroup.threads", "1\n2\n"),
+        ];
+        cgroup(dir.path(), &files);
+        let nested = [("cgroup.procs", "3\n"), ("cgroup.threads", "3\n")];
+        cgroup(&dir.path().join("nested"), &nested);
+        let usage = of_container(dir.path()).unwrap();
+        let stall = |total_nanos, avg10, avg60| Stall {
+            total_nanos,
+            avg10,
+            avg60,
+            avg300: 0.0,
+        };
+        let cpu = Cpu {
+            usage_nanos: Some(9000),
+            user_nanos: Some(6000),
+            system_nanos: Some(3000),
+            quota: Some((50_000, 100_000)),
+            periods: Some(5),
+            throttled_periods: Some(2),
+            throttled_nanos: Some(7000),
+            pressure: Some(Pressure {
+                some: stall(12_000, 1.5, 0.25),
+                full: stall(4000, 0.0, 0.0),
+            }),
+        };
+        assert_eq!(usage.cpu, cpu);
+        let memory = Memory {
+            usage: Some(1000),
+            working_set: Some(700),
+            rss: Some(100),
+            cache: Some(800),
+            mapped_file: Some(50),
+            limit: Some(4096),
+            page_faults: Some(11),
+            major_page_faults: Some(1),
+            oom_kills: Some(2),
+            ..Memory::default()
+        };
+        assert_eq!(usage.memory, memory);
+        assert_eq!(usage.memory.available(), Some(3396));
+        let device = BlockIo {
+            major: 254,
+            minor: 16,
+            read_bytes: 1,
+            written_bytes: 2,
+            reads: 3,
+            writes: 4,
+        };
+        assert_eq!(usage.io.devices, [device]);
+        assert_eq!((usage.processes, usage.threads), (Some(2), Some(3)));
+    }
+
+    #[test]
+    fn without_controllers_memory_is_that_of_the_processes() {
+        let dir = tempfile::tempdir().unwrap();
+        let cpu = ("cpu.stat", "usage_usec 9\n");
+        // No process has the second ID.
+        let procs = format!("{}\n{}\n", std::process::id(), u32::MAX);
+        cgroup(dir.path(), &[cpu]);
+        cgroup(&dir.path().join("a"), &[cpu, ("cgroup.procs", &procs)]);
+        cgroup(&dir.path().join("exited"), &[cpu]);
+        let held = std::hint::black_box(vec![1_u8; 16 << 20]);
+        let (pod, children) = of_pod(dir.path()).unwrap();
+        let memory = &children["a"].memory;
+        assert!(memory.rss >= Some(held.len() as u64), "{memory:?}");
+        assert!(memory.working_set > memory.rss, "{memory:?}");
+        assert_eq!((memory.cache, memory.page_faults), (None, None));
+        assert_eq!(children["exited"].memory, Memory::default());
+        assert_eq!(pod.memory, *memory);
+        assert_eq!((pod.cpu.usage_nanos, pod.cpu.periods), (Some(9000), None));
+        assert_eq!(of_pod(&dir.path().join("removed")), None);
+    }
+}

@@ -1,0 +1,197 @@
+//! Usage from /proc: the host, network interfaces and processes.
+
+use std::fs;
+
+use super::{Cpu, Interface, Io, Memory, Traffic, Usage};
+use crate::cgroup::stats::{keyed, pressure};
+
+/// `USER_HZ` is 100 on every supported architecture.
+const NANOS_PER_TICK: u64 = 10_000_000;
+
+fn file(path: &str) -> String {
+    // The name of an interface or a process need not be UTF-8.
+    let bytes = fs::read(format!("/proc/{path}")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// The bytes of a line `NAME: N kB`, as in /proc/meminfo.
+pub fn kib_field(text: &str, name: &str) -> Option<u64> {
+    let mut lines = text.lines();
+    let line = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    kib.checked_mul(1024)
+}
+
+fn numbers(text: &str) -> Vec<u64> {
+    let words = text.split_whitespace();
+    words.map_while(|word| word.parse().ok()).collect()
+}
+
+/// When the host booted, in nanoseconds since the epoch.
+pub fn boot_time() -> Option<i64> {
+    let nanos = keyed(&file("stat"), "btime")?.checked_mul(1_000_000_000)?;
+    nanos.try_into().ok()
+}
+
+/// Usage of the whole host, computed as cAdvisor does for the root cgroup.
+pub fn host() -> Usage {
+    let (stat, timestamp) = (file("stat"), crate::now_nanos());
+    let stalls = |resource: &str| pressure(&file(&format!("pressure/{resource}")));
+    Usage {
+        timestamp,
+        cpu: Cpu {
+            pressure: stalls("cpu"),
+            ..host_cpu(&stat).unwrap_or_default()
+        },
+        memory: Memory {
+            pressure: stalls("memory"),
+            ..host_memory(&file("meminfo"), &file("vmstat"))
+        },
+        io: Io {
+            devices: Vec::new(),
+            pressure: stalls("io"),
+        },
+        processes: None,
+        threads: host_threads(),
+    }
+}
+
+fn host_cpu(stat: &str) -> Option<Cpu> {
+    let ticks = numbers(stat.strip_prefix("cpu ")?);
+    let &[user, nice, system, _idle, _iowait, irq, softirq, ..] = &ticks[..] else {
+        return None;
+    };
+    let (user, system) = (user + nice, system + irq + softirq);
+    Some(Cpu {
+        usage_nanos: (user + system).checked_mul(NANOS_PER_TICK),
+        user_nanos: user.checked_mul(NANOS_PER_TICK),
+        system_nanos: system.checked_mul(NANOS_PER_TICK),
+        ..Cpu::default()
+    })
+}
+
+fn host_memory(meminfo: &str, vmstat: &str) -> Memory {
+    let field = |name| kib_field(meminfo, name);
+    let less = |all: Option<u64>, name| Some(all?.saturating_sub(field(name)?));
+    let usage = less(field("MemTotal"), "MemFree");
+    Memory {
+        usage,
+        working_set: less(usage, "Inactive(file)"),
+        rss: field("AnonPages"),
+        cache: field("Cached"),
+        mapped_file: field("Mapped"),
+        swap: less(field("SwapTotal"), "SwapFree"),
+        limit: field("MemTotal"),
+        page_faults: keyed(vmstat, "pgfault"),
+        major_page_faults: keyed(vmstat, "pgmajfault"),
+        oom_kills: keyed(vmstat, "oom_kill"),
+        pressure: None,
+    }
+}
+
+/// The number of processes and threads on the host.
+pub fn host_threads() -> Option<u64> {
+    threads(&file("loadavg"))
+}
+
+fn threads(loadavg: &str) -> Option<u64> {
+    let (_running, all) = loadavg.split_whitespace().nth(3)?.split_once('/')?;
+    all.parse().ok()
+}
+
+/// The CPU time in nanoseconds and the resident bytes of this process.
+pub fn own_process() -> Option<(u64, u64)> {
+    let stat = file("self/stat");
+    // The name before it may contain spaces and parentheses.
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
+    let mut ticks = || fields.next()?.parse::<u64>().ok();
+    let nanos = (ticks()? + ticks()?).checked_mul(NANOS_PER_TICK)?;
+    Some((nanos, kib_field(&file("self/status"), "VmRSS")?))
+}
+
+/// The interfaces of this process's network namespace, except `lo`.
+pub fn host_network() -> Vec<Interface> {
+    network("self")
+}
+
+/// The interfaces of a process's network namespace, except `lo`.
+pub(super) fn network(process: &str) -> Vec<Interface> {
+    interfaces(&file(&format!("{process}/net/dev")))
+}
+
+fn interfaces(table: &str) -> Vec<Interface> {
+    let traffic = |counters: &[u64]| match *counters {
+        [bytes, packets, errors, dropped, ..] => Some(Traffic {
+            bytes,
+            packets,
+            errors,
+            dropped,
+        }),
+        _ => None,
+    };
+    let interface = |line: &str| {
+        let (name, counters) = line.split_once(':')?;
+        let counters = numbers(counters);
+        Some(Interface {
+            name: name.trim().to_owned(),
+            rx: traffic(&counters)?,
+            tx: traffic(counters.get(8..)?)?,
+        })
+    };
+    let all = table.lines().filter_map(interface);
+    all.filter(|interface| interface.name != "lo").collect()
+}
+
+/// Adds the processes' proportional shares, so that pages which they share count once.
+pub(super) fn add_memory(pids: &[u32], memory: &mut Memory) {
+    for pid in pids {
+        let rollup = file(&format!("{pid}/smaps_rollup"));
+        for (sum, name) in [
+            (&mut memory.working_set, "Pss"),
+            (&mut memory.rss, "Pss_Anon"),
+            (&mut memory.mapped_file, "Pss_File"),
+            (&mut memory.swap, "SwapPss"),
+        ] {
+            if let Some(bytes) = kib_field(&rollup, name) {
+                *sum.get_or_insert(0) += bytes;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_is_busy_except_when_idle_waiting_or_preempted() {
+        let cpu = host_cpu("cpu  1 2 4 1000 2000 8 16 3000 0 0\ncpu0 1 1 1 1 1 1 1\n").unwrap();
+        assert_eq!(cpu.usage_nanos, Some(310_000_000));
+        assert_eq!(cpu.user_nanos, Some(30_000_000));
+        assert_eq!(host_cpu(""), None);
+        let meminfo = "MemTotal: 100 kB\nMemFree:  30 kB\nInactive: 50 kB\nInactive(file): 20 kB\n";
+        let memory = host_memory(meminfo, "pgfault 7\n");
+        assert_eq!(memory.working_set, Some(50 << 10));
+        assert_eq!(memory.available(), Some(50 << 10));
+        assert_eq!((memory.page_faults, memory.swap), (Some(7), None));
+        assert_eq!(threads("0.20 0.18 0.12 1/80 11206\n"), Some(80));
+    }
+
+    #[test]
+    fn interfaces_are_listed_without_loopback() {
+        let table = "Inter-|   Receive |  Transmit\n face |bytes    packets errs drop\n    \
+                     lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n  eth0:12345678901 2 3 4 0 0 0 0 5 6 7 8 0 0 0 0\n";
+        let traffic = |bytes, packets, errors, dropped| Traffic {
+            bytes,
+            packets,
+            errors,
+            dropped,
+        };
+        let expected = Interface {
+            name: "eth0".to_owned(),
+            rx: traffic(12_345_678_901, 2, 3, 4),
+            tx: traffic(5, 6, 7, 8),
+        };
+        assert_eq!(interfaces(table), [expected]);
+    }
+}

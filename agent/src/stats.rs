@@ -1,0 +1,191 @@
+//! The kubelet's read-only pages: statistics, metrics and the pod list.
+//!
+//! Reads usage only when a page is requested, on blocking threads. Changes nothing. The API server's node proxy
+//! and the node's HTTPS port serve the pages.
+//!
+//! - [`sampler`]: snapshots of the usage of the node and its pods.
+//! - [`rate`]: CPU counters → rates (pure).
+//! - [`summary`]: `/stats/summary`; [`files`] measures its disk usage.
+//! - [`usage`]: `/stats/usage`, from which the API server makes `metrics.k8s.io` (pure).
+//! - [`resource`], [`cadvisor`], [`probes`]: the pages below `/metrics/`, written by [`exposition`].
+//! - [`kubelet`]: the `kubelet_*` and `process_*` series of `/metrics`.
+
+mod cadvisor;
+mod exposition;
+mod files;
+mod kubelet;
+pub mod probes;
+mod rate;
+mod resource;
+mod sampler;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod usage;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_codec::Codec as _;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use self::sampler::Sampler;
+use crate::eviction::measure::Meter;
+use crate::observe::Metrics;
+use crate::observe::metrics::MetricsError;
+use crate::pod::worker::PodTable;
+use crate::status::StatusPublisher;
+use crate::volume::manager::VolumeManager;
+
+const JSON: &str = "application/json";
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// A response.
+#[derive(Clone, Debug)]
+pub struct Page {
+    /// Its media type.
+    pub content_type: &'static str,
+    /// Its body.
+    pub body: Bytes,
+}
+
+/// Why there is no page.
+#[derive(Debug, thiserror::Error)]
+pub enum PageError {
+    /// The path is unknown.
+    #[error("404 page not found")]
+    NotFound,
+    /// `/metrics` failed.
+    #[error(transparent)]
+    Metrics(#[from] MetricsError),
+    /// The page cannot be encoded.
+    #[error("failed to encode the page")]
+    Encode(#[from] serde_json::Error),
+    /// The task that reads the usage failed.
+    #[error("failed to collect the statistics")]
+    Task(#[from] tokio::task::JoinError),
+}
+
+impl PageError {
+    /// The HTTP status code.
+    pub fn code(&self) -> u16 {
+        match self {
+            Self::NotFound => 404,
+            Self::Metrics(_) | Self::Encode(_) | Self::Task(_) => 500,
+        }
+    }
+}
+
+/// What the pages are made of.
+pub struct Sources {
+    /// The node's name.
+    pub node_name: String,
+    /// Its number of CPUs.
+    pub cpus: u64,
+    /// Has the runtime and the directories.
+    pub meter: Meter,
+    /// The node's pods.
+    pub table: PodTable,
+    /// Their latest statuses.
+    pub status: StatusPublisher,
+    /// Measures persistent volumes.
+    pub volumes: VolumeManager,
+    /// Makes `/metrics`.
+    pub metrics: Metrics,
+}
+
+/// Serves the pages. Cheap to clone.
+#[derive(Clone)]
+pub struct Pages {
+    sources: Arc<Sources>,
+    sampler: Sampler,
+    /// One request at a time walks directories; the others then find the sizes cached.
+    walking: Arc<Semaphore>,
+}
+
+impl std::fmt::Debug for Pages {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Pages").finish_non_exhaustive()
+    }
+}
+
+impl Pages {
+    /// Reads nothing yet.
+    pub fn new(sources: Sources) -> Self {
+        Self {
+            sampler: Sampler::new(sources.meter.runtime.clone(), sources.table.clone()),
+            sources: Arc::new(sources),
+            walking: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// The page at a path such as `/stats/summary`; `query` has no `?`. The caller authorizes the request.
+    pub async fn get(&self, path: &str, query: &str) -> Result<Page, PageError> {
+        let sources = self.sources.clone();
+        let (content_type, body): (_, Bytes) = match path.strip_suffix('/').unwrap_or(path) {
+            "/healthz" => ("text/plain; charset=utf-8", "ok".into()),
+            "/pods" => (JSON, spawn_blocking(move || pods(&sources)).await??.into()),
+            "/stats/summary" => (JSON, Box::pin(self.summary(query)).await?.into()),
+            "/stats/usage" => {
+                let snapshot = self.sampler.with_rates().await?;
+                let page = spawn_blocking(move || usage::page(&snapshot).to_string());
+                (JSON, page.await?.into())
+            }
+            "/metrics" => {
+                let registry = kubelet::registry(&sources);
+                let page = Box::pin(sources.metrics.page(registry));
+                (OPEN_METRICS, page.await?.into())
+            }
+            "/metrics/resource" => {
+                let snapshot = self.sampler.snapshot().await?;
+                let page = spawn_blocking(move || resource::page(&snapshot));
+                (PROMETHEUS, page.await?.into())
+            }
+            "/metrics/cadvisor" => {
+                let snapshot = self.sampler.snapshot().await?;
+                let page = spawn_blocking(move || cadvisor::page(&snapshot, sources.cpus));
+                (PROMETHEUS, page.await?.into())
+            }
+            "/metrics/probes" => (PROMETHEUS, probes::page(&sources.table).into()),
+            _ => return Err(PageError::NotFound),
+        };
+        Ok(Page { content_type, body })
+    }
+
+    async fn summary(&self, query: &str) -> Result<String, PageError> {
+        let sources = self.sources.clone();
+        let snapshot = self.sampler.with_rates().await?;
+        let mut pairs = url::form_urlencoded::parse(query.as_bytes());
+        let flag = pairs.find(|(name, _)| name == "only_cpu_and_memory");
+        // The kubelet takes any other value as false.
+        let page = if flag.is_some_and(|(_, value)| value == "true") {
+            spawn_blocking(move || summary::page(&sources.node_name, &snapshot, None).to_string())
+        } else {
+            let claims = sources.volumes.stats().await;
+            let turn = self.walking.clone().acquire_owned().await;
+            spawn_blocking(move || {
+                let files = files::measure(&sources.meter, &snapshot, &claims);
+                drop(turn);
+                summary::page(&sources.node_name, &snapshot, Some(&files)).to_string()
+            })
+        };
+        Ok(page.await?)
+    }
+}
+
+/// A `PodList` with the statuses as the node knows them, which the API server may not have yet.
+fn pods(sources: &Sources) -> Result<Vec<u8>, serde_json::Error> {
+    let mut items = Vec::new();
+    for entry in sources.table.select(|_| true) {
+        let mut pod = Pod::clone(&entry.pod);
+        if let Some(status) = sources.status.latest(entry.uid()) {
+            pod.status = Some(status);
+        }
+        items.push(pod.to_json()?);
+    }
+    let head = br#"{"kind":"PodList","apiVersion":"v1","metadata":{},"items":["#;
+    Ok([&head[..], &items.join(&b','), b"]}"].concat())
+}
