@@ -68,6 +68,7 @@ pub(crate) mod events {
     pub(crate) mod event;
 }
 pub(crate) mod flowcontrol;
+pub(crate) mod metrics;
 pub(crate) mod networking {
     pub(crate) mod ingress;
     pub(crate) mod ingress_class;
@@ -110,6 +111,7 @@ mod warnings;
 
 /// The built-in resources, in the order that discovery lists them.
 pub(crate) fn builtin(pools: Pools) -> Registry {
+    let [node_metrics, pod_metrics] = metrics::resources();
     Registry::new(vec![
         core::binding::resource(),
         core::component_status::resource(),
@@ -180,6 +182,8 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         resource::slice::resource(),
         flowcontrol::flow_schema::resource(),
         flowcontrol::priority_level::resource(),
+        node_metrics,
+        pod_metrics,
     ])
 }
 

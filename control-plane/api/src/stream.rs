@@ -7,7 +7,7 @@
 //!
 //! - [`options`]: pure; query to typed options, which container is meant.
 //! - [`log`]: `GET pods/NAME/log`.
-//! - [`metrics`]: `GET nodes/NAME/proxy/metrics`, which is no pod's.
+//! - [`metrics`]: `GET nodes/NAME/proxy/PATH`, the node's own pages.
 //! - [`remote`]: exec and attach, over WebSocket or SPDY/3.1.
 //! - [`port_forward`]: connections to a pod's ports, over WebSocket or SPDY/3.1.
 //! - [`proxy`]: HTTP requests to a pod.
@@ -33,7 +33,7 @@ use pintle_kube_types::status::{Reason, Status};
 use pintle_proto::node::{StreamFrame, open_stream::Target};
 use tokio::sync::mpsc;
 
-pub(crate) use metrics::metrics;
+pub(crate) use metrics::page;
 
 /// The two directions of one stream to a node's agent.
 #[derive(Debug)]

@@ -46,6 +46,7 @@ mod informers;
 mod input;
 mod lists;
 mod managed_fields;
+mod metrics;
 mod networking;
 mod nodes;
 mod oidc;
@@ -107,6 +108,9 @@ impl NodeProxy for Nodes {
     async fn open(&self, node: &str, target: Target) -> Result<NodeStream, Status> {
         if node == streams::NODE {
             return Ok(streams::open(target));
+        }
+        if let Some(stream) = metrics::open(node, &target).await {
+            return Ok(stream);
         }
         if node == https::NODE {
             return https::open(target).await;

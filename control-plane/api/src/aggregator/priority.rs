@@ -48,6 +48,8 @@ impl Priority {
             ("discovery.k8s.io", _) => (16_200, 15),
             ("resource.k8s.io", _) => (16_200, 21),
             ("flowcontrol.apiserver.k8s.io", _) => (16_100, 21),
+            // As metrics-server declares it.
+            ("metrics.k8s.io", _) => (100, 100),
             _ if is_builtin(group) => (16_000, 15),
             _ => (1000, 100),
         };

@@ -16,6 +16,7 @@ use pintle_kube_types::{GroupVersionResource, Status};
 use super::Aggregator;
 use super::priority::{OWN_GROUP, Priority};
 use crate::kinds::apiregistration::api_service::{AVAILABLE, LOCAL, is_builtin};
+use crate::kinds::metrics;
 
 /// `onstart` for a built-in group and `true` for a custom one. Other APIServices are the user's.
 const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
@@ -107,6 +108,8 @@ impl Aggregator {
         let registry = self.core.registry.snapshot();
         let served = registry.resources().map(|it| (&*it.group, &*it.version));
         let mut missing: BTreeSet<_> = served.filter(|(group, _)| *group != OWN_GROUP).collect();
+        // Its name stays free, or `helm install` and `kubectl create` of metrics-server would fail.
+        missing.remove(&(metrics::GROUP, metrics::VERSION));
         let stored = self.lister.informer::<APIService>().list();
         let mut writes = Vec::new();
         for service in &stored {

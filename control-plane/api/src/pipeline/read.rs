@@ -114,7 +114,7 @@ impl Core {
         let filter = filter(attributes, options)?;
         if let Some(Action::Handler(handler)) = action {
             let (prefix, revision) = (&attributes.resource.prefix, self.hub().revision());
-            let objects = handler.list(self, attributes).await?;
+            let objects = handler.select(self, attributes, &filter).await?;
             let entries = objects.iter().map(|object| {
                 let key = key::object(
                     prefix,

@@ -16,6 +16,7 @@ use crate::registry::strategy::Caller;
 use crate::registry::{Attributes, Registry};
 use crate::request::options::{DeleteOptions, WriteOptions};
 use crate::storage::persist::Storage;
+use crate::storage::watch::Filter;
 
 /// The verbs of `status` and of subresources like it.
 pub const GET_PATCH_UPDATE: &[&str] = &["get", "patch", "update"];
@@ -181,6 +182,16 @@ pub trait Handler: Send + Sync {
         _attributes: &Attributes,
     ) -> Result<Vec<Object>, Status> {
         Err(Status::method_not_allowed())
+    }
+
+    /// As [`list`](Self::list), for a kind that saves work by omitting objects that the filter rejects.
+    async fn select(
+        &self,
+        context: &dyn Context,
+        attributes: &Attributes,
+        _filter: &Filter,
+    ) -> Result<Vec<Object>, Status> {
+        self.list(context, attributes).await
     }
 
     /// The named object.

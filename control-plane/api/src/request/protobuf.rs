@@ -226,6 +226,10 @@ impl<'a> Wire<'a> {
     }
 }
 
+/// The built-in kinds without a protobuf encoding.
+#[cfg(test)]
+pub(crate) const JSON_ONLY: [&str; 3] = ["NodeMetrics", "PodMetrics", "Queue"];
+
 /// Whether a kind has a protobuf encoding; custom resources have none.
 pub fn supports(kind: &KindSchema) -> bool {
     !kind.is_custom() && MESSAGES.contains_key(&*kind.get().name)
@@ -585,7 +589,10 @@ mod tests {
 
         let registry = crate::kinds::registry();
         let mut kinds = vec![GroupVersionKind::of("", "v1", "DeleteOptions")];
-        for resource in registry.resources().filter(|it| it.kind != "Queue") {
+        for resource in registry
+            .resources()
+            .filter(|it| !JSON_ONLY.contains(&&*it.kind))
+        {
             kinds.push(resource.gvk());
             kinds.extend(
                 resource

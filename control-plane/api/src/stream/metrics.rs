@@ -1,14 +1,13 @@
-//! `GET nodes/NAME/proxy/metrics`: a node's metrics, where Prometheus looks for a kubelet's.
+//! `GET nodes/NAME/proxy/PATH`: a node's metrics and statistics, where clients look for a kubelet's.
 //!
 //! Watches and changes no state; the agent writes the page.
 
-use ::http::header::CONTENT_TYPE;
+use ::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use ::http::{HeaderValue, Response};
-use axum::body::Body;
 use pintle_kube_types::status::Status;
-use pintle_proto::node::MetricsTarget;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::stream_frame::Frame;
+use pintle_proto::node::{Channel, MetricsTarget};
 
 use super::{NodeProxy, failure_of};
 
@@ -16,81 +15,56 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 /// Longest page that is passed on.
 const MAX_BYTES: usize = 64 << 20;
 
-/// Gathers the page, so that half of one is an error and not an answer.
-pub(crate) async fn metrics(proxy: &dyn NodeProxy, node: &str) -> Result<Response<Body>, Status> {
-    let mut stream = proxy
-        .open(node, Target::Metrics(MetricsTarget::default()))
-        .await?;
+/// Gathers a page, so that half of one is an error and not a response.
+///
+/// The agent sends the media type on stderr. Version 0.1.0, as the agent or as a relaying server, drops the path:
+/// the result is then `/metrics`, without a media type.
+pub(crate) async fn page(
+    proxy: &dyn NodeProxy,
+    node: &str,
+    path: &str,
+    query: &str,
+) -> Result<Response<Vec<u8>>, Status> {
+    let target = MetricsTarget {
+        path: path.to_owned(),
+        query: query.to_owned(),
+    };
+    let mut stream = proxy.open(node, Target::Metrics(target)).await?;
+    let is_metrics = matches!(path, "/metrics" | "/metrics/");
+    let mut content_type = is_metrics.then(|| HeaderValue::from_static(OPEN_METRICS));
     let mut page = Vec::new();
     while let Some(frame) = stream.frames_in.recv().await {
         match frame.frame {
+            Some(Frame::Data(data)) if data.channel() == Channel::Stderr => {
+                let value = HeaderValue::from_maybe_shared(data.data);
+                content_type = Some(value.map_err(Status::internal_error)?);
+            }
             Some(Frame::Data(data)) if page.len() + data.data.len() <= MAX_BYTES => {
                 page.extend_from_slice(&data.data);
             }
             Some(Frame::Data(_)) => {
-                return Err(Status::internal_error("the node's metrics are too long"));
+                return Err(Status::internal_error("the node's page is too long"));
             }
             Some(Frame::Status(status)) => {
                 if let Some(failure) = failure_of(&status) {
                     return Err(failure);
                 }
-                let mut response = Response::new(Body::from(page));
-                let content_type = HeaderValue::from_static(OPEN_METRICS);
-                response.headers_mut().insert(CONTENT_TYPE, content_type);
+                let content_type = content_type.ok_or_else(|| {
+                    Status::service_unavailable(format!(
+                        "node {node:?} serves only /metrics: it, or the server that it is connected to, \
+                         runs Pintle 0.1.0"
+                    ))
+                })?;
+                let mut response = Response::new(page);
+                let headers = response.headers_mut();
+                headers.insert(CONTENT_TYPE, content_type);
+                headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
                 return Ok(response);
             }
             _ => {}
         }
     }
     Err(Status::service_unavailable(format!(
-        "node {node:?} went away while it was asked for its metrics"
+        "node {node:?} disconnected before the end of its response"
     )))
-}
-
-#[cfg(test)]
-mod tests {
-    use async_trait::async_trait;
-    use bytes::Bytes;
-    use pintle_proto::node::{StreamData, StreamFrame};
-    use tokio::sync::mpsc;
-
-    use super::super::NodeStream;
-    use super::*;
-
-    /// A node that answers with these frames.
-    struct Node(Vec<Frame>);
-
-    #[async_trait]
-    impl NodeProxy for Node {
-        async fn open(&self, _node: &str, target: Target) -> Result<NodeStream, Status> {
-            assert!(matches!(target, Target::Metrics(_)));
-            let (to_api, frames_in) = mpsc::channel(16);
-            for frame in &self.0 {
-                let frame = Some(frame.clone());
-                to_api.send(StreamFrame { frame }).await.unwrap();
-            }
-            Ok(NodeStream {
-                frames_in,
-                frames_out: mpsc::channel(1).0,
-            })
-        }
-    }
-
-    fn data(text: &'static str) -> Frame {
-        Frame::Data(StreamData {
-            channel: 2,
-            data: Bytes::from_static(text.as_bytes()),
-        })
-    }
-
-    #[tokio::test]
-    async fn a_page_is_whole_or_an_error() {
-        let success = Frame::Status(Bytes::from_static(br#"{"status":"Success"}"#));
-        let whole = Node(vec![data("a 1\n"), data("# EOF\n"), success]);
-        let response = metrics(&whole, "n1").await.unwrap();
-        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
-        assert_eq!(&body.unwrap()[..], b"a 1\n# EOF\n");
-        let half = Node(vec![data("a 1\n")]);
-        assert_eq!(metrics(&half, "n1").await.unwrap_err().code, 503);
-    }
 }

@@ -108,7 +108,7 @@ fn api_service(ca_bundle: &str) -> Value {
 
 impl Api {
     /// Runs the leader's part of the aggregator until the handle is dropped.
-    fn lead_aggregation(&self) -> AbortOnDropHandle<()> {
+    pub(super) fn lead_aggregation(&self) -> AbortOnDropHandle<()> {
         let server = self.server.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             let client = server.client(UserInfo::apiserver());
@@ -118,7 +118,7 @@ impl Api {
     }
 
     /// Repeats a GET until the value at `pointer` is `expected`, and returns the body.
-    async fn until_at(&self, path: &str, pointer: &str, expected: Value) -> Value {
+    pub(super) async fn until_at(&self, path: &str, pointer: &str, expected: Value) -> Value {
         let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
         loop {
             let body = self.get(path).await.body;

@@ -67,7 +67,8 @@ fn the_canonical_form_of_every_kind_is_stable() {
         let schema = resource.schema.get();
         let listed = format!("\n{} ", schema.name);
         let has_protobuf = schema::PROTOBUF_FIELDS.contains(&listed);
-        assert_eq!(has_protobuf, resource.kind != "Queue", "{resource:?}");
+        let is_json_only = crate::request::protobuf::JSON_ONLY.contains(&&*resource.kind);
+        assert_eq!(has_protobuf, !is_json_only, "{resource:?}");
         let canonical = |mut value: Value| {
             schema::normalise(schema, &mut value);
             let mut object = Object::from_value(value).unwrap();

@@ -10,6 +10,7 @@ use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
 use crate::clock::rfc3339;
+use crate::kinds::metrics;
 use crate::registry::Resource;
 use crate::registry::strategy::{Caller, Change, Strategy, decode, keep_metadata};
 use crate::table::format::{age, name, object_list, text};
@@ -27,12 +28,12 @@ pub(crate) fn resource() -> Resource {
         .with_status()
 }
 
-/// Whether Pintle itself implements a kind of this group.
+/// Whether Pintle itself implements a kind of this group, and no Service may replace it.
 pub(crate) fn is_builtin(group: &str) -> bool {
     static GROUPS: LazyLock<HashSet<String>> = LazyLock::new(|| {
         let registry = crate::kinds::registry();
         let groups = registry.resources().map(|kind| kind.group.to_string());
-        groups.collect()
+        groups.filter(|group| group != metrics::GROUP).collect()
     });
     GROUPS.contains(group)
 }

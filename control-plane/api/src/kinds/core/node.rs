@@ -73,15 +73,14 @@ impl Connect for Proxy {
         context: &dyn Context,
         attributes: &Attributes,
         path: Option<&str>,
-        _: Request<Body>,
+        request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         attributes.read(context.storage())?;
-        match path {
-            Some("metrics") => {
-                stream::metrics(context.config().node_proxy.as_ref(), attributes.name()?).await
-            }
-            _ => Err(Status::no_such_resource()),
-        }
+        let path = format!("/{}", path.ok_or_else(Status::no_such_resource)?);
+        let query = request.uri().query().unwrap_or_default().to_owned();
+        let proxy = context.config().node_proxy.as_ref();
+        let page = stream::page(proxy, attributes.name()?, &path, &query).await?;
+        Ok(page.map(Body::from))
     }
 }
 

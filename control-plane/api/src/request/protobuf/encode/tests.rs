@@ -65,7 +65,7 @@ fn every_field_of_every_kind_survives_a_round_trip() {
         let others = others.filter(|other| other.gvk != resource.schema.gvk);
         others.chain([&resource.schema])
     });
-    for kind in kinds.filter(|kind| kind.gvk.kind != "Queue") {
+    for kind in kinds.filter(|kind| !super::super::JSON_ONLY.contains(&&*kind.gvk.kind)) {
         assert!(super::super::supports(kind), "{}", kind.gvk);
         // The first object has every field.
         for (seed, density) in [(0, 1.0), (1, 0.7), (2, 0.5), (3, 0.3)] {
