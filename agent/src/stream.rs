@@ -5,22 +5,16 @@
 //! reacts next: `kubectl`, at the other end.
 //!
 //! - [`logs`]: reads CRI log files; [`follow`] waits for more.
-//! - [`exec`]: processes in containers, and their terminals.
-//! - [`port_forward`]: connections into a pod's network namespace.
-//! - [`outcome`]: how a stream ended, as a metav1.Status (pure).
+//! - Exec, attach and port-forward are shared with CRI: [`pintle_cri::streaming`].
 
-pub mod exec;
 pub mod follow;
 pub mod logs;
-pub mod outcome;
-pub mod port_forward;
 
 use bytes::Bytes;
+use pintle_cri::streaming::{exec, port_forward};
 use pintle_proto::node::open_stream::Target;
-use pintle_proto::node::{
-    Channel, MetricsTarget, OpenStream, StreamData, StreamFrame, stream_frame::Frame,
-};
-use tokio::sync::mpsc;
+use pintle_proto::node::{Channel, MetricsTarget, OpenStream, StreamFrame, stream_frame::Frame};
+use pintle_streaming::{Outcome, Sender};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -33,10 +27,7 @@ use crate::runtime::Runtime;
 use crate::session::SessionHandle;
 use crate::session::requests::StreamRequests;
 use crate::stats::{PageError, Pages};
-use outcome::Outcome;
 
-/// Frames that may be under way to the server.
-const FRAMES: usize = 16;
 /// Bytes of a page of metrics in one frame.
 const CHUNK: usize = 64 << 10;
 
@@ -48,48 +39,6 @@ pub struct Streams {
     session: SessionHandle,
     pages: Pages,
     clock: Clock,
-}
-
-/// The frames of one stream to the server.
-#[derive(Clone, Debug)]
-pub struct Sender(mpsc::Sender<StreamFrame>);
-
-/// The other side has gone.
-#[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
-#[error("the other side has gone")]
-pub struct Hangup;
-
-impl Sender {
-    /// A sender and its other end.
-    pub fn channel() -> (Self, mpsc::Receiver<StreamFrame>) {
-        let (sender, receiver) = mpsc::channel(FRAMES);
-        (Self(sender), receiver)
-    }
-
-    /// Sends bytes of one channel.
-    pub async fn data(&self, channel: Channel, data: impl Into<Bytes>) -> Result<(), Hangup> {
-        let data = data.into();
-        let channel = channel.into();
-        self.frame(Frame::Data(StreamData { channel, data })).await
-    }
-
-    /// Says that a channel has ended.
-    pub async fn close(&self, channel: Channel) -> Result<(), Hangup> {
-        self.frame(Frame::Close(channel.into())).await
-    }
-
-    /// Waits until nobody listens any more.
-    pub async fn hung_up(&self) {
-        self.0.closed().await;
-    }
-
-    async fn frame(&self, frame: Frame) -> Result<(), Hangup> {
-        let frame = Some(frame);
-        self.0
-            .send(StreamFrame { frame })
-            .await
-            .map_err(|_error: mpsc::error::SendError<StreamFrame>| Hangup)
-    }
 }
 
 impl Streams {

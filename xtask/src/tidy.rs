@@ -21,12 +21,14 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("pintle-client", &["pintle-kube-codec", "pintle-kube-types"]),
     ("pintle-cel", &["pintle-kube-types"]),
     ("pintle-structural", &["pintle-cel", "pintle-kube-types"]),
+    ("pintle-streaming", &["pintle-proto", "pintle-kube-types"]),
     ("pintle-shim", &[]),
     ("pintle-store", &["pintle-proto", "pintle-kube-types"]),
     ("pintle-datastore", &["pintle-store", "pintle-proto"]),
     (
         "pintle-api",
         &[
+            "pintle-streaming",
             "pintle-cel",
             "pintle-structural",
             "pintle-client",
@@ -67,6 +69,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-cri",
         &[
+            "pintle-proto",
+            "pintle-streaming",
             "pintle-host",
             "pintle-image",
             "pintle-runtime",
@@ -76,6 +80,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-agent",
         &[
+            "pintle-streaming",
             "pintle-cri",
             "pintle-host",
             "pintle-image",

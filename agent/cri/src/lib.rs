@@ -1,6 +1,7 @@
 //! The Container Runtime Interface (`runtime.v1`), served from the node's runtime and image store.
 
 pub mod images;
+pub mod streaming;
 
 /// The messages, servers and clients of `runtime.v1`.
 #[allow(

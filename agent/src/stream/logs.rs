@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use pintle_proto::node::{Channel, LogsTarget};
 
-use super::Sender;
 use super::follow::Follow;
-use super::outcome::Outcome;
+use super::{Outcome, Sender};
 use crate::clock::Clock;
 use crate::pod::worker::{ContainerEntry, PodEntry, PodTable};
 

@@ -11,38 +11,25 @@
 //! - [`remote`]: exec and attach, over WebSocket or SPDY/3.1.
 //! - [`port_forward`]: connections to a pod's ports, over WebSocket or SPDY/3.1.
 //! - [`proxy`]: HTTP requests to a pod.
-//! - [`upgrade`], [`channels`], [`spdy`], [`websocket`]: the transports.
 
-mod channels;
 mod log;
 mod metrics;
 mod options;
 mod port_forward;
 pub(crate) mod proxy;
 mod remote;
-mod spdy;
-mod upgrade;
-mod websocket;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use axum::body::Body;
 use pintle_kube_types::object::Object;
-use pintle_kube_types::status::{Reason, Status};
-use pintle_proto::node::{StreamFrame, open_stream::Target};
-use tokio::sync::mpsc;
+use pintle_kube_types::status::Status;
+use pintle_proto::node::open_stream::Target;
+pub use pintle_streaming::NodeStream;
+use pintle_streaming::{failure_of, truncated, upgrade, websocket};
 
 pub(crate) use metrics::page;
-
-/// The two directions of one stream to a node's agent.
-#[derive(Debug)]
-pub struct NodeStream {
-    /// Frames from the agent.
-    pub frames_in: mpsc::Receiver<StreamFrame>,
-    /// Frames to the agent.
-    pub frames_out: mpsc::Sender<StreamFrame>,
-}
 
 /// Opens streams to nodes; implemented by the node-session server.
 #[async_trait]
@@ -88,29 +75,16 @@ fn node_of(pod: &Object) -> Option<&str> {
     pod.str_at(&["spec", "nodeName"]).filter(|n| !n.is_empty())
 }
 
-/// The failure of a stream that ended before the agent's final status.
-fn truncated() -> Status {
-    Status::internal_error("the node's stream ended without a result")
-}
-
-/// The failure an agent reports, or `None` for success.
-fn failure_of(status: &[u8]) -> Option<Status> {
-    let status: serde_json::Value = serde_json::from_slice(status).ok()?;
-    if status.get("status").and_then(serde_json::Value::as_str) == Some("Success") {
-        return None;
+/// The node of a pod that has not completed. `action` is what is refused otherwise.
+fn running_on<'a>(pod: &'a Object, action: &str) -> Result<&'a str, Status> {
+    let name = pod.name().unwrap_or_default();
+    match (node_of(pod), pod.str_at(&["status", "phase"])) {
+        (None, _) => Err(Status::bad_request(format!(
+            "pod {name} does not have a host assigned"
+        ))),
+        (_, Some(phase @ ("Succeeded" | "Failed"))) => Err(Status::bad_request(format!(
+            "cannot {action} a completed pod; current phase is {phase}"
+        ))),
+        (Some(node), _) => Ok(node),
     }
-    let text = |field: &str| {
-        status
-            .get(field)
-            .and_then(serde_json::Value::as_str)
-            .unwrap_or_default()
-    };
-    let mut failure = Status::new(Reason::parse(text("reason")), text("message"));
-    let code = status.get("code").and_then(serde_json::Value::as_u64);
-    if let Some(code) = code.and_then(|code| u16::try_from(code).ok())
-        && code >= 400
-    {
-        failure.code = code;
-    }
-    Some(failure)
 }

@@ -77,7 +77,7 @@ pub(super) async fn serve_websocket(
             websocket::serve(TokioIo::new(upgraded), output, None).await;
         }
     }));
-    Ok(agreement.response)
+    Ok(agreement.response.map(|()| Body::empty()))
 }
 
 fn text(body: Body) -> Response<Body> {

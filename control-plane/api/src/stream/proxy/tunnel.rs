@@ -9,6 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::{Channel, StreamFrame};
+use pintle_streaming::Connection;
+use pintle_streaming::remote::stdin;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
@@ -21,8 +23,6 @@ use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, Signature
 use tokio_util::sync::PollSender;
 
 use super::Backend;
-use crate::stream::channels::Connection;
-use crate::stream::remote::stdin;
 use crate::stream::{NodeStream, failure_of, truncated};
 
 const MAX_FRAME: usize = 32 << 10;

@@ -23,7 +23,7 @@ const MAX_CLOSE_REASON: usize = 123;
 
 /// How a subprotocol encodes its messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Encoding {
+pub enum Encoding {
     /// Binary messages; a channel is the first byte.
     Binary,
     /// Text messages; a channel is the first character, counted from `0`.
@@ -31,7 +31,8 @@ pub(super) enum Encoding {
 }
 
 impl Encoding {
-    pub(super) fn of(protocol: &str) -> Self {
+    /// The encoding of a subprotocol.
+    pub fn of(protocol: &str) -> Self {
         if protocol.contains("base64.") {
             Self::Base64
         } else {
@@ -40,7 +41,7 @@ impl Encoding {
     }
 
     /// The number of channels that can be encoded.
-    pub(super) fn channels(self) -> usize {
+    pub(crate) fn channels(self) -> usize {
         match self {
             Self::Binary => 256,
             Self::Base64 => 128 - usize::from(b'0'),
@@ -48,7 +49,7 @@ impl Encoding {
     }
 
     /// A message without a channel.
-    pub(super) fn plain(self, bytes: Bytes) -> Message {
+    pub fn plain(self, bytes: Bytes) -> Message {
         match self {
             Self::Binary => Message::Binary(bytes),
             Self::Base64 => Message::text(STANDARD.encode(bytes)),
@@ -56,7 +57,7 @@ impl Encoding {
     }
 
     /// A message on a channel.
-    pub(super) fn encode(self, channel: u8, bytes: &[u8]) -> Message {
+    pub(crate) fn encode(self, channel: u8, bytes: &[u8]) -> Message {
         match self {
             Self::Binary => Message::binary([&[channel][..], bytes].concat()),
             Self::Base64 => Message::text(format!(
@@ -68,7 +69,7 @@ impl Encoding {
     }
 
     /// The binary form of a message on a channel.
-    pub(super) fn decode(self, message: Bytes) -> Result<Bytes, Status> {
+    pub(crate) fn decode(self, message: Bytes) -> Result<Bytes, Status> {
         let (Self::Base64, Some((channel, text))) = (self, message.split_first()) else {
             return Ok(message);
         };
@@ -81,11 +82,11 @@ impl Encoding {
 }
 
 /// The messages for a client. An error closes the WebSocket with code 1011.
-pub(super) type Output = BoxStream<'static, Result<Message, Status>>;
+pub type Output = BoxStream<'static, Result<Message, Status>>;
 
 /// Sends `output` and passes the client's messages to `input`. Drops both when either side has
 /// ended, then waits until the client has read everything.
-pub(super) async fn serve(
+pub async fn serve(
     mut connection: impl Connection,
     mut output: Output,
     input: Option<mpsc::Sender<Bytes>>,

@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
-use pintle_proto::node::{AttachTarget, Channel, ExecTarget, StreamFrame, stream_frame::Frame};
+use futures_util::StreamExt as _;
+use pintle_host::describe;
+use pintle_host::sys::Terminal;
+use pintle_proto::node::{AttachTarget, Channel, ExecTarget, stream_frame::Frame};
+use pintle_runtime::{ExecSpec, Output, OutputSource, Runtime};
+use pintle_streaming::{Hangup, Outcome, Sender};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
-use tonic::Streaming;
 
-use super::outcome::Outcome;
-use super::{Hangup, Sender};
-use crate::describe;
-use crate::runtime::{ExecSpec, Output, OutputSource, Runtime};
-use crate::sys::Terminal;
+use super::Incoming;
 
 /// Bytes read at once.
 const CHUNK: usize = 32 * 1024;
@@ -39,7 +39,7 @@ pub async fn exec(
     target: &ExecTarget,
     uid: &str,
     run: &str,
-    incoming: &mut Streaming<StreamFrame>,
+    incoming: &mut Incoming,
     sender: &Sender,
 ) -> Outcome {
     let spec = ExecSpec {
@@ -108,7 +108,7 @@ pub async fn attach(
     target: &AttachTarget,
     uid: &str,
     run: &str,
-    incoming: &mut Streaming<StreamFrame>,
+    incoming: &mut Incoming,
     sender: &Sender,
 ) -> Outcome {
     let session = match runtime.attach(uid, run).await {
@@ -186,12 +186,12 @@ async fn race<T>(
 /// Frames of the user to the process; true when the user has gone, false when only the input
 /// has ended.
 async fn to_process(
-    incoming: &mut Streaming<StreamFrame>,
+    incoming: &mut Incoming,
     mut input: Input<'_>,
     terminal: Option<&Terminal>,
 ) -> bool {
     loop {
-        let frame = match incoming.message().await {
+        let frame = match incoming.next().await.transpose() {
             Ok(Some(frame)) => frame.frame,
             Ok(None) => return false,
             Err(_) => return true,

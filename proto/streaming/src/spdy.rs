@@ -5,12 +5,12 @@
 //! streams it hands out. There is no flow control in Kubernetes' clients: a reader that is slow
 //! holds up its connection, never memory.
 
-pub(super) mod frame;
+pub(crate) mod frame;
 
 use std::collections::HashMap;
 use std::io;
 
-use axum::body::Bytes;
+use bytes::Bytes;
 use futures_util::{Sink, SinkExt as _, Stream, StreamExt as _};
 use tokio::sync::mpsc;
 
@@ -27,17 +27,17 @@ const REFUSED_STREAM: u32 = 3;
 
 /// A stream the client opened.
 #[derive(Debug)]
-pub(super) struct SpdyStream {
+pub(crate) struct SpdyStream {
     headers: frame::Headers,
     /// What the client sends; ends with its half of the stream.
-    pub(super) incoming: mpsc::Receiver<Bytes>,
+    pub(crate) incoming: mpsc::Receiver<Bytes>,
     /// To the client.
-    pub(super) outgoing: SpdyWriter,
+    pub(crate) outgoing: SpdyWriter,
 }
 
 impl SpdyStream {
     /// A header's value, by its lowercase name.
-    pub(super) fn header(&self, name: &str) -> &str {
+    pub(crate) fn header(&self, name: &str) -> &str {
         self.headers
             .iter()
             .find(|(n, _)| n == name)
@@ -48,7 +48,7 @@ impl SpdyStream {
 
 /// Writes to a stream.
 #[derive(Debug, Clone)]
-pub(super) struct SpdyWriter {
+pub(crate) struct SpdyWriter {
     id: u32,
     frames: mpsc::Sender<Frame>,
 }
@@ -56,11 +56,11 @@ pub(super) struct SpdyWriter {
 /// The connection is gone.
 #[derive(Debug, thiserror::Error)]
 #[error("the SPDY connection is closed")]
-pub(super) struct Closed;
+pub(crate) struct Closed;
 
 impl SpdyWriter {
     /// Sends bytes.
-    pub(super) async fn send(&self, mut data: Bytes) -> Result<(), Closed> {
+    pub(crate) async fn send(&self, mut data: Bytes) -> Result<(), Closed> {
         while !data.is_empty() {
             let piece = data.split_to(data.len().min(CHUNK));
             self.frame(piece, false).await?;
@@ -69,12 +69,12 @@ impl SpdyWriter {
     }
 
     /// Ends this direction.
-    pub(super) async fn finish(&self) -> Result<(), Closed> {
+    pub(crate) async fn finish(&self) -> Result<(), Closed> {
         self.frame(Bytes::new(), true).await
     }
 
     /// Waits until the connection is gone.
-    pub(super) async fn closed(&self) {
+    pub(crate) async fn closed(&self) {
         self.frames.closed().await;
     }
 
@@ -87,7 +87,7 @@ impl SpdyWriter {
 
 /// Speaks SPDY on a connection until the client leaves or everybody here is done: `accepted`
 /// is dropped and every writer with it.
-pub(super) async fn serve<R, W>(source: R, sink: W, accepted: mpsc::Sender<SpdyStream>)
+pub(crate) async fn serve<R, W>(source: R, sink: W, accepted: mpsc::Sender<SpdyStream>)
 where
     R: Stream<Item = io::Result<Bytes>>,
     W: Sink<Bytes>,

@@ -4,11 +4,10 @@
 
 use std::time::Duration;
 
-use ::http::header::{
+use http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE,
 };
-use ::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
-use axum::body::Body;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use pintle_kube_types::status::{Reason, Status};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -20,7 +19,7 @@ const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-v
 
 /// How the client wants to go on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transport {
+pub enum Transport {
     /// RFC 6455.
     WebSocket,
     /// SPDY/3.1 right after the response.
@@ -29,22 +28,24 @@ pub(super) enum Transport {
 
 /// An agreement, and the response that tells the client.
 #[derive(Debug)]
-pub(super) struct Agreement {
-    pub(super) transport: Transport,
+pub struct Agreement {
+    /// What the client asked for.
+    pub transport: Transport,
     /// Empty if the client named none.
-    pub(super) protocol: &'static str,
-    pub(super) response: Response<Body>,
+    pub protocol: &'static str,
+    /// 101 Switching Protocols.
+    pub response: Response<()>,
 }
 
 /// Whether the client asks for a WebSocket.
-pub(super) fn is_websocket(headers: &HeaderMap) -> bool {
+pub fn is_websocket(headers: &HeaderMap) -> bool {
     headers
         .get(UPGRADE)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// Agrees on the best protocol both sides have; an empty one matches a client that names none.
-pub(super) fn agree(
+pub fn agree(
     headers: &HeaderMap,
     over_websocket: &[&'static str],
     over_spdy: &[&'static str],
@@ -83,7 +84,7 @@ pub(super) fn agree(
                 ),
             )
         })?;
-    let mut response = Response::new(Body::empty());
+    let mut response = Response::new(());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let answer = response.headers_mut();
     answer.insert(UPGRADE, HeaderValue::from_static(upgrade));
@@ -107,7 +108,7 @@ pub(super) fn agree(
 }
 
 /// The connection, once the response is out.
-pub(super) async fn upgraded(upgrade: OnUpgrade) -> Option<Upgraded> {
+pub async fn upgraded(upgrade: OnUpgrade) -> Option<Upgraded> {
     match tokio::time::timeout(UPGRADE_TIMEOUT, upgrade).await {
         Ok(Ok(upgraded)) => Some(upgraded),
         Ok(Err(error)) => {

@@ -6,7 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use axum::body::Bytes;
+use bytes::Bytes;
 use futures_util::{Sink, SinkExt as _, Stream, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_tungstenite::WebSocketStream;
@@ -22,7 +22,7 @@ const CHUNK: usize = 32 * 1024;
 const LINGER_TIMEOUT: Duration = Duration::from_hours(4);
 
 /// An upgraded connection.
-pub(super) trait Connection: AsyncRead + AsyncWrite + Unpin {}
+pub trait Connection: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 
@@ -30,7 +30,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection for T {}
 ///
 /// A closed socket answers any input, such as a ping, with a reset, which destroys the output
 /// that the client has not read yet (RFC 9112, section 9.6).
-pub(super) async fn linger(mut connection: impl Connection) {
+pub(crate) async fn linger(mut connection: impl Connection) {
     let closed = async {
         connection.shutdown().await?;
         tokio::io::copy(&mut connection, &mut tokio::io::sink()).await
@@ -40,7 +40,7 @@ pub(super) async fn linger(mut connection: impl Connection) {
 }
 
 /// The connection itself.
-pub(super) fn direct(
+pub(crate) fn direct(
     connection: impl Connection,
 ) -> (
     impl Stream<Item = io::Result<Bytes>>,
@@ -54,7 +54,7 @@ pub(super) fn direct(
 }
 
 /// The payload of the connection's WebSocket messages.
-pub(super) async fn in_websocket(
+pub(crate) async fn in_websocket(
     connection: impl Connection,
 ) -> (
     impl Stream<Item = io::Result<Bytes>>,

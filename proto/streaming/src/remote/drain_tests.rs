@@ -5,7 +5,7 @@
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
 use super::*;
-use crate::stream::spdy::frame::{Decoder, Encoder, Frame as Spdy};
+use crate::spdy::frame::{Decoder, Encoder, Frame as Spdy};
 
 const SUCCESS: &[u8] = br#"{"status":"Success"}"#;
 const CHUNK: &[u8] = &[7; 16 << 10];

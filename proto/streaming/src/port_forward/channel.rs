@@ -13,16 +13,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::{Forwarder, QUEUE};
-use crate::request::path::Query;
-use crate::stream::channels::Connection;
-use crate::stream::remote::{STDIN_DRAIN_TIMEOUT, forward, stdin};
-use crate::stream::websocket::{self, Encoding};
-use crate::stream::{NodeStream, failure_of, truncated};
+use crate::channels::Connection;
+use crate::remote::{STDIN_DRAIN_TIMEOUT, forward, stdin};
+use crate::websocket::{self, Encoding};
+use crate::{NodeStream, failure_of, truncated};
 
-/// The ports of `?ports=80,443&ports=8080`.
-pub(super) fn ports(query: &str, encoding: Encoding) -> Result<Vec<u16>, Status> {
+/// The ports of `80,443`.
+pub(super) fn ports(list: &str, encoding: Encoding) -> Result<Vec<u16>, Status> {
     let mut ports = Vec::new();
-    for port in Query::parse(query).all("ports").join(",").split(',') {
+    for port in list.split(',') {
         let Ok(number @ 1..) = port.parse::<u16>() else {
             return Err(Status::bad_request(format!(
                 "invalid port {port:?} in query parameter \"ports\": expected 1 to 65535"

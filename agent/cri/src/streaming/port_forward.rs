@@ -8,16 +8,16 @@ use std::io;
 use std::net::{SocketAddr, TcpStream as StdStream};
 use std::path::PathBuf;
 
+use futures_util::StreamExt as _;
 use nix::sched::{CloneFlags, setns};
-use pintle_proto::node::{Channel, PortForwardTarget, StreamFrame, stream_frame::Frame};
+use pintle_proto::node::{Channel, PortForwardTarget, stream_frame::Frame};
+use pintle_runtime::Runtime;
+use pintle_streaming::{Hangup, Outcome, Sender};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tonic::Streaming;
 
-use super::outcome::Outcome;
-use super::{Hangup, Sender};
-use crate::runtime::Runtime;
+use super::Incoming;
 
 /// Bytes read at once.
 const CHUNK: usize = 32 * 1024;
@@ -27,7 +27,7 @@ pub async fn serve(
     runtime: &Runtime,
     target: &PortForwardTarget,
     uid: &str,
-    incoming: &mut Streaming<StreamFrame>,
+    incoming: &mut Incoming,
     sender: &Sender,
 ) -> Outcome {
     let netns = runtime
@@ -53,7 +53,7 @@ pub async fn serve(
     };
     let (mut reader, mut writer) = connected.into_split();
     let up = async {
-        while let Ok(Some(frame)) = incoming.message().await {
+        while let Some(Ok(frame)) = incoming.next().await {
             match frame.frame {
                 Some(Frame::Data(data)) => writer.write_all(&data.data).await?,
                 Some(Frame::Close(_)) => break,
