@@ -10,7 +10,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use pintle_client::transport::{Items, Request, Transport};
 use pintle_client::{DeleteParams, ListParams, ObjectEvent, ObjectWatch, Patch, ResourceInfo};
-use pintle_kube_types::{Object, Status};
+use pintle_kube_types::{GroupVersionResource, Object, Status};
 use serde_json::json;
 
 use crate::audit::{self, Record};
@@ -189,6 +189,19 @@ impl Transport for InProcess {
                 verbs: resource.verbs.clone(),
             })
             .collect()
+    }
+
+    fn mappings(&self, group: &str, kind: &str) -> Vec<GroupVersionResource> {
+        let registry = self.0.registry.snapshot();
+        let of_kind = |version: &str| {
+            let mut all = registry.resources_of(group);
+            Some(
+                all.find(|it| it.kind == kind && it.version == version)?
+                    .gvr(),
+            )
+        };
+        let versions = registry.versions(group);
+        versions.into_iter().filter_map(of_kind).collect()
     }
 
     fn resource_changes(&self) -> tokio::sync::watch::Receiver<()> {

@@ -190,6 +190,11 @@ impl Client {
         self.transport.resources()
     }
 
+    /// The resource of a kind in each served version, the preferred one first.
+    pub fn mappings(&self, group: &str, kind: &str) -> Vec<GroupVersionResource> {
+        self.transport.mappings(group, kind)
+    }
+
     /// The aggregated APIs that [`resources`](Self::resources) lacks, each as `GROUP/VERSION: REASON`.
     pub fn discovery_failures(&self) -> Vec<String> {
         self.transport.discovery_failures()
@@ -209,6 +214,32 @@ impl Client {
     ) -> Result<Object, Status> {
         let request = self.dynamic(gvr, namespace, Some(name), None);
         dynamic(&self.transport.get(request).await?)
+    }
+
+    /// Reads a subresource of an object of any resource (`scale`).
+    pub async fn dyn_get_subresource(
+        &self,
+        gvr: &GroupVersionResource,
+        namespace: Option<&str>,
+        name: &str,
+        subresource: &str,
+    ) -> Result<Object, Status> {
+        let request = self.dynamic(gvr, namespace, Some(name), Some(subresource));
+        dynamic(&self.transport.get(request).await?)
+    }
+
+    /// Reads from an aggregated API such as custom metrics; see [`Transport::get_aggregated`].
+    pub async fn get_aggregated(
+        &self,
+        gvr: &GroupVersionResource,
+        namespace: Option<&str>,
+        name: Option<&str>,
+        subresource: Option<&str>,
+        query: &[(&str, &str)],
+    ) -> Option<Result<Object, Status>> {
+        let request = self.dynamic(gvr, namespace, name, subresource);
+        let response = self.transport.get_aggregated(request, query).await?;
+        Some(response.and_then(|json| dynamic(&json)))
     }
 
     /// Lists objects of any resource.

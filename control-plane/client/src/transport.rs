@@ -72,6 +72,19 @@ pub trait Transport: Send + Sync {
         list: &ListParams,
         params: &DeleteParams,
     ) -> Result<(), Status>;
+    /// Reads from an extension API server with query parameters of its own, whether or not its discovery lists the
+    /// resource. An empty version stands for the group's preferred one. `None` if no APIService serves it.
+    async fn get_aggregated(
+        &self,
+        _request: Request<'_>,
+        _query: &[(&str, &str)],
+    ) -> Option<Result<Bytes, Status>> {
+        None
+    }
+    /// The resource of a kind in each served version, the preferred one first.
+    fn mappings(&self, _group: &str, _kind: &str) -> Vec<GroupVersionResource> {
+        Vec::new()
+    }
     /// The served resources.
     fn resources(&self) -> Vec<ResourceInfo>;
     /// The aggregated APIs whose resources are unknown, each as `GROUP/VERSION: REASON`.

@@ -1,5 +1,5 @@
-//! The in-process transport with the aggregated resources added, for the garbage collector, namespace deletion and
-//! quota. A fencing token does not reach an extension server.
+//! The in-process transport with the aggregated resources added, for the garbage collector, namespace deletion, quota
+//! and autoscaling. A fencing token does not reach an extension server.
 
 use std::collections::HashSet;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ use super::Aggregator;
 use super::backend::Backend;
 use crate::auth::UserInfo;
 use crate::outbound;
-use crate::registry::STANDARD_VERBS;
+use crate::registry::{STANDARD_VERBS, version_order};
 use crate::request::path::percent_encode;
 use crate::transport::InProcess;
 
@@ -65,20 +65,32 @@ impl Aggregated {
         let backend = all.find(|it| it.group == *group && it.version == *version)?;
         let listed = backend.state.borrow().resources.clone()?;
         let listed = listed.iter().find(|it| it.name == *resource)?;
+        Some(self.at(backend, request, listed.namespaced))
+    }
+
+    /// The backends of a group, the preferred version first.
+    fn backends_of(&self, group: &str) -> Vec<Arc<Backend>> {
+        let mut backends = self.aggregator.backends();
+        backends.retain(|backend| backend.group == group);
+        backends.sort_by_cached_key(|it| (-it.spec.version_priority, version_order(&it.version)));
+        backends
+    }
+
+    fn at(&self, backend: &Arc<Backend>, request: &Request<'_>, namespaced: bool) -> Remote {
         let namespace = request.namespace;
-        let namespace = namespace.filter(|name| listed.namespaced && !name.is_empty());
+        let namespace = namespace.filter(|name| namespaced && !name.is_empty());
         let scope = namespace.into_iter().flat_map(|name| ["namespaces", name]);
-        let segments = scope.chain([&**resource]).chain(request.name);
+        let segments = scope.chain([&*request.gvr.resource]).chain(request.name);
         let segments: Vec<String> = segments
             .chain(request.subresource)
-            .map(|it| percent_encode(it, b""))
+            .map(|it| percent_encode(it, b"*"))
             .collect();
-        Some(Remote {
+        Remote {
             aggregator: self.aggregator.clone(),
             user: request.user.clone(),
             path: format!("{}/{}", backend.prefix(), segments.join("/")),
             backend: backend.clone(),
-        })
+        }
     }
 }
 
@@ -175,6 +187,37 @@ impl Transport for Aggregated {
             None => self.local.delete_collection(request, list, params).await,
             Some(remote) => remote.delete(&selection(list), params).await,
         }
+    }
+
+    async fn get_aggregated(
+        &self,
+        request: Request<'_>,
+        query: &[(&str, &str)],
+    ) -> Option<Result<Bytes, Status>> {
+        let GroupVersionResource { group, version, .. } = &request.gvr;
+        let mut backends = self.backends_of(group);
+        backends.retain(|it| version.is_empty() || it.version == *version);
+        let available = backends.iter().find(|it| it.check_available().is_ok());
+        let remote = self.at(available.or(backends.first())?, &request, true);
+        let pairs: Vec<String> = query
+            .iter()
+            .map(|(name, value)| format!("{name}={}", percent_encode(value, b"")))
+            .collect();
+        let query = pairs.join("&");
+        Some(remote.call(Method::GET, &query, JSON, Vec::new()).await)
+    }
+
+    fn mappings(&self, group: &str, kind: &str) -> Vec<GroupVersionResource> {
+        let of_kind = |backend: &Arc<Backend>| {
+            let listed = backend.state.borrow().resources.clone()?;
+            let mut listed = listed.iter().filter(|it| !it.name.contains('/'));
+            let resource = listed.find(|it| it.kind == kind)?.name.clone();
+            let (group, version) = (backend.group.clone(), backend.version.clone());
+            Some(GroupVersionResource::new(group, version, resource))
+        };
+        let backends = self.backends_of(group);
+        let remote = backends.iter().filter_map(of_kind);
+        remote.chain(self.local.mappings(group, kind)).collect()
     }
 
     fn resources(&self) -> Vec<ResourceInfo> {
