@@ -191,7 +191,7 @@ impl Definitions {
         let registry = self.registry.snapshot();
         let others = registry
             .resources()
-            .filter(|resource| resource.evolution().is_none());
+            .filter(|resource| resource.evolution().is_none() && !resource.is_other_version());
         others
             .chain(state.served.values().map(|served| &served.as_stored))
             .cloned()

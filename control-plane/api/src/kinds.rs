@@ -31,6 +31,9 @@ pub(crate) mod authorization {
     pub(crate) mod access_review;
     pub(crate) mod rules_review;
 }
+pub(crate) mod autoscaling {
+    pub(crate) mod horizontal_pod_autoscaler;
+}
 pub(crate) mod batch {
     pub(crate) mod cron_job;
     pub(crate) mod job;
@@ -142,6 +145,8 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         authorization::access_review::self_resource(),
         authorization::rules_review::resource(),
         authorization::access_review::resource(),
+        autoscaling::horizontal_pod_autoscaler::resource(),
+        autoscaling::horizontal_pod_autoscaler::v1::resource(),
         batch::cron_job::resource(),
         batch::job::resource(),
         certificates::signing_request::resource(),

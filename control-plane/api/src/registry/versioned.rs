@@ -26,6 +26,14 @@ impl Resource {
         self
     }
 
+    /// Whether the objects are those of another version of the same group.
+    pub(crate) fn is_other_version(&self) -> bool {
+        let stored = self.converter.as_ref().map(|it| &it.stored);
+        stored
+            .and_then(|it| it.split_once('/'))
+            .is_some_and(|(group, version)| group == self.group && version != self.version)
+    }
+
     /// A stored object in this resource's version.
     pub(crate) async fn served(&self, mut current: Current) -> Result<Current, Status> {
         if let Some(converter) = &self.converter {

@@ -8,6 +8,7 @@ flags:
   - --feature-gates=MutatingAdmissionPolicy=true,MutableCSINodeAllocatableCount=true
   - --feature-gates=DRAConsumableCapacity=true,DRADeviceBindingConditions=true,DRADeviceTaints=true
   - --feature-gates=DRAExtendedResource=true,DRAPartitionableDevices=true
+  - --feature-gates=HPAConfigurableTolerance=true
   - --runtime-config=admissionregistration.k8s.io/v1beta1=true
 
 # A line reads `KIND/NAME VERB MUTATION => PINTLE'S/KUBE-APISERVER'S STATUS DIFFERENCE`.
@@ -51,6 +52,18 @@ differences:
   - reason: Pintle drops an empty list in the metadata of a claim template. kube-apiserver refuses it as if it were set.
     lines:
       - "* /*/metadata/*=[] => 20*/422 missing * cannot be set"
+
+  - reason: Since 1.36 a HorizontalPodAutoscaler's maxReplicas is Required instead of Invalid if it is 0.
+    lines:
+      - "HorizontalPodAutoscaler/* => 422/422 extra spec.maxReplicas Required: *"
+
+  - reason: kube-apiserver checks generateName in an update of most kinds, but not of this one.
+    lines:
+      - "HorizontalPodAutoscaler/* update /metadata/generateName=* => 422/200 *"
+
+  - reason: Pintle drops an empty list of scaling policies, warns, and applies the default ones.
+    lines:
+      - "HorizontalPodAutoscaler/* => 20*/422 missing spec.behavior.*.policies Required: *"
 
   - reason: Since 1.35 or 1.36 a number in a custom resource must fit its type and format, and lengths are in bytes.
     lines:
