@@ -53,6 +53,8 @@ pub struct ControllersConfig {
     pub node_life: NodeLife,
     /// Addresses for Services of type LoadBalancer, as ranges such as `192.0.2.240/28`.
     pub load_balancer_ranges: Vec<String>,
+    /// How often each HorizontalPodAutoscaler reads its metrics.
+    pub autoscaler_sync_period: Duration,
 }
 
 /// What becomes of nodes that fail, and of their pods. [`Default`] is as Kubernetes has it.
@@ -107,6 +109,7 @@ impl ControllersConfig {
             signer: None,
             node_life: NodeLife::default(),
             load_balancer_ranges: Vec::new(),
+            autoscaler_sync_period: Duration::from_secs(15),
         }
     }
 }
@@ -166,6 +169,7 @@ pub async fn run(
     workload::job::ttl::TtlAfterFinished::start(&mut host);
     workload::cronjob::CronJobs::start(&mut host);
     workload::disruption::Disruption::start(&mut host);
+    workload::autoscaler::Autoscalers::start(&mut host, config.autoscaler_sync_period);
     storage::start(&mut host);
     service::endpointslice::EndpointSlices::start(&mut host);
     service::endpoints::EndpointsController::start(&mut host);

@@ -1,5 +1,6 @@
 //! Controllers that turn a wish for replicas into pods, and guard how many of them go at once.
 
+pub(crate) mod autoscaler;
 pub(crate) mod cronjob;
 pub(crate) mod daemonset;
 pub(crate) mod deployment;

@@ -14,6 +14,7 @@ use http::request::Parts;
 use k8s_openapi::api::apps::v1::{
     ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
 };
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
@@ -46,6 +47,8 @@ use tokio_util::sync::CancellationToken;
 
 #[path = "cluster/apps.rs"]
 mod apps;
+#[path = "cluster/autoscaling.rs"]
+mod autoscaling;
 #[path = "cluster/batch.rs"]
 mod batch;
 #[path = "cluster/crashing.rs"]
@@ -206,6 +209,7 @@ impl Cluster {
         follow::<Event>(&client, &sender, &stop, &mut tasks);
         follow::<k8s_openapi::api::core::v1::ResourceQuota>(&client, &sender, &stop, &mut tasks);
         follow::<PodDisruptionBudget>(&client, &sender, &stop, &mut tasks);
+        follow::<HorizontalPodAutoscaler>(&client, &sender, &stop, &mut tasks);
         let cluster = Self {
             server,
             client,
@@ -423,6 +427,7 @@ async fn control(client: Client, election: Election, node_life: NodeLife, stop: 
     };
     let config = ControllersConfig {
         node_life,
+        autoscaler_sync_period: Duration::from_millis(100),
         ..ControllersConfig::new(client, "10.244.0.0/16", "PEM")
     };
     pintle_controllers::run(config, stop).await.unwrap();
