@@ -2,8 +2,9 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
-use rustix::fs::CWD;
+use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::mount::MountAttrFlags;
 
 use crate::child::{SetupError, step};
@@ -121,7 +122,11 @@ pub(crate) fn detach(mount: &Mount) -> Result<OwnedFd, SetupError> {
         let message = format!("unsupported option {name:?} for a bind mount");
         return Err(step(&what)(io::Error::other(message)));
     } else {
-        rootfs::clone_tree(CWD, &mount.source, !options.without_submounts)?
+        let tree = rootfs::clone_tree(CWD, &mount.source, !options.without_submounts)?;
+        if options.propagation == libc::MS_SHARED {
+            require_shared(&mount.source).map_err(step(&what))?;
+        }
+        tree
     };
     sys::mount_setattr(
         tree.as_fd(),
@@ -134,6 +139,23 @@ pub(crate) fn detach(mount: &Mount) -> Result<OwnedFd, SetupError> {
         sys::mount_change_flags(tree.as_fd(), options.set, options.clear).map_err(step(&what))?;
     }
     Ok(tree)
+}
+
+/// The clone of a mount that is not shared would propagate nothing to the host.
+fn require_shared(source: &Path) -> io::Result<()> {
+    let id = rustix::fs::statx(CWD, source, AtFlags::empty(), StatxFlags::MNT_ID)?.stx_mnt_id;
+    let table = std::fs::read("/proc/self/mountinfo")?;
+    let start = format!("{id} ");
+    let is_shared = String::from_utf8_lossy(&table).lines().any(|line| {
+        // White space in paths is escaped, so only an optional field can match.
+        let fields = line.split(" - ").next().unwrap_or_default();
+        fields.starts_with(&start) && fields.contains(" shared:")
+    });
+    if is_shared {
+        return Ok(());
+    }
+    let message = format!("{} is not on a shared mount", source.display());
+    Err(io::Error::other(message))
 }
 
 #[cfg(test)]

@@ -114,6 +114,11 @@ pub(crate) async fn applies_mount_options() {
         error.to_string(),
         r#"mount /x: unsupported option "size" for a bind mount"#
     );
+    let mut spec = f.container("a", &["true"]);
+    "a-private".clone_into(&mut spec.id);
+    spec.mounts = vec![mount("/", "/x", "rshared")];
+    let error = f.runtime.run_container("a", spec).await.unwrap_err();
+    assert_eq!(error.to_string(), "mount /x: / is not on a shared mount");
     drop(shared);
     f.finish().await;
 }
