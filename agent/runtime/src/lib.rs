@@ -6,6 +6,7 @@
 //!
 //! Every `pod_uid` outside [`SandboxSpec`] is a sandbox's id. The two are equal for the pod worker.
 
+pub mod cdi;
 pub mod cgroup;
 mod containers;
 mod id_ranges;

@@ -1,0 +1,138 @@
+//! The format of CDI spec files, up to version 1.1.0. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+const VERSIONS: [&str; 10] = [
+    "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "1.0.0", "1.1.0",
+];
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Spec {
+    cdi_version: String,
+    pub(super) kind: String,
+    /// They describe the spec, and never reach a container.
+    #[serde(default, rename = "annotations")]
+    _annotations: BTreeMap<String, String>,
+    devices: Vec<Device>,
+    #[serde(default)]
+    pub(super) container_edits: ContainerEdits,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Device {
+    name: String,
+    #[serde(default, rename = "annotations")]
+    _annotations: BTreeMap<String, String>,
+    container_edits: ContainerEdits,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub(super) struct ContainerEdits {
+    pub(super) env: Vec<String>,
+    pub(super) device_nodes: Vec<DeviceNode>,
+    pub(super) mounts: Vec<Mount>,
+    pub(super) hooks: Vec<Hook>,
+    pub(super) additional_gids: Vec<u32>,
+    pub(super) net_devices: Vec<IgnoredAny>,
+    pub(super) intel_rdt: Option<IgnoredAny>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub(super) struct DeviceNode {
+    pub(super) path: PathBuf,
+    pub(super) host_path: PathBuf,
+    pub(super) r#type: String,
+    pub(super) major: u32,
+    pub(super) minor: u32,
+    pub(super) file_mode: Option<u32>,
+    pub(super) permissions: String,
+    pub(super) uid: Option<u32>,
+    pub(super) gid: Option<u32>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct Mount {
+    pub(super) host_path: PathBuf,
+    pub(super) container_path: PathBuf,
+    #[serde(default)]
+    pub(super) options: Vec<String>,
+    #[serde(default)]
+    pub(super) r#type: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Hook {
+    #[serde(rename = "hookName")]
+    pub(super) name: String,
+    pub(super) path: PathBuf,
+    #[serde(default)]
+    pub(super) args: Vec<String>,
+    #[serde(default)]
+    pub(super) env: Vec<String>,
+    pub(super) timeout: Option<u32>,
+}
+
+impl Spec {
+    /// JSON is read as YAML too, as by the reference implementation.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let options = serde_saphyr::options! {
+            with_snippet: false,
+            legacy_octal_numbers: true,
+        };
+        let parsed = serde_saphyr::from_str_with_options(text, options);
+        let spec: Self =
+            parsed.map_err(|it| it.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
+        let version = &spec.cdi_version;
+        if !VERSIONS.contains(&version.strip_prefix('v').unwrap_or(version)) {
+            let [first, .., last] = VERSIONS;
+            return Err(format!(
+                "invalid cdiVersion {version:?}: expected a release from {first} to {last}"
+            ));
+        }
+        let mut seen = BTreeSet::new();
+        for device in &spec.devices {
+            let name = format!("{}={}", spec.kind, device.name);
+            if split_name(&name).is_none() {
+                return Err(format!(
+                    "invalid device {name:?}: expected vendor/class=name"
+                ));
+            }
+            if !seen.insert(&device.name) {
+                return Err(format!("duplicate device {name:?}"));
+            }
+        }
+        Ok(spec)
+    }
+
+    pub(super) fn device(&self, name: &str) -> Option<&ContainerEdits> {
+        let device = self.devices.iter().find(|it| it.name == name)?;
+        Some(&device.container_edits)
+    }
+}
+
+/// The kind and the device of a valid `vendor/class=name`.
+pub(super) fn split_name(name: &str) -> Option<(&str, &str)> {
+    let is_valid = |part: &str, is_first: fn(&char) -> bool, punctuation: &str| {
+        part.starts_with(|c: char| is_first(&c))
+            && part.ends_with(|c: char| c.is_ascii_alphanumeric())
+            && part
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+    };
+    let (kind, device) = name.split_once('=')?;
+    let (vendor, class) = kind.split_once('/')?;
+    let is_valid = is_valid(vendor, char::is_ascii_alphabetic, "_-.")
+        && is_valid(class, char::is_ascii_alphabetic, "_-.")
+        && is_valid(device, char::is_ascii_alphanumeric, "_-.:");
+    is_valid.then_some((kind, device))
+}
