@@ -413,9 +413,11 @@ pub(super) fn merge_node_status(stored: NodeStatus, mut reported: NodeStatus) ->
         .collect();
     conditions.extend(theirs);
     reported.conditions = Some(conditions).filter(|c| !c.is_empty());
-    // Extended resources are advertised by patching `capacity`, and all of it is allocatable.
+    // Extended resources without a device plugin are advertised by patching `capacity`, and all of
+    // it is allocatable.
     for (name, amount) in stored.capacity.into_iter().flatten() {
-        if !pintle_kube_types::resource_list::is_native(&name) {
+        let is_reported = reported.capacity.iter().any(|it| it.contains_key(&name));
+        if !is_reported && !pintle_kube_types::resource_list::is_native(&name) {
             for list in [&mut reported.capacity, &mut reported.allocatable] {
                 let list = list.get_or_insert_default();
                 list.insert(name.clone(), amount.clone());
