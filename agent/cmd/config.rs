@@ -99,6 +99,7 @@ pub(crate) struct ConfigFile {
     shutdown_grace_period_by_pod_priority: Vec<resources::ShutdownGroup>,
     cgroup_parent: Option<PathBuf>,
     kubelet_dir: Option<PathBuf>,
+    cdi_spec_dirs: Option<Vec<PathBuf>>,
     data_path_memory: Option<String>,
     #[serde(default, deserialize_with = "duration_text")]
     node_monitor_grace_period: Option<Duration>,
@@ -283,6 +284,9 @@ pub(crate) struct Settings {
     /// As configured; see [`Self::kubelet_dir`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) kubelet_dir: Option<PathBuf>,
+    /// As configured; see [`Self::cdi_spec_dirs`].
+    #[serde(skip)]
+    pub(crate) cdi_spec_dirs: Option<Vec<PathBuf>>,
     /// Not saved: it may hold passwords.
     #[serde(skip)]
     pub(crate) images: ImageConfig,
@@ -430,6 +434,7 @@ impl Settings {
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
             kubelet_dir: file.kubelet_dir,
+            cdi_spec_dirs: file.cdi_spec_dirs,
             images,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
@@ -504,6 +509,7 @@ impl Settings {
             data_path_memory: data_path_memory(file.data_path_memory.as_deref())?,
             cgroup_parent: file.cgroup_parent,
             kubelet_dir: file.kubelet_dir,
+            cdi_spec_dirs: file.cdi_spec_dirs,
             images,
             dns_upstreams: file.dns.upstreams,
         };
@@ -612,6 +618,16 @@ impl Settings {
             None if self.run_dir == Path::new(RUN_DIR) => KubeletDir::default(),
             None => KubeletDir::new(&self.data_dir.join("kubelet")),
         }
+    }
+
+    /// The directories of CDI specs.
+    pub(crate) fn cdi_spec_dirs(&self) -> Vec<PathBuf> {
+        let default = || {
+            pintle_agent::runtime::cdi::DEFAULT_SPEC_DIRS
+                .map(PathBuf::from)
+                .to_vec()
+        };
+        self.cdi_spec_dirs.clone().unwrap_or_else(default)
     }
 
     /// Writes `instance.json`, so that it is there whole or as it was, also after a loss of power.

@@ -252,6 +252,7 @@ pub(crate) fn offline_agent_config(
         data_dir: settings.data_dir.clone(),
         run_dir: settings.run_dir.clone(),
         kubelet_dir: settings.kubelet_dir(),
+        cdi_spec_dirs: settings.cdi_spec_dirs(),
         cgroup_root,
         images: settings.images.clone(),
         pod_plugins: settings.pod_plugins.clone(),

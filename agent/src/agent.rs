@@ -5,6 +5,7 @@
 
 mod balancers;
 mod certificate;
+mod devices;
 mod images;
 mod network;
 mod observe;
@@ -24,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cgroup::{CgroupError, CgroupTree};
 use crate::clock::Clock;
 use crate::config::AgentConfig;
+use crate::device::{CheckpointError, Devices};
 use crate::eviction::measure::Meter;
 use crate::formats::{self, FormatError};
 use crate::image::{ImageConfig, ImageError, ImageStore};
@@ -93,6 +95,9 @@ pub enum AgentError {
     /// Volumes cannot be set up or removed.
     #[error("volumes")]
     Volume(#[from] VolumeError),
+    /// The device allocations cannot be read.
+    #[error(transparent)]
+    Devices(#[from] CheckpointError),
     /// What pods had on the network cannot be removed.
     #[error("pod network")]
     Network(#[from] NetworkError),
@@ -125,6 +130,7 @@ struct Inner {
     volumes: Volumes,
     volume_manager: VolumeManager,
     csi: Arc<Csi>,
+    devices: Devices,
     table: PodTable,
     pages: Pages,
     state: ClusterState,
@@ -214,6 +220,7 @@ impl Agent {
             sink.clone(),
         );
         let health = Health::default();
+        let devices = Devices::build(devices::config(&config), state.clone(), health.clone())?;
         let csi = Arc::new(Csi::new(
             config.node_name.clone(),
             config.kubelet_dir.clone(),
@@ -269,6 +276,7 @@ impl Agent {
                 csi,
                 table,
                 pages,
+                devices,
                 state,
                 health,
                 ready: watch::Sender::new(false),
@@ -357,6 +365,7 @@ impl Agent {
         );
         let (broadcast, news) = mpsc::unbounded_channel();
         self.start_resources(&parts.status, &broadcast, supervisor)?;
+        self.start_plugins(broadcast.clone(), supervisor);
         self.start_network(&parts.service, supervisor, broadcast)?;
         let service = parts.service.handle();
         self.start_services(parts.service, supervisor);
@@ -416,6 +425,7 @@ impl Agent {
             images: Arc::new(inner.images.clone()),
             networks: Arc::new(inner.network.clone()),
             volumes: inner.volumes.clone(),
+            devices: inner.devices.clone(),
             status: status.clone(),
             events: events.clone(),
             control_plane,

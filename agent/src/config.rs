@@ -55,6 +55,8 @@ pub struct AgentConfig {
     pub run_dir: PathBuf,
     /// The directory that CSI drivers know as `/var/lib/kubelet`. It may not exist yet.
     pub kubelet_dir: KubeletDir,
+    /// Directories of CDI specs; a later one takes precedence.
+    pub cdi_spec_dirs: Vec<PathBuf>,
     /// Mount point of cgroup v2, `/sys/fs/cgroup` or `/sys/fs/cgroup/unified`.
     pub cgroup_root: PathBuf,
     /// Directory on bpffs for pinned maps and links.

@@ -7,6 +7,7 @@
 //! | checkpoint | `agent/state.log` | `checkpoint` in `agent/formats.json` |
 //! | volume records | `agent/mounts/` | `version` in each file |
 //! | shim state and protocol | `RUN_DIR/pods/ID/` | `format` in each `sandbox.json` |
+//! | device allocations | `agent/devices.json` | `version` in the file |
 //!
 //! A missing marker means version 1, which Pintle 0.1.0 wrote. Each sandbox has its own marker
 //! because shims of several releases run side by side after an upgrade. What a shim can do within

@@ -24,6 +24,7 @@ mod conformance;
 mod crash;
 mod csi;
 mod datastore;
+mod devices;
 mod drain;
 mod etcdctl;
 mod eviction;
@@ -47,6 +48,7 @@ mod volumes;
 /// What the stories share.
 #[path = "../harness"]
 mod harness {
+    pub mod device_plugin;
     pub mod etcdctl;
     pub mod http;
     pub mod lan;

@@ -63,6 +63,14 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
         );
         return invalid("kubeletDir", reason);
     }
+    let mut cdi_dirs = settings.cdi_spec_dirs.iter().flatten();
+    if let Some(path) = cdi_dirs.find(|path| path.is_relative()) {
+        let reason = format!(
+            "invalid path `{}`: expected an absolute path",
+            path.display()
+        );
+        return invalid("cdiSpecDirs", reason);
+    }
     if settings.role == Role::Server {
         cluster(settings)?;
     }

@@ -49,8 +49,8 @@ pub(super) fn manager_config(config: &AgentConfig) -> ManagerConfig {
 
 impl Agent {
     pub(super) fn start_volumes(&self, supervisor: &Supervisor) {
-        let registration = self.inner.csi.clone().run(supervisor.shutdown());
-        supervisor.spawn("csi", Kind::Essential, registration);
+        let node_info = self.inner.csi.clone().run(supervisor.shutdown());
+        supervisor.spawn("csi", Kind::Essential, node_info);
         let (manager, shutdown) = (self.inner.volume_manager.clone(), supervisor.shutdown());
         supervisor.spawn("volumes", Kind::Essential, async move {
             shutdown.run_until_cancelled(manager.run()).await;

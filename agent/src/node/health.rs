@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::watch;
 
+use crate::device::Count;
 use crate::eviction::Pressure;
 
 /// The rooms.
@@ -30,6 +31,8 @@ pub struct HealthReport {
     pub volumes_reported: BTreeSet<String>,
     /// Whether the server's list has any entry.
     pub has_stored_volumes: bool,
+    /// The resources of device plugins.
+    pub devices: BTreeMap<String, Count>,
 }
 
 impl HealthReport {
@@ -83,6 +86,13 @@ impl Health {
         self.0.send_if_modified(|report| {
             std::mem::replace(&mut report.pressure, pressure) != pressure
         })
+    }
+
+    /// Sets the resources of device plugins.
+    pub fn set_devices(&self, devices: BTreeMap<String, Count>) {
+        self.0.send_if_modified(|report| {
+            std::mem::replace(&mut report.devices, devices) != report.devices
+        });
     }
 
     /// Notes that the machine is shutting down.

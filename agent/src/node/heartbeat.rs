@@ -256,7 +256,8 @@ impl Heartbeat {
             .as_ref()
             .is_none_or(|sent| !object::same_news(sent, &status));
         let node = self.state.node();
-        if !news && !due && !node.is_some_and(|node| object::has_stale_allocatable(&node)) {
+        if !news && !due && !node.is_some_and(|node| object::has_stale_allocatable(&node, &status))
+        {
             // A volume may have left the list and returned since it was sent.
             self.report_volumes(&status);
             return Ok(false);

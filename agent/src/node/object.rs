@@ -135,7 +135,12 @@ pub fn status(
     before: Option<&NodeStatus>,
     now: Timestamp,
 ) -> NodeStatus {
-    let resources = resources(facts);
+    let mut capacity = resources(facts);
+    let mut allocatable = facts.withheld.deduct(capacity.clone());
+    for (name, count) in &report.devices {
+        capacity.insert(name.clone(), Quantity(count.capacity.to_string()));
+        allocatable.insert(name.clone(), Quantity(count.allocatable.to_string()));
+    }
     let mut addresses: Vec<NodeAddress> = facts
         .host
         .addresses
@@ -150,8 +155,8 @@ pub fn status(
         address: facts.name.clone(),
     });
     NodeStatus {
-        capacity: Some(resources.clone()),
-        allocatable: Some(facts.withheld.deduct(resources)),
+        capacity: Some(capacity),
+        allocatable: Some(allocatable),
         addresses: Some(addresses),
         conditions: Some(conditions(facts, report, before, now)),
         daemon_endpoints: Some(NodeDaemonEndpoints {
@@ -306,14 +311,16 @@ fn conditions(
     list
 }
 
-/// Whether an extended resource's capacity was changed. The next status update makes it allocatable.
-pub fn has_stale_allocatable(node: &Node) -> bool {
+/// Whether the capacity of an extended resource that is not in `reported` was changed. The next status
+/// update makes it allocatable.
+pub fn has_stale_allocatable(node: &Node, reported: &NodeStatus) -> bool {
     let Some(status) = &node.status else {
         return false;
     };
+    let is_own = |name: &str| reported.capacity.iter().any(|own| own.contains_key(name));
     let [capacity, allocatable] = [&status.capacity, &status.allocatable].map(|list| {
         let all = list.iter().flatten();
-        all.filter(|(name, _)| !pintle_kube_types::resource_list::is_native(name))
+        all.filter(|(name, _)| !pintle_kube_types::resource_list::is_native(name) && !is_own(name))
     });
     !capacity.eq(allocatable)
 }

@@ -229,6 +229,7 @@ impl Manager {
         let mut uids: BTreeSet<String> = recorded.into_iter().collect();
         uids.extend(sandboxes.iter().map(|state| state.spec.pod_uid.clone()));
         uids.extend(self.rooms.volumes.managed_pods());
+        uids.extend(self.rooms.devices.pods());
         for uid in uids {
             if self.workers.contains_key(&uid) || !is_file_name(&uid) {
                 continue;

@@ -9,6 +9,7 @@
 //! actions begin. Whatever a crash interrupts is found in the record and asked for again.
 
 mod actions;
+mod devices;
 mod exits;
 mod image;
 mod listen;
@@ -38,6 +39,7 @@ use super::seams::{Images, Networks, Sandboxes};
 use crate::clock::Clock;
 use crate::config::SysctlAllowlist;
 use crate::describe;
+use crate::device::Devices;
 use crate::node::NodeAddress;
 use crate::runtime::Exit;
 use crate::session::{ClusterState, ControlPlane};
@@ -59,6 +61,8 @@ pub struct Rooms {
     pub networks: Arc<dyn Networks>,
     /// Volumes.
     pub volumes: Volumes,
+    /// Devices of device plugins.
+    pub devices: Devices,
     /// Where statuses go.
     pub status: StatusPublisher,
     /// Where Events go.
@@ -132,6 +136,8 @@ pub enum Message {
         /// What becomes of it.
         disruption: super::machine::Disruption,
     },
+    /// A device plugin came or went, or its devices changed. Sent to all workers.
+    Devices,
     /// Something steps may have waited for is there.
     Retry,
 }
@@ -198,8 +204,10 @@ impl Worker {
             }
             facts
         });
-        // A power failure may have lost the pod's record, but not those of its volumes.
-        if facts.teardown == Teardown::Done && rooms.volumes.manages(&uid) {
+        // A power failure may have lost the pod's record, but not those of its volumes and devices.
+        if facts.teardown == Teardown::Done
+            && (rooms.volumes.manages(&uid) || rooms.devices.holds(&uid))
+        {
             facts.teardown = Teardown::Pending;
         }
         let silent = terminal_phase(pod).is_some() && facts.never_ran();
@@ -318,7 +326,8 @@ impl Worker {
             Message::Disrupt {
                 grace, disruption, ..
             } => self.apply(Event::Disrupt { grace, disruption }),
-            Message::Retry => self.apply(Event::Retry),
+            Message::Devices if !Devices::may_concern(self.machine.pod()) => {}
+            Message::Devices | Message::Retry => self.apply(Event::Retry),
         }
     }
 
@@ -391,6 +400,8 @@ impl Worker {
         let host = self.rooms.host.address.all();
         let mut status = pod_status(&self.machine, &host, self.rooms.clock.now());
         self.rooms.volumes.report_images(&self.machine, &mut status);
+        let before = self.published.as_ref().or(pod.status.as_ref());
+        self.rooms.devices.report(&self.uid, &mut status, before);
         self.rooms
             .table
             .update(&self.uid, &self.machine, &status, &self.rooms.logs_dir);

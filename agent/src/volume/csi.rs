@@ -1,14 +1,14 @@
 //! Volumes of CSI drivers, as the kubelet's pkg/volume/csi provides them.
 //!
-//! Watches the drivers' registration sockets, the Node and the CSINode; changes the last two, and calls
+//! Watches the drivers' registrations, the Node and the CSINode; changes the last two, and calls
 //! the drivers' Node service for the volume manager. Attaching is the control plane's job.
 //!
-//! - `watcher`, `registration`: which drivers are on this node.
+//! - `registration`: which drivers are on this node.
 //! - `node_info`: what the cluster knows about them.
 //! - `spec`: a volume and its CSIDriver → the fields of requests (pure).
 //! - `files`: the kubelet's paths and `vol_data.json`.
 //! - `tokens`: service-account tokens for `tokenRequests`.
-//! - `client`: connections, timeouts and the classes of errors.
+//! - `client`: a driver's capabilities and errors.
 
 mod client;
 mod files;
@@ -16,7 +16,6 @@ mod node_info;
 mod registration;
 mod spec;
 mod tokens;
-mod watcher;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -44,8 +43,9 @@ use super::plugin::{
     blocking,
 };
 use crate::clock::Clock;
+use crate::plugin::client::{CallError, call};
 use crate::session::{ClusterState, ControlPlane, PodChange, StorageChange};
-use client::{CallError, Capabilities, TIMEOUT, call};
+use client::{Capabilities, TIMEOUT};
 use files::DataFile;
 use registration::{Driver, Registry};
 use spec::Spec;
@@ -92,7 +92,7 @@ pub struct Csi {
 }
 
 impl Csi {
-    /// The plugin. It knows no driver until it [runs](Self::run).
+    /// The plugin. It knows no driver until one registers.
     pub fn new(
         node_name: String,
         kubelet_dir: KubeletDir,
@@ -114,12 +114,11 @@ impl Csi {
         }
     }
 
-    /// Registers drivers until `shutdown`.
+    /// Keeps the Node and the CSINode up to date until `shutdown`.
     pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = self.follow_objects() => {}
-            () = Box::pin(self.register_drivers()) => {}
             () = Box::pin(self.prune_node_info()) => {}
         }
     }

@@ -1,4 +1,4 @@
-//! The directory that the node shares with CSI drivers.
+//! The directory that the node shares with CSI drivers and device plugins.
 //!
 //! Drivers' manifests name `/var/lib/kubelet`. An instance may keep the directory elsewhere, so every
 //! path in it has two forms: the *standard* one, which manifests and CSI requests carry, and the *host*
@@ -12,8 +12,12 @@ use std::path::{Component, Path, PathBuf};
 pub const STANDARD: &str = "/var/lib/kubelet";
 /// The subdirectory in which drivers put their registration sockets.
 pub const REGISTRY: &str = "plugins_registry";
+/// The subdirectory of device plugins' sockets.
+pub const DEVICE_PLUGINS: &str = "device-plugins";
+/// The subdirectory of the pod resources API's socket.
+pub const POD_RESOURCES: &str = "pod-resources";
 /// The subdirectories that the kubelet creates when it starts, and that manifests therefore require.
-const LAYOUT: [&str; 3] = ["plugins", REGISTRY, "pods"];
+const LAYOUT: [&str; 5] = [DEVICE_PLUGINS, "plugins", REGISTRY, POD_RESOURCES, "pods"];
 
 /// The kubelet directory of this instance.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -141,7 +141,7 @@ fn unescape(field: &str) -> String {
 }
 
 /// Opens a path for use as the root of further look-ups.
-pub(super) fn open_root(path: &Path) -> io::Result<rustix::fd::OwnedFd> {
+pub(crate) fn open_root(path: &Path) -> io::Result<rustix::fd::OwnedFd> {
     use rustix::fs::{Mode, OFlags};
     rustix::fs::openat(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .map_err(io::Error::from)

@@ -105,6 +105,7 @@ impl Machine {
                 control_plane.clone(),
                 fleet.clock.clone(),
             )?,
+            devices: pintle_agent::device::Devices::default(),
             status: status.clone(),
             events: sink.clone(),
             control_plane: control_plane.clone(),

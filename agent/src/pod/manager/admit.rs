@@ -134,7 +134,7 @@ impl Manager {
 
     /// `None` while the Node's allocatable resources are unknown.
     fn fit(&self, pod: &Pod, share: &Share) -> Option<Result<(), Rejection>> {
-        let node = self.rooms.state.node()?;
+        let node = self.rooms.devices.omit_resources(self.rooms.state.node()?);
         node.status.as_ref()?.allocatable.as_ref()?;
         // The API decides which pods still count, so the agent is never stricter than the scheduler.
         let pods = self.rooms.state.pods();

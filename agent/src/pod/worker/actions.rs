@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::start::Start;
 use super::table::log_dir;
-use super::{Answer, Rooms, Worker, exits, image, start};
+use super::{Answer, Rooms, Worker, devices, exits, image, start};
 use crate::describe;
 use crate::network::PodNetwork;
 use crate::pod::machine::{Action, Announcement, Event, Image, ProbeKind, Termination};
@@ -35,7 +35,13 @@ impl Worker {
         match action {
             Action::PrepareVolumes => self.prepare_volumes(true),
             Action::StartSandbox { replace } => {
-                self.task(async move { start_sandbox(&rooms, &pod, replace).await });
+                let ending = self.ending.clone();
+                self.task(async move {
+                    match devices::allocate(&rooms, &pod, &ending).await {
+                        Some(refusal) => refusal,
+                        None => start_sandbox(&rooms, &pod, replace).await,
+                    }
+                });
             }
             Action::AttachNetwork => {
                 self.task(async move { attach_network(&rooms, &pod).await });
@@ -557,6 +563,7 @@ async fn tear_down(rooms: &Rooms, pod: &Pod, uid: &str, runs: Vec<String>) -> Re
         .remove_sandbox(uid)
         .await
         .map_err(|error| format!("error killing pod: {}", describe::chain(&error)))?;
+    rooms.devices.release(uid).await;
     let network = async {
         if build::is_host_network(pod) {
             return Ok(());

@@ -92,9 +92,10 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         pod,
         namespace,
     };
-    let environment =
+    let mut environment =
         environment::environment(pod, &start.container, &services, &start.downward, &sources)
             .map_err(|error| config_error(error.to_string()))?;
+    (rooms.devices).extend_environment(&uid, &start.container.name, &mut environment);
     super::image::mount_volumes(rooms, pod, &start.container)
         .await
         .map_err(|message| (StartFailure::Create, message))?;
@@ -147,6 +148,9 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
     if shim.as_ref().is_some_and(|shim| shim.revision == 1) {
         omit_newer_defaults(rooms, pod, &start.container, &mut spec);
     }
+    Box::pin(rooms.devices.complete(&uid, &mut spec))
+        .await
+        .map_err(|error| config_error(error.to_string()))?;
     match rooms.sandboxes.create_container(&uid, spec).await {
         Ok(info) => {
             if let Some(shim) = shim {

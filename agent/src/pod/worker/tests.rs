@@ -308,6 +308,7 @@ impl Bench {
             images: Arc::new(fake.clone()),
             networks: Arc::new(fake.clone()),
             volumes,
+            devices: Devices::default(),
             status: status.clone(),
             events,
             control_plane: Arc::new(fake.clone()),

@@ -1,43 +1,32 @@
-//! The kubelet's plugin registration, and the table of registered drivers.
+//! The table of registered drivers.
 //!
-//! Watches the sockets in `plugins_registry`. Each gets a future that registers its driver, keeps the
-//! driver's entry in the CSINode up to date, and is dropped when the socket is removed. Reacts next: the
-//! volume manager, which retries what waited for a driver.
+//! Each driver's registration keeps its entry in the CSINode up to date until its socket is removed.
+//! Reacts next: the volume manager, which retries what waited for a driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{AbortHandle, abortable};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use async_trait::async_trait;
 use pintle_proto::csi::NodeGetInfoRequest;
 use pintle_proto::csi::node_client::NodeClient;
-use pintle_proto::registration::registration_client::RegistrationClient;
-use pintle_proto::registration::{InfoRequest, PluginInfo, RegistrationStatus};
+use pintle_proto::registration::PluginInfo;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Csi;
-use super::client::{self, CallError, TIMEOUT, call};
+use super::client::TIMEOUT;
 use super::node_info::{NodeInfo, NodeInfoError};
-use super::watcher::{Socket, Watcher};
-use crate::volume::kubelet_dir::REGISTRY;
+use crate::plugin::client::{self, CallError, call};
+use crate::plugin::registration::{Handler, Registered};
+use crate::plugin::watcher::Socket;
 
-const PLUGIN_TYPE: &str = "CSIPlugin";
-/// The limit of a call to a registrar.
-const REGISTRAR_TIMEOUT: Duration = Duration::from_secs(10);
-/// Short, because a socket file exists before its server listens.
-const FIRST_RETRY: Duration = Duration::from_millis(50);
 const MAX_RETRY: Duration = Duration::from_mins(2);
 
 /// Why a plugin is not registered. The registrar receives the text, which mirrors the kubelet's.
 #[derive(Debug, thiserror::Error)]
 enum RegistrationError {
-    #[error(transparent)]
-    Registrar(CallError),
-    #[error("no handler registered for plugin type: {0}; Pintle supports only {PLUGIN_TYPE}")]
-    Type(String),
     #[error(
         "plugin validation failed with err: None of the versions specified {0:?} are supported; expected CSI 1.x"
     )]
@@ -100,106 +89,45 @@ impl Registry {
     }
 }
 
-impl Csi {
-    /// Follows the registration directory for ever.
-    pub(super) async fn register_drivers(&self) {
-        let mut watcher = Watcher::new(self.kubelet_dir.path().join(REGISTRY));
-        let mut known: BTreeMap<Socket, AbortHandle> = BTreeMap::new();
-        let mut serving = FuturesUnordered::new();
-        loop {
-            let sockets = watcher.scan();
-            self.registry.send_modify(|registry| {
-                for (socket, future) in known.iter().filter(|it| !sockets.contains(it.0)) {
-                    future.abort();
-                    registry.deregister(socket);
-                }
-                let new = sockets.iter().filter(|it| !known.contains_key(it));
-                let unanswered = registry.unanswered.get_or_insert_default();
-                unanswered.extend(new.cloned());
-            });
-            known.retain(|socket, _| sockets.contains(socket));
-            for socket in sockets {
-                known.entry(socket).or_insert_with_key(|socket| {
-                    let (future, handle) = abortable(Box::pin(self.serve(socket.clone())));
-                    serving.push(future);
-                    handle
-                });
-            }
-            loop {
-                tokio::select! {
-                    () = watcher.changed() => break,
-                    Some(_) = serving.next() => {}
-                }
-            }
-        }
+#[async_trait]
+impl Handler for Csi {
+    fn plugin_type(&self) -> &'static str {
+        "CSIPlugin"
     }
 
-    async fn serve(&self, socket: Socket) {
-        let (mut delay, mut reported) = (FIRST_RETRY, String::new());
-        let (driver, info) = loop {
-            let error = match self.register(&socket).await {
-                Ok(registered) => break registered,
-                Err(error) => error,
-            };
-            // A stale socket, or a server that is still starting.
-            let is_unreachable = matches!(error, RegistrationError::Registrar(_));
-            let error = error.to_string();
-            if error != reported && (!is_unreachable || delay == MAX_RETRY) {
-                tracing::warn!(socket = ?socket.path, error, "failed to register a plugin");
-                reported = error;
-            }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(MAX_RETRY);
-        };
-        tracing::info!(driver = info.driver, "CSI driver registered");
-        self.maintain(&driver, info).await;
-    }
-
-    async fn register(
-        &self,
-        socket: &Socket,
-    ) -> Result<(Arc<Driver>, NodeInfo), RegistrationError> {
-        let channel = client::connect(&socket.path).await;
-        let mut registrar = RegistrationClient::new(channel.map_err(RegistrationError::Registrar)?);
-        let plugin = call(InfoRequest {}, REGISTRAR_TIMEOUT, |it| {
-            registrar.get_info(it)
-        })
-        .await;
-        let plugin = plugin.map_err(RegistrationError::Registrar)?;
-        let result = self.admit(socket, plugin).await;
-        let error = result.as_ref().err();
-        if error.is_some() {
-            self.registry.send_modify(|it| it.deregister(socket));
-        }
-        let status = RegistrationStatus {
-            plugin_registered: error.is_none(),
-            error: error.map_or_else(String::new, |it| format!("RegisterPlugin error -- {it}")),
-        };
-        let notified = call(status, REGISTRAR_TIMEOUT, |it| {
-            registrar.notify_registration_status(it)
+    fn scanned(&self, new: &[Socket]) {
+        self.registry.send_modify(|registry| {
+            let unanswered = registry.unanswered.get_or_insert_default();
+            unanswered.extend(new.iter().cloned());
         });
-        // The stock registrar exits on a refusal without responding.
-        if let Err(error) = notified.await {
-            tracing::debug!(socket = ?socket.path, %error, "failed to notify a registrar");
-        }
-        result
     }
 
+    fn forget(&self, socket: &Socket) {
+        self.registry.send_modify(|it| it.deregister(socket));
+    }
+
+    async fn register<'a>(
+        &'a self,
+        socket: &Socket,
+        plugin: PluginInfo,
+        endpoint: PathBuf,
+    ) -> Registered<'a> {
+        let (driver, info) = self.admit(socket, plugin, endpoint).await?;
+        tracing::info!(driver = info.driver, "CSI driver registered");
+        Ok(Box::pin(async move { self.maintain(&driver, info).await }))
+    }
+}
+
+impl Csi {
     async fn admit(
         &self,
         socket: &Socket,
         plugin: PluginInfo,
+        endpoint: PathBuf,
     ) -> Result<(Arc<Driver>, NodeInfo), RegistrationError> {
-        if plugin.r#type != PLUGIN_TYPE {
-            return Err(RegistrationError::Type(plugin.r#type));
-        }
         if !plugin.supported_versions.iter().any(|it| is_supported(it)) {
             return Err(RegistrationError::Versions(plugin.supported_versions));
         }
-        let endpoint = match plugin.endpoint.trim_start_matches("unix://") {
-            "" => socket.path.clone(),
-            path => self.kubelet_dir.to_host(Path::new(path)),
-        };
         let info = node_info(&plugin.name, &endpoint).await;
         let info = info.map_err(RegistrationError::Driver)?;
         // Unlike in the kubelet, a killed driver's stale socket does not block its successor.

@@ -9,7 +9,8 @@ pub fn is_standard_for_quota(name: &str) -> bool {
     !name.contains('/') && (name == "requests.storage" || quota::consumer(name).is_some())
 }
 
-fn is_extended(name: &str) -> bool {
+/// Whether it is the valid name of an extended resource.
+pub fn is_extended(name: &str) -> bool {
     !is_native(name)
         && !name.starts_with("requests.")
         && names::qualified_name(&format!("requests.{name}")).is_empty()

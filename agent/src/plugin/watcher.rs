@@ -1,6 +1,6 @@
-//! Finds the sockets in `plugins_registry` and waits for changes by inotify.
+//! Finds the sockets in some directories and waits for changes by inotify.
 //!
-//! The directory may not exist, and may be removed; its nearest ancestor is watched then.
+//! A directory may not exist, and may be removed; its nearest ancestor is watched then.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,24 +27,34 @@ const EVENTS: WatchFlags = WatchFlags::CREATE
 
 /// A socket file. One that is recreated under the same name is another socket.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Socket {
-    pub(super) path: PathBuf,
+pub(crate) struct Socket {
+    pub(crate) path: PathBuf,
     inode: u64,
     /// Inode numbers are reused at once.
     modified: (i64, i64),
 }
 
-pub(super) struct Watcher {
-    directory: PathBuf,
+impl Socket {
+    pub(crate) fn new(path: PathBuf, metadata: &std::fs::Metadata) -> Self {
+        Self {
+            path,
+            inode: metadata.ino(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+        }
+    }
+}
+
+pub(crate) struct Watcher {
+    directories: Vec<PathBuf>,
     events: Option<AsyncFd<OwnedFd>>,
     watches: BTreeSet<i32>,
     is_polling: bool,
 }
 
 impl Watcher {
-    pub(super) fn new(directory: PathBuf) -> Self {
+    pub(crate) fn new(directories: Vec<PathBuf>) -> Self {
         Self {
-            directory,
+            directories,
             events: None,
             watches: BTreeSet::new(),
             is_polling: false,
@@ -52,11 +62,12 @@ impl Watcher {
     }
 
     /// Lists the sockets, also in subdirectories, except those with a leading dot.
-    pub(super) fn scan(&mut self) -> BTreeSet<Socket> {
+    pub(crate) fn scan(&mut self) -> BTreeSet<Socket> {
         let (mut sockets, mut watches) = (BTreeSet::new(), BTreeSet::new());
-        let directory = self.directory.clone();
-        let mut result = self.watch_nearest(&directory, &mut watches);
-        let mut queue = vec![directory];
+        let (mut queue, mut result) = (self.directories.clone(), Ok(true));
+        for directory in &queue {
+            result = result.and(self.watch_nearest(directory, &mut watches));
+        }
         while let Some(directory) = queue.pop() {
             // Watched before it is read, so no entry is missed.
             result = result.and(self.watch(&directory, &mut watches));
@@ -67,11 +78,7 @@ impl Watcher {
                     _ if is_hidden => {}
                     Ok(metadata) if metadata.is_dir() => queue.push(entry.path()),
                     Ok(metadata) if metadata.file_type().is_socket() => {
-                        sockets.insert(Socket {
-                            path: entry.path(),
-                            inode: metadata.ino(),
-                            modified: (metadata.mtime(), metadata.mtime_nsec()),
-                        });
+                        sockets.insert(Socket::new(entry.path(), &metadata));
                     }
                     _ => {}
                 }
@@ -87,8 +94,8 @@ impl Watcher {
         if let Err(error) = &result
             && !self.is_polling
         {
-            let directory = self.directory.display();
-            tracing::warn!(%error, %directory, "failed to watch for CSI drivers; polling instead");
+            let directories = &self.directories;
+            tracing::warn!(%error, ?directories, "failed to watch for plugins; polling instead");
         }
         self.is_polling = result.is_err();
         sockets
@@ -126,7 +133,7 @@ impl Watcher {
     }
 
     /// Waits until another scan may find something else. Cancel safe.
-    pub(super) async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         if let Some(events) = self.events.as_ref().filter(|_| !self.is_polling)
             && let Ok(mut guard) = events.readable().await
         {
@@ -161,7 +168,7 @@ mod tests {
     async fn sockets_are_found_in_a_directory_that_comes_and_goes() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("kubelet/registry");
-        let mut watcher = Watcher::new(directory.clone());
+        let mut watcher = Watcher::new(vec![directory.clone()]);
         assert!(watcher.scan().is_empty());
         assert!(!directory.exists());
         for _round in 0..2 {

@@ -1,0 +1,108 @@
+//! `agent/devices.json`: the names of the plugins' resources, and all allocations.
+//!
+//! One file, replaced atomically, so no crash leaves a device with two pods.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::Devices;
+use super::ledger::Ledger;
+use crate::durable;
+
+const VERSION: u64 = 1;
+
+/// Why the checkpoint cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckpointError {
+    /// Without it, a device could be given to a second pod.
+    #[error(
+        "failed to read the device allocations from {path} (to start without them, stop the pods that have devices and remove the file)"
+    )]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A later release wrote it.
+    #[error(
+        "unsupported format version {found} in {path}: expected at most {VERSION}; hint: run the newer Pintle release that wrote it"
+    )]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// Its version.
+        found: u64,
+    },
+    /// It was not replaced.
+    #[error("failed to write the device allocations to {path}")]
+    Write {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+#[derive(Deserialize)]
+struct Header {
+    version: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Content {
+    version: u64,
+    resources: Vec<String>,
+    pods: Ledger,
+}
+
+pub(super) fn read(path: &Path) -> Result<(Vec<String>, Ledger), CheckpointError> {
+    let failed = |source: io::Error| CheckpointError::Read {
+        path: path.to_owned(),
+        source,
+    };
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Default::default()),
+        bytes => bytes.map_err(failed)?,
+    };
+    let Header { version: found } =
+        serde_json::from_slice(&bytes).map_err(|it| failed(it.into()))?;
+    if found > VERSION {
+        let path = path.to_owned();
+        return Err(CheckpointError::Newer { path, found });
+    }
+    let content: Content = serde_json::from_slice(&bytes).map_err(|it| failed(it.into()))?;
+    Ok((content.resources, content.pods))
+}
+
+impl Devices {
+    /// Makes the present state durable, unless it is. Cancel safe.
+    pub(super) async fn save(&self) -> Result<(), CheckpointError> {
+        let mut written = self.0.written.clone().lock_owned().await;
+        let resources = self.0.inventory.borrow().names().cloned().collect();
+        let pods = self.0.ledger.borrow().clone();
+        let content = Content {
+            version: VERSION,
+            resources,
+            pods,
+        };
+        let path = self.0.config.checkpoint.clone();
+        let saved = tokio::task::spawn_blocking(move || {
+            let bytes = serde_json::to_vec(&content)?;
+            if *written != bytes {
+                // A failed write may have replaced the file.
+                written.clear();
+                durable::replace(&path, &bytes)?;
+                *written = bytes;
+            }
+            Ok(())
+        });
+        let saved = saved.await.unwrap_or_else(|it| Err(io::Error::other(it)));
+        saved.map_err(|source| CheckpointError::Write {
+            path: self.0.config.checkpoint.clone(),
+            source,
+        })
+    }
+}
