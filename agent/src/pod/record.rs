@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_codec::Codec;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::machine::Facts;
 
@@ -152,6 +153,16 @@ fn load<T: Codec>(path: &Path) -> Option<T> {
     }
 }
 
+/// Atomically moves `new` to `path`. Ext4 starts disk I/O within a rename that overwrites a file, which would be a
+/// tenth of a pod's start; it does not for an exchange.
+fn replace(new: &Path, path: &Path) -> io::Result<()> {
+    match renameat_with(CWD, new, CWD, path, RenameFlags::EXCHANGE) {
+        Ok(()) => std::fs::remove_file(new),
+        // There is no old record, or the file system cannot exchange.
+        Err(_) => std::fs::rename(new, path),
+    }
+}
+
 fn write<T: Codec>(path: &Path, value: &T) -> Result<(), RecordError> {
     let content = value.to_json().map_err(|source| RecordError::Encode {
         path: path.to_path_buf(),
@@ -159,7 +170,7 @@ fn write<T: Codec>(path: &Path, value: &T) -> Result<(), RecordError> {
     })?;
     let temporary = path.with_extension("new");
     std::fs::write(&temporary, content)
-        .and_then(|()| std::fs::rename(&temporary, path))
+        .and_then(|()| replace(&temporary, path))
         .map_err(|source| RecordError::Write {
             path: path.to_path_buf(),
             source,
