@@ -14,7 +14,7 @@ use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_get_socket_cookie, 
 use aya_ebpf::programs::{SockAddrContext, SockContext};
 use pintle_ebpf_abi::{
     Address6, Backend, COUNTED, Connection, ELSEWHERE, ENDED, FlowKey, Frontend, FrontendKey,
-    INSIDE, LEAST_USED, OPENED, Peer, PeerKey, Reason, UdpFlowKey,
+    INSIDE, LEAST_USED, OPENED, PER_PACKET, Peer, PeerKey, Reason, UdpFlowKey,
 };
 
 use crate::alias::{self, NOBODY};
@@ -223,6 +223,9 @@ impl<const KIND: u8> Sock<'_, KIND> {
         let frontend = maps::frontend(&key)?;
         let namespace = self.namespace();
         let owner = maps::owner(namespace)?;
+        if owner != HOST && maps::pod(owner).is_some_and(|pod| pod.flags & PER_PACKET != 0) {
+            return None;
+        }
         (!is_loopback(key.address) || owner == HOST).then_some((key, frontend, namespace, owner))
     }
 }

@@ -228,6 +228,8 @@ pub const EXTERNAL: u32 = 3;
 
 /// Flag of a [`Pod`]: what comes to it waits at the host side of its interface for its turn.
 pub const LIMITED: u32 = 1;
+/// Flag of a [`Pod`]: the socket hooks leave its Service addresses alone, so they are translated per packet.
+pub const PER_PACKET: u32 = 2;
 
 /// UDP port at which nodes take each other's packets of the overlay (VXLAN): the one that Linux has
 /// always used, and pod networks with it. Pods may not send there.
@@ -916,7 +918,7 @@ pub struct Pod {
     /// In seconds of the monotonic clock. Until then a datagram of the pod may be the answer to
     /// one from before the pod was isolated, and opens nothing.
     pub settled: u32,
-    /// [`LIMITED`] or nothing.
+    /// [`LIMITED`] and [`PER_PACKET`].
     pub flags: u32,
     /// Address of the interface in the pod.
     pub pod_mac: [u8; 6],

@@ -205,7 +205,7 @@ impl Node {
                     link,
                     routes: Vec::new(),
                 };
-                self.attach_data_path(uid, &connected, *address)?;
+                self.attach_data_path(uid, &connected, *address, None)?;
             }
         }
         if let Some(data_path) = &self.data_path {
@@ -226,7 +226,14 @@ impl Node {
         let is_new = ipam.get(uid).is_none();
         let address = ipam.lease(uid)?;
         let connected = Inside::open(netns).and_then(|mut inside| {
-            self.connect_pod(netlink, &mut inside, uid, address, pod.bandwidth)
+            self.connect_pod(
+                netlink,
+                &mut inside,
+                uid,
+                address,
+                pod.bandwidth,
+                Some(pod.per_packet),
+            )
         });
         if connected.is_err() && is_new {
             if let Some(data_path) = &self.data_path {
@@ -254,6 +261,7 @@ impl Node {
         uid: &str,
         address: Ipv4Addr,
         bandwidth: Bandwidth,
+        per_packet: Option<bool>,
     ) -> Result<Connected, NetworkError> {
         let plan = PodPlan {
             by_netkit: self.has_netkit,
@@ -268,7 +276,7 @@ impl Node {
             near: &[],
         };
         plan.connect(netlink, inside, |connected| {
-            self.attach_data_path(uid, connected, address)
+            self.attach_data_path(uid, connected, address, per_packet)
         })
     }
 
@@ -336,6 +344,7 @@ impl Node {
         uid: &str,
         connected: &Connected,
         address: Ipv4Addr,
+        per_packet: Option<bool>,
     ) -> Result<(), NetworkError> {
         let link = &connected.link;
         if let Some(data_path) = &self.data_path {
@@ -347,6 +356,7 @@ impl Node {
                 address,
                 address_6: self.ipv6_of(address).map(|(second, _)| second),
                 is_limited: connected.is_limited,
+                per_packet,
                 namespace: connected.namespace,
                 namespace_id: link.peer_namespace,
                 pod_mac: pod_mac(address),

@@ -349,12 +349,18 @@ fn check_capabilities(
         }
     }
     let is_limited = pod.bandwidth != super::Bandwidth::default();
-    Ok((is_limited && !network.has_capability("bandwidth")).then(|| {
+    let unlimited = (is_limited && !network.has_capability("bandwidth")).then(|| {
         format!(
             "the bandwidth is not limited: no plugin of the network {} has the capability `bandwidth`",
             network.name
         )
-    }))
+    });
+    let hidden = pod.per_packet.then(|| {
+        "a sidecar proxy does not see ClusterIPs: with CNI plugins, Services are translated at the socket"
+            .to_owned()
+    });
+    let warnings: Vec<String> = unlimited.into_iter().chain(hidden).collect();
+    Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
 }
 
 /// What plugins can be told of a pod, by the names that they have agreed on.

@@ -5,11 +5,23 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::bandwidth::{Bandwidth, BandwidthError};
+use super::mesh::{self, TranslationError};
 
 /// Annotation of the addresses that a pod wants, separated by commas. Only plugins of others give them.
 pub const IPS: &str = "pintle.io/pod-ips";
 /// Annotation of the hardware address that a pod wants. Only plugins of others give it.
 pub const MAC: &str = "pintle.io/pod-mac";
+
+/// An invalid network annotation of a pod.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// A bandwidth limit.
+    #[error(transparent)]
+    Bandwidth(#[from] BandwidthError),
+    /// The choice of Service translation.
+    #[error(transparent)]
+    Translation(#[from] TranslationError),
+}
 
 /// A pod that is to be connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +34,8 @@ pub struct PodRequest {
     pub name: String,
     /// How fast it may send and get.
     pub bandwidth: Bandwidth,
+    /// Its Service traffic is to be translated per packet, as a sidecar proxy needs.
+    pub per_packet: bool,
     /// Ports of the node that lead to it.
     pub ports: Vec<PortMapping>,
     /// Addresses that it wants; none: any.
@@ -45,7 +59,7 @@ pub struct PortMapping {
 
 impl PodRequest {
     /// What a pod's object asks for.
-    pub fn of(pod: &Pod) -> Result<Self, BandwidthError> {
+    pub fn of(pod: &Pod) -> Result<Self, RequestError> {
         let meta = &pod.metadata;
         let none = BTreeMap::new();
         let annotations = meta.annotations.as_ref().unwrap_or(&none);
@@ -56,6 +70,7 @@ impl PodRequest {
             namespace: meta.namespace.clone().unwrap_or_default(),
             name: meta.name.clone().unwrap_or_default(),
             bandwidth: Bandwidth::of(annotations)?,
+            per_packet: mesh::is_per_packet(annotations)?,
             ports: ports(pod),
             addresses: addresses.map(|text| text.trim().to_owned()).collect(),
             hardware: annotations.get(MAC).cloned(),

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::describe;
 use crate::image::{ImageError, ImageRecord, ImageStore, PullRequest};
-use crate::network::{Attachment, BandwidthError, Network, NetworkError, PodNetwork, PodRequest};
+use crate::network::{Attachment, Network, NetworkError, PodNetwork, PodRequest, RequestError};
 pub use crate::runtime::CommandResult;
 use crate::runtime::{
     ContainerInfo, ContainerSpec, Exit, RootfsSpec, Runtime, RuntimeError, Sandbox, SandboxSpec,
@@ -148,7 +148,7 @@ pub enum AttachError {
     NotReady,
     /// The pod's annotations make no sense.
     #[error(transparent)]
-    Bandwidth(#[from] BandwidthError),
+    Annotation(#[from] RequestError),
     /// The network room could not do it.
     #[error(transparent)]
     Network(#[from] NetworkError),

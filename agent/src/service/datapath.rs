@@ -44,8 +44,8 @@ use aya::sys::SyscallError;
 use aya::{Ebpf, EbpfError, Pod as Plain};
 use parking_lot::Mutex;
 use pintle_ebpf_abi::{
-    Backend, BackendKey, Entry, Flow, FlowKey, Frontend, FrontendKey, LIMITED, Peer, PeerKey, Pod,
-    Range6, Source, UdpFlowKey, is_alias, map, program,
+    Backend, BackendKey, Entry, Flow, FlowKey, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer,
+    PeerKey, Pod, Range6, Source, UdpFlowKey, is_alias, map, program,
 };
 use tokio::sync::watch;
 
@@ -189,6 +189,8 @@ pub struct PodLink {
     pub address_6: Option<Ipv6Addr>,
     /// What comes to the pod has a limit, which is at that interface.
     pub is_limited: bool,
+    /// Its Service traffic is translated per packet and not at the socket; `None`: as before.
+    pub per_packet: Option<bool>,
     /// Cookie of the pod's network namespace, where Services are to exist; `None`: as before.
     pub namespace: Option<u64>,
     /// Number of that namespace as seen from the caller's.
@@ -454,16 +456,21 @@ impl DataPath {
     /// sends is checked. Repeating it is harmless and renews the program.
     pub fn attach_pod(&self, pod: &PodLink) -> Result<(), DataPathError> {
         let mut loaded = self.inner.loaded.lock();
+        let before = loaded.pod(pod.address)?;
+        let translation = match pod.per_packet {
+            Some(true) => PER_PACKET,
+            Some(false) => 0,
+            None => before.map_or(0, |before| before.flags & PER_PACKET),
+        };
         let entry = Pod {
             ifindex: pod.ifindex,
             // None is the caller's own, where no socket of the pod's is found.
             namespace: pod.namespace_id.unwrap_or(-1).cast_unsigned(),
             pod_mac: pod.pod_mac,
             host_mac: pod.host_mac,
-            flags: if pod.is_limited { LIMITED } else { 0 },
+            flags: translation | if pod.is_limited { LIMITED } else { 0 },
             ..Pod::default()
         };
-        let before = loaded.pod(pod.address)?;
         let entry = loaded.isolated(pod, entry, before)?;
         loaded.isolated.connect(pod);
         self.watch_ingress(&mut loaded, pod, &entry)?;

@@ -339,7 +339,7 @@ impl Node {
             && let Ok(mut inside) = Inside::open(&sandbox.netns)
             && Some(inside.socket.namespace()?) == sandbox.cookie
         {
-            self.connect_pod(netlink, &mut inside, uid, address, sandbox.bandwidth)?;
+            self.connect_pod(netlink, &mut inside, uid, address, sandbox.bandwidth, None)?;
         }
         Ok(())
     }
@@ -386,7 +386,7 @@ impl Node {
             link: link.clone(),
             routes: Vec::new(),
         };
-        self.attach_data_path(uid, &connected, address)?;
+        self.attach_data_path(uid, &connected, address, None)?;
         Ok(true)
     }
 }

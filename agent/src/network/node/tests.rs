@@ -5,6 +5,7 @@ mod cluster_ip;
 mod containers;
 mod driver;
 mod ipv6;
+mod mesh;
 mod overlay;
 mod policy;
 mod repair;
