@@ -140,6 +140,13 @@ impl Installation {
         Ok(())
     }
 
+    /// Whether a layer of this blob is lost unless the image is committed.
+    pub(super) fn is_unfinished(&self, blob: &Digest) -> bool {
+        let unfinished = self.unfinished.lock();
+        let mut layers = self.missing.get(blob).into_iter().flatten();
+        layers.any(|layer| unfinished.contains_key(&layer.position))
+    }
+
     /// Makes the image visible, after every missing blob has been unpacked.
     pub(super) async fn commit(
         self,

@@ -208,12 +208,16 @@ impl Source<'_> {
                     self.download(blob, count).await?;
                 }
                 let unpacked = image.unpack(&blob.digest).await;
-                installer.discard(vec![blob.digest.clone()]).await?;
+                // If the pull fails, the next one unpacks an unfinished layer again.
+                if !image.is_unfinished(&blob.digest) {
+                    installer.discard(vec![blob.digest.clone()]).await?;
+                }
                 unpacked
             }));
         }
         try_join_all(pipelines).await?;
-        Ok(())
+        let blobs = image.missing().into_iter().cloned().collect();
+        installer.discard(blobs).await
     }
 
     /// Finds the manifest for this machine, and the digests of the documents that lead to it.

@@ -252,6 +252,52 @@ async fn a_layer_is_unpacked_while_another_stalls_and_is_not_recorded_before_it_
 }
 
 #[tokio::test]
+async fn a_cancelled_pull_keeps_the_layers_that_have_arrived() {
+    if !is_root() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let store = configured(dir.path(), json!({})).await;
+    // The directory that the last layer implies needs the layers below.
+    let layers = ["base", "middle", "implied/top"].map(|name| tar_of(&[(name, "x")]));
+    let image = image_of(layers.to_vec(), NATIVE);
+    let (base, mut is_first) = (image.layers[0].clone(), true);
+    let registry = Registry::start(&image, None, move |_, mut reply| {
+        if reply.body == base && std::mem::take(&mut is_first) {
+            (reply.cut, reply.stalls) = (Some(10), true);
+        }
+        reply
+    })
+    .await;
+    let (send, mut steps) = tokio::sync::mpsc::unbounded_channel();
+    let progress: ProgressFn = Arc::new(move |step| send.send(step).unwrap());
+    let received = (10 + image.layers[1].len() + image.layers[2].len()) as u64;
+    let mut awaited = vec![
+        Progress::Downloaded { bytes: received },
+        Progress::Unpacked { layer: 1 },
+        Progress::Unpacked { layer: 2 },
+    ];
+    let arrived = async {
+        while !awaited.is_empty() {
+            let step = steps.recv().await.unwrap();
+            awaited.retain(|it| *it != step);
+        }
+    };
+    tokio::select! {
+        result = store.pull(registry.request(), progress) => panic!("{result:?}"),
+        () = arrived => {}
+    }
+    registry.take_requests();
+    let record = store.pull(registry.request(), quiet()).await.unwrap();
+    // The HEAD and the base layer.
+    assert_eq!(registry.take_requests().len(), 2);
+    let rootfs = store.prepare("c", &record.id).await.unwrap();
+    assert_eq!(read_lower(&rootfs.lowers, "implied/top").unwrap(), "x");
+    let top = Digest::of(&image.layers[2]);
+    assert!(!dir.path().join("blobs/sha256").join(top.hex()).exists());
+}
+
+#[tokio::test]
 async fn blobs_that_a_power_failure_damaged_are_downloaded_again() {
     if !is_root() {
         return;
