@@ -19,7 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pintle_agent::config::{KubeletDir, PodPlugins, ResourceConfig, SysctlAllowlist};
+use pintle_agent::config::{KubeletDir, LogDir, PodPlugins, ResourceConfig, SysctlAllowlist};
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
@@ -100,6 +100,7 @@ pub(crate) struct ConfigFile {
     cgroup_parent: Option<PathBuf>,
     kubelet_dir: Option<PathBuf>,
     cdi_spec_dirs: Option<Vec<PathBuf>>,
+    container_log_dir: Option<PathBuf>,
     data_path_memory: Option<String>,
     #[serde(default, deserialize_with = "duration_text")]
     node_monitor_grace_period: Option<Duration>,
@@ -287,6 +288,9 @@ pub(crate) struct Settings {
     /// As configured; see [`Self::cdi_spec_dirs`].
     #[serde(skip)]
     pub(crate) cdi_spec_dirs: Option<Vec<PathBuf>>,
+    /// As configured; see [`Self::log_dir`].
+    #[serde(skip)]
+    pub(crate) container_log_dir: Option<PathBuf>,
     /// Not saved: it may hold passwords.
     #[serde(skip)]
     pub(crate) images: ImageConfig,
@@ -435,6 +439,7 @@ impl Settings {
             cgroup_parent: file.cgroup_parent,
             kubelet_dir: file.kubelet_dir,
             cdi_spec_dirs: file.cdi_spec_dirs,
+            container_log_dir: file.container_log_dir,
             images,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
@@ -510,6 +515,7 @@ impl Settings {
             cgroup_parent: file.cgroup_parent,
             kubelet_dir: file.kubelet_dir,
             cdi_spec_dirs: file.cdi_spec_dirs,
+            container_log_dir: file.container_log_dir,
             images,
             dns_upstreams: file.dns.upstreams,
         };
@@ -628,6 +634,15 @@ impl Settings {
                 .to_vec()
         };
         self.cdi_spec_dirs.clone().unwrap_or_else(default)
+    }
+
+    /// The directory that log shippers know as `/var/log`. Only the machine's default instance gets the real one.
+    pub(crate) fn log_dir(&self) -> LogDir {
+        match &self.container_log_dir {
+            Some(path) => LogDir::new(path),
+            None if self.run_dir == Path::new(RUN_DIR) => LogDir::default(),
+            None => LogDir::new(&self.data_dir.join("agent/var-log")),
+        }
     }
 
     /// Writes `instance.json`, so that it is there whole or as it was, also after a loss of power.

@@ -185,6 +185,8 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
         if !is_agent {
             erase::remove(&settings.kubeconfig)?;
         }
+        pintle_agent::pod::logs::remove_published(&data_dir.join("agent/logs"))
+            .context("removing container logs")?;
         erase::everything(&data_dir)?;
     } else {
         erase::parts(&data_dir, left)?;

@@ -253,6 +253,7 @@ pub(crate) fn offline_agent_config(
         run_dir: settings.run_dir.clone(),
         kubelet_dir: settings.kubelet_dir(),
         cdi_spec_dirs: settings.cdi_spec_dirs(),
+        log_dir: settings.log_dir(),
         cgroup_root,
         images: settings.images.clone(),
         pod_plugins: settings.pod_plugins.clone(),

@@ -7,6 +7,7 @@ mod balancers;
 mod certificate;
 mod devices;
 mod images;
+mod logs;
 mod network;
 mod observe;
 mod removal;
@@ -338,6 +339,7 @@ impl Agent {
         let runtime_events = inner.runtime.events();
         let adopted = inner.runtime.adopt().await?;
         tracing::info!(pods = adopted.len(), "adopted running pods");
+        self.recover_logs(&adopted);
         // What an agent that was killed had prepared and never started.
         let mut live = inner.runtime.container_ids();
         live.extend(crate::volume::image::live_ids(&inner.config.pods_dir()));
@@ -440,6 +442,7 @@ impl Agent {
             },
             pods_dir: inner.config.pods_dir(),
             logs_dir: inner.config.logs_dir(),
+            log_dir: inner.config.log_dir.clone(),
             confinement: Confinement::detect(&inner.config),
             cluster_domain: inner.config.cluster_domain.clone(),
             pod_pids_limit: inner.config.pod_pids_limit,
@@ -719,6 +722,7 @@ fn volume_config(config: &AgentConfig) -> VolumeConfig {
         pods_dir: config.pods_dir(),
         memory_dir: config.run_dir.join("volumes"),
         kubelet_dir: config.kubelet_dir.clone(),
+        log_dir: config.log_dir.clone(),
         cluster_domain: config.cluster_domain.clone(),
         cluster_dns: config.cluster_dns,
     }

@@ -17,6 +17,7 @@ use crate::image::ImageConfig;
 use crate::network::PluginsConfig;
 use crate::node::allocatable::Reserved;
 use crate::node::shutdown::ShutdownPolicy;
+pub use crate::pod::logs::LogDir;
 pub use crate::volume::kubelet_dir::KubeletDir;
 
 /// Configuration of one node agent.
@@ -57,6 +58,8 @@ pub struct AgentConfig {
     pub kubelet_dir: KubeletDir,
     /// Directories of CDI specs; a later one takes precedence.
     pub cdi_spec_dirs: Vec<PathBuf>,
+    /// The directory that log shippers know as `/var/log`.
+    pub log_dir: LogDir,
     /// Mount point of cgroup v2, `/sys/fs/cgroup` or `/sys/fs/cgroup/unified`.
     pub cgroup_root: PathBuf,
     /// Directory on bpffs for pinned maps and links.
@@ -158,7 +161,7 @@ impl AgentConfig {
         }
     }
 
-    /// Container logs: `<namespace>_<name>_<uid>/<container>/<restart>.log`.
+    /// Container logs: `<namespace>_<name>_<uid>/<container>/<restart>.log`; see [`crate::pod::logs`].
     pub fn logs_dir(&self) -> PathBuf {
         self.agent_dir().join("logs")
     }

@@ -34,8 +34,8 @@ use self::threshold::Resource;
 use crate::describe;
 use crate::image::ImageStore;
 use crate::node::Health;
+use crate::pod::logs;
 use crate::pod::machine::{Announcement, Disruption};
-use crate::pod::record;
 use crate::pod::worker::{Message, PodEntry, PodTable};
 use crate::status::EventSink;
 
@@ -182,7 +182,7 @@ impl Evictor {
             }
             Reclaim::Logs => {
                 for entry in self.table.select(|entry| entry.is_released) {
-                    let remove = move || record::remove(&entry.log_dir);
+                    let remove = move || logs::remove(&entry.log_dir);
                     if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
                         let error = describe::chain(&error);
                         tracing::warn!(error, "failed to remove the logs of a terminated pod");

@@ -59,6 +59,7 @@ use pintle_shim::spec::{Mount, Propagation};
 use crate::clock::Clock;
 use crate::pod::build;
 use crate::pod::environment::{Downward, EnvironmentError, expand};
+use crate::pod::logs::LogDir;
 use crate::pod::resources;
 use crate::session::{ClusterState, ControlPlane, RequestError};
 use kubelet_dir::KubeletDir;
@@ -203,10 +204,18 @@ pub struct VolumeConfig {
     pub memory_dir: PathBuf,
     /// Where host paths below `/var/lib/kubelet` really are.
     pub kubelet_dir: KubeletDir,
+    /// Where the container logs in `/var/log` really are.
+    pub log_dir: LogDir,
     /// Domain of cluster names.
     pub cluster_domain: String,
     /// Where pods ask for names.
     pub cluster_dns: IpAddr,
+}
+
+impl VolumeConfig {
+    fn to_host(&self, path: &Path) -> PathBuf {
+        (self.log_dir.to_host(path)).unwrap_or_else(|| self.kubelet_dir.to_host(path))
+    }
 }
 
 /// Volumes of all pods. Cheap to clone.
@@ -318,7 +327,7 @@ impl Volumes {
             return self.empty_dir(pod, uid, &volume.name, source, downward);
         }
         if let Some(source) = &volume.host_path {
-            let path = self.config.kubelet_dir.to_host(Path::new(&source.path));
+            let path = self.config.to_host(Path::new(&source.path));
             (self.config.kubelet_dir.prepare_for(&path))
                 .map_err(VolumeError::file("create", &path))?;
             return host_path(&path, source);
@@ -381,7 +390,7 @@ impl Volumes {
     pub fn path(&self, pod: &Pod, uid: &str, name: &str) -> Option<PathBuf> {
         let volume = volumes(pod).find(|volume| volume.name == name)?;
         if let Some(source) = &volume.host_path {
-            return Some(self.config.kubelet_dir.to_host(Path::new(&source.path)));
+            return Some(self.config.to_host(Path::new(&source.path)));
         }
         if let Some(mounted) = self.managed(pod, name).ok()? {
             return Some(mounted.path);

@@ -36,6 +36,7 @@ mod journey;
 mod kube_apiserver;
 mod life_cycle;
 mod local_volumes;
+mod log_files;
 mod operators;
 mod pod_spec;
 mod secrets;

@@ -54,14 +54,19 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
             format!("invalid value {limit}: expected 1 to {MAX_PIDS}; omit it for no limit");
         return invalid("podPidsLimit", reason);
     }
-    if let Some(path) = &settings.kubelet_dir
-        && (path.is_relative() || path.file_name().is_none())
-    {
-        let reason = format!(
-            "invalid path `{}`: expected the absolute path of a directory other than /",
-            path.display()
-        );
-        return invalid("kubeletDir", reason);
+    for (field, path) in [
+        ("kubeletDir", &settings.kubelet_dir),
+        ("containerLogDir", &settings.container_log_dir),
+    ] {
+        if let Some(path) = path
+            && (path.is_relative() || path.file_name().is_none())
+        {
+            let reason = format!(
+                "invalid path `{}`: expected the absolute path of a directory other than /",
+                path.display()
+            );
+            return invalid(field, reason);
+        }
     }
     let mut cdi_dirs = settings.cdi_spec_dirs.iter().flatten();
     if let Some(path) = cdi_dirs.find(|path| path.is_relative()) {

@@ -83,6 +83,8 @@ pub struct Rooms {
     pub pods_dir: PathBuf,
     /// `agent/logs`.
     pub logs_dir: PathBuf,
+    /// Where the logs are published.
+    pub log_dir: super::logs::LogDir,
     /// Seccomp, AppArmor and SELinux.
     pub confinement: Confinement,
     /// Domain of cluster names.

@@ -90,6 +90,7 @@ impl Machine {
         let volumes = VolumeConfig {
             pods_dir: dir.join("pods"),
             memory_dir: dir.join("volumes"),
+            log_dir: pintle_agent::config::LogDir::new(&dir.join("var-log")),
             kubelet_dir: pintle_agent::config::KubeletDir::new(&dir.join("kubelet")),
             cluster_domain: membership.cluster_domain.clone(),
             cluster_dns: membership.cluster_dns.parse().context("the DNS address")?,
@@ -119,6 +120,7 @@ impl Machine {
                 milli_cpu: CPUS * 1000,
             },
             pods_dir: dir.join("pods"),
+            log_dir: pintle_agent::config::LogDir::new(&dir.join("var-log")),
             logs_dir: dir.join("logs"),
             confinement: pintle_agent::pod::confinement::Confinement::default(),
             cluster_domain: membership.cluster_domain,

@@ -1,6 +1,6 @@
 //! The actions of the machine, each a small task that answers with an event.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{Answer, Rooms, Worker, devices, exits, image, start};
 use crate::describe;
 use crate::network::PodNetwork;
 use crate::pod::machine::{Action, Announcement, Event, Image, ProbeKind, Termination};
-use crate::pod::{build, hooks, record};
+use crate::pod::{build, hooks, logs, record};
 use crate::probe::{self, Report, Target};
 use crate::runtime::RuntimeError;
 use crate::session::RequestError;
@@ -104,11 +104,11 @@ impl Worker {
                 self.task(async move { finalize(&rooms, &pod, &uid).await });
             }
             Action::RemoveData => {
-                let directories = [
+                let (data, logs) = (
                     rooms.pods_dir.join(&self.uid),
                     log_dir(&rooms.logs_dir, &pod),
-                ];
-                self.task(async move { remove_data(directories).await });
+                );
+                self.task(async move { remove_data(data, logs).await });
             }
             Action::Announce(announcement) => rooms.events.pod(&pod, announcement),
         }
@@ -455,12 +455,13 @@ async fn start_sandbox(rooms: &Rooms, pod: &Pod, replace: bool) -> Event {
             message: describe::chain(&error),
         };
     }
-    let logs = log_dir(&rooms.logs_dir, pod);
-    if let Err(error) = tokio::fs::create_dir_all(&logs).await {
-        return Event::SandboxFailed {
-            message: format!("cannot create {}: {error}", logs.display()),
-        };
-    }
+    let logs = match rooms.log_dir.create(&log_dir(&rooms.logs_dir, pod)) {
+        Ok(logs) => logs,
+        Err(error) => {
+            let message = format!("failed to create the pod's log directory: {error}");
+            return Event::SandboxFailed { message };
+        }
+    };
     let spec = build::sandbox(pod, &rooms.cluster_domain, logs, rooms.pod_pids_limit);
     if let Err(message) = build::check_host_name(&spec) {
         return Event::SandboxFailed { message };
@@ -534,26 +535,14 @@ async fn remove_container(
         return;
     };
     // The log of this run stays for `kubectl logs --previous`; the one before goes.
-    let directory = log_dir(&rooms.logs_dir, pod).join(container);
+    let (record, name) = (log_dir(&rooms.logs_dir, pod), container.to_owned());
     let words = rooms.volumes.termination_log(uid, container, older);
-    remove_logs(&directory, older).await;
+    let remove = move || logs::remove_run(&record, &name, older);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
+        tracing::debug!(id, %error, "remove log");
+    }
     if let Err(error) = tokio::fs::remove_file(&words).await {
         tracing::trace!(path = %words.display(), %error, "remove");
-    }
-}
-
-/// `<attempt>.log` and its rotated parts.
-async fn remove_logs(directory: &Path, attempt: u32) {
-    let prefix = format!("{attempt}.log");
-    let Ok(mut entries) = tokio::fs::read_dir(directory).await else {
-        return;
-    };
-    while let Ok(Some(entry)) = entries.next_entry().await {
-        if entry.file_name().to_string_lossy().starts_with(&prefix)
-            && let Err(error) = tokio::fs::remove_file(entry.path()).await
-        {
-            tracing::debug!(path = %entry.path().display(), %error, "remove log");
-        }
     }
 }
 
@@ -610,11 +599,12 @@ async fn finalize(rooms: &Rooms, pod: &Pod, uid: &str) -> Event {
     }
 }
 
-async fn remove_data(directories: [std::path::PathBuf; 2]) -> Event {
+async fn remove_data(data: PathBuf, log_dir: PathBuf) -> Event {
     let result = tokio::task::spawn_blocking(move || {
-        directories
-            .iter()
-            .try_for_each(|directory| record::remove(directory))
+        if let Err(error) = logs::remove(&log_dir) {
+            tracing::warn!(path = %log_dir.display(), %error, "failed to remove the pod's logs");
+        }
+        record::remove(&data)
     })
     .await;
     match result {

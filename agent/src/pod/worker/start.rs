@@ -16,6 +16,7 @@ use crate::pod::build::{self, Run};
 use crate::pod::confinement::Confinement;
 use crate::pod::env_file;
 use crate::pod::environment::{self, Downward, Sources};
+use crate::pod::logs;
 use crate::pod::machine::{Event, StartFailure};
 use crate::runtime::{ContainerStatus, RuntimeError};
 use crate::volume::{self, subpath};
@@ -115,6 +116,15 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         .await
         .map_err(|error| (StartFailure::Create, describe::chain(&error)))?;
     let hostname = rooms.volumes.hostname(pod);
+    let log = (rooms.log_dir.create(&log_dir(&rooms.logs_dir, pod)))
+        .map_err(|error| {
+            (
+                StartFailure::Create,
+                format!("failed to create the pod's log directory: {error}"),
+            )
+        })?
+        .join(&start.container.name)
+        .join(format!("{}.log", start.attempt));
     let mut spec = build::container(
         pod,
         &start.container,
@@ -126,9 +136,7 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
             rootfs,
             environment,
             mounts,
-            log_path: log_dir(&rooms.logs_dir, pod)
-                .join(&start.container.name)
-                .join(format!("{}.log", start.attempt)),
+            log_path: log.clone(),
             node_memory: rooms.host.memory,
             hostname: &hostname,
         },
@@ -153,6 +161,7 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         .map_err(|error| config_error(error.to_string()))?;
     match rooms.sandboxes.create_container(&uid, spec).await {
         Ok(info) => {
+            logs::link(&rooms.logs_dir, &log, &start.id);
             if let Some(shim) = shim {
                 listen::wait(pod, &start.container, &services, shim.shim_pid).await;
             }

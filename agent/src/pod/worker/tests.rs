@@ -14,6 +14,7 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use super::*;
+use crate::config::LogDir;
 use crate::image::{ImageError, ImageRecord, PullRequest};
 use crate::network::PodNetwork;
 use crate::pod::seams::{AttachError, CommandResult};
@@ -294,6 +295,7 @@ impl Bench {
             VolumeConfig {
                 pods_dir: directory.path().join("pods"),
                 memory_dir: memory.path().to_path_buf(),
+                log_dir: LogDir::default(),
                 kubelet_dir: crate::config::KubeletDir::new(&directory.path().join("kubelet")),
                 cluster_domain: "cluster.local".into(),
                 cluster_dns: "10.96.0.10".parse().unwrap(),
@@ -323,6 +325,7 @@ impl Bench {
             },
             pods_dir: directory.path().join("pods"),
             logs_dir: directory.path().join("logs"),
+            log_dir: LogDir::new(&directory.path().join("var")),
             confinement: Confinement::default(),
             cluster_domain: "cluster.local".into(),
             pod_pids_limit: None,
@@ -429,7 +432,7 @@ async fn a_pod_lives_and_leaves_nothing() {
             "finalize Succeeded",
         ]
     );
-    for directory in ["pods", "logs"] {
+    for directory in ["pods", "logs", "var/pods"] {
         let left = std::fs::read_dir(bench.directory.path().join(directory)).unwrap();
         assert_eq!(left.count(), 0, "{directory}");
     }
