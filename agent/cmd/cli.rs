@@ -224,6 +224,9 @@ pub(crate) struct Up {
     /// IP address of this node [default: the source address of the default route]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
+    /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) kubelet_port: Option<u16>,
     /// Pod CIDR; each node is allocated a /24 [default: 10.244.0.0/16]
     ///
     /// For dual stack, append an IPv6 CIDR (a /64 per node): 10.244.0.0/16,fd00:244::/48
@@ -271,6 +274,9 @@ pub(crate) struct Agent {
     /// IP address of this node [default: the source address of the route to the server]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
+    /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) kubelet_port: Option<u16>,
     /// Configuration file (YAML); see docs/configuration.md
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,

@@ -51,6 +51,7 @@ pub(crate) struct ConfigFile {
     port: Option<u16>,
     node_name: Option<String>,
     node_ip: Option<IpAddr>,
+    kubelet_port: Option<u16>,
     #[serde(default)]
     node_labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "cidr_text::option::deserialize")]
@@ -256,6 +257,9 @@ pub(crate) struct Settings {
     pub(crate) port: u16,
     pub(crate) node_name: String,
     pub(crate) node_ip: Option<IpAddr>,
+    /// 0 is off, like `None`.
+    #[serde(skip)]
+    pub(crate) kubelet_port: Option<u16>,
     pub(crate) node_labels: BTreeMap<String, String>,
     #[serde(with = "cidr_text")]
     pub(crate) pod_cidr: ClusterCidr,
@@ -406,6 +410,7 @@ impl Settings {
             port: up.port.or(file.port).unwrap_or(defaults.port),
             node_name,
             node_ip: up.node_ip.or(file.node_ip),
+            kubelet_port: up.kubelet_port.or(file.kubelet_port),
             node_labels: file.node_labels,
             pod_cidr: of_cluster(
                 "pod-cidr",
@@ -489,6 +494,7 @@ impl Settings {
             port: defaults.port,
             node_name: membership.node_name.clone(),
             node_ip: agent.node_ip.or(file.node_ip),
+            kubelet_port: agent.kubelet_port.or(file.kubelet_port),
             node_labels: file.node_labels,
             pod_cidr: cluster("podCidr", &membership.pod_cidr)?,
             service_cidr: cluster("serviceCidr", &membership.service_cidr)?,

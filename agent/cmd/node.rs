@@ -261,6 +261,7 @@ pub(crate) fn offline_agent_config(
         shim_command: vec!["/proc/self/exe".into(), "shim".into()],
         keeper_command: vec!["/proc/self/exe".into(), "keep-sockets".into()],
         node_ip: settings.node_ip,
+        kubelet_port: settings.kubelet_port.filter(|port| *port != 0),
         towards: None,
         node_labels: settings.node_labels.clone(),
         max_pods: settings.max_pods,

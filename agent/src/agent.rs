@@ -13,6 +13,7 @@ mod observe;
 mod removal;
 mod repair;
 mod resources;
+mod server;
 mod volumes;
 
 use std::path::PathBuf;
@@ -42,6 +43,7 @@ use crate::pod::manager::{Inputs, Manager};
 use crate::pod::seams::NetworkSlot;
 use crate::pod::worker::{HostFacts, PodTable, Rooms};
 use crate::runtime::{Runtime, RuntimeConfig, RuntimeError};
+use crate::server::{Server, ServerError};
 use crate::service::{DataPathError, ServiceConfig, ServiceHandle, ServiceProxy, default_memory};
 use crate::session::{
     ClusterState, ControlPlane, Link, LinkBuildError, LinkConfig, SessionHandle, checkpoint,
@@ -110,6 +112,9 @@ pub enum AgentError {
         /// Why.
         source: CidrError,
     },
+    /// The HTTPS port cannot be served.
+    #[error(transparent)]
+    Server(#[from] ServerError),
     /// `run` was called twice.
     #[error("the agent runs already")]
     Running,
@@ -140,6 +145,8 @@ struct Inner {
     host: HostInfo,
     address: NodeAddress,
     session: SessionHandle,
+    /// The HTTPS port, while it is served.
+    server: Mutex<std::sync::Weak<Server>>,
     drops: Drops,
     flows: Flows,
     events: EventSink,
@@ -284,6 +291,7 @@ impl Agent {
                 host,
                 address,
                 session,
+                server: Mutex::default(),
                 drops: Drops::default(),
                 flows,
                 events: sink.clone(),
@@ -335,6 +343,7 @@ impl Agent {
         let clock = Clock::system();
         let shutdown = supervisor.shutdown();
         let control_plane: Arc<dyn ControlPlane> = Arc::new(inner.session.clone());
+        self.start_server(supervisor)?;
         // Events from before the adoption would be lost.
         let runtime_events = inner.runtime.events();
         let adopted = inner.runtime.adopt().await?;
@@ -473,6 +482,7 @@ impl Agent {
                         .reserved
                         .with_thresholds(&resources.eviction, &inner.host),
                     max_pods: inner.config.max_pods,
+                    kubelet_port: inner.config.kubelet_port.unwrap_or(0),
                     version: inner.config.version.clone(),
                     kubernetes_version: format!(
                         "{KUBERNETES_VERSION}-pintle{}",
@@ -529,6 +539,7 @@ impl Agent {
         let inner = &self.inner;
         let mut checks = vec![self.session_check()];
         checks.extend(self.certificate_check());
+        checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
         let report = inner.health.now();
         for room in crate::node::health::ROOMS {
             let component = if room == "data path" {

@@ -80,6 +80,8 @@ pub struct AgentConfig {
     pub towards: Option<SocketAddr>,
     /// Labels to put on the Node object besides the well-known ones.
     pub node_labels: BTreeMap<String, String>,
+    /// The node's HTTPS port; `None`: closed.
+    pub kubelet_port: Option<u16>,
     /// Pods this node takes at most.
     pub max_pods: u32,
     /// Processes a pod may have at most (`pids.max` of its cgroup); `None`: no limit.

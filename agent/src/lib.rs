@@ -36,6 +36,7 @@ mod plugin;
 pub mod pod;
 pub mod preflight;
 pub mod probe;
+pub mod server;
 pub mod service;
 pub mod session;
 pub mod stats;

@@ -661,6 +661,7 @@ impl ControlPlane {
                 node_keys: self.inner.node_keys.clone(),
                 store: self.inner.store.clone(),
                 node_certificate_ttl: config.node_certificate_life,
+                cidrs: [config.pod_cidr, config.service_cidr],
             })),
             ..ControllersConfig::new(client, config.pod_cidr.to_string(), self.ca_pem())
         }

@@ -6,12 +6,14 @@
 //!
 //! [Kubernetes' rules]: https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#kubernetes-signers
 
+mod approval;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
-use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::core::v1::{Node, ServiceAccount};
 use pintle_api::auth::pkcs10::CertificateRequest;
 use pintle_api::auth::{GROUP_MASTERS, GROUP_NODES, NODE_USER_PREFIX};
 use pintle_controllers::{Signer, Signing};
@@ -20,6 +22,7 @@ use pintle_kube_types::Status;
 use pintle_store::MEMBER_NAME;
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
 
+use crate::config::ClusterCidr;
 use crate::node_keys::NodeKeys;
 use crate::pki::{Pki, ServingNames, key_hash};
 use crate::service_account::ServiceAccountTokens;
@@ -32,6 +35,8 @@ pub(crate) struct ClusterSigner {
     pub(crate) node_keys: NodeKeys,
     pub(crate) store: Datastore,
     pub(crate) node_certificate_ttl: Duration,
+    /// The pod and Service CIDRs.
+    pub(crate) cidrs: [ClusterCidr; 2],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,6 +70,14 @@ impl Signer for ClusterSigner {
         self.tokens
             .issue_for_secret(&account.metadata, secret)
             .map_err(Status::internal_error)
+    }
+
+    fn check_node_serving(
+        &self,
+        spec: &CertificateSigningRequestSpec,
+        nodes: &[Arc<Node>],
+    ) -> Result<(), String> {
+        approval::check(spec, nodes, &self.cidrs)
     }
 
     fn certificate<'a>(
@@ -153,11 +166,19 @@ impl ClusterSigner {
                     .iter()
                     .all(|name| matches!(name, SanType::DnsName(_) | SanType::IpAddress(_)));
                 require(are_hosts, "email and URI subjectAltNames are not allowed")?;
-                reserved.clone_from(self.pki.serving_names());
                 let servers = api_servers::others(&self.store, "").await;
-                for (address, server) in servers.map_err(Status::internal_error)? {
-                    reserved.addresses.push(address.ip());
-                    reserved.names.push(server.node);
+                let servers = servers.map_err(Status::internal_error)?;
+                // A server's own agent shares its names, and its machine has the CA's key anyway.
+                let is_server = spec.username.as_ref() == request.common_names.first()
+                    && servers
+                        .iter()
+                        .any(|(_, server)| Some(&*server.node) == node);
+                if !is_server {
+                    reserved.clone_from(self.pki.serving_names());
+                    for (address, server) in servers {
+                        reserved.addresses.push(address.ip());
+                        reserved.names.push(server.node);
+                    }
                 }
             }
         }

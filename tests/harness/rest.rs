@@ -26,6 +26,15 @@ pub struct Rest {
 impl Rest {
     /// With the credentials of a kubeconfig, whatever server that names.
     pub fn new(kubeconfig: &Path, server: SocketAddr) -> Self {
+        Self::build(kubeconfig, server, true)
+    }
+
+    /// With only the CA of a kubeconfig.
+    pub fn anonymous(kubeconfig: &Path, server: SocketAddr) -> Self {
+        Self::build(kubeconfig, server, false)
+    }
+
+    fn build(kubeconfig: &Path, server: SocketAddr, has_certificate: bool) -> Self {
         let text = std::fs::read_to_string(kubeconfig).expect("a kubeconfig");
         let pem = |field: &str| {
             let line = text
@@ -45,9 +54,14 @@ impl Rest {
         let config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("TLS versions")
-            .with_root_certificates(roots)
-            .with_client_auth_cert(vec![certificate("client-certificate-data:")], key)
-            .expect("a client certificate");
+            .with_root_certificates(roots);
+        let config = if has_certificate {
+            config
+                .with_client_auth_cert(vec![certificate("client-certificate-data:")], key)
+                .expect("a client certificate")
+        } else {
+            config.with_no_client_auth()
+        };
         Self {
             server,
             tls: TlsConnector::from(Arc::new(config)),

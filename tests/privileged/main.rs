@@ -34,6 +34,7 @@ mod image_volumes;
 mod images;
 mod journey;
 mod kube_apiserver;
+mod kubelet_port;
 mod life_cycle;
 mod local_volumes;
 mod log_files;

@@ -32,6 +32,8 @@ pub struct NodeFacts {
     pub withheld: Reserved,
     /// Pods at most.
     pub max_pods: u32,
+    /// The HTTPS port; 0 if it is closed.
+    pub kubelet_port: u16,
     /// Version of the program.
     pub version: String,
     /// Kubernetes version whose behaviour it has.
@@ -160,7 +162,9 @@ pub fn status(
         addresses: Some(addresses),
         conditions: Some(conditions(facts, report, before, now)),
         daemon_endpoints: Some(NodeDaemonEndpoints {
-            kubelet_endpoint: Some(DaemonEndpoint { port: 10250 }),
+            kubelet_endpoint: Some(DaemonEndpoint {
+                port: facts.kubelet_port.into(),
+            }),
         }),
         images: Some(images.into_iter().take(IMAGES).collect()),
         node_info: Some(NodeSystemInfo {
@@ -360,6 +364,7 @@ mod tests {
                 ..HostInfo::default()
             },
             withheld: Reserved::default(),
+            kubelet_port: 0,
             max_pods: 110,
             version: "0.1.0".into(),
             kubernetes_version: "v1.36.0-pintle".into(),

@@ -221,14 +221,19 @@ pub fn new_key() -> Result<String, IdentityError> {
     Ok(key.serialize_pem())
 }
 
+/// The subject of a node's certificates.
+pub(crate) fn subject(node_name: &str) -> DistinguishedName {
+    let mut name = DistinguishedName::new();
+    name.push(DnType::OrganizationName, "system:nodes");
+    name.push(DnType::CommonName, format!("system:node:{node_name}"));
+    name
+}
+
 /// A certificate signing request for a key.
 pub fn signing_request(key_pem: &str, node_name: &str) -> Result<String, IdentityError> {
     let key = KeyPair::from_pem(key_pem).map_err(IdentityError::Key)?;
     let mut params = CertificateParams::default();
-    let mut name = DistinguishedName::new();
-    name.push(DnType::OrganizationName, "system:nodes");
-    name.push(DnType::CommonName, format!("system:node:{node_name}"));
-    params.distinguished_name = name;
+    params.distinguished_name = subject(node_name);
     params
         .serialize_request(&key)
         .and_then(|request| request.pem())

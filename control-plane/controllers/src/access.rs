@@ -1,8 +1,10 @@
 //! Controllers for roles and credentials.
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
-use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::core::v1::{Node, ServiceAccount};
 use pintle_kube_types::Status;
 
 pub(crate) mod aggregation;
@@ -13,6 +15,13 @@ pub(crate) mod token_secret;
 pub trait Signer: Send + Sync + std::fmt::Debug {
     /// A token for `account` that is valid while the Secret of this name holds it.
     fn secret_token(&self, account: &ServiceAccount, secret: &str) -> Result<String, Status>;
+
+    /// Decides on a node's own request for a serving certificate; the error is the rule that it breaks.
+    fn check_node_serving(
+        &self,
+        spec: &CertificateSigningRequestSpec,
+        nodes: &[Arc<Node>],
+    ) -> Result<(), String>;
 
     /// Decides on an approved request.
     fn certificate<'a>(

@@ -187,6 +187,7 @@ impl Machine {
 fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
     NodeFacts {
         name: name.to_owned(),
+        kubelet_port: 0,
         labels: BTreeMap::new(),
         host: HostInfo {
             cpus: CPUS,

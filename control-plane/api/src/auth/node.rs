@@ -92,6 +92,12 @@ async fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<()
             plain(access.reads())
         }
         ("" | "events.k8s.io", "events", None) => plain(writes),
+        // For its HTTPS port.
+        ("authentication.k8s.io", "tokenreviews", None)
+        | ("authorization.k8s.io", "subjectaccessreviews", None) => plain(verb == "create"),
+        ("certificates.k8s.io", "certificatesigningrequests", None) => {
+            plain(matches!(verb, "create" | "get"))
+        }
         ("coordination.k8s.io", "leases", None) => {
             plain(writes || matches!(verb, "get" | "delete"))?;
             if access.namespace != Some(LEASES) {

@@ -1,4 +1,5 @@
-//! Has approved CertificateSigningRequests signed, and deletes old ones.
+//! Decides on nodes' requests for serving certificates, has approved CertificateSigningRequests signed, and deletes
+//! old ones.
 //!
 //! Watches the requests and writes their status, which the requester reads.
 
@@ -9,7 +10,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest as Request, CertificateSigningRequestCondition as Condition,
 };
-use pintle_client::{Client, DeleteParams, Informer};
+use k8s_openapi::api::core::v1::Node;
+use pintle_client::{Client, DeleteParams, Informer, Patch};
+use serde_json::json;
 
 use super::{Signer, Signing};
 use crate::runtime::clock::Clock;
@@ -25,6 +28,7 @@ const PENDING_TTL: Duration = Duration::from_hours(24);
 pub(crate) struct Certificates {
     client: Client,
     requests: Informer<Request>,
+    nodes: Informer<Node>,
     signer: Arc<dyn Signer>,
     queue: WorkQueue,
     clock: Clock,
@@ -36,6 +40,7 @@ impl Certificates {
         let requests: Informer<Request> = client.informer();
         let queue = WorkQueue::new();
         let this = Arc::new(Self {
+            nodes: client.informer(),
             client,
             requests: requests.clone(),
             signer,
@@ -55,6 +60,30 @@ impl Certificates {
         );
     }
 
+    async fn decide(&self, request: &Request) -> Result<(), ReconcileError> {
+        self.nodes.synced().await;
+        let (kind, reason, message) = match self
+            .signer
+            .check_node_serving(&request.spec, &self.nodes.list())
+        {
+            Ok(()) => (
+                "Approved",
+                "AutoApproved",
+                "the names are the node's own".to_owned(),
+            ),
+            Err(rule) => ("Denied", "AutoDenied", rule),
+        };
+        let patch = Patch::Merge(json!({
+            "metadata": {"resourceVersion": request.metadata.resource_version},
+            "status": {"conditions": [{"type": kind, "status": "True", "reason": reason, "message": message}]},
+        }));
+        let name = objects::name(&request.metadata);
+        self.client
+            .patch::<Request>(None, name, &patch, Some("approval"))
+            .await?;
+        Ok(())
+    }
+
     async fn sign(&self, request: &Request) -> Result<(), ReconcileError> {
         let mut next = request.clone();
         let status = next.status.get_or_insert_default();
@@ -72,6 +101,20 @@ impl Certificates {
         self.client.update_status(&next).await?;
         Ok(())
     }
+}
+
+fn is_node_serving(request: &Request) -> bool {
+    let spec = &request.spec;
+    spec.signer_name == "kubernetes.io/kubelet-serving"
+        && spec
+            .username
+            .as_ref()
+            .is_some_and(|user| user.starts_with("system:node:"))
+        && spec
+            .groups
+            .iter()
+            .flatten()
+            .any(|group| group == "system:nodes")
 }
 
 fn condition<'a>(request: &'a Request, kind: &str) -> Option<&'a Condition> {
@@ -113,6 +156,8 @@ impl Reconcile for Certificates {
         self.queue.add_after(key.to_owned(), left);
         if approved.is_some() && !finished {
             self.sign(&request).await?;
+        } else if !finished && is_node_serving(&request) {
+            self.decide(&request).await?;
         }
         Ok(())
     }

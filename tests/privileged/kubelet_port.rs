@@ -1,0 +1,112 @@
+//! The node's HTTPS port, scraped as Prometheus does: with the cluster's CA and a token or a certificate.
+
+use std::net::{SocketAddr, TcpStream};
+
+use http::{Method, Request};
+
+use crate::harness::node::{Node, run, text};
+use crate::harness::rest::Rest;
+
+const PORT: &str = "{.status.daemonEndpoints.kubeletEndpoint.Port}";
+
+/// `CODE BODY`, or the error.
+fn send(client: &mut Rest, method: Method, path: &str, token: &str) -> String {
+    let mut request = Request::builder().method(method).uri(path);
+    if !token.is_empty() {
+        request = request.header("authorization", format!("Bearer {token}"));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let sent = client.send(request.body(String::new()).unwrap());
+    match runtime.unwrap().block_on(sent) {
+        Ok((code, body)) => format!("{} {}", code.as_u16(), text(&body)),
+        Err(error) => error.to_string(),
+    }
+}
+
+#[test]
+fn scrapers_are_authenticated_and_authorized() {
+    let Some(mut server) = Node::start() else {
+        return;
+    };
+    let address = |number: u8| SocketAddr::from(([198, 18, 0, number], 10250));
+    assert_eq!(server.field("node node1", PORT), "0");
+    assert!(TcpStream::connect(address(1)).is_err());
+    server.signal(nix::sys::signal::Signal::SIGTERM);
+    server.configure("kubeletPort: 10250\nbind: 198.18.0.1");
+    server.up();
+
+    let join = run(&mut server.pintle(&["token", "create"]));
+    let mut agent = server.prepare_peer("node2", "").unwrap();
+    let args = [
+        "--join",
+        "198.18.0.1:6443",
+        "--token",
+        join.trim(),
+        "--kubelet-port",
+        "10250",
+    ];
+    agent.start_command(agent.agent_command(&args));
+    server.enter();
+
+    server.kubectl("create serviceaccount prometheus");
+    server.kubectl("create clusterrolebinding m --clusterrole=system:monitoring --serviceaccount=default:prometheus");
+    let request =
+        r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}}"#;
+    let create = "create --raw /api/v1/namespaces/default/serviceaccounts/prometheus/token -f -";
+    let issued = server.kubectl_stdin(create, request).stdout;
+    let issued: serde_json::Value = serde_json::from_slice(&issued).unwrap();
+    let token = issued["status"]["token"].as_str().unwrap();
+
+    for (number, node) in [(1, &server), (2, &agent)] {
+        let kubeconfig = server.path("kubeconfig");
+        let mut admin = Rest::new(&kubeconfig, address(number));
+        server.wait("the port has its certificate", |_| {
+            send(&mut admin, Method::GET, "/healthz", "").starts_with("200 ok")
+        });
+        assert_eq!(
+            server.field(&format!("node {}", node.name()), PORT),
+            "10250"
+        );
+        let mut scraper = Rest::anonymous(&kubeconfig, address(number));
+        for (path, token, expected) in [
+            ("/healthz", "", "401 Unauthorized"),
+            ("/metrics/resource", "nonsense", "401 Unauthorized"),
+            ("/metrics/resource", token, "node_cpu_usage_seconds_total"),
+            (
+                "/stats/summary",
+                token,
+                "403 Forbidden (user=system:serviceaccount:default:prometheus, verb=get, resource=nodes, subresource(s)=[stats])",
+            ),
+            ("/pods", token, "subresource(s)=[pods proxy]"),
+            ("/metrics/../pods", token, "404 page not found"),
+        ] {
+            let response = send(&mut scraper, Method::GET, path, token);
+            assert!(response.contains(expected), "{path}: {response}");
+        }
+        for (method, path, expected) in [
+            (Method::GET, "/stats/summary", node.name()),
+            (Method::GET, "/containerLogs/a/b/c", "404 page not found"),
+            (Method::POST, "/metrics", "405 only GET"),
+        ] {
+            let response = send(&mut admin, method, path, "");
+            assert!(response.contains(expected), "{path}: {response}");
+        }
+    }
+
+    // The request is public, and another node asks for the same names.
+    let selector = r#"{.items[?(@.spec.username=="system:node:node1")].spec.request}"#;
+    let request = server.fields("csr", selector).remove(0);
+    let request = serde_json::json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+        "metadata": {"name": "copy"}, "spec": {"request": request, "expirationSeconds": 600,
+        "signerName": "kubernetes.io/kubelet-serving", "usages": ["digital signature", "server auth"]}});
+    let create = "create --validate=false --as=system:node:node2 --as-group=system:nodes -f -";
+    let out = server.kubectl_stdin(create, &request.to_string());
+    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.wait("the request is denied", |server| {
+        server.field("csr copy", "{.status.conditions[*].type}") == "Denied"
+    });
+    let status = run(&mut agent.pintle(&["status"]));
+    assert!(status.contains("10250, certificate expires"), "{status}");
+}
