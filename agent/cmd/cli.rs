@@ -77,6 +77,12 @@ pub(crate) enum Command {
     /// Like `pintle up`, it runs in the foreground, prints `ready`, and leaves pods running when it
     /// exits. `down`, `reset`, `status` and `image` work as on a server.
     Agent(Box<Agent>),
+    /// Serve the container runtime alone, over CRI, without a cluster
+    ///
+    /// The endpoint is RUN_DIR/cri.sock, which every node of a cluster serves too. Like
+    /// `pintle up`, it runs in the foreground, prints `ready`, and leaves sandboxes running when it
+    /// exits. `down`, `reset`, `status` and `image` work as on a node.
+    Cri(crate::cri::Cri),
     /// Stop the node and its pods and clean up the host; keep the data directory
     Down,
     /// Run `down`, then delete the data directory, including any cluster state and volumes in it

@@ -8,6 +8,7 @@ mod audit;
 mod authentication;
 pub(crate) mod check;
 mod cidr_text;
+mod cri;
 mod datastore;
 mod images;
 mod resources;
@@ -235,6 +236,8 @@ pub(crate) enum Role {
     Server,
     /// `pintle agent`: a node of a cluster that runs elsewhere.
     Agent,
+    /// `pintle cri`: the runtime without a cluster.
+    Cri,
 }
 
 /// Everything `pintle up` or `pintle agent` needs to know, complete and checked.

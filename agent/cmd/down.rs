@@ -147,7 +147,9 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
         (left, is_agent)
     };
     let datastore = pintle_control_plane::datastore::address_of(&data_dir)?;
+    let is_cri = settings.as_ref().is_some_and(|it| it.role == Role::Cri);
     let what = match (&datastore, is_agent) {
+        _ if is_cri => "all images and containers",
         (Some(_), _) => "this server's place in its cluster",
         (None, true) => "this node's place in its cluster",
         (None, false) => "the cluster",
@@ -182,7 +184,7 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
         .await
         .context("an instance may be starting here: end that first")?;
     if let Some(settings) = &settings {
-        if !is_agent {
+        if settings.role == Role::Server {
             erase::remove(&settings.kubeconfig)?;
         }
         pintle_agent::pod::logs::remove_published(&data_dir.join("agent/logs"))

@@ -10,6 +10,7 @@ mod cli;
 mod cni;
 mod config;
 mod containers;
+mod cri;
 mod down;
 mod duration;
 mod erase;
@@ -99,6 +100,19 @@ fn run(cli: Cli) -> Result<()> {
             telemetry::install();
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(agent::run(cli.instance, *agent, ready)))
+        }
+        Command::Cri(cri) => {
+            need_root(
+                "cri",
+                "a runtime makes namespaces, cgroups and BPF programs",
+            )?;
+            if cri.detach {
+                let settings = config::Settings::of_cri(&cli.instance, &cri)?;
+                return notify::detach(&settings.data_dir.join("pintle.log"));
+            }
+            telemetry::install();
+            let ready = notify::Ready::from_environment();
+            node_runtime()?.block_on(Box::pin(cri::run(cli.instance, cri, ready)))
         }
         Command::Down => {
             need_root(

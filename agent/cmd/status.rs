@@ -53,7 +53,9 @@ fn text(status: &StatusResponse) -> Result<()> {
         "node        {} (pintle {}, pid {})",
         status.node_name, status.version, status.pid
     )?;
-    writeln!(out, "api         {}", status.api_address)?;
+    if !status.api_address.is_empty() {
+        writeln!(out, "api         {}", status.api_address)?;
+    }
     if !status.kubeconfig.is_empty() {
         writeln!(out, "kubeconfig  {}", status.kubeconfig)?;
     }

@@ -5,6 +5,7 @@
 
 mod balancers;
 mod certificate;
+mod cri;
 mod devices;
 mod images;
 mod logs;
@@ -86,6 +87,14 @@ pub enum AgentError {
     /// The runtime cannot be set up, or pods cannot be adopted or removed.
     #[error("container runtime")]
     Runtime(#[from] RuntimeError),
+    /// The CRI socket cannot be opened.
+    #[error("failed to listen on {path}")]
+    CriSocket {
+        /// The socket.
+        path: PathBuf,
+        /// The kernel's error.
+        source: std::io::Error,
+    },
     /// The image store cannot be opened.
     #[error("cannot open the image store")]
     Images(#[from] ImageError),
@@ -349,14 +358,20 @@ impl Agent {
         let adopted = inner.runtime.adopt().await?;
         tracing::info!(pods = adopted.len(), "adopted running pods");
         self.recover_logs(&adopted);
+        let cri = self.build_cri(supervisor).await;
         // What an agent that was killed had prepared and never started.
         let mut live = inner.runtime.container_ids();
         live.extend(crate::volume::image::live_ids(&inner.config.pods_dir()));
+        live.extend(cri.snapshots());
         if let Err(error) = inner.images.gc(&live).await {
             tracing::warn!(
                 error = crate::describe::chain(&error),
                 "cannot collect unused images"
             );
+        }
+        self.start_cri(cri, supervisor)?;
+        if inner.config.is_standalone() {
+            return self.start_standalone(parts, supervisor);
         }
         self.start_image_gc(supervisor);
         inner.health.set("runtime", String::new());
@@ -537,11 +552,15 @@ impl Agent {
     /// What `pintle status` prints about this node.
     pub fn status(&self) -> Vec<Check> {
         let inner = &self.inner;
-        let mut checks = vec![self.session_check()];
+        let is_standalone = inner.config.is_standalone();
+        let mut checks = Vec::from_iter((!is_standalone).then(|| self.session_check()));
         checks.extend(self.certificate_check());
         checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
         let report = inner.health.now();
         for room in crate::node::health::ROOMS {
+            if is_standalone && room == "dns" {
+                continue;
+            }
             let component = if room == "data path" {
                 "data path"
             } else {

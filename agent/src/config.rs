@@ -130,6 +130,11 @@ impl AgentConfig {
         }
     }
 
+    /// Whether the node has no cluster, and only serves CRI (`pintle cri`).
+    pub fn is_standalone(&self) -> bool {
+        self.servers.is_empty() && self.pod_cidr.is_some()
+    }
+
     /// Whether pods and Services have IPv6 addresses too.
     pub fn is_dual_stack(&self) -> bool {
         self.cluster_cidr.contains(',') && self.service_cidr.contains(',')

@@ -317,24 +317,31 @@ impl Node {
         command
     }
 
+    /// The command line of `pintle cri` in this node's place, its log appended to the node's.
+    pub fn cri_command(&self) -> Command {
+        let parent = self.cgroup.path.display();
+        self.configured(&["cri"], &format!("cgroupParent: {parent}\n"))
+    }
+
     fn node_command(&self, verb: &str, lines: &str) -> Command {
-        let config = self.path("config.yaml");
         let parent = self.cgroup.path.display();
         let room = if self.config.contains("evictionHard") {
             ""
         } else {
             ROOM
         };
-        fs::write(
-            &config,
-            format!("{room}cgroupParent: {parent}\n{lines}{}\n", self.config),
-        )
-        .expect("config file");
+        let lines = format!("{room}cgroupParent: {parent}\n{lines}");
+        self.configured(&[verb, "--node-name", &self.name], &lines)
+    }
+
+    fn configured(&self, args: &[&str], lines: &str) -> Command {
+        let config = self.path("config.yaml");
+        fs::write(&config, format!("{lines}{}\n", self.config)).expect("config file");
         let log = fs::OpenOptions::new()
             .create(true)
             .append(true)
             .open(self.path("log"));
-        let mut command = self.pintle(&[verb, "--node-name", &self.name]);
+        let mut command = self.pintle(args);
         command.arg("--config").arg(config);
         command.stdin(Stdio::null()).stderr(log.expect("log file"));
         command

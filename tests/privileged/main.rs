@@ -22,6 +22,7 @@ mod bandwidth;
 mod cni;
 mod conformance;
 mod crash;
+mod cri;
 mod csi;
 mod datastore;
 mod devices;

@@ -18,13 +18,13 @@ type Reply<T> = Result<Response<T>, Status>;
 
 /// Serves the ImageService.
 #[derive(Debug, Clone)]
-pub struct Images {
+pub(crate) struct Images {
     store: ImageStore,
 }
 
 impl Images {
     /// Of the store that the node's pods also use.
-    pub fn new(store: ImageStore) -> Self {
+    pub(crate) fn new(store: ImageStore) -> Self {
         Self { store }
     }
 

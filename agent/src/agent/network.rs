@@ -164,14 +164,15 @@ async fn build_network(
         Some(own) => own,
         None => assigned(inner).await,
     };
+    let has_cluster = !inner.config.is_standalone();
     let config = NetworkConfig {
         instance_id: inner.config.instance_id.clone(),
         pod_cidr: own.v4,
         cluster_cidr: ranges.cluster.v4,
-        service_cidr: Some(ranges.service.v4),
+        service_cidr: has_cluster.then_some(ranges.service.v4),
         ipv6: ranges.ipv6(own),
         cluster_dns: match inner.config.cluster_dns {
-            IpAddr::V4(address) => Some(address),
+            IpAddr::V4(address) => has_cluster.then_some(address),
             IpAddr::V6(_) => None,
         },
         state_dir: inner.config.agent_dir().join("ipam"),
@@ -360,9 +361,9 @@ async fn connect(
     live.extend(
         inner
             .runtime
-            .list()
+            .list_all()
             .into_iter()
-            .map(|state| state.spec.pod_uid),
+            .map(|state| state.spec.id),
     );
     network.reconcile(&live).await?;
     Ok(network)
@@ -376,9 +377,14 @@ async fn feed(
     shutdown: CancellationToken,
 ) {
     let mut changes = inner.state.subscribe_cluster();
-    let dns = start_dns(&inner, &supervisor, shutdown).await;
+    let mut dns = None;
+    if !inner.config.is_standalone() {
+        dns = Some(start_dns(&inner, &supervisor, shutdown).await);
+    }
     while let Some(change) = changes.recv().await {
-        dns.apply(change.clone());
+        if let Some(dns) = &dns {
+            dns.apply(change.clone());
+        }
         service.apply(change);
     }
 }

@@ -71,6 +71,10 @@ impl Agent {
     /// The machine is shutting down: makes the Node NotReady and stops every pod and shim. The agent
     /// must be running.
     pub async fn shut_down_node(&self) {
+        if self.inner.config.is_standalone() {
+            // Its sandboxes are for their CRI client to stop.
+            return;
+        }
         self.inner.health.set_shutting_down();
         let stopped = self.inner.pods_stopped.cancelled();
         let stopped = tokio::time::timeout(self.shutdown_timeout(), stopped);

@@ -209,10 +209,11 @@ impl Plugins {
             container: pod.uid.clone(),
             interface: INSIDE.to_owned(),
             arguments: format!(
-                "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={};K8S_POD_INFRA_CONTAINER_ID={uid};K8S_POD_UID={uid}",
+                "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={};K8S_POD_INFRA_CONTAINER_ID={};K8S_POD_UID={}",
                 pod.namespace,
                 pod.name,
-                uid = pod.uid
+                pod.uid,
+                pod.pod_uid.as_ref().unwrap_or(&pod.uid)
             ),
             capabilities: capabilities(pod, self.pod_cidr),
             result: None,

@@ -28,6 +28,8 @@ pub enum RequestError {
 pub struct PodRequest {
     /// Its uid.
     pub uid: String,
+    /// The UID that CNI plugins are told, if `uid` is the ID of a CRI client's sandbox.
+    pub pod_uid: Option<String>,
     /// Its namespace.
     pub namespace: String,
     /// Its name.
@@ -67,6 +69,7 @@ impl PodRequest {
         let addresses = addresses.flat_map(|text| text.split(','));
         Ok(Self {
             uid: meta.uid.clone().unwrap_or_default(),
+            pod_uid: None,
             namespace: meta.namespace.clone().unwrap_or_default(),
             name: meta.name.clone().unwrap_or_default(),
             bandwidth: Bandwidth::of(annotations)?,

@@ -79,6 +79,12 @@ impl Share {
         }
     }
 
+    /// Whether both ask for the same host port.
+    pub fn has_port_conflict(&self, other: &Self) -> bool {
+        let mut ports = self.ports.iter();
+        ports.any(|own| other.ports.iter().any(|it| own.conflicts_with(it)))
+    }
+
     fn request(&self, name: &str) -> i64 {
         self.requests.get(name).copied().unwrap_or(0)
     }

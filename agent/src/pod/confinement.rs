@@ -3,6 +3,7 @@
 //! The shim applies them. Changes the kernel's AppArmor policy and the labels of a pod's volumes.
 
 pub mod apparmor;
+mod cri;
 mod selinux;
 
 use std::path::PathBuf;

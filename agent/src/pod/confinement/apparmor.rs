@@ -24,6 +24,9 @@ pub enum AppArmorError {
     /// The field or annotation is malformed.
     #[error("invalid AppArmor profile name: {0:?}")]
     Invalid(String),
+    /// The kernel has no profile of this name.
+    #[error("AppArmor profile {0:?} is not loaded")]
+    NotLoaded(String),
     /// The program that compiles profiles is not installed.
     #[error("failed to load the default AppArmor profile: apparmor_parser is not installed")]
     NoParser,
@@ -98,7 +101,7 @@ fn profile_name(instance_id: &str) -> String {
     format!("pintle-{instance_id}")
 }
 
-fn is_loaded(name: &str) -> bool {
+pub(super) fn is_loaded(name: &str) -> bool {
     let profiles = fs::read_to_string(format!("{SECURITYFS}/profiles")).unwrap_or_default();
     let mut names = profiles.lines().filter_map(|line| line.rsplit_once(" ("));
     names.any(|(loaded, _mode)| loaded == name)

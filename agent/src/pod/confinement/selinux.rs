@@ -137,16 +137,20 @@ pub(super) async fn relabel_volumes(
         if kept.contains(&Path::new("/").join(&mount.target)) {
             continue;
         }
-        let (path, own_label) = (mount.source.clone(), label.to_owned());
-        let done = tokio::task::spawn_blocking(move || relabel(&path, &own_label)).await;
-        let done = done.unwrap_or_else(|error| Err(io::Error::other(error)));
-        done.map_err(|source| SeLinuxError::Relabel {
-            path: mount.source.clone(),
-            label: label.to_owned(),
-            source,
-        })?;
+        relabel_tree(&mount.source, label).await?;
     }
     Ok(())
+}
+
+pub(super) async fn relabel_tree(root: &Path, label: &str) -> Result<(), SeLinuxError> {
+    let (path, own_label) = (root.to_owned(), label.to_owned());
+    let done = tokio::task::spawn_blocking(move || relabel(&path, &own_label)).await;
+    let done = done.unwrap_or_else(|error| Err(io::Error::other(error)));
+    done.map_err(|source| SeLinuxError::Relabel {
+        path: root.to_owned(),
+        label: label.to_owned(),
+        source,
+    })
 }
 
 /// Labels a tree, its root last: a root that has the label marks a finished tree. Every step goes

@@ -1,0 +1,59 @@
+//! `pintle cri`: the container runtime and the pod network, without a cluster.
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use pintle_agent::node::NodeAddress;
+use pintle_agent::{Agent, AgentConfig};
+use pintle_control_plane::Cidr;
+use pintle_control_plane::joined::Joined;
+
+use crate::cli::Instance;
+use crate::config::{Role, Settings};
+use crate::node::{self, RunDir};
+use crate::{notify, ranges};
+
+/// The flags of `pintle cri`.
+#[derive(Debug, Args)]
+pub(crate) struct Cri {
+    /// IPv4 CIDR from which sandboxes get their addresses [default: 10.88.0.0/24]
+    #[arg(long, value_name = "CIDR")]
+    pub(crate) pod_cidr: Option<Cidr>,
+    /// Configuration file (YAML) with registries and the pod network; see docs/runtime.md
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Run in the background; return when the network is ready
+    #[arg(long)]
+    pub(crate) detach: bool,
+}
+
+/// Runs until a signal or `pintle down`.
+pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> Result<()> {
+    let started_at = SystemTime::now();
+    let settings = Settings::of_cri(&instance, &args)?;
+    let host = pintle_agent::preflight::check(settings.cgroup_parent.as_deref())?;
+    node::check_node_ip(settings.node_ip)?;
+    let config = AgentConfig {
+        pod_cidr: Some(settings.pod_cidr.to_string()),
+        ..node::offline_agent_config(&settings, host.cgroup_root)
+    };
+    let previous = Settings::load(&instance)?;
+    let has_joined = Joined::is_server(&settings.data_dir) || config.identity_dir().exists();
+    if has_joined || previous.as_ref().is_some_and(|it| it.role != Role::Cri) {
+        bail!(
+            "--data-dir {}: belongs to a node of a cluster, which serves CRI itself; give another one",
+            settings.data_dir.display()
+        );
+    }
+    let address = NodeAddress::of(config.node_ip, None).known();
+    ranges::check(&settings, address, previous.is_none())?;
+    let run_dir = RunDir::take(&settings.run_dir).await?;
+    run_dir.sign(&settings.data_dir);
+    node::directory("data-dir", &settings.data_dir)?;
+    pintle_agent::formats::check(&config.agent_dir(), &settings.run_dir)?;
+    settings.save()?;
+    let agent = Agent::build(config).await?;
+    node::serve(settings, None, agent, started_at, ready).await
+}

@@ -1,0 +1,233 @@
+//! Starts the CRI server, beside the pod worker or alone, and gives it the node's network and security modules.
+//!
+//! To the network and the Service data path, a client's sandbox is a Pod whose UID is the sandbox's ID.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
+use pintle_cri::{Config, Host, HostError, PodInfo, Server, v1};
+use pintle_proto::node::Delta;
+use tokio::sync::mpsc;
+
+use super::{Agent, AgentError, Inner, Parts};
+use crate::network::PodRequest;
+use crate::node::health::HealthReport;
+use crate::pod::admission::Share;
+use crate::pod::confinement::Confinement;
+use crate::pod::seams::Networks;
+use crate::runtime::ContainerSpec;
+use crate::runtime::cdi::Cdi;
+use crate::session::ClusterChange;
+use crate::supervisor::{Kind, Supervisor};
+
+/// A sandbox asks for a host port that is taken.
+#[derive(Debug, thiserror::Error)]
+#[error("a host port is already in use by {0}")]
+struct PortInUse(String);
+
+struct Node {
+    inner: Arc<Inner>,
+    confinement: Confinement,
+    /// The sandboxes that have host ports, by ID.
+    ports: Mutex<HashMap<String, Share>>,
+}
+
+impl Agent {
+    /// Adopts the sandboxes of CRI clients. The runtime must have adopted its shims.
+    pub(super) async fn build_cri(&self, supervisor: &Supervisor) -> Server {
+        let inner = &self.inner;
+        let config = Config {
+            runtime: inner.runtime.clone(),
+            images: inner.images.clone(),
+            cdi: Cdi::new(inner.config.cdi_spec_dirs.clone()),
+            host: Arc::new(Node {
+                inner: inner.clone(),
+                confinement: Confinement::detect(&inner.config),
+                ports: Mutex::default(),
+            }),
+            version: inner.config.version.clone(),
+            shutdown: supervisor.shutdown(),
+        };
+        Box::pin(Server::build(config)).await
+    }
+
+    pub(super) fn start_cri(&self, cri: Server, supervisor: &Supervisor) -> Result<(), AgentError> {
+        let run_dir = &self.inner.config.run_dir;
+        let listener = Server::listen(run_dir).map_err(|source| AgentError::CriSocket {
+            path: run_dir.join(pintle_cri::SOCKET),
+            source,
+        })?;
+        supervisor.spawn("cri", Kind::Essential, cri.run(listener));
+        Ok(())
+    }
+
+    /// What a node without a cluster runs besides CRI: the pod network, and the data path for host ports.
+    pub(super) fn start_standalone(
+        &self,
+        parts: Parts,
+        supervisor: &Supervisor,
+    ) -> Result<(), AgentError> {
+        let inner = &self.inner;
+        inner.health.set("runtime", String::new());
+        inner.state.apply(&Delta {
+            revision: 1,
+            snapshot: true,
+            changes: Vec::new(),
+        });
+        let (no_workers, _) = mpsc::unbounded_channel();
+        self.start_network(&parts.service, supervisor, no_workers)?;
+        self.start_services(parts.service, supervisor);
+        self.start_observing(&inner.services, parts.flows, supervisor);
+        let (mut health, ready) = (inner.health.watch(), inner.ready.clone());
+        let shutdown = supervisor.shutdown();
+        supervisor.spawn("ready", Kind::Work, async move {
+            let has_network = async { health.wait_for(HealthReport::has_network).await.is_ok() };
+            ready.send_replace(shutdown.run_until_cancelled(has_network).await == Some(true));
+        });
+        Ok(())
+    }
+}
+
+fn as_pod(id: &str, config: &v1::PodSandboxConfig, ips: &[IpAddr]) -> Pod {
+    let metadata = config.metadata.clone().unwrap_or_default();
+    let mapped = config.port_mappings.iter().filter(|it| it.host_port > 0);
+    let ports = mapped.map(|port| ContainerPort {
+        container_port: port.container_port,
+        host_port: Some(port.host_port),
+        host_ip: Some(port.host_ip.clone()),
+        protocol: Some(port.protocol().as_str_name().to_owned()),
+        name: None,
+    });
+    let ips = ips.iter().map(|ip| PodIP { ip: ip.to_string() });
+    Pod {
+        metadata: ObjectMeta {
+            uid: Some(id.to_owned()),
+            name: Some(metadata.name),
+            namespace: Some(metadata.namespace),
+            annotations: Some(config.annotations.clone()),
+            ..ObjectMeta::default()
+        },
+        spec: Some(PodSpec {
+            containers: vec![Container {
+                ports: Some(ports.collect()),
+                ..Container::default()
+            }],
+            ..PodSpec::default()
+        }),
+        status: Some(PodStatus {
+            pod_ips: Some(ips.collect()),
+            ..PodStatus::default()
+        }),
+    }
+}
+
+impl Node {
+    /// Reserves a sandbox's host ports, unless another sandbox or a pod of the cluster has one of them.
+    fn reserve(&self, id: &str, pod: &Pod) -> Result<(), PortInUse> {
+        let own = Share::of(pod);
+        let mut ports = self.ports.lock();
+        if ports.contains_key(id) {
+            return Ok(());
+        }
+        if let Some((other, _)) = ports.iter().find(|(_, it)| own.has_port_conflict(it)) {
+            return Err(PortInUse(format!("sandbox {other}")));
+        }
+        let table = &self.inner.table;
+        let pods = table.select(|it| !it.is_released && own.has_port_conflict(&Share::of(&it.pod)));
+        if let Some(pod) = pods.first().map(|entry| &entry.summary) {
+            return Err(PortInUse(format!("pod {}/{}", pod.namespace, pod.name)));
+        }
+        ports.insert(id.to_owned(), own);
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Host for Node {
+    async fn attach(
+        &self,
+        id: &str,
+        config: &v1::PodSandboxConfig,
+        netns: &Path,
+    ) -> Result<Vec<IpAddr>, HostError> {
+        let pod = as_pod(id, config, &[]);
+        let request = PodRequest {
+            pod_uid: config.metadata.as_ref().map(|it| it.uid.clone()),
+            ..PodRequest::of(&pod)?
+        };
+        if !request.ports.is_empty() {
+            self.reserve(id, &pod)?;
+        }
+        let network = self.inner.network.built().await?;
+        let connected = network.attach(request, netns).await?;
+        if let Some(warning) = connected.warning {
+            tracing::warn!(id, "{warning}");
+        }
+        self.restore(id, config, &connected.ips);
+        Ok(connected.ips)
+    }
+
+    fn restore(&self, id: &str, config: &v1::PodSandboxConfig, ips: &[IpAddr]) {
+        if config.port_mappings.iter().all(|port| port.host_port == 0) {
+            return;
+        }
+        let pod = as_pod(id, config, ips);
+        self.ports.lock().insert(id.to_owned(), Share::of(&pod));
+        let change = ClusterChange::Pod(id.to_owned(), Some(Arc::new(pod)));
+        self.inner.services.apply(change);
+    }
+
+    async fn detach(&self, id: &str) -> Result<(), HostError> {
+        if self.ports.lock().remove(id).is_some() {
+            let change = ClusterChange::Pod(id.to_owned(), None);
+            self.inner.services.apply(change);
+        }
+        Ok(self.inner.network.detach(id).await?)
+    }
+
+    async fn network_ready(&self) {
+        let mut health = self.inner.health.watch();
+        drop(health.wait_for(HealthReport::has_network).await);
+    }
+
+    fn network_problem(&self) -> Option<String> {
+        match self.inner.health.now().rooms.remove("network") {
+            None => Some("the pod network is not ready yet".to_owned()),
+            problem => problem.filter(|problem| !problem.is_empty()),
+        }
+    }
+
+    fn pod_cidrs(&self) -> Vec<String> {
+        let assigned = || self.inner.state.node()?.spec.as_ref()?.pod_cidrs.clone();
+        let own = self.inner.config.pod_cidr.clone().map(|cidr| vec![cidr]);
+        own.or_else(assigned).unwrap_or_default()
+    }
+
+    fn pod(&self, uid: &str) -> Option<PodInfo> {
+        let pod = self.inner.table.get(uid)?.pod;
+        let ips = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();
+        Some(PodInfo {
+            labels: pod.metadata.labels.clone().unwrap_or_default(),
+            annotations: pod.metadata.annotations.clone().unwrap_or_default(),
+            ips: ips.flat_map(|it| it.ip.parse()).collect(),
+        })
+    }
+
+    async fn confine(
+        &self,
+        sandbox_id: &str,
+        request: &pintle_cri::Confinement,
+        spec: &mut ContainerSpec,
+    ) -> Result<(), HostError> {
+        Ok(self
+            .confinement
+            .apply_cri(sandbox_id, request, spec)
+            .await?)
+    }
+}
