@@ -164,3 +164,30 @@ async fn a_node_gets_tokens_for_its_own_pods_only() {
     let granted = ask(pod("p1", &mine)).await;
     assert_eq!(granted.code, 201, "{}", granted.body);
 }
+
+#[tokio::test]
+async fn a_pod_is_a_mirror_pod_from_its_creation_or_never() {
+    let api = Api::start().await;
+    let annotate =
+        |value: Value| json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": value}}});
+    let mut mirror = pod("mirror");
+    mirror["metadata"]["annotations"] = annotate("1".into())["metadata"]["annotations"].take();
+    assert_eq!(api.post(PODS, mirror.clone()).await.code, 422);
+    mirror["spec"]["nodeName"] = "n1".into();
+    api.create(PODS, mirror).await;
+    let mut plain = pod("plain");
+    plain["spec"]["nodeName"] = "n1".into();
+    api.create(PODS, plain).await;
+    for (path, value, change) in [
+        ("mirror", Value::Null, "remove or update"),
+        ("mirror/status", "2".into(), "remove or update"),
+        ("plain", "1".into(), "add"),
+    ] {
+        let path = format!("{PODS}/{path}");
+        let refused = api.patch(&path, "merge-patch+json", annotate(value)).await;
+        assert_eq!(
+            refused.body["details"]["causes"][0]["message"],
+            format!("Forbidden: may not {change} mirror pod annotation")
+        );
+    }
+}

@@ -30,6 +30,9 @@ mod status_rules;
 mod table;
 mod update;
 
+/// Marks the API's copy of a static pod.
+const MIRROR: &str = "kubernetes.io/config.mirror";
+
 pub(crate) fn resource() -> Resource {
     Resource::of::<Pod>(PodStrategy, &table::TABLE)
         .short_name("po")
@@ -109,7 +112,7 @@ fn changed_spec(new: &Object, old: &Object, errors: &mut ErrorList) {
 
 /// Refuses a mirror pod, whose spec comes from a file on its node.
 fn static_pod(pod: &Object, detail: &str) -> Option<FieldError> {
-    pod.annotation("kubernetes.io/config.mirror")?;
+    pod.annotation(MIRROR)?;
     Some(whole_pod(detail))
 }
 
@@ -219,7 +222,7 @@ const RULES: Rules<Pod> = Rules {
     },
     update: |new, old, errors| {
         annotation_rules(new, errors);
-        update::app_armor_annotations(&new.metadata, &old.metadata, errors);
+        update::fixed_annotations(&new.metadata, &old.metadata, errors);
         if let (Some(new), Some(old)) = (&new.spec, &old.spec) {
             update::pod_update(new, old, errors);
         }
@@ -230,6 +233,11 @@ const RULES: Rules<Pod> = Rules {
 fn annotation_rules(pod: &Pod, errors: &mut ErrorList) {
     if let Some(spec) = &pod.spec {
         let path = Path::new("metadata.annotations");
-        annotations::rules(pod.metadata.annotations.as_ref(), spec, &path, errors);
+        let given = pod.metadata.annotations.as_ref();
+        annotations::rules(given, spec, &path, errors);
+        if let (Some(hash), None) = (given.and_then(|it| it.get(MIRROR)), &spec.node_name) {
+            let detail = "must set spec.nodeName if mirror pod annotation is set";
+            errors.push(FieldError::invalid(&path.key(MIRROR), hash, detail));
+        }
     }
 }

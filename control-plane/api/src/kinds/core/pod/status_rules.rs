@@ -5,6 +5,7 @@ use pintle_kube_types::validation::{invalid_each, ip_address, is_one_per_family}
 use pintle_kube_types::{ErrorList, FieldError, Path, names};
 
 pub(super) fn validate(new: &Pod, old: &Pod, errors: &mut ErrorList) {
+    super::update::fixed_annotations(&new.metadata, &old.metadata, errors);
     let path = Path::new("status");
     let Some(status) = &new.status else { return };
     if let Some(name) = &status.nominated_node_name {

@@ -128,23 +128,32 @@ fn narrowed_node_affinity(new: &PodSpec, old: &PodSpec, errors: &mut ErrorList) 
     }
 }
 
-/// The AppArmor annotations took effect when the pod was created.
-pub(super) fn app_armor_annotations(new: &ObjectMeta, old: &ObjectMeta, errors: &mut ErrorList) {
-    let value = |metadata: &ObjectMeta, key: &str| metadata.annotations.as_ref()?.get(key).cloned();
+/// The AppArmor and mirror pod annotations took effect when the pod was created.
+pub(super) fn fixed_annotations(new: &ObjectMeta, old: &ObjectMeta, errors: &mut ErrorList) {
     let mut forbid = |key: &str, change: &str| {
+        let what = match key {
+            super::MIRROR => "mirror pod annotation",
+            _ if key.starts_with(APP_ARMOR_PREFIX) => "AppArmor annotations",
+            _ => return,
+        };
         let path = Path::new("metadata.annotations").key(key);
         errors.push(FieldError::forbidden(
             &path,
-            format!("may not {change} AppArmor annotations"),
+            format!("may not {change} {what}"),
         ));
     };
     for (key, before) in old.annotations.iter().flatten() {
-        if key.starts_with(APP_ARMOR_PREFIX) && value(new, key).as_ref() != Some(before) {
+        if new.annotations.as_ref().and_then(|it| it.get(key)) != Some(before) {
             forbid(key, "remove or update");
         }
     }
     for (key, _) in new.annotations.iter().flatten() {
-        if key.starts_with(APP_ARMOR_PREFIX) && value(old, key).is_none() {
+        if old
+            .annotations
+            .as_ref()
+            .and_then(|it| it.get(key))
+            .is_none()
+        {
             forbid(key, "add");
         }
     }
