@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler as Hpa;
+use pintle_kube_types::{GroupVersionResource, Object};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -263,6 +264,67 @@ async fn resource_pods_and_object_metrics_are_read_from_their_paths() {
     deleted.await.unwrap();
     cluster
         .until_rescaled("New size: 2; reason: pods metric requests above target")
+        .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn custom_resources_scale_while_other_autoscalers_wait_for_their_adapter() {
+    let mut cluster = Cluster::start().await;
+    let adapter = Adapter::start(&mut cluster, &["v1beta1.external.metrics.k8s.io"]).await;
+    adapter.set_values(&format!("{EXTERNAL}/queue"), &["40"]);
+    let client = &cluster.client;
+    let create = async |gvr: &GroupVersionResource, object: Value| {
+        let object = Object::from_value(object).unwrap();
+        let created = client.dyn_create(gvr, Some("default"), None, None, object);
+        created.await.unwrap();
+    };
+    let definitions =
+        GroupVersionResource::of("apiextensions.k8s.io", "v1", "customresourcedefinitions");
+    let pools = GroupVersionResource::of("example.com", "v1", "pools");
+    let fleets = GroupVersionResource::of("example.com", "v1", "fleets");
+    for (gvr, kind, scope, count) in [
+        (&pools, "Pool", "Namespaced", 9),
+        (&fleets, "Fleet", "Cluster", 1),
+    ] {
+        let scale = json!({
+            "specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size", "labelSelectorPath": ".spec.pods",
+        });
+        let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+        let version = json!({
+            "name": "v1", "served": true, "storage": true,
+            "schema": {"openAPIV3Schema": schema}, "subresources": {"scale": scale},
+        });
+        let definition = json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": format!("{}.example.com", gvr.resource)},
+            "spec": {
+                "group": "example.com", "scope": scope, "versions": [version],
+                "names": {"plural": gvr.resource, "kind": kind},
+            },
+        });
+        create(&definitions, definition).await;
+        for index in 0..count {
+            let name = format!("{}-{index}", gvr.resource);
+            let spec = json!({"size": 1, "pods": format!("app={name}")});
+            let object = json!({"apiVersion": "example.com/v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+            create(gvr, object).await;
+            // The version of a reference does not matter.
+            let target = json!({"apiVersion": "example.com/v0", "kind": kind, "name": name});
+            let metric = if index + 1 == count { "queue" } else { "slow" };
+            cluster
+                .autoscale(&name, target, &[external(metric, "10")])
+                .await;
+        }
+    }
+    cluster
+        .until_rescaled("New size: 4; reason: external metric queue(nil) above target")
+        .await;
+    let pool = client.dyn_get(&pools, Some("default"), "pools-8").await;
+    assert_eq!(pool.unwrap().pointer("/spec/size"), Some(&json!(4)));
+    // A cluster-scoped object is out of a namespace's reach.
+    cluster
+        .until_condition("fleets-0", "FailedGetScale", "\"fleets-0\" not found")
         .await;
     cluster.stop().await;
 }
