@@ -125,6 +125,22 @@ async fn writes_through_v1_lose_nothing() {
 }
 
 #[tokio::test]
+async fn empty_policies_get_the_defaults_and_a_warning() {
+    let api = Api::start().await;
+    let spec = json!({"behavior": {"scaleDown": {"policies": []}}});
+    let created = api.post(V2, autoscaler(spec)).await;
+    let warning = created.headers["warning"].to_str().unwrap();
+    assert!(
+        warning.contains("scaleDown.policies: the default policies apply"),
+        "{warning}"
+    );
+    assert_eq!(
+        created.body["spec"]["behavior"]["scaleDown"]["policies"][0]["value"],
+        100
+    );
+}
+
+#[tokio::test]
 async fn v1_defaults_validates_and_warns() {
     let api = Api::start().await;
     let zero = autoscaler(json!({"targetCPUUtilizationPercentage": 0}));

@@ -53,10 +53,22 @@ impl Strategy for AutoscalerStrategy {
     }
 
     fn warnings(&self, object: &Object) -> Vec<String> {
+        let is_empty = |path: &&str| {
+            let path: Vec<&str> = path.split('.').collect();
+            object.get_path(&path) == Some(&json!([]))
+        };
+        let empty = [
+            "spec.behavior.scaleUp.policies",
+            "spec.behavior.scaleDown.policies",
+        ];
+        let empty = empty.into_iter().filter(is_empty).map(|path| {
+            format!("{path}: the default policies apply; to prevent scaling, set selectPolicy to Disabled")
+        });
         let given = annotations::ALL.iter();
         given
             .filter(|it| object.annotation(it.key).is_some())
             .map(|it| it.ignored("only autoscaling/v1 reads it"))
+            .chain(empty)
             .collect()
     }
 
