@@ -17,6 +17,7 @@
 #![allow(dead_code, reason = "the harness serves other tests too")]
 
 mod admission;
+mod autoscaling;
 mod bad_input;
 mod bandwidth;
 mod cni;
