@@ -103,6 +103,7 @@ pub(crate) struct ConfigFile {
     kubelet_dir: Option<PathBuf>,
     cdi_spec_dirs: Option<Vec<PathBuf>>,
     container_log_dir: Option<PathBuf>,
+    static_pod_path: Option<PathBuf>,
     data_path_memory: Option<String>,
     #[serde(default, deserialize_with = "duration_text")]
     node_monitor_grace_period: Option<Duration>,
@@ -298,6 +299,9 @@ pub(crate) struct Settings {
     /// As configured; see [`Self::log_dir`].
     #[serde(skip)]
     pub(crate) container_log_dir: Option<PathBuf>,
+    /// As configured; see [`Self::static_pod_path`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) static_pod_path: Option<PathBuf>,
     /// Not saved: it may hold passwords.
     #[serde(skip)]
     pub(crate) images: ImageConfig,
@@ -448,6 +452,7 @@ impl Settings {
             kubelet_dir: file.kubelet_dir,
             cdi_spec_dirs: file.cdi_spec_dirs,
             container_log_dir: file.container_log_dir,
+            static_pod_path: file.static_pod_path,
             images,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
@@ -525,6 +530,7 @@ impl Settings {
             kubelet_dir: file.kubelet_dir,
             cdi_spec_dirs: file.cdi_spec_dirs,
             container_log_dir: file.container_log_dir,
+            static_pod_path: file.static_pod_path,
             images,
             dns_upstreams: file.dns.upstreams,
         };
@@ -624,6 +630,15 @@ impl Settings {
     /// its run directory.
     pub(crate) fn instance_id(&self) -> String {
         instance_id(&self.run_dir)
+    }
+
+    /// The directory of static pod manifests. The kubelet's is not the default: it may hold kubeadm's control plane.
+    pub(crate) fn static_pod_path(&self) -> PathBuf {
+        match &self.static_pod_path {
+            Some(path) => path.components().collect(),
+            None if self.run_dir == Path::new(RUN_DIR) => "/etc/pintle/manifests".into(),
+            None => self.data_dir.join("manifests"),
+        }
     }
 
     /// The directory shared with CSI drivers. Only the machine's default instance gets the real one.

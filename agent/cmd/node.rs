@@ -254,6 +254,7 @@ pub(crate) fn offline_agent_config(
         kubelet_dir: settings.kubelet_dir(),
         cdi_spec_dirs: settings.cdi_spec_dirs(),
         log_dir: settings.log_dir(),
+        static_pod_path: settings.static_pod_path(),
         cgroup_root,
         images: settings.images.clone(),
         pod_plugins: settings.pod_plugins.clone(),

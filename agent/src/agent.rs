@@ -15,6 +15,7 @@ mod removal;
 mod repair;
 mod resources;
 mod server;
+mod static_pods;
 mod volumes;
 
 use std::path::PathBuf;
@@ -159,6 +160,7 @@ struct Inner {
     drops: Drops,
     flows: Flows,
     events: EventSink,
+    static_problems: static_pods::Problems,
     /// What `run` takes.
     parts: Mutex<Option<Parts>>,
     /// Ends the rooms before the pods are removed.
@@ -304,6 +306,7 @@ impl Agent {
                 drops: Drops::default(),
                 flows,
                 events: sink.clone(),
+                static_problems: static_pods::Problems::default(),
                 parts: Mutex::new(Some(Parts {
                     link,
                     service,
@@ -375,6 +378,7 @@ impl Agent {
         }
         self.start_image_gc(supervisor);
         inner.health.set("runtime", String::new());
+        self.start_static_pods(&parts.status, supervisor).await;
         supervisor.spawn("session", Kind::Essential, parts.link.run(shutdown.clone()));
         supervisor.spawn(
             "events",
@@ -622,6 +626,7 @@ impl Agent {
         }
         checks.extend(self.address_check());
         checks.extend(self.orphan_checks());
+        checks.extend(self.static_pod_checks());
         checks.extend(self.data_path_checks());
         if let Some(detail) = inner.network.get().and_then(|network| network.plugins()) {
             checks.push(Check {

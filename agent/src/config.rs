@@ -60,6 +60,8 @@ pub struct AgentConfig {
     pub cdi_spec_dirs: Vec<PathBuf>,
     /// The directory that log shippers know as `/var/log`.
     pub log_dir: LogDir,
+    /// The directory of static pod manifests. It may not exist.
+    pub static_pod_path: PathBuf,
     /// Mount point of cgroup v2, `/sys/fs/cgroup` or `/sys/fs/cgroup/unified`.
     pub cgroup_root: PathBuf,
     /// Directory on bpffs for pinned maps and links.

@@ -210,7 +210,10 @@ impl Streams {
         let found = if uid.is_empty() {
             self.table.find(namespace, name)
         } else {
-            self.table.get(uid).map(|pod| (uid.to_owned(), pod))
+            // The API names a static pod by the UID of its mirror.
+            let is_static = |it: &(String, PodEntry)| crate::static_pod::is_static(&it.1.pod);
+            let own = self.table.get(uid).map(|pod| (uid.to_owned(), pod));
+            own.or_else(|| self.table.find(namespace, name).filter(is_static))
         };
         found.ok_or_else(|| Outcome::NotFound(format!("pods \"{name}\" not found")))
     }

@@ -14,7 +14,7 @@ use crate::harness::node::{Node, pintle_binary, run, text, walk, workspace};
 const SERVER: &str = "198.18.0.1:6443";
 
 /// A server on an address that others reach, with these lines in its config file.
-fn server(config: &str) -> Option<Node> {
+pub(crate) fn server(config: &str) -> Option<Node> {
     Node::start_with(&format!("bind: 198.18.0.1\n{config}"))
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn token(server: &Node, args: &[&str]) -> String {
     run(&mut server.pintle(&words)).trim().to_owned()
 }
 
-fn join(server: &Node, agent: &mut Node) {
+pub(crate) fn join(server: &Node, agent: &mut Node) {
     let token = token(server, &["--description", "for a test"]);
     agent.enter();
     agent.start_command(agent.agent_command(&["--join", SERVER, "--token", &token]));

@@ -37,6 +37,7 @@ mod service_kinds;
 mod services;
 mod slow_streams;
 mod snapshot;
+mod static_pods;
 mod streams;
 mod survival;
 mod traffic;

@@ -57,6 +57,7 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
     for (field, path) in [
         ("kubeletDir", &settings.kubelet_dir),
         ("containerLogDir", &settings.container_log_dir),
+        ("staticPodPath", &settings.static_pod_path),
     ] {
         if let Some(path) = path
             && (path.is_relative() || path.file_name().is_none())

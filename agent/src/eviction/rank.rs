@@ -24,9 +24,9 @@ pub struct Usage {
     pub volumes: BTreeMap<String, u64>,
 }
 
-/// Whether the pod is `system-cluster-critical` or higher, and therefore never evicted.
+/// Whether the pod is static, or `system-cluster-critical` or higher, and therefore never evicted.
 pub fn is_critical(pod: &Pod) -> bool {
-    priority(pod) >= CRITICAL_PRIORITY
+    priority(pod) >= CRITICAL_PRIORITY || crate::static_pod::is_static(pod)
 }
 
 /// The index of the pod to evict. Pods without statistics come first, then those above their

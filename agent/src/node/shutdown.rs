@@ -97,7 +97,8 @@ impl ShutdownPolicy {
             .spec
             .as_ref()
             .and_then(|it| it.restart_policy.as_deref());
-        self.fails_pods || policy == Some("Never")
+        // Nothing would replace a static pod.
+        (self.fails_pods && !crate::static_pod::is_static(pod)) || policy == Some("Never")
     }
 
     fn disruption(&self, pod: &Pod) -> Disruption {

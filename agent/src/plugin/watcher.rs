@@ -3,27 +3,10 @@
 //! A directory may not exist, and may be removed; its nearest ancestor is watched then.
 
 use std::collections::BTreeSet;
-use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
-use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use rustix::io::Errno;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-
-/// The scan interval while inotify fails, as when the host's limit of watches is reached.
-const POLL: Duration = Duration::from_secs(5);
-const EVENTS: WatchFlags = WatchFlags::CREATE
-    .union(WatchFlags::DELETE)
-    .union(WatchFlags::MOVED_FROM)
-    .union(WatchFlags::MOVED_TO)
-    .union(WatchFlags::DELETE_SELF)
-    .union(WatchFlags::MOVE_SELF)
-    .union(WatchFlags::ONLYDIR);
+use crate::directory_watch::DirectoryWatch;
 
 /// A socket file. One that is recreated under the same name is another socket.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,31 +29,23 @@ impl Socket {
 
 pub(crate) struct Watcher {
     directories: Vec<PathBuf>,
-    events: Option<AsyncFd<OwnedFd>>,
-    watches: BTreeSet<i32>,
-    is_polling: bool,
+    watch: DirectoryWatch,
 }
 
 impl Watcher {
     pub(crate) fn new(directories: Vec<PathBuf>) -> Self {
         Self {
             directories,
-            events: None,
-            watches: BTreeSet::new(),
-            is_polling: false,
+            watch: DirectoryWatch::default(),
         }
     }
 
     /// Lists the sockets, also in subdirectories, except those with a leading dot.
     pub(crate) fn scan(&mut self) -> BTreeSet<Socket> {
-        let (mut sockets, mut watches) = (BTreeSet::new(), BTreeSet::new());
-        let (mut queue, mut result) = (self.directories.clone(), Ok(true));
-        for directory in &queue {
-            result = result.and(self.watch_nearest(directory, &mut watches));
-        }
+        let (mut sockets, mut queue) = (BTreeSet::new(), self.directories.clone());
         while let Some(directory) = queue.pop() {
             // Watched before it is read, so no entry is missed.
-            result = result.and(self.watch(&directory, &mut watches));
+            self.watch.entries(&directory);
             let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
             for entry in entries {
                 let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
@@ -84,66 +59,13 @@ impl Watcher {
                 }
             }
         }
-        if let Some(events) = &self.events {
-            for watch in self.watches.difference(&watches) {
-                // The kernel has already removed the watch of a deleted directory.
-                let _gone = inotify::remove_watch(events.get_ref(), *watch);
-            }
-        }
-        self.watches = watches;
-        if let Err(error) = &result
-            && !self.is_polling
-        {
-            let directories = &self.directories;
-            tracing::warn!(%error, ?directories, "failed to watch for plugins; polling instead");
-        }
-        self.is_polling = result.is_err();
+        self.watch.commit("plugins");
         sockets
-    }
-
-    /// Watches the directory, or else the ancestor in which its next component will appear.
-    fn watch_nearest(&mut self, path: &Path, watches: &mut BTreeSet<i32>) -> io::Result<bool> {
-        if self.watch(path, watches)? {
-            return Ok(true);
-        }
-        match path.parent() {
-            // It may have appeared before its parent was watched.
-            Some(parent) if self.watch_nearest(parent, watches)? => self.watch(path, watches),
-            _ => Ok(false),
-        }
-    }
-
-    /// Returns whether the directory exists.
-    fn watch(&mut self, directory: &Path, watches: &mut BTreeSet<i32>) -> io::Result<bool> {
-        let events = if let Some(events) = &self.events {
-            events
-        } else {
-            let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-            self.events
-                .insert(crate::sys::watch(events, Interest::READABLE)?)
-        };
-        match inotify::add_watch(events.get_ref(), directory, EVENTS) {
-            Ok(watch) => {
-                watches.insert(watch);
-                Ok(true)
-            }
-            Err(Errno::NOENT | Errno::NOTDIR) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
     }
 
     /// Waits until another scan may find something else. Cancel safe.
     pub(crate) async fn changed(&self) {
-        if let Some(events) = self.events.as_ref().filter(|_| !self.is_polling)
-            && let Ok(mut guard) = events.readable().await
-        {
-            let mut buffer = [const { MaybeUninit::<u8>::uninit() }; 1024];
-            let mut reader = inotify::Reader::new(events.get_ref(), &mut buffer);
-            while reader.next().is_ok() {}
-            guard.clear_ready();
-            return;
-        }
-        tokio::time::sleep(POLL).await;
+        self.watch.changed().await;
     }
 }
 
@@ -157,7 +79,7 @@ mod tests {
         loop {
             watcher.changed().await;
             let sockets = watcher.scan();
-            assert!(!watcher.is_polling);
+            assert!(watcher.watch.count().is_some());
             if sockets.len() == count {
                 return sockets;
             }
@@ -179,7 +101,7 @@ mod tests {
             UnixListener::bind(directory.join("sub/a")).unwrap();
             let before = until(&mut watcher, 1).await;
             assert_eq!(before.first().unwrap().path, directory.join("sub/a"));
-            assert_eq!(watcher.watches.len(), 2);
+            assert_eq!(watcher.watch.count(), Some(2));
 
             UnixListener::bind(directory.join("b")).unwrap();
             std::fs::rename(directory.join("b"), directory.join("sub/a")).unwrap();

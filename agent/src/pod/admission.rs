@@ -61,6 +61,15 @@ impl HostPort {
 }
 
 impl Share {
+    /// Only the host ports.
+    #[must_use]
+    pub fn without_requests(&self) -> Self {
+        Self {
+            ports: self.ports.clone(),
+            ..Self::default()
+        }
+    }
+
     /// The share of a pod: its effective requests, its overhead and its host ports.
     pub fn of(pod: &Pod) -> Self {
         let Some(spec) = &pod.spec else {

@@ -9,6 +9,7 @@
 //! run are looked after at once, with or without a control plane.
 
 mod admit;
+mod static_pods;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use super::worker::{Message, Rooms, Worker};
 use crate::describe;
 use crate::runtime::{ContainerStatus, RuntimeEvent, SandboxState};
 use crate::session::PodChange;
+use crate::static_pod::is_static;
 
 /// The owner of the workers.
 pub struct Manager {
@@ -77,6 +79,7 @@ impl Manager {
     pub async fn run(mut self, mut inputs: Inputs, shutdown: CancellationToken) {
         let running = (inputs.list)().into_iter().filter(|sandbox| sandbox.alive);
         self.adopted = running.map(|sandbox| sandbox.spec.pod_uid).collect();
+        self.stop_stale_static_pods(&shutdown);
         loop {
             let due = self.next_verdict();
             tokio::select! {
@@ -116,6 +119,7 @@ impl Manager {
             Ok(uid) => {
                 if let Some(handle) = self.workers.remove(&uid) {
                     tracing::debug!(uid, pod = handle.key, "nothing is left of the pod");
+                    self.start_static_successor(&handle.key, shutdown);
                 }
             }
             Err(error) => {
@@ -167,7 +171,7 @@ impl Manager {
             return;
         }
         let key = key(&pod.metadata);
-        if !self.synced && !self.adopted.contains(&uid) {
+        if !self.synced && !self.adopted.contains(&uid) && !is_static(pod) {
             tracing::info!(
                 pod = key,
                 "nothing of the pod runs: it starts when the control plane says that it is still there"
@@ -177,6 +181,9 @@ impl Manager {
         // Another pod had the name: its object is gone, even if nobody said so.
         for handle in self.workers.values().filter(|handle| handle.key == key) {
             tell(handle, Message::Gone);
+        }
+        if self.defers_static_pod(&key, pod) {
+            return;
         }
         match self.admit(&uid, pod) {
             Verdict::Admit(share) => self.start(uid, key, pod, Some(share), shutdown),
@@ -303,7 +310,7 @@ fn tell(handle: &Handle, message: Message) {
     }
 }
 
-fn key(meta: &ObjectMeta) -> String {
+pub(crate) fn key(meta: &ObjectMeta) -> String {
     format!(
         "{}/{}",
         meta.namespace.as_deref().unwrap_or_default(),

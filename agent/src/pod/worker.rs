@@ -416,6 +416,9 @@ impl Worker {
         if self.silent || self.machine.facts().gone {
             return;
         }
+        if crate::static_pod::is_static(&pod) {
+            return self.rooms.state.set_static_status(&pod, status);
+        }
         let meta = &pod.metadata;
         self.rooms.status.publish(
             meta.namespace.as_deref().unwrap_or_default(),

@@ -27,6 +27,7 @@ pub const FILE: &str = "state.log";
 pub fn read(path: &Path) -> Result<ClusterState, CheckpointError> {
     let state = ClusterState::new();
     apply(path, None, &state)?;
+    state.infer_static_pods();
     Ok(state)
 }
 

@@ -5,6 +5,7 @@
 //! ([`ClusterChange`]), the pod network ([`ClusterState::watch_peers`], [`PolicyChange`]).
 
 mod policies;
+mod static_pods;
 mod storage;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{ClusterChange, PodChange, PolicyChange, StorageChange};
 use policies::Policies;
+use static_pods::StaticPods;
 pub(super) use storage::RESOURCES;
 use storage::Storage;
 
@@ -36,7 +38,10 @@ struct Inner {
     synced: bool,
     /// The control plane has said what is so now; what the copy on disk has may be long past.
     is_current: bool,
+    /// The pods that the node runs: see [`static_pods`].
     pods: BTreeMap<String, Arc<Pod>>,
+    api_pods: BTreeMap<String, Arc<Pod>>,
+    static_pods: StaticPods,
     services: BTreeMap<String, Arc<Service>>,
     slices: BTreeMap<String, Arc<EndpointSlice>>,
     secrets: BTreeMap<String, Arc<Secret>>,
@@ -59,6 +64,8 @@ struct News {
     pods: Vec<PodChange>,
     policies: Vec<PolicyChange>,
     storage: Vec<StorageChange>,
+    /// A pod of the API changed, though perhaps none that the node runs.
+    has_api_pods: bool,
 }
 
 impl News {
@@ -241,43 +248,35 @@ impl ClusterState {
         for change in &delta.changes {
             inner.change(change, &mut news);
         }
-        let News {
-            mut cluster,
-            mut pods,
-            mut policies,
-            storage,
-        } = news;
         inner.revision = if delta.snapshot {
             delta.revision
         } else {
             inner.revision.max(delta.revision)
         };
         let peers = inner.peer_changes;
-        let changed = !cluster.is_empty()
-            || !pods.is_empty()
-            || !policies.is_empty()
-            || !storage.is_empty()
+        let changed = news.has_api_pods
+            || !news.cluster.is_empty()
+            || !news.pods.is_empty()
+            || !news.policies.is_empty()
+            || !news.storage.is_empty()
             || peers != peers_before;
-        let endpoints_changed = cluster
+        let endpoints_changed = news
+            .cluster
             .iter()
             .any(|change| matches!(change, ClusterChange::EndpointSlice(..)));
         if !inner.synced {
             inner.synced = true;
-            cluster.push(ClusterChange::Synced);
-            policies.push(PolicyChange::Synced);
+            news.cluster.push(ClusterChange::Synced);
+            news.policies.push(PolicyChange::Synced);
         }
         if is_current && !inner.is_current {
             inner.is_current = true;
-            pods.push(PodChange::Synced);
+            news.pods.push(PodChange::Synced);
         }
-        inner.policies.tell(&policies);
-        inner.storage.notify(storage, &pods, is_current);
-        inner
-            .cluster_subscribers
-            .retain(|to| cluster.iter().all(|change| to.send(change.clone()).is_ok()));
-        inner
-            .pod_subscribers
-            .retain(|to| pods.iter().all(|change| to.send(change.clone()).is_ok()));
+        if !news.pods.is_empty() {
+            inner.static_pods.wake();
+        }
+        inner.notify(news, is_current);
         drop(inner);
         if endpoints_changed {
             self.1.send_modify(|count| *count += 1);
@@ -300,7 +299,7 @@ impl ClusterState {
         encode(&mut changes, Resource::EndpointSlice, &inner.slices);
         inner.policies.snapshot(&mut changes);
         inner.storage.snapshot(&mut changes);
-        encode(&mut changes, Resource::Pod, &inner.pods);
+        encode(&mut changes, Resource::Pod, &inner.api_pods);
         Delta {
             revision: inner.revision,
             snapshot: true,
@@ -387,6 +386,16 @@ fn missing<T>(
 }
 
 impl Inner {
+    fn notify(&mut self, news: News, is_current: bool) {
+        let (cluster, pods) = (news.cluster, news.pods);
+        self.policies.tell(&news.policies);
+        self.storage.notify(news.storage, &pods, is_current);
+        self.cluster_subscribers
+            .retain(|to| cluster.iter().all(|change| to.send(change.clone()).is_ok()));
+        self.pod_subscribers
+            .retain(|to| pods.iter().all(|change| to.send(change.clone()).is_ok()));
+    }
+
     /// Everything there is, for subscribers of these.
     fn cluster(&self) -> Vec<ClusterChange> {
         let services = self
@@ -440,8 +449,8 @@ impl Inner {
     }
 
     fn drop_missing(&mut self, delta: &Delta, news: &mut News) {
-        for key in missing(&mut self.pods, delta, Resource::Pod) {
-            news.pod(key, None);
+        for key in missing(&mut self.api_pods, delta, Resource::Pod) {
+            self.merge_pod(key, news);
         }
         self.policies.drop_missing(delta, &mut news.policies);
         news.storage.extend(self.storage.drop_missing(delta));
@@ -473,8 +482,9 @@ impl Inner {
         let key = change.key.clone();
         match change.resource() {
             Resource::Pod => {
-                if let Some(object) = put(&mut self.pods, change) {
-                    news.pod(key, object);
+                if put(&mut self.api_pods, change).is_some() {
+                    news.has_api_pods = true;
+                    self.merge_pod(key, news);
                 }
             }
             Resource::Service => {

@@ -8,13 +8,13 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use k8s_openapi::api::authentication::v1::TokenRequest;
-use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, PodStatus};
+use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use pintle_kube_codec::Codec;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::{
-    CreateToken, FinalizePod, OpenStream, RecordEvent, RegisterNode, RenewLease, UpdateNodeStatus,
-    UpdatePodStatus, request,
+    CreateMirrorPod, CreateToken, FinalizePod, OpenStream, RecordEvent, RegisterNode, RenewLease,
+    UpdateNodeStatus, UpdatePodStatus, request,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::transport::Channel;
@@ -137,6 +137,14 @@ impl SessionHandle {
     /// Whether there is a session now; changes are seen through the receiver.
     pub fn watch(&self) -> watch::Receiver<Option<Channel>> {
         self.channel.clone()
+    }
+
+    /// Creates the mirror of a static pod.
+    pub async fn create_mirror_pod(&self, pod: &Pod) -> Result<(), RequestError> {
+        let pod = encode(pod)?;
+        self.call(request::Request::CreateMirrorPod(CreateMirrorPod { pod }))
+            .await
+            .map(drop)
     }
 
     /// A client for further streams, while there is a session.

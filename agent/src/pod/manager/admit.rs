@@ -52,7 +52,7 @@ impl Manager {
             .check_health(pod)
             .and_then(|()| self.rooms.confinement.admit(pod))
             .and_then(|()| admission::check_os(pod));
-        let rejection = match at_once.map(|()| self.fit(pod, &share)) {
+        let rejection = match at_once.map(|()| self.fit_any(pod, &share)) {
             Ok(Some(Ok(()))) => return Verdict::Admit(share),
             Ok(None) => return self.hold(uid, pod, None),
             Ok(Some(Err(_))) if until.is_none_or(|until| Instant::now() < until) => {
@@ -133,7 +133,7 @@ impl Manager {
     }
 
     /// `None` while the Node's allocatable resources are unknown.
-    fn fit(&self, pod: &Pod, share: &Share) -> Option<Result<(), Rejection>> {
+    pub(super) fn fit(&self, pod: &Pod, share: &Share) -> Option<Result<(), Rejection>> {
         let node = self.rooms.devices.omit_resources(self.rooms.state.node()?);
         node.status.as_ref()?.allocatable.as_ref()?;
         // The API decides which pods still count, so the agent is never stricter than the scheduler.

@@ -1,0 +1,221 @@
+//! From the bytes of a manifest to the pod that the kubelet would make of them. Pure.
+
+use std::sync::LazyLock;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use pintle_kube_codec::Codec as _;
+use pintle_kube_types::object::object_entry;
+use pintle_kube_types::schema::{self, KindSchema};
+use pintle_kube_types::validation::{meta, pod as rules};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, defaults, json, names};
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::{FILE, HASH, MIRROR, SEEN, SOURCE};
+use crate::pod::resources::{CRITICAL_PRIORITY, all_containers};
+
+static POD: LazyLock<KindSchema> = LazyLock::new(KindSchema::of::<Pod>);
+
+/// Why a file declares no pod.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ManifestError {
+    #[error("invalid encoding: expected UTF-8, or UTF-16 with a byte order mark")]
+    Encoding,
+    #[error("invalid YAML or JSON: {0}")]
+    Syntax(String),
+    #[error("invalid manifest: expected one object with apiVersion v1 and kind Pod")]
+    Kind,
+    #[error("invalid pod: {}", .0.join("; "))]
+    Invalid(Vec<String>),
+    #[error("static pods may not reference {0}")]
+    Reference(&'static str),
+}
+
+/// The pod of the file at `path` on `node`. Its UID depends on the path and on the data, but not on their notation.
+pub(super) fn parse(
+    bytes: &[u8],
+    path: &str,
+    node: &str,
+    now: Timestamp,
+) -> Result<Pod, ManifestError> {
+    let (mut value, duplicates) = decode(&text(bytes).ok_or(ManifestError::Encoding)?)?;
+    if value["apiVersion"] != "v1" || value["kind"] != "Pod" {
+        return Err(ManifestError::Kind);
+    }
+    let report = schema::check(POD.get(), &value);
+    let faults = [report.type_errors, report.unknown, duplicates].concat();
+    if !faults.is_empty() {
+        return Err(ManifestError::Invalid(faults));
+    }
+    // Before the defaults, so that an upgrade that changes them restarts nothing.
+    let digest = Sha256::digest(json!([node, path, value]).to_string());
+    let uid = hex::encode(&digest[..16]);
+    schema::normalise(POD.get(), &mut value);
+    let mut object = Object::from_value(value).unwrap_or_default();
+    let name = object.name().filter(|name| !name.is_empty());
+    let Some(name) = name.map(|name| format!("{name}-{}", node.to_lowercase())) else {
+        let error = FieldError::required(&Path::new("metadata.name"), "");
+        return Err(ManifestError::Invalid(vec![error.to_string()]));
+    };
+    // A manifest that was exported from a cluster has the server's fields too.
+    object.0.remove("status");
+    let kept = ["namespace", "labels", "annotations"];
+    object
+        .metadata_mut()
+        .retain(|key, _| kept.contains(&key.as_str()));
+    object.remove_path(&["metadata", "annotations", MIRROR]);
+    defaults::default(object.metadata_mut(), "namespace", "default");
+    object.set_name(&name);
+    object.set_uid(Some(&uid));
+    let seen = now.to_string();
+    for (key, value) in [(SOURCE, "file"), (HASH, &uid), (SEEN, &seen), (FILE, path)] {
+        object.set_annotation(key, value);
+    }
+    complete_spec(object_entry(&mut object.0, "spec"), node);
+    validate(&object)
+}
+
+fn text(bytes: &[u8]) -> Option<String> {
+    let (unit, units): (fn([u8; 2]) -> u16, _) = match bytes {
+        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
+        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
+        _ => {
+            return Some(
+                str::from_utf8(bytes)
+                    .ok()?
+                    .trim_start_matches('\u{feff}')
+                    .to_owned(),
+            );
+        }
+    };
+    let (units, []) = units.as_chunks::<2>() else {
+        return None;
+    };
+    let units = char::decode_utf16(units.iter().copied().map(unit));
+    units.map(Result::ok).collect()
+}
+
+/// The document, and the fields that it has twice.
+fn decode(text: &str) -> Result<(Value, Vec<String>), ManifestError> {
+    let (mut value, duplicates) = json::parse(text.as_bytes()).or_else(|_| {
+        let options = serde_saphyr::options! { with_snippet: false, legacy_octal_numbers: true, };
+        let documents = serde_saphyr::from_multiple_with_options::<Value>(text, options);
+        let documents = documents.map_err(|error| {
+            ManifestError::Syntax(error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
+        })?;
+        let mut documents = documents.into_iter().filter(|it| !it.is_null());
+        match (documents.next(), documents.next()) {
+            (Some(value), None) => Ok((value, Vec::new())),
+            _ => Err(ManifestError::Kind),
+        }
+    })?;
+    json::whole_floats_to_integers(&mut value);
+    Ok((value, duplicates))
+}
+
+fn complete_spec(spec: &mut serde_json::Map<String, Value>, node: &str) {
+    spec.insert("nodeName".to_owned(), node.into());
+    defaults::pod::spec(spec, true);
+    let no_execute = json!({"operator": "Exists", "effect": "NoExecute"});
+    if let Value::Array(tolerations) = spec.entry("tolerations").or_insert(json!([]))
+        && !tolerations.contains(&no_execute)
+    {
+        tolerations.push(no_execute);
+    }
+    // Admission resolves classes in the API. These two are known, and decide the order of a node shutdown.
+    match defaults::str_of(spec, "priorityClassName") {
+        "system-cluster-critical" => defaults::default(spec, "priority", CRITICAL_PRIORITY),
+        "system-node-critical" => defaults::default(spec, "priority", CRITICAL_PRIORITY + 1000),
+        _ => {}
+    }
+}
+
+fn validate(object: &Object) -> Result<Pod, ManifestError> {
+    let pod = Pod::from_json(&object.to_vec());
+    let pod = pod.map_err(|error| ManifestError::Invalid(vec![error.to_string()]))?;
+    let (mut errors, path) = (ErrorList::new(), Path::new("spec"));
+    let check_name = |name: &str, _: bool| names::dns1123_subdomain(name);
+    meta::validate_metadata(object, true, &check_name, &mut errors);
+    let spec = pod.spec.clone().unwrap_or_default();
+    let (annotations, at) = (
+        pod.metadata.annotations.as_ref(),
+        Path::new("metadata.annotations"),
+    );
+    rules::annotations::rules(annotations, &spec, &at, &mut errors);
+    rules::spec(&spec, &path, false, &mut errors);
+    for field in ["ephemeralContainers", "schedulingGates"] {
+        if object.get_path(&["spec", field]).is_some() {
+            let detail = "cannot be set in a static pod";
+            errors.push(FieldError::forbidden(&path.child(field), detail));
+        }
+    }
+    if let Some(resource) = reference(&pod, &spec) {
+        Err(ManifestError::Reference(resource))
+    } else if errors.is_empty() {
+        Ok(pod)
+    } else {
+        Err(ManifestError::Invalid(
+            errors.iter().map(ToString::to_string).collect(),
+        ))
+    }
+}
+
+/// The first resource of the API that the pod needs.
+fn reference(pod: &Pod, spec: &PodSpec) -> Option<&'static str> {
+    const SECRETS: &str = "secrets";
+    const CONFIG_MAPS: &str = "configmaps";
+    let mut uses = vec![
+        (spec.service_account_name.is_some(), "serviceaccounts"),
+        (spec.image_pull_secrets.is_some(), SECRETS),
+        (spec.resource_claims.is_some(), "resourceclaims"),
+    ];
+    for container in all_containers(pod) {
+        for it in container.env_from.iter().flatten() {
+            uses.push((it.secret_ref.is_some(), SECRETS));
+            uses.push((it.config_map_ref.is_some(), CONFIG_MAPS));
+        }
+        for it in container
+            .env
+            .iter()
+            .flatten()
+            .filter_map(|it| it.value_from.as_ref())
+        {
+            uses.push((it.secret_key_ref.is_some(), SECRETS));
+            uses.push((it.config_map_key_ref.is_some(), CONFIG_MAPS));
+        }
+    }
+    for it in spec.volumes.iter().flatten() {
+        uses.extend([
+            (it.secret.is_some(), SECRETS),
+            (it.config_map.is_some(), CONFIG_MAPS),
+            (
+                it.persistent_volume_claim.is_some(),
+                "persistentvolumeclaims",
+            ),
+            (
+                it.ephemeral.is_some(),
+                "persistentvolumeclaims (via ephemeral volumes)",
+            ),
+            (it.csi.is_some(), "csidrivers (via CSI volumes)"),
+        ]);
+        for it in it
+            .projected
+            .iter()
+            .flat_map(|it| it.sources.iter().flatten())
+        {
+            uses.extend([
+                (it.secret.is_some(), SECRETS),
+                (it.config_map.is_some(), CONFIG_MAPS),
+                (
+                    it.service_account_token.is_some(),
+                    "serviceaccounts (via projected volumes)",
+                ),
+                (it.cluster_trust_bundle.is_some(), "clustertrustbundles"),
+                (it.pod_certificate.is_some(), "podcertificates"),
+            ]);
+        }
+    }
+    uses.into_iter()
+        .find_map(|(is_used, resource)| is_used.then_some(resource))
+}
