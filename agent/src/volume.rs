@@ -29,6 +29,7 @@ pub mod hosts;
 pub mod hugetlbfs;
 pub mod image;
 pub mod kubelet_dir;
+pub mod labelling;
 pub mod local;
 pub mod manager;
 pub mod mounted;

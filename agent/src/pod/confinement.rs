@@ -18,6 +18,7 @@ use super::admission::Rejection;
 use crate::config::AgentConfig;
 use crate::describe;
 use crate::status::EventSink;
+use crate::volume::Volumes;
 
 /// Why a container cannot be confined as its spec asks.
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +64,7 @@ impl Confinement {
         pod: &Pod,
         container: &Container,
         spec: &mut ContainerSpec,
+        volumes: &Volumes,
         events: &EventSink,
     ) -> Result<(), ConfinementError> {
         spec.seccomp = self.seccomp(pod, container);
@@ -91,7 +93,9 @@ impl Confinement {
             (Some(options), Some(host)) if !spec.privileged => {
                 let uid = pod.metadata.uid.as_deref().unwrap_or_default();
                 let labels = host.labels(uid, options)?;
-                selinux::relabel_volumes(pod, container, &spec.mounts, &labels.files).await?;
+                let labelling = |name: &str| volumes.labelling(pod, name);
+                selinux::relabel_volumes(pod, container, &spec.mounts, &labels.files, labelling)
+                    .await?;
                 spec.selinux = Some(labels);
             }
             (Some(_), None) => {

@@ -36,6 +36,7 @@ use self::record::{Progress, RecordedUse, Records};
 pub use self::resolve::is_managed;
 use self::task::Task;
 use super::kubelet_dir::KubeletDir;
+use super::labelling::Labelling;
 use super::plugin::{
     ClaimStats, PluginError, Publication, Source, Target, Volume, VolumePlugin, blocking,
 };
@@ -85,6 +86,8 @@ pub struct Mounted {
     pub read_only: bool,
     /// A supplemental group that gives access to it.
     pub group: Option<u32>,
+    /// How it gets the pod's SELinux label, unless it is read-only.
+    pub labelling: Labelling,
 }
 
 /// The manager. Cheap to clone.
@@ -524,6 +527,7 @@ impl VolumeManager {
             path: publication.target.path().to_owned(),
             read_only: publication.read_only || resolve::is_read_only(volume),
             group: group.and_then(|group| group.parse().ok()),
+            labelling: Labelling::of(&machine.volume.source, &self.0.cluster),
         })
     }
 

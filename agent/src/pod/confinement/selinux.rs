@@ -10,6 +10,8 @@ use pintle_shim::spec::{Mount, SeLinuxLabels};
 use rustix::fs::{CWD, Mode, OFlags, XattrFlags};
 use sha2::{Digest, Sha256};
 
+use crate::volume::labelling::Labelling;
+
 const ATTRIBUTE: &str = "security.selinux";
 /// Number of MCS categories.
 const CATEGORIES: u16 = 1024;
@@ -20,6 +22,11 @@ pub enum SeLinuxError {
     /// An option would change another part of the label, or a mount option.
     #[error("invalid seLinuxOptions value {0:?}: expected an SELinux user, role, type or level")]
     Invalid(String),
+    /// The kubelet would pass the option to the volume's CSI driver.
+    #[error(
+        "volume {0:?} needs the SELinux context mount option (seLinuxMount), which is not supported; hint: set seLinuxChangePolicy to Recursive"
+    )]
+    MountOption(String),
     /// A volume cannot be labelled.
     #[error("failed to label {path} as {label}")]
     Relabel {
@@ -113,31 +120,50 @@ fn categories(pod_uid: &str) -> String {
     format!("s0:c{},c{}", first.min(second), first.max(second))
 }
 
-/// Labels the sources of a container's mounts, except for `hostPath`, `image` and persistent volumes.
+/// Labels the sources of a container's mounts. `labelling` takes the name of a volume.
 pub(super) async fn relabel_volumes(
     pod: &Pod,
     container: &Container,
     mounts: &[Mount],
     label: &str,
+    labelling: impl Fn(&str) -> Labelling,
 ) -> Result<(), SeLinuxError> {
-    let keeps_labels = |name: &str| {
-        let mut volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
-        volumes.any(|volume| {
-            volume.name == name
-                && (volume.host_path.is_some()
-                    || volume.image.is_some()
-                    || crate::volume::manager::is_managed(volume))
-        })
-    };
-    let kept: Vec<PathBuf> = (container.volume_mounts.iter().flatten())
-        .filter(|mount| keeps_labels(&mount.name))
-        .map(|mount| Path::new("/").join(&mount.mount_path))
-        .collect();
+    let context = pod
+        .spec
+        .as_ref()
+        .and_then(|it| it.security_context.as_ref());
+    let policy = context.and_then(|it| it.se_linux_change_policy.as_deref());
+    let root = Path::new("/");
     for mount in mounts {
-        if kept.contains(&Path::new("/").join(&mount.target)) {
-            continue;
+        let mut declared = container.volume_mounts.iter().flatten();
+        let declared = declared.find(|it| root.join(&it.mount_path) == root.join(&mount.target));
+        // The others are the node's own files, such as /etc/hosts.
+        let (name, labelling) = declared.map_or(("", Labelling::Always), |it| {
+            (it.name.as_str(), labelling(&it.name))
+        });
+        match labelling {
+            Labelling::Never => continue,
+            Labelling::MountOption { .. } if policy == Some("MountOption") => {
+                return Err(SeLinuxError::MountOption(name.to_owned()));
+            }
+            _ => {}
         }
-        relabel_tree(&mount.source, label).await?;
+        let (path, own_label) = (mount.source.clone(), label.to_owned());
+        let done = tokio::task::spawn_blocking(move || relabel(&path, &own_label)).await;
+        let Err(source) = done.unwrap_or_else(|error| Err(io::Error::other(error))) else {
+            continue;
+        };
+        let has_no_labels = matches!(source.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EROFS));
+        if labelling == Labelling::Always || !has_no_labels {
+            return Err(SeLinuxError::Relabel {
+                path: mount.source.clone(),
+                label: label.to_owned(),
+                source,
+            });
+        }
+        if policy.is_none() && labelling == (Labelling::MountOption { is_default: true }) {
+            return Err(SeLinuxError::MountOption(name.to_owned()));
+        }
     }
     Ok(())
 }
@@ -192,7 +218,71 @@ fn relabel(root: &Path, label: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use pintle_kube_codec::Codec;
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn volumes_are_relabelled_or_refused_by_kind_and_policy() {
+        const LABEL: &str = "system_u:object_r:container_file_t:s0:c1,c2";
+        crate::volume::mounted::in_mount_namespace(|root| {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .build()
+                .unwrap();
+            let [single, shared] =
+                [true, false].map(|is_default| Labelling::MountOption { is_default });
+            let cases = [
+                (Labelling::Never, None, true, "kept"),
+                (
+                    Labelling::IfSupported,
+                    Some("MountOption"),
+                    true,
+                    "labelled",
+                ),
+                (Labelling::IfSupported, None, false, "kept"),
+                (Labelling::Always, None, false, "failed"),
+                (single, None, true, "labelled"),
+                (single, None, false, "refused"),
+                (single, Some("Recursive"), false, "kept"),
+                (shared, None, false, "kept"),
+                (shared, Some("MountOption"), true, "refused"),
+            ];
+            for (index, (labelling, policy, has_labels, expected)) in cases.into_iter().enumerate()
+            {
+                let source = root.join(index.to_string());
+                fs::create_dir_all(source.join("inner")).unwrap();
+                if !has_labels {
+                    rustix::mount::mount_bind(&source, &source).unwrap();
+                    let flags = rustix::mount::MountFlags::BIND | rustix::mount::MountFlags::RDONLY;
+                    rustix::mount::mount_remount(&source, flags, "").unwrap();
+                }
+                let container =
+                    json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+                let spec = json!({"securityContext": {"seLinuxChangePolicy": policy}, "containers": [container]});
+                let pod = Pod::from_json_value(&json!({"metadata": {}, "spec": spec})).unwrap();
+                let container = &pod.spec.as_ref().unwrap().containers[0];
+                let mounts = [Mount {
+                    source: source.clone(),
+                    target: "/v".into(),
+                    ..Mount::default()
+                }];
+                let result =
+                    runtime.block_on(relabel_volumes(&pod, container, &mounts, LABEL, |_| {
+                        labelling
+                    }));
+                let mut label = [0; 64];
+                let _absent = rustix::fs::getxattr(source.join("inner"), ATTRIBUTE, &mut label[..]);
+                let outcome = match result {
+                    Ok(()) if label.starts_with(LABEL.as_bytes()) => "labelled",
+                    Ok(()) => "kept",
+                    Err(SeLinuxError::MountOption(_)) => "refused",
+                    Err(_) => "failed",
+                };
+                assert_eq!(outcome, expected, "case {index}");
+            }
+        });
+    }
 
     #[test]
     fn options_replace_parts_of_the_policy_defaults() {

@@ -146,7 +146,13 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         .map_err(|error| config_error(error.to_string()))?;
     rooms
         .confinement
-        .apply(pod, &start.container, &mut spec, &rooms.events)
+        .apply(
+            pod,
+            &start.container,
+            &mut spec,
+            &rooms.volumes,
+            &rooms.events,
+        )
         .await
         .map_err(|error| (StartFailure::Create, describe::chain(&error)))?;
     let shim = rooms
