@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
 
 const VERSIONS: [&str; 10] = [
     "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "1.0.0", "1.1.0",
@@ -16,10 +16,10 @@ pub(super) struct Spec {
     cdi_version: String,
     pub(super) kind: String,
     /// They describe the spec, and never reach a container.
-    #[serde(default, rename = "annotations")]
+    #[serde(default, rename = "annotations", deserialize_with = "or_default")]
     _annotations: BTreeMap<String, String>,
     devices: Vec<Device>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub(super) container_edits: ContainerEdits,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Spec {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Device {
     name: String,
-    #[serde(default, rename = "annotations")]
+    #[serde(default, rename = "annotations", deserialize_with = "or_default")]
     _annotations: BTreeMap<String, String>,
     container_edits: ContainerEdits,
 }
@@ -35,11 +35,17 @@ struct Device {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub(super) struct ContainerEdits {
+    #[serde(deserialize_with = "or_default")]
     pub(super) env: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
     pub(super) device_nodes: Vec<DeviceNode>,
+    #[serde(deserialize_with = "or_default")]
     pub(super) mounts: Vec<Mount>,
+    #[serde(deserialize_with = "or_default")]
     pub(super) hooks: Vec<Hook>,
+    #[serde(deserialize_with = "or_default")]
     pub(super) additional_gids: Vec<u32>,
+    #[serde(deserialize_with = "or_default")]
     pub(super) net_devices: Vec<IgnoredAny>,
     pub(super) intel_rdt: Option<IgnoredAny>,
 }
@@ -63,7 +69,7 @@ pub(super) struct DeviceNode {
 pub(super) struct Mount {
     pub(super) host_path: PathBuf,
     pub(super) container_path: PathBuf,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub(super) options: Vec<String>,
     #[serde(default)]
     pub(super) r#type: String,
@@ -75,11 +81,18 @@ pub(super) struct Hook {
     #[serde(rename = "hookName")]
     pub(super) name: String,
     pub(super) path: PathBuf,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub(super) args: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub(super) env: Vec<String>,
     pub(super) timeout: Option<u32>,
+}
+
+/// Go reads `null` as an empty list or map.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    input: D,
+) -> Result<T, D::Error> {
+    Ok(Option::deserialize(input)?.unwrap_or_default())
 }
 
 impl Spec {
