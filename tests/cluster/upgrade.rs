@@ -222,6 +222,11 @@ fn pods_and_objects_survive_an_upgrade() {
     cluster.server.signal(Signal::SIGTERM);
     cluster.start_server();
     cluster.wait_for_upgraded([true, false]);
+    let page = format!(
+        "get --raw /api/v1/nodes/{}/proxy/metrics/resource",
+        NODES[1]
+    );
+    says(&cluster.server.kubectl_fails(&page), "serves only /metrics");
     traffic.goes_on();
     cluster.assert_undisturbed(&before);
 

@@ -40,6 +40,7 @@ mod kubelet_port;
 mod life_cycle;
 mod local_volumes;
 mod log_files;
+mod metrics;
 mod operators;
 mod pod_spec;
 mod secrets;

@@ -133,6 +133,15 @@ throttled() {
         find "$dir" -name cpu.stat -exec grep -h '^nr_throttled' {} + | grep -v ' 0$'
 }
 check cpu-limit-throttled throttled
+cgroup_metrics() {
+    k get --raw /api/v1/nodes/vm/proxy/metrics/cadvisor | grep 'container="hog".*pod="cpu-hog"' >/tmp/series &&
+        grep '^container_cpu_cfs_throttled_periods_total{.*} [1-9]' /tmp/series &&
+        grep '^container_spec_cpu_quota{.*} 10000$' /tmp/series &&
+        grep '^container_memory_cache{' /tmp/series &&
+        grep '^container_memory_failures_total{.*"pgfault".*} [1-9]' /tmp/series &&
+        [ -e "$(cgroup_of cpu-hog)/io.stat" ]
+}
+check cgroup-metrics-reported cgroup_metrics
 bandwidth_limited() { ip link | grep 'qdisc tbf'; }
 check bandwidth-limited bandwidth_limited
 bomb_stopped() {

@@ -1,4 +1,4 @@
-//! What the operator tests of `--full` run as pods: Traefik, kopf with its own examples, and the example controller.
+//! What the tests of `--full` run as pods: Prometheus, Traefik, kopf with its own examples, and the example controller.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,8 @@ use crate::command::{quiet, run};
 use crate::images::{self, Recipe};
 use crate::{setup, target_dir};
 
-const TRAEFIK: &str = "traefik=3.7";
+/// From conda-forge, with their versions.
+const PROGRAMS: [(&str, &str); 2] = [("prometheus", "2.34"), ("traefik", "3.7")];
 
 /// Debian's Python with kopf. It has the C libraries that the example controller needs, too.
 const KOPF: Recipe = Recipe {
@@ -46,11 +47,13 @@ const KOPF: Recipe = Recipe {
 /// Installs and builds what is missing.
 pub(crate) fn prepare(workspace: &Path) -> Result<()> {
     let target = target_dir(workspace);
-    let traefik = target.join("tools/traefik");
-    if !traefik.join("bin/traefik").exists()
-        && let Err(error) = setup::conda(&traefik, TRAEFIK)
-    {
-        println!("setup: {error:#}; the test that needs it is skipped");
+    for (name, version) in PROGRAMS {
+        let dir = target.join("tools").join(name);
+        if !dir.join("bin").join(name).exists()
+            && let Err(error) = setup::conda(&dir, &format!("{name}={version}"))
+        {
+            println!("setup: {error:#}; the test that needs it is skipped");
+        }
     }
     images::build_if_missing(workspace, &KOPF)?;
     run(example(workspace).args(["build", "--locked", "--quiet"]))
