@@ -271,6 +271,7 @@ impl Agent {
                 runtime: runtime.clone(),
                 volumes: volumes.clone(),
             },
+            images: images.clone(),
             table: table.clone(),
             status: status.clone(),
             volumes: volume_manager.clone(),

@@ -33,6 +33,7 @@ use tokio::task::spawn_blocking;
 
 use self::sampler::Sampler;
 use crate::eviction::measure::Meter;
+use crate::image::ImageStore;
 use crate::observe::Metrics;
 use crate::observe::metrics::MetricsError;
 use crate::pod::worker::PodTable;
@@ -87,6 +88,8 @@ pub struct Sources {
     pub cpus: u64,
     /// Has the runtime and the directories.
     pub meter: Meter,
+    /// Measures the images.
+    pub images: ImageStore,
     /// The node's pods.
     pub table: PodTable,
     /// Their latest statuses.
@@ -166,8 +169,11 @@ impl Pages {
         } else {
             let claims = sources.volumes.stats().await;
             let turn = self.walking.clone().acquire_owned().await;
+            let images = sources.images.disk_usage().await.ok();
             spawn_blocking(move || {
-                let files = files::measure(&sources.meter, &snapshot, &claims);
+                let mut files = files::measure(&sources.meter, &snapshot, &claims);
+                files.images.stats.used_bytes = images.map(|it| it.bytes);
+                files.images.stats.inodes_used = images.map(|it| it.inodes);
                 drop(turn);
                 summary::page(&sources.node_name, &snapshot, Some(&files)).to_string()
             })
