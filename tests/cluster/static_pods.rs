@@ -75,7 +75,8 @@ fn a_static_pod_follows_its_file_and_its_mirror_follows_the_pod() {
     // The API cannot stop it.
     server.kubectl("drain node2 --timeout=60s");
     assert_eq!(server.field(POD, "{.metadata.uid}"), mirror);
-    server.kubectl(&format!("delete {POD}"));
+    // kubectl would wait for ever if it missed the moment without a pod of that name.
+    server.kubectl(&format!("delete {POD} --wait=false"));
     let mirror = next_mirror(&server, &mirror);
     let eviction =
         r#"{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "web-node2"}}"#;
