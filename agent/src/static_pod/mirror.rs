@@ -18,6 +18,9 @@ use crate::status::StatusPublisher;
 
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LAST_RETRY: Duration = Duration::from_secs(30);
+/// The pause before a deleted mirror pod is recreated. `kubectl delete` waits until no pod has the name, and hangs if it
+/// misses that moment.
+const RECREATE_DELAY: Duration = Duration::from_secs(2);
 
 /// A write that brings the API in line with one static pod.
 #[derive(Debug, PartialEq, Eq)]
@@ -83,6 +86,8 @@ pub(crate) struct Mirrors {
     attempts: BTreeMap<String, Attempt>,
     /// The UIDs of the mirror pods that the publisher knows.
     published: HashSet<String>,
+    /// The UIDs of the static pods that had a mirror pod at the last sync.
+    mirrored: HashSet<String>,
 }
 
 impl Mirrors {
@@ -97,6 +102,7 @@ impl Mirrors {
             status,
             attempts: BTreeMap::new(),
             published: HashSet::new(),
+            mirrored: HashSet::new(),
         }
     }
 
@@ -124,13 +130,22 @@ impl Mirrors {
             return;
         };
         let mut published = HashSet::new();
+        let had_mirror = std::mem::take(&mut self.mirrored);
         for (key, [own, stored]) in self.state.static_pods() {
+            let mirrored = stored.as_deref().and_then(|it| annotation(it, MIRROR));
+            self.mirrored.extend(mirrored.map(str::to_owned));
             let Some(step) = step(own.as_deref(), stored.as_deref()) else {
                 published.extend(own.zip(stored).and_then(|it| self.publish(&it.0, &it.1)));
                 continue;
             };
             let attempt = match before.remove(&key).filter(|it| it.step == step) {
                 Some(last) if Instant::now() < last.due => last,
+                None if matches!(&step, Step::Create(uid) if had_mirror.contains(uid)) => Attempt {
+                    step,
+                    pause: FIRST_RETRY,
+                    due: Instant::now() + RECREATE_DELAY,
+                    problem: None,
+                },
                 last => {
                     let pause = last.map_or(FIRST_RETRY, |it| LAST_RETRY.min(it.pause * 2));
                     let problem = self.write(&key, &step, own.as_deref(), &node).await;
