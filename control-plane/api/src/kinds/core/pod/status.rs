@@ -54,7 +54,8 @@ pub(crate) fn qos_class(pod: &Object) -> &'static str {
         let (requests, limits) = (list("requests"), list("limits"));
         for resource in QOS_RESOURCES {
             let limit = amount(limits, resource);
-            let request = amount(requests, resource).or(limit);
+            let is_requested = requests.is_some_and(|list| list.contains_key(resource));
+            let request = amount(if is_requested { requests } else { limits }, resource);
             any |= request.is_some() || limit.is_some();
             guaranteed &= limit.is_some() && request == limit;
         }
@@ -190,7 +191,9 @@ mod tests {
     #[test]
     fn quality_of_service() {
         let full = json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1000m"}});
+        let zero = json!({"limits": full["limits"], "requests": {"cpu": "0"}});
         for (containers, class) in [
+            (json!([{"name": "a", "resources": zero}]), "Burstable"),
             (json!([{"name": "a"}]), "BestEffort"),
             (
                 json!([{"name": "a", "resources": {"requests": {"cpu": "1m"}}}]),
