@@ -326,7 +326,9 @@ impl Run {
                 .await;
         }
         let options = serde_json::json!({"propagationPolicy": "Background"});
-        self.write(case, Method::DELETE, &path, [&options; 2]).await;
+        let case = format!("{}delete", case.trim_end_matches(subresource));
+        self.write(&case, Method::DELETE, &path, [&options; 2])
+            .await;
     }
 
     /// Takes one base object through its life: create, update, status update, delete.

@@ -65,6 +65,14 @@ differences:
     lines:
       - "HorizontalPodAutoscaler/* => 20*/422 missing spec.behavior.*.policies Required: *"
 
+  - reason: Pintle drops an empty list in an ephemeral container. kube-apiserver refuses it as if it were set.
+    lines:
+      - "Pod/debugged *=[] => 200/422 missing * cannot be set for an Ephemeral Container"
+
+  - reason: Since 1.36 the refusal of a resize names the init container. Pintle also names a change of claims in it.
+    lines:
+      - "Pod/resized * => 422/422 * only cpu and memory resources *are mutable"
+
   - reason: Since 1.35 or 1.36 a number in a custom resource must fit its type and format, and lengths are in bytes.
     lines:
       - "* => 422/422 extra *: Checked value must be of type integer *"
