@@ -8,6 +8,7 @@
 //! - [`worker`]: one task per pod, which performs what the machine asks for.
 //! - [`manager`]: starts workers, adopts what an earlier agent left, removes orphans.
 //! - [`admission`]: whether a pod fits on this node (pure).
+//! - [`allocation`]: the resources granted to a pod, which lag its spec during a resize (pure).
 //! - [`support`]: the PodSpec fields that this node refuses (pure).
 //! - [`confinement`]: seccomp, AppArmor and SELinux settings of a container.
 //! - [`record`]: the machine's facts on disk.
@@ -16,6 +17,7 @@
 //! - [`build`], [`environment`], [`resources`]: from a Pod to what the runtime starts (pure).
 
 pub mod admission;
+pub mod allocation;
 pub mod backoff;
 pub mod build;
 pub mod confinement;

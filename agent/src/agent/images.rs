@@ -35,7 +35,11 @@ fn references(pod: &Pod) -> Vec<String> {
     if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
         return Vec::new();
     }
-    let resolved = [status.init_container_statuses, status.container_statuses];
+    let resolved = [
+        status.init_container_statuses,
+        status.container_statuses,
+        status.ephemeral_container_statuses,
+    ];
     let resolved = resolved.into_iter().flatten().flatten();
     let resolved = resolved.flat_map(|container| {
         let mounts = container.volume_mounts.into_iter().flatten();

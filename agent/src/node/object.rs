@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::node_features;
 
 use super::allocatable::Reserved;
 use super::health::HealthReport;
@@ -166,6 +167,7 @@ pub fn status(
                 port: facts.kubelet_port.into(),
             }),
         }),
+        declared_features: Some(node_features::DECLARED.map(str::to_owned).into()),
         images: Some(images.into_iter().take(IMAGES).collect()),
         node_info: Some(NodeSystemInfo {
             architecture: facts.host.architecture.clone(),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
 use pintle_kube_codec::Codec;
-use pintle_kube_types::{Quantity, placement, resource_list};
+use pintle_kube_types::{Quantity, placement, resize, resource_list};
 
 /// Resources that are checked first, in the kubelet's order. The others follow by name.
 const FIRST: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
@@ -94,6 +94,12 @@ impl Share {
         ports.any(|own| other.ports.iter().any(|it| own.conflicts_with(it)))
     }
 
+    /// Whether it requests more of something than `other`.
+    pub fn exceeds(&self, other: &Self) -> bool {
+        let mut requests = self.requests.iter();
+        requests.any(|(name, requested)| *requested > other.request(name))
+    }
+
     fn request(&self, name: &str) -> i64 {
         self.requests.get(name).copied().unwrap_or(0)
     }
@@ -175,6 +181,31 @@ pub fn check_fit(
         ));
     }
     Ok(())
+}
+
+/// Checks that a pod may grow from its `old` share to the `new` one. A request that does not grow always fits.
+pub fn check_resize(
+    new: &Share,
+    old: &Share,
+    node: &Node,
+    others: &[&Share],
+) -> Result<(), Rejection> {
+    let mut growing = new.requests.clone();
+    growing.retain(|name, requested| *requested > old.request(name));
+    let allocatable = node.status.as_ref().and_then(|it| it.allocatable.as_ref());
+    for (name, requested) in &growing {
+        let offered = allocatable.and_then(|list| Quantity::try_from(list.get(name)?).ok());
+        let capacity = offered.map_or(0, |quantity| amount(name, &quantity));
+        if *requested > capacity {
+            let message = format!(
+                "Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}"
+            );
+            return Err(Rejection::new(resize::INFEASIBLE, message));
+        }
+    }
+    let mut share = new.clone();
+    share.requests = growing;
+    check_resources(&share, node, others).map_err(|it| Rejection::new(resize::DEFERRED, it.message))
 }
 
 fn check_resources(share: &Share, node: &Node, others: &[&Share]) -> Result<(), Rejection> {
@@ -271,6 +302,32 @@ mod tests {
         let full = vec![empty.clone(); 3];
         assert_eq!(reason(&empty, &full[..2]), None);
         assert_eq!(reason(&empty, &full).unwrap(), "OutOfpods");
+    }
+
+    #[test]
+    fn only_the_growing_requests_of_a_resize_must_fit() {
+        let node = json!({"status": {"allocatable": {"cpu": "2", "memory": "1Ki"}}});
+        let node = Node::from_json_value(&node).unwrap();
+        let share = |cpu: &str| Share::of(&requesting(&json!({"cpu": cpu, "memory": "1Ki"})));
+        for (cpu, expected) in [
+            ("1", None),
+            (
+                "1001m",
+                Some(
+                    "Deferred: Node didn't have enough resource: cpu, requested: 1001, used: 1000, capacity: 2000",
+                ),
+            ),
+            (
+                "3",
+                Some(
+                    "Infeasible: Node didn't have enough capacity: cpu, requested: 3000, capacity: 2000",
+                ),
+            ),
+        ] {
+            let found = check_resize(&share(cpu), &share("500m"), &node, &[&share("1")]).err();
+            let found = found.map(|it| format!("{}: {}", it.reason, it.message));
+            assert_eq!(found.as_deref(), expected);
+        }
     }
 
     #[test]

@@ -19,8 +19,10 @@
 //! and a machine built from the facts an earlier agent wrote carries on where that one was.
 
 mod disrupt;
+mod ephemeral;
 mod event;
 mod facts;
+mod resize;
 mod restart_all;
 mod resume;
 mod run;
@@ -34,7 +36,6 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Probe};
 use k8s_openapi::jiff::Timestamp;
-use pintle_kube_codec::Codec;
 use sha2::{Digest, Sha256};
 
 pub use disrupt::Disruption;
@@ -43,9 +44,11 @@ pub use facts::{
     ContainerFacts, Facts, Failure, Finalize, Image, Life, Role, Running, Sandbox, Step, Stop,
     Teardown,
 };
+pub use resize::Resize;
 pub(crate) use restart_all::RESTARTING_ALL;
 pub use resume::{Observed, ObservedContainer};
 
+use self::resize::Resizing;
 use super::backoff;
 
 /// Waits between tries of a failed step: 1 s doubling to 16 s.
@@ -69,6 +72,7 @@ pub struct Machine {
     facts: Facts,
     /// The machine is shutting down, and nothing starts any more. Not recorded.
     suspension: Option<Stop>,
+    resizing: Resizing,
 }
 
 impl Machine {
@@ -79,6 +83,7 @@ impl Machine {
             specs: Vec::new(),
             facts: Facts::new(now),
             suspension: None,
+            resizing: Resizing::default(),
         };
         machine.set_pod(pod, now);
         machine
@@ -92,7 +97,7 @@ impl Machine {
         actions
     }
 
-    /// The Pod as last seen.
+    /// The Pod as last seen, with its allocated resources in place of the desired ones.
     pub fn pod(&self) -> &Arc<Pod> {
         &self.pod
     }
@@ -173,6 +178,7 @@ impl Machine {
 
     /// Adopts a Pod object: its containers become facts, in order.
     fn set_pod(&mut self, pod: Arc<Pod>, now: Timestamp) {
+        let pod = self.with_allocation(pod);
         self.specs.clear();
         let Some(spec) = pod.spec.as_ref() else {
             self.pod = pod;
@@ -188,15 +194,9 @@ impl Machine {
             roles.push(Role::Main);
             self.specs.push(container.clone());
         }
-        for ephemeral in spec.ephemeral_containers.iter().flatten() {
-            // An EphemeralContainer has the fields of a Container, and one more.
-            match ephemeral.to_json().and_then(|json| Codec::from_json(&json)) {
-                Ok(container) => {
-                    roles.push(Role::Ephemeral);
-                    self.specs.push(container);
-                }
-                Err(error) => tracing::warn!(name = ephemeral.name, %error, "ephemeral container"),
-            }
+        for container in super::resources::ephemeral_containers(&pod) {
+            roles.push(Role::Ephemeral);
+            self.specs.push(container);
         }
         let mut known = std::mem::take(&mut self.facts.containers);
         for (container, role) in self.specs.iter().zip(roles) {
@@ -427,6 +427,7 @@ fn new_container(spec: &Container, role: Role) -> ContainerFacts {
         failure: None,
         must_restart: false,
         pre_stop_begun: false,
+        actual: None,
         image_reference: spec.image.clone().unwrap_or_default(),
     }
 }

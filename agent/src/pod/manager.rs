@@ -9,6 +9,7 @@
 //! run are looked after at once, with or without a control plane.
 
 mod admit;
+mod resize;
 mod static_pods;
 
 use std::collections::{BTreeSet, HashMap};
@@ -24,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::admit::{Held, Verdict};
 use super::admission::Share;
+use super::allocation::Allocation;
 use super::record;
 use super::worker::{Message, Rooms, Worker};
 use crate::describe;
@@ -41,6 +43,8 @@ pub struct Manager {
     adopted: BTreeSet<String>,
     /// Pods that wait for admission.
     held: Vec<Held>,
+    /// Pods that ask for other resources than they have, longest waiting first.
+    resizes: Vec<Arc<Pod>>,
 }
 
 struct Handle {
@@ -48,6 +52,8 @@ struct Handle {
     inbox: mpsc::UnboundedSender<Message>,
     /// What the pod occupies, if it was admitted.
     share: Option<Share>,
+    /// The resources behind that share.
+    allocation: Allocation,
 }
 
 /// What a manager watches.
@@ -72,6 +78,7 @@ impl Manager {
             synced: false,
             adopted: BTreeSet::new(),
             held: Vec::new(),
+            resizes: Vec::new(),
         }
     }
 
@@ -129,6 +136,7 @@ impl Manager {
                 for pod in self.admission_order() {
                     self.pod(&pod, shutdown);
                 }
+                self.admit_resizes();
             }
         }
     }
@@ -159,6 +167,7 @@ impl Manager {
             }
             PodChange::Node(_) => self.admit_held(shutdown),
         }
+        self.admit_resizes();
     }
 
     fn pod(&mut self, pod: &Arc<Pod>, shutdown: &CancellationToken) {
@@ -168,6 +177,7 @@ impl Manager {
         };
         if let Some(handle) = self.workers.get(&uid) {
             tell(handle, Message::Spec(pod.clone()));
+            self.queue_resize(pod);
             return;
         }
         let key = key(&pod.metadata);
@@ -212,12 +222,27 @@ impl Manager {
                 return;
             }
         };
+        let allocation = worker.allocation();
+        // A pod that was resized while no agent ran still has its old share.
+        let share = match share {
+            Some(_) if !allocation.matches(pod) => {
+                Some(Share::of(&allocation.applied_to(pod.clone())))
+            }
+            share => share,
+        };
         let (name, shutdown) = (uid.clone(), shutdown.clone());
         self.tasks.spawn(async move {
             Box::pin(worker.run(shutdown)).await;
             name
         });
-        self.workers.insert(uid, Handle { key, inbox, share });
+        let handle = Handle {
+            key,
+            inbox,
+            share,
+            allocation,
+        };
+        self.workers.insert(uid, handle);
+        self.queue_resize(pod);
     }
 
     /// Pods that are no more, but of which something is left: a record or a sandbox.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use pintle_kube_codec::Codec;
 use pintle_shim::spec::{QosClass, Resources};
 
 const MIN_SHARES: u64 = 2;
@@ -113,6 +114,16 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
             .iter()
             .flatten()
             .chain(&spec.containers)
+    })
+}
+
+/// A pod's ephemeral containers, which have the fields of a Container and one more.
+pub(crate) fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = Container> {
+    let list = pod.spec.iter().flat_map(|spec| &spec.ephemeral_containers);
+    list.flatten().filter_map(|it| {
+        (it.to_json().and_then(|json| Codec::from_json(&json)))
+            .inspect_err(|error| tracing::warn!(name = it.name, %error, "ephemeral container"))
+            .ok()
     })
 }
 

@@ -16,9 +16,20 @@ use crate::image::{ImageError, ImageRecord, ImageStore, PullRequest};
 use crate::network::{Attachment, Network, NetworkError, PodNetwork, PodRequest, RequestError};
 pub use crate::runtime::CommandResult;
 use crate::runtime::{
-    ContainerInfo, ContainerSpec, Exit, RootfsSpec, Runtime, RuntimeError, Sandbox, SandboxSpec,
-    SandboxState,
+    ContainerInfo, ContainerSpec, Exit, Resources, RootfsSpec, Runtime, RuntimeError, Sandbox,
+    SandboxSpec, SandboxState,
 };
+
+/// What a resize needs to know of a cgroup. `None`: no limit, or no controller.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cgroup {
+    /// CPU time per period, in microseconds.
+    pub cpu_quota: Option<i64>,
+    /// The memory limit in bytes.
+    pub memory_max: Option<u64>,
+    /// The memory in use.
+    pub memory_usage: Option<u64>,
+}
 
 /// Sandboxes and containers.
 #[async_trait]
@@ -45,6 +56,15 @@ pub trait Sandboxes: Send + Sync + 'static {
     async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError>;
     /// What there is of a pod.
     fn sandbox(&self, pod_uid: &str) -> Option<SandboxState>;
+    /// Reads the cgroup of a container, or of the pod.
+    fn cgroup(&self, pod_uid: &str, id: Option<&str>) -> Result<Cgroup, RuntimeError>;
+    /// Replaces the limits of a container, or of the pod.
+    async fn update(
+        &self,
+        pod_uid: &str,
+        id: Option<&str>,
+        resources: &Resources,
+    ) -> Result<(), RuntimeError>;
     /// Runs a command in a container to its end, or for `timeout` at most.
     async fn run_in(
         &self,
@@ -89,6 +109,29 @@ impl Sandboxes for Runtime {
 
     fn sandbox(&self, pod_uid: &str) -> Option<SandboxState> {
         Runtime::sandbox(self, pod_uid)
+    }
+
+    fn cgroup(&self, pod_uid: &str, id: Option<&str>) -> Result<Cgroup, RuntimeError> {
+        let limits = self.limits(pod_uid, id)?;
+        let cgroups = self.cgroups();
+        let path = (cgroups.find_pod(pod_uid)).map(|pod| pod.join(id.unwrap_or_default()));
+        Ok(Cgroup {
+            cpu_quota: limits.cpu_quota,
+            memory_max: limits.memory_max,
+            memory_usage: path.and_then(|path| cgroups.memory(&path).usage),
+        })
+    }
+
+    async fn update(
+        &self,
+        pod_uid: &str,
+        id: Option<&str>,
+        resources: &Resources,
+    ) -> Result<(), RuntimeError> {
+        match id {
+            Some(id) => self.update_container(pod_uid, id, resources).await,
+            None => self.update_sandbox(pod_uid, resources),
+        }
     }
 
     async fn run_in(

@@ -10,9 +10,11 @@
 
 mod actions;
 mod devices;
+mod ephemeral;
 mod exits;
 mod image;
 mod listen;
+mod resize;
 mod start;
 mod table;
 #[cfg(test)]
@@ -31,6 +33,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use table::{ContainerEntry, PodEntry, PodTable};
 
+use super::admission::Rejection;
+use super::allocation::Allocation;
 use super::confinement::Confinement;
 use super::environment::Downward;
 use super::machine::{Action, Event, Machine, ProbeKind, Teardown, Termination, terminal_phase};
@@ -111,6 +115,13 @@ pub struct HostFacts {
 pub enum Message {
     /// The object appeared or changed.
     Spec(Arc<Pod>),
+    /// The verdict on a resize; it follows the `Spec` that asks for it.
+    Resize {
+        /// That object.
+        desired: Arc<Pod>,
+        /// Why it is not admitted.
+        refusal: Option<Rejection>,
+    },
     /// The object is gone.
     Gone,
     /// A ConfigMap or Secret of the pod's namespace changed.
@@ -238,6 +249,11 @@ impl Worker {
         })
     }
 
+    /// The resources that the pod is granted.
+    pub fn allocation(&self) -> Allocation {
+        self.machine.allocation()
+    }
+
     /// Runs until nothing is left of the pod, or until `shutdown`, which leaves it running.
     pub async fn run(mut self, shutdown: CancellationToken) {
         let first = std::mem::take(&mut self.first);
@@ -309,6 +325,14 @@ impl Worker {
                     self.refresh_volumes();
                 }
             }
+            Message::Resize { desired, refusal } => {
+                let is_admitted = refusal.is_none();
+                self.apply(Event::Resize { desired, refusal });
+                if is_admitted {
+                    // Downward API volumes show the allocated resources.
+                    self.refresh_volumes();
+                }
+            }
             Message::Gone => self.apply(Event::Gone),
             Message::Source { kind, name } => {
                 let used = crate::volume::references(self.machine.pod())
@@ -366,9 +390,12 @@ impl Worker {
     fn apply(&mut self, event: Event) {
         tracing::trace!(pod = self.uid, ?event, "event");
         let generation = self.machine.pod().metadata.generation;
+        let containers = self.machine.facts().containers.len();
         let actions = self.machine.apply(self.rooms.clock.now(), event);
         let meta = &self.machine.pod().metadata;
-        if meta.generation != generation && meta.deletion_timestamp.is_none() {
+        // `kubectl debug` waits for the status of the container that it added.
+        let is_debugged = self.machine.facts().containers.len() > containers;
+        if meta.generation != generation && meta.deletion_timestamp.is_none() && !is_debugged {
             self.rooms.status.spec_changed(&self.uid);
         }
         self.carry_out(actions);

@@ -11,9 +11,9 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::pod::hooks;
-use crate::pod::seams::{CommandResult, Sandboxes};
+use crate::pod::seams::{Cgroup, CommandResult, Sandboxes};
 use crate::runtime::{
-    ContainerInfo, ContainerSpec, Exit, RuntimeError, Sandbox, SandboxSpec, SandboxState,
+    ContainerInfo, ContainerSpec, Exit, Resources, RuntimeError, Sandbox, SandboxSpec, SandboxState,
 };
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
@@ -52,6 +52,12 @@ impl Sandboxes for Commands {
     }
     fn sandbox(&self, _: &str) -> Option<SandboxState> {
         None
+    }
+    fn cgroup(&self, _: &str, _: Option<&str>) -> Result<Cgroup, RuntimeError> {
+        unreachable!()
+    }
+    async fn update(&self, _: &str, _: Option<&str>, _: &Resources) -> Result<(), RuntimeError> {
+        unreachable!()
     }
     async fn run_in(
         &self,

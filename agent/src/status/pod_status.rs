@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::resize;
 
 use crate::pod::admission::REJECTED;
 use crate::pod::backoff;
@@ -45,9 +46,10 @@ pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> Po
     let ephemeral = statuses(&|role| role == Role::Ephemeral);
     let phase = phase(machine, main.as_deref().unwrap_or_default());
     let ips: Vec<String> = facts.ips.iter().map(ToString::to_string).collect();
-    let generation = machine.pod().metadata.generation;
     let mut status = PodStatus {
-        observed_generation: generation,
+        observed_generation: machine.observed_generation(),
+        allocated_resources: machine.allocated_requests(),
+        resources: machine.actual_resources(),
         phase: Some(phase.to_owned()),
         reason: facts.stop.as_ref().and_then(|stop| stop.reason.clone()),
         message: facts.stop.as_ref().and_then(|stop| stop.message.clone()),
@@ -104,7 +106,8 @@ fn was_due(facts: &Facts, index: usize) -> bool {
     let later = &facts.containers[index..];
     index == 0
         || facts.initialized
-        || later.iter().any(ContainerFacts::has_run)
+        || later[0].role == Role::Ephemeral
+        || (later.iter()).any(|it| it.role != Role::Ephemeral && it.has_run())
         || facts
             .containers
             .iter()
@@ -211,7 +214,9 @@ fn container_status(
         started: Some(running.is_some_and(|running| running.started)),
         restart_count: i32::try_from(container.attempt).unwrap_or(i32::MAX),
         last_state: last_exit.map(terminated),
-        resources: spec.resources.clone(),
+        resources: (running.and(container.actual.as_ref()))
+            .or(spec.resources.as_ref())
+            .cloned(),
         allocated_resources: spec
             .resources
             .as_ref()
@@ -221,6 +226,9 @@ fn container_status(
     if container.role == Role::Init {
         // An init container is ready once it has done its work.
         status.ready = container.exited().is_some_and(Termination::succeeded);
+    }
+    if container.role == Role::Ephemeral {
+        (status.ready, status.started) = (false, None);
     }
     match &container.life {
         Life::Running(running) => {
@@ -373,6 +381,7 @@ fn conditions(
         let reason = Some("TerminationByKubelet");
         list.push(condition("DisruptionTarget", true, reason, Some(message)));
     }
+    list.extend(machine.resize_conditions());
     let owned: Vec<String> = list
         .iter()
         .map(|condition| condition.type_.clone())
@@ -384,14 +393,16 @@ fn conditions(
             .status
             .iter()
             .flat_map(|status| status.conditions.iter().flatten())
-            .filter(|condition| !owned.contains(&condition.type_))
+            .filter(|it| !owned.contains(&it.type_) && !resize::is_condition(&it.type_))
             .cloned(),
     );
     for condition in &mut list {
         if !owned.contains(&condition.type_) {
             continue;
         }
-        condition.observed_generation = machine.pod().metadata.generation;
+        if !resize::is_condition(&condition.type_) {
+            condition.observed_generation = machine.observed_generation();
+        }
         let before = facts
             .conditions
             .iter()

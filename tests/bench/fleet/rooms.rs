@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use pintle_agent::image::{ImageError, ImageRecord, PullRequest};
 use pintle_agent::network::PodNetwork;
-use pintle_agent::pod::seams::{AttachError, CommandResult, Images, Networks, Sandboxes};
+use pintle_agent::pod::seams::{AttachError, Cgroup, CommandResult, Images, Networks, Sandboxes};
 use pintle_agent::runtime::{
-    ContainerInfo, ContainerSpec, ContainerState, ContainerStatus, Exit, RootfsSpec, RuntimeError,
-    Sandbox, SandboxSpec, SandboxState,
+    ContainerInfo, ContainerSpec, ContainerState, ContainerStatus, Exit, Resources, RootfsSpec,
+    RuntimeError, Sandbox, SandboxSpec, SandboxState,
 };
 use pintle_agent::session::ClusterState;
 use serde_json::json;
@@ -117,6 +117,14 @@ impl Sandboxes for HollowSandboxes {
 
     fn sandbox(&self, pod_uid: &str) -> Option<SandboxState> {
         self.0.lock().get(pod_uid).cloned()
+    }
+
+    fn cgroup(&self, _: &str, _: Option<&str>) -> Result<Cgroup, RuntimeError> {
+        Ok(Cgroup::default())
+    }
+
+    async fn update(&self, _: &str, _: Option<&str>, _: &Resources) -> Result<(), RuntimeError> {
+        Ok(())
     }
 
     async fn run_in(

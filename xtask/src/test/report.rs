@@ -8,7 +8,9 @@ use std::fmt;
 use anyhow::{Context, Result, ensure};
 
 /// The skips that CI tolerates: a part of the test's name, and the start of the reason.
-const DECLARED: [(&str, &str); 2] = [
+const DECLARED: [(&str, &str); 3] = [
+    // Debian's kubectl is 1.20.
+    ("debug::", "kubectl is too old"),
     // Debian has no kube-apiserver, so a machine without micromamba cannot get one.
     ("kube_apiserver::", "no kube-apiserver"),
     ("differential::", "no kube-apiserver"),

@@ -8,6 +8,8 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::pod::admission::Rejection;
+
 /// Something that happened to a pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
@@ -21,6 +23,18 @@ pub enum Event {
         grace: Duration,
         /// What becomes of the pod.
         disruption: super::Disruption,
+    },
+    /// The node's verdict on a resize.
+    Resize {
+        /// The object that asks for it.
+        desired: Arc<Pod>,
+        /// Why it is not admitted.
+        refusal: Option<Rejection>,
+    },
+    /// The cgroups have been updated, or could not be.
+    Resized {
+        /// What went wrong, if anything did.
+        failure: Option<String>,
     },
     /// Something a failed step waited for changed: try again now.
     Retry,
@@ -207,6 +221,9 @@ pub enum Action {
         /// Run the pre-stop hook first.
         pre_stop: bool,
     },
+    /// Write the allocated resources to the cgroups of the pod and of its running containers; answered by
+    /// `Resized`.
+    Resize,
     /// Forget an ended run: runtime state and root file system; its log stays for
     /// `kubectl logs --previous`, the one before it goes.
     RemoveContainer {

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::PodCondition;
+use k8s_openapi::api::core::v1::{PodCondition, ResourceRequirements};
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::Resize;
 use super::event::{ImageFailure, StartFailure, Termination};
 use crate::pod::backoff::Backoff;
 
@@ -33,6 +34,9 @@ pub struct Facts {
     /// Message of the `DisruptionTarget` condition, if the node evicted the pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disruption: Option<String>,
+    /// The allocated resources, and a resize in flight. Records of 0.1.0 lack it.
+    #[serde(default)]
+    pub resize: Resize,
     /// The object is gone from the API.
     pub gone: bool,
     /// Removal of what the pod has on the host.
@@ -145,7 +149,7 @@ pub enum Role {
 }
 
 /// One container.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ContainerFacts {
     /// Its name.
     pub name: String,
@@ -171,6 +175,9 @@ pub struct ContainerFacts {
     /// The pre-stop hook of this sidecar has been started. A new agent starts it again.
     #[serde(skip)]
     pub pre_stop_begun: bool,
+    /// The resources of the newest run, if they are not the allocated ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub actual: Option<ResourceRequirements>,
     /// Image reference this run was made from.
     pub image_reference: String,
 }
@@ -263,6 +270,7 @@ impl Facts {
             initialized: false,
             stop: None,
             disruption: None,
+            resize: Resize::default(),
             gone: false,
             teardown: Teardown::Pending,
             finalize: Finalize::Pending,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 
+use super::resize::Resizing;
 use super::{
     Action, ContainerFacts, Facts, Finalize, ID_SCHEME, Image, Life, Machine, ProbeKind, Running,
     Step, Teardown, Termination, take::lost,
@@ -58,6 +59,7 @@ impl Machine {
             specs: Vec::new(),
             facts,
             suspension: None,
+            resizing: Resizing::default(),
         };
         machine.set_pod(pod, now);
         let mut out = Vec::new();

@@ -16,6 +16,7 @@ impl Machine {
             self.facts.terminal = true;
             return;
         }
+        self.step_resize(now, out);
         if self.facts.volumes.begin(now) {
             out.push(Action::PrepareVolumes);
         }
@@ -82,7 +83,8 @@ impl Machine {
             })
     }
 
-    /// The containers whose turn it is: init containers one after the other, then all.
+    /// The containers whose turn it is: init containers one after the other, then all. Ephemeral
+    /// containers do not wait, so that a stuck init container can be debugged.
     pub(super) fn eligible(&self) -> Vec<usize> {
         let last = if self.facts.initialized {
             None
@@ -94,6 +96,7 @@ impl Machine {
             .iter()
             .enumerate()
             .filter(|(index, container)| match last {
+                _ if container.role == Role::Ephemeral => true,
                 Some(last) => *index <= last && container.role != Role::Main,
                 None => container.role != Role::Init,
             })
@@ -130,7 +133,8 @@ impl Machine {
             return;
         }
         let reference = self.specs[index].image.as_deref().unwrap_or_default();
-        if self.facts.containers[index].image_reference == reference {
+        let container = &self.facts.containers[index];
+        if container.image_reference == reference && container.actual.is_none() {
             if self.backs_off(index, now, out) {
                 return;
             }
@@ -213,7 +217,8 @@ impl Machine {
         self.facts.volumes == Step::Ready
             && self.facts.sandbox.step == Step::Ready
             && self.facts.network == Step::Ready
-            && !(0..index).any(holds_back)
+            && !self.awaits_resize(index)
+            && (self.facts.containers[index].role == Role::Ephemeral || !(0..index).any(holds_back))
     }
 
     fn start(&mut self, index: usize, now: Timestamp, out: &mut Vec<Action>) {
@@ -264,6 +269,7 @@ impl Machine {
                 if prepared {
                     let image_id = id.clone();
                     container.life = Life::Creating;
+                    container.actual = None;
                     let (name, attempt) = (container.name.clone(), container.attempt);
                     out.push(Action::StartContainer {
                         id: self.run_id(&name, attempt),
@@ -295,6 +301,7 @@ impl Machine {
             self.facts.volumes.timer(),
             sandbox,
             network,
+            self.resize_timer(),
         ];
         let containers = self
             .eligible()

@@ -46,7 +46,7 @@ impl Machine {
             .facts
             .containers
             .iter()
-            .any(|container| container.role != Role::Sidecar && container.is_alive());
+            .any(|it| matches!(it.role, Role::Init | Role::Main) && it.is_alive());
         let last_sidecar = self
             .facts
             .containers

@@ -18,6 +18,8 @@ impl Machine {
             Event::Spec(pod) => self.set_pod(pod, now),
             Event::Gone => self.gone(now),
             Event::Disrupt { grace, disruption } => self.disrupt(now, grace, disruption),
+            Event::Resize { desired, refusal } => self.resize_decided(now, &desired, refusal, out),
+            Event::Resized { failure } => self.resized(now, failure, out),
             Event::Retry => self.retry(now),
             Event::Tick => {}
             Event::SandboxStarted { shim_pid } => self.sandbox_started(shim_pid),
@@ -316,6 +318,7 @@ impl Machine {
             return;
         }
         let hooked = !self.has_post_start(index);
+        self.retry_targeting(name, now);
         self.facts.containers[index].failure = None;
         self.facts.containers[index].life = Life::Running(Running {
             id: id.clone(),

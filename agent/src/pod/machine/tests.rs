@@ -1,11 +1,13 @@
 //! Table tests of the machine, one file per group of events, on a clock of their own.
 
+mod debugging;
 mod deletion;
 mod disruption;
 mod ending;
 mod hooks;
 mod invariants;
 mod probes;
+mod resizing;
 mod restarts;
 mod resuming;
 mod starting;
@@ -108,6 +110,29 @@ impl Bench {
         bench
     }
 
+    /// The next generation of the pod, with a change to its spec.
+    fn edited(&self, edit: impl FnOnce(&mut PodSpec)) -> Arc<Pod> {
+        let mut pod = Pod::clone(self.machine.pod());
+        pod.metadata.generation = pod.metadata.generation.map(|it| it + 1);
+        edit(pod.spec.as_mut().unwrap());
+        Arc::new(pod)
+    }
+
+    /// The next generation of the pod, with one more ephemeral container.
+    fn debugged(&self, name: &str, target: Option<&str>) -> Arc<Pod> {
+        let added = json!({"name": name, "image": "tools", "targetContainerName": target});
+        self.edited(|spec| {
+            let list = spec.ephemeral_containers.get_or_insert_default();
+            list.push(serde_json::from_value(added).unwrap());
+        })
+    }
+
+    /// The next generation of the pod, with other requests for its first container.
+    fn resized(&self, cpu: &str, memory: &str) -> Arc<Pod> {
+        let resources = json!({"requests": {"cpu": cpu, "memory": memory}});
+        self.edited(|it| it.containers[0].resources = serde_json::from_value(resources).unwrap())
+    }
+
     fn take(&mut self, wanted: impl Fn(&Action) -> bool) -> Option<Action> {
         let index = self.actions.iter().position(wanted)?;
         Some(self.actions.remove(index))
@@ -153,7 +178,8 @@ impl Bench {
             .init_container_statuses
             .iter()
             .flatten()
-            .chain(status.container_statuses.iter().flatten());
+            .chain(status.container_statuses.iter().flatten())
+            .chain(status.ephemeral_container_statuses.iter().flatten());
         let state = all
             .filter(|status| status.name == name)
             .find_map(|status| status.state.clone())
@@ -218,6 +244,7 @@ fn answer(action: &Action, now: Timestamp) -> Option<Event> {
             id: id.clone(),
             exit: exit(id, 0, now),
         },
+        Action::Resize => Event::Resized { failure: None },
         Action::TearDown => Event::TornDown,
         Action::Finalize => Event::Finalized,
         Action::RemoveData => Event::DataRemoved,

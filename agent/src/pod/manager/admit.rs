@@ -136,15 +136,23 @@ impl Manager {
     pub(super) fn fit(&self, pod: &Pod, share: &Share) -> Option<Result<(), Rejection>> {
         let node = self.rooms.devices.omit_resources(self.rooms.state.node()?);
         node.status.as_ref()?.allocatable.as_ref()?;
+        Some(admission::check_fit(
+            pod,
+            share,
+            &node,
+            &self.other_shares(pod),
+        ))
+    }
+
+    /// What the node's other pods occupy.
+    pub(super) fn other_shares(&self, pod: &Pod) -> Vec<&Share> {
         // The API decides which pods still count, so the agent is never stricter than the scheduler.
         let pods = self.rooms.state.pods();
-        let others: Vec<&Share> = pods
-            .iter()
-            .filter(|other| !is_terminated(other))
+        pods.iter()
+            .filter(|other| !is_terminated(other) && other.metadata.uid != pod.metadata.uid)
             .filter_map(|other| self.workers.get(other.metadata.uid.as_ref()?))
             .filter_map(|handle| handle.share.as_ref())
-            .collect();
-        Some(admission::check_fit(pod, share, &node, &others))
+            .collect()
     }
 
     fn record_rejection(
@@ -167,7 +175,7 @@ impl Manager {
     }
 }
 
-fn is_terminated(pod: &Pod) -> bool {
+pub(super) fn is_terminated(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::start::Start;
 use super::table::log_dir;
-use super::{Answer, Rooms, Worker, devices, exits, image, start};
+use super::{Answer, Rooms, Worker, devices, exits, image};
 use crate::describe;
 use crate::network::PodNetwork;
 use crate::pod::machine::{Action, Announcement, Event, Image, ProbeKind, Termination};
@@ -63,8 +63,9 @@ impl Worker {
                     attempt,
                     image_id,
                     downward: self.downward(),
+                    target: None,
                 };
-                self.task(Box::pin(start::start(rooms, start)));
+                self.start(start);
             }
             Action::RunPostStart { container, id } => self.post_start(&container, id),
             Action::StartProbe {
@@ -98,6 +99,7 @@ impl Worker {
                     remove_container(&rooms, &pod, &uid, &container, &id, attempt).await;
                 });
             }
+            Action::Resize => self.resize(),
             Action::TearDown => self.tear_down(),
             Action::Finalize => {
                 let uid = self.uid.clone();
@@ -114,7 +116,7 @@ impl Worker {
         }
     }
 
-    fn task<F>(&mut self, future: F) -> tokio::task::AbortHandle
+    pub(super) fn task<F>(&mut self, future: F) -> tokio::task::AbortHandle
     where
         F: Future<Output = Event> + Send + 'static,
     {

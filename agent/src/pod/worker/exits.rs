@@ -10,6 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 use super::Rooms;
 use super::table::log_dir;
 use crate::pod::machine::{Observed, ObservedContainer, Termination};
+use crate::pod::resources::{all_containers, ephemeral_containers};
 use crate::runtime::{ContainerStatus, Exit};
 use crate::stream::logs::{self, Entry};
 
@@ -32,15 +33,8 @@ pub(super) fn observe(rooms: &Rooms, pod: &Pod) -> Observed {
     let Some(state) = rooms.sandboxes.sandbox(uid) else {
         return Observed::default();
     };
-    let spec_of = |name: &str| {
-        pod.spec.as_ref().and_then(|spec| {
-            spec.init_containers
-                .iter()
-                .flatten()
-                .chain(&spec.containers)
-                .find(|container| container.name == name)
-        })
-    };
+    let ephemeral: Vec<Container> = ephemeral_containers(pod).collect();
+    let spec_of = |name: &str| (all_containers(pod).chain(&ephemeral)).find(|it| it.name == name);
     let containers = state
         .containers
         .iter()

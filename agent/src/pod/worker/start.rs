@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
 use pintle_shim::protocol::CallError;
-use pintle_shim::spec::ContainerSpec;
+use pintle_shim::spec::{ContainerSpec, NamespaceMode};
 
 use super::exits::at;
 use super::table::log_dir;
@@ -29,6 +29,8 @@ pub(super) struct Start {
     pub(super) attempt: u32,
     pub(super) image_id: String,
     pub(super) downward: Downward,
+    /// The run whose PID namespace an ephemeral container joins.
+    pub(super) target: Option<String>,
 }
 
 struct NamespaceSources<'a> {
@@ -142,6 +144,7 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         },
     )
     .map_err(|error| config_error(error.to_string()))?;
+    spec.pid_namespace = start.target.clone().map(NamespaceMode::Target);
     (rooms.volumes.complete(pod, &start.container, &mut spec))
         .map_err(|error| config_error(error.to_string()))?;
     rooms

@@ -140,7 +140,8 @@ impl PodTable {
             .init_container_statuses
             .iter()
             .flatten()
-            .chain(status.container_statuses.iter().flatten());
+            .chain(status.container_statuses.iter().flatten())
+            .chain(status.ephemeral_container_statuses.iter().flatten());
         let waiting = |name: &str| {
             statuses
                 .clone()

@@ -17,10 +17,10 @@ use super::*;
 use crate::config::LogDir;
 use crate::image::{ImageError, ImageRecord, PullRequest};
 use crate::network::PodNetwork;
-use crate::pod::seams::{AttachError, CommandResult};
+use crate::pod::seams::{AttachError, Cgroup, CommandResult};
 use crate::runtime::{
-    ContainerInfo, ContainerSpec, ContainerState, ContainerStatus, RootfsSpec, RuntimeError,
-    Sandbox, SandboxSpec, SandboxState,
+    ContainerInfo, ContainerSpec, ContainerState, ContainerStatus, Resources, RootfsSpec,
+    RuntimeError, Sandbox, SandboxSpec, SandboxState,
 };
 use crate::session::RequestError;
 use crate::volume::VolumeConfig;
@@ -36,6 +36,8 @@ struct World {
     written: watch::Sender<usize>,
     /// The step of a start that fails, once.
     fault: Mutex<Option<&'static str>>,
+    /// By container name, or `pod`.
+    cgroups: Mutex<BTreeMap<String, Cgroup>>,
     /// The overlay has been mounted since its directories were made.
     overlay_used: Mutex<bool>,
 }
@@ -57,6 +59,14 @@ impl World {
             step: step.to_owned(),
             message: "injected".to_owned(),
         }))
+    }
+
+    /// The name of the container with this run, or `pod`.
+    fn owner(&self, pod_uid: &str, id: Option<&str>) -> String {
+        let sandboxes = self.sandboxes.lock();
+        let mut all = sandboxes[pod_uid].containers.iter();
+        let found = all.find(|it| Some(it.id.as_str()) == id);
+        found.map_or("pod", |it| &it.name).to_owned()
     }
 
     fn calls(&self) -> Vec<String> {
@@ -100,7 +110,7 @@ impl Sandboxes for Fake {
     ) -> Result<ContainerInfo, RuntimeError> {
         self.0.call(format!("start {} {}", spec.name, spec.attempt));
         self.0.refuses("cgroup")?;
-        let used = std::mem::replace(&mut *self.0.overlay_used.lock(), true);
+        let used = spec.name == "web" && std::mem::replace(&mut *self.0.overlay_used.lock(), true);
         assert!(!used || spec.attempt > 0, "the overlay is mounted twice");
         self.0.refuses("mount")?;
         let mut sandboxes = self.0.sandboxes.lock();
@@ -153,6 +163,23 @@ impl Sandboxes for Fake {
 
     fn sandbox(&self, pod_uid: &str) -> Option<SandboxState> {
         self.0.sandboxes.lock().get(pod_uid).cloned()
+    }
+
+    fn cgroup(&self, pod_uid: &str, id: Option<&str>) -> Result<Cgroup, RuntimeError> {
+        Ok(self.0.cgroups.lock()[&self.0.owner(pod_uid, id)])
+    }
+
+    async fn update(
+        &self,
+        pod_uid: &str,
+        id: Option<&str>,
+        resources: &Resources,
+    ) -> Result<(), RuntimeError> {
+        let (cpu, memory) = (resources.cpu_quota.unwrap(), resources.memory_max.unwrap());
+        let owner = self.0.owner(pod_uid, id);
+        self.0
+            .call(format!("limit {owner} {} {memory}", cpu / 100_000));
+        Ok(())
     }
 
     async fn run_in(
@@ -532,6 +559,68 @@ async fn a_start_is_retried_after_a_failure_at_any_step() {
         let status = bench.status(is_ready).await;
         assert_eq!(status.container_statuses.unwrap()[0].restart_count, 0);
     }
+}
+
+#[tokio::test]
+async fn a_resize_grows_the_pod_first_shrinks_it_last_and_stays_above_the_usage() {
+    let sized = |limits: [(u8, u16); 2]| {
+        let containers = ["web", "db"]
+            .into_iter()
+            .zip(limits)
+            .map(|(name, (cpu, memory))| {
+                let limits = json!({"cpu": cpu.to_string(), "memory": memory.to_string()});
+                json!({"name": name, "image": "i:1", "resources": {"limits": limits}})
+            });
+        let mut pod = Pod::clone(&pod("u6"));
+        pod.spec.as_mut().unwrap().containers =
+            serde_json::from_value(containers.collect()).unwrap();
+        Arc::new(pod)
+    };
+    let bench = Bench::new();
+    let (inbox, _task) = bench.start(&sized([(2, 100), (2, 300)]), &bench.shutdown);
+    bench.status(is_ready).await;
+    for (owner, cpu, max, usage) in [
+        ("pod", 4, 400, 200),
+        ("web", 2, 100, 50),
+        ("db", 2, 300, 150),
+    ] {
+        let cgroup = Cgroup {
+            cpu_quota: Some(cpu * 100_000),
+            memory_max: Some(max),
+            memory_usage: Some(usage),
+        };
+        bench.world.cgroups.lock().insert(owner.to_owned(), cgroup);
+    }
+    bench.world.calls.lock().clear();
+    let resize = |limits| {
+        let (desired, refusal) = (sized(limits), None);
+        inbox.send(Message::Spec(desired.clone())).unwrap();
+        inbox.send(Message::Resize { desired, refusal }).unwrap();
+    };
+    let progress = |status: &PodStatus| {
+        let mut conditions = status.conditions.iter().flatten();
+        conditions
+            .find(|it| it.type_ == "PodResizeInProgress")
+            .cloned()
+    };
+
+    resize([(1, 300), (1, 150)]);
+    let status = (bench.status(|it| progress(it).is_some_and(|it| it.reason.is_some()))).await;
+    assert_eq!(
+        progress(&status).unwrap().message.unwrap(),
+        r#"cannot decrease memory limits: attempting to set container "db" memory limit (150) below current usage (150)"#
+    );
+    resize([(1, 300), (1, 200)]);
+    bench.status(|it| progress(it).is_none()).await;
+    assert_eq!(
+        bench.world.calls(),
+        [
+            "limit pod 4 500",
+            "limit db 1 200",
+            "limit web 1 300",
+            "limit pod 2 500"
+        ]
+    );
 }
 
 fn with_unsafe_sysctl(pod: &Pod) -> Arc<Pod> {

@@ -28,12 +28,18 @@ pub(super) fn needed(pod: &Pod) -> impl Iterator<Item = &core::Volume> {
 
 fn is_mounted(pod: &Pod, name: &str) -> bool {
     let mut mounts = all_containers(pod).flat_map(|it| it.volume_mounts.iter().flatten());
-    mounts.any(|mount| mount.name == name)
+    let mut added = ephemeral(pod).flat_map(|it| it.volume_mounts.iter().flatten());
+    mounts.any(|mount| mount.name == name) || added.any(|mount| mount.name == name)
 }
 
 fn is_device(pod: &Pod, name: &str) -> bool {
     let mut devices = all_containers(pod).flat_map(|it| it.volume_devices.iter().flatten());
-    devices.any(|device| device.name == name)
+    let mut added = ephemeral(pod).flat_map(|it| it.volume_devices.iter().flatten());
+    devices.any(|device| device.name == name) || added.any(|device| device.name == name)
+}
+
+fn ephemeral(pod: &Pod) -> impl Iterator<Item = &core::EphemeralContainer> {
+    (pod.spec.iter().flat_map(|spec| &spec.ephemeral_containers)).flatten()
 }
 
 /// `readOnly` in the pod's definition of a volume.

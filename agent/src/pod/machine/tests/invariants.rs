@@ -1,8 +1,11 @@
 //! Whatever happens, in whatever order: what must always hold.
 
+use k8s_openapi::api::core::v1::ResourceRequirements;
 use proptest::prelude::*;
 
 use super::*;
+use crate::pod::admission::Rejection;
+use crate::pod::allocation::{differs, is_same};
 
 /// A step of a random life.
 #[derive(Clone, Debug)]
@@ -19,6 +22,10 @@ enum Step {
     Evict,
     Retry,
     Pass(u64),
+    /// An ephemeral container is added.
+    Debug,
+    /// The CPU and memory of `web` change, and the resize is admitted or deferred.
+    Resize(u8, u8, bool),
     /// The agent dies and a new one takes the pod up.
     Restart,
 }
@@ -40,6 +47,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Retry),
         3 => (0u64..700).prop_map(Step::Pass),
         1 => Just(Step::Restart),
+        1 => Just(Step::Debug),
+        3 => (1u8..4, 1u8..3, prop::bool::weighted(0.8)).prop_map(|(cpu, memory, fits)| Step::Resize(cpu, memory, fits)),
     ]
 }
 
@@ -47,6 +56,10 @@ fn spec() -> impl Strategy<Value = Value> {
     let policy = prop_oneof![Just("Always"), Just("OnFailure"), Just("Never")];
     (policy, any::<[bool; 4]>()).prop_map(|(policy, [init, side, probes, restart_all])| {
         let mut web = json!({"name": "web", "image": "i"});
+        if policy != "Never" {
+            let restart = json!({"resourceName": "memory", "restartPolicy": "RestartContainer"});
+            web["resizePolicy"] = json!([restart]);
+        }
         if probes {
             web["readinessProbe"] = json!({"tcpSocket": {"port": 1}});
             web["livenessProbe"] = json!({"tcpSocket": {"port": 1}});
@@ -75,6 +88,10 @@ struct World {
     bench: Bench,
     /// Ids of the runs that really run.
     running: std::collections::BTreeSet<String>,
+    /// The resources that each run of `web` really has.
+    cgroups: std::collections::BTreeMap<String, Option<ResourceRequirements>>,
+    /// What the update of the cgroups in flight writes to them.
+    update: Vec<(String, Option<ResourceRequirements>)>,
     sandbox: bool,
     network: bool,
     gone: bool,
@@ -100,6 +117,9 @@ fn bad(action: &Action) -> Option<Event> {
         },
         Action::RunPostStart { id, .. } => Event::PostStartFinished {
             id: id.clone(),
+            failure: Some(message),
+        },
+        Action::Resize => Event::Resized {
             failure: Some(message),
         },
         Action::TearDown => Event::TeardownFailed { message },
@@ -139,6 +159,7 @@ impl World {
                 self.running.insert(id.clone());
             }
             Event::ContainerExited { id, .. } if !self.running.remove(id) => return,
+            Event::Resized { failure: None } => self.cgroups.extend(self.update.drain(..)),
             Event::TornDown => {
                 assert!(
                     self.running.is_empty(),
@@ -163,9 +184,38 @@ impl World {
     fn event(&mut self, event: Event) {
         let before = self.bench.actions.len();
         self.bench.event(event);
-        for action in &self.bench.actions[before..] {
+        self.begin(before);
+    }
+
+    /// Begins the actions from this index on.
+    fn begin(&mut self, first: usize) {
+        let machine = &self.bench.machine;
+        let web = machine.container("web").unwrap();
+        for action in &self.bench.actions[first..] {
             match action {
-                Action::StartContainer { id, .. } => {
+                Action::Resize => {
+                    let id = self.bench.id("web");
+                    self.update.clear();
+                    if self.running.contains(&id) {
+                        let (old, new) = (self.cgroups[&id].as_ref(), web.resources.as_ref());
+                        assert!(
+                            web.resize_policy.is_none() || !differs("memory", old, new),
+                            "resized in place against the policy"
+                        );
+                        self.update.push((id, web.resources.clone()));
+                    }
+                }
+                Action::StartContainer {
+                    container,
+                    id,
+                    attempt,
+                    ..
+                } => {
+                    assert!(
+                        !container.starts_with("shell") || *attempt == 0,
+                        "restarted"
+                    );
+                    self.cgroups.insert(id.clone(), web.resources.clone());
                     assert!(!self.running.contains(id), "started twice");
                     assert!(!self.bench.machine.must_end(), "started in a pod that ends");
                     assert!(self.sandbox && self.network, "started without a sandbox");
@@ -206,6 +256,14 @@ impl World {
         }
         // The status can be told at any time, and a terminal phase is final.
         let status = self.bench.status();
+        // The status tells what is in effect, and a difference from the allocation has its condition.
+        if let Some(id) = Some(self.bench.id("web")).filter(|id| self.running.contains(id)) {
+            let real = self.cgroups[&id].as_ref();
+            let shown = &status.container_statuses.as_ref().unwrap()[0].resources;
+            assert!(is_same(shown.as_ref(), real), "{shown:?} is not {real:?}");
+            let allocated = machine.container("web").unwrap().resources.as_ref();
+            assert!(is_same(allocated, real) || self.is_resizing() || machine.must_end());
+        }
         if facts.has_ended() {
             assert!(matches!(
                 status.phase.as_deref(),
@@ -215,6 +273,13 @@ impl World {
         if status.phase.as_deref() == Some("Pending") {
             assert_ne!(self.bench.condition("Ready").0, "True");
         }
+    }
+
+    fn is_resizing(&self) -> bool {
+        let conditions = self.bench.machine.resize_conditions();
+        conditions
+            .iter()
+            .any(|it| it.type_ == "PodResizeInProgress")
     }
 
     fn step(&mut self, step: &Step) {
@@ -270,6 +335,16 @@ impl World {
                 self.bench.now = backoff::add(self.bench.now, Duration::from_secs(seconds));
                 self.event(Event::Tick);
             }
+            Step::Debug => {
+                let name = format!("shell-{}", names.len());
+                self.event(Event::Spec(self.bench.debugged(&name, None)));
+            }
+            Step::Resize(cpu, memory, fits) => {
+                let desired = self.bench.resized(&cpu.to_string(), &memory.to_string());
+                self.event(Event::Spec(desired.clone()));
+                let refusal = (!fits).then(|| Rejection::new("Deferred", "full"));
+                self.event(Event::Resize { desired, refusal });
+            }
             Step::Restart => self.restart(),
         }
     }
@@ -301,6 +376,7 @@ impl World {
         let (machine, actions) = Machine::resume(pod, facts.clone(), &observed, self.bench.now);
         self.bench.machine = machine;
         self.bench.actions = actions;
+        self.begin(0);
         if self.gone {
             self.event(Event::Gone);
         }
@@ -309,6 +385,14 @@ impl World {
 
     /// From here on all goes well: the pod must come to rest, and a deleted one must vanish.
     fn settle(&mut self) {
+        for _ in 0..200 {
+            if !self.is_resizing() {
+                break;
+            }
+            self.answer(0, true);
+            self.step(&Step::Pass(1000));
+        }
+        assert!(!self.is_resizing(), "{:?}", self.bench.machine.facts());
         self.gone = true;
         self.event(Event::Gone);
         for _ in 0..200 {
@@ -333,6 +417,8 @@ proptest! {
         let mut world = World {
             bench: Bench::new(spec),
             running: std::collections::BTreeSet::new(),
+            cgroups: std::collections::BTreeMap::new(),
+            update: Vec::new(),
             sandbox: false,
             network: false,
             gone: false,

@@ -1,0 +1,142 @@
+//! Writes a pod's allocated resources to its cgroups, in an order in which the containers' limits never add up to
+//! more than the pod's: the pod grows first and shrinks last, and containers shrink before others grow.
+
+use super::Worker;
+use crate::describe;
+use crate::pod::machine::{Event, Role};
+use crate::pod::resources;
+use crate::pod::seams::{Cgroup, Sandboxes};
+use crate::runtime::{ContainerStatus, Resources, RuntimeError};
+
+/// Why the cgroups are not up to date.
+#[derive(Debug, thiserror::Error)]
+enum ResizeError {
+    /// The kernel would kill the container.
+    #[error("cannot decrease memory limits: {0}")]
+    BelowUsage(String),
+    #[error("failed to update the cgroup of {owner}")]
+    Cgroup { owner: String, source: RuntimeError },
+}
+
+/// A cgroup and its new limits.
+struct Target {
+    /// `pod`, or `container "NAME"`.
+    owner: String,
+    /// The id of the container's run.
+    run: Option<String>,
+    resources: Resources,
+}
+
+impl Worker {
+    pub(super) fn resize(&mut self) {
+        let pod = Target {
+            owner: "pod".to_owned(),
+            run: None,
+            resources: resources::pod_limits(self.machine.pod(), self.rooms.pod_pids_limit),
+        };
+        let all = self.machine.containers();
+        let containers: Vec<Target> = all
+            .filter(|(_, facts)| facts.role != Role::Ephemeral)
+            .filter_map(|(spec, facts)| {
+                Some(Target {
+                    owner: format!("container {:?}", spec.name),
+                    run: Some(facts.running()?.id.clone()),
+                    resources: resources::container_limits(spec),
+                })
+            })
+            .collect();
+        let (sandboxes, uid) = (self.rooms.sandboxes.clone(), self.uid.clone());
+        self.task(async move {
+            let cgroups = Cgroups {
+                sandboxes: &*sandboxes,
+                uid: &uid,
+            };
+            let failure = cgroups.resize(&pod, &containers).await.err();
+            Event::Resized {
+                failure: failure.map(|error| describe::chain(&error)),
+            }
+        });
+    }
+}
+
+struct Cgroups<'a> {
+    sandboxes: &'a dyn Sandboxes,
+    uid: &'a str,
+}
+
+impl Cgroups<'_> {
+    async fn resize(&self, pod: &Target, containers: &[Target]) -> Result<(), ResizeError> {
+        let whole = self.read(pod)?;
+        let mut parts = Vec::new();
+        for target in containers {
+            parts.push((target, self.read(target)?));
+        }
+        let all = [(pod, whole)].into_iter().chain(parts.iter().copied());
+        let faults: Vec<String> = all.filter_map(|(it, now)| below_usage(it, now)).collect();
+        match faults.as_slice() {
+            [] => {}
+            [one] => return Err(ResizeError::BelowUsage(one.clone())),
+            all => return Err(ResizeError::BelowUsage(format!("[{}]", all.join(", ")))),
+        }
+        let mut widest = pod.resources.clone();
+        widest.memory_max = wider(widest.memory_max, whole.memory_max);
+        widest.cpu_quota = wider(widest.cpu_quota, whole.cpu_quota);
+        self.write(pod, &widest).await?;
+        parts.sort_by_key(|(target, now)| {
+            let new = &target.resources;
+            (
+                wider(new.memory_max, now.memory_max) != now.memory_max,
+                wider(new.cpu_quota, now.cpu_quota) != now.cpu_quota,
+            )
+        });
+        for (target, _) in parts {
+            self.write(target, &target.resources).await?;
+        }
+        if widest != pod.resources {
+            self.write(pod, &pod.resources).await?;
+        }
+        Ok(())
+    }
+
+    fn read(&self, target: &Target) -> Result<Cgroup, ResizeError> {
+        let result = self.sandboxes.cgroup(self.uid, target.run.as_deref());
+        self.unless_exited(target, result)
+    }
+
+    async fn write(&self, target: &Target, resources: &Resources) -> Result<(), ResizeError> {
+        let run = target.run.as_deref();
+        let result = self.sandboxes.update(self.uid, run, resources).await;
+        self.unless_exited(target, result)
+    }
+
+    /// A container that has exited meanwhile is no failure: its next run has the new limits.
+    fn unless_exited<T: Default>(
+        &self,
+        target: &Target,
+        result: Result<T, RuntimeError>,
+    ) -> Result<T, ResizeError> {
+        result.or_else(|source| {
+            let sandbox = self.sandboxes.sandbox(self.uid);
+            let mut all = sandbox.iter().flat_map(|it| &it.containers);
+            let has_exited = (target.run.as_ref()).is_some_and(|id| {
+                !all.any(|it| it.id == *id && it.state == ContainerStatus::Running)
+            });
+            let owner = target.owner.clone();
+            (has_exited.then(T::default)).ok_or(ResizeError::Cgroup { owner, source })
+        })
+    }
+}
+
+/// The higher of two limits; `None` is no limit.
+fn wider<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
+    Some(one?.max(other?))
+}
+
+fn below_usage(target: &Target, now: Cgroup) -> Option<String> {
+    let (limit, usage) = (target.resources.memory_max?, now.memory_usage?);
+    let shrinks = now.memory_max.is_none_or(|old| limit < old);
+    (shrinks && usage >= limit).then(|| {
+        let owner = &target.owner;
+        format!("attempting to set {owner} memory limit ({limit}) below current usage ({usage})")
+    })
+}
