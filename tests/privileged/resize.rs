@@ -1,4 +1,4 @@
-//! In-place resize: the node's admission, the status and restarts.
+//! In-place resize: the node's admission, the status and restarts. tests/vm/resize.sh checks the cgroups.
 
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};

@@ -120,6 +120,8 @@ fi
 . /vm/resources.sh
 k delete -f /vm/web.yaml -f /vm/network.yaml -f /vm/policy.yaml --wait=false
 
+. /vm/resize.sh
+
 k apply -f /vm/limits.yaml
 limits_condition() { ! k get node vm -o yaml | grep -q 'not on cgroup v2'; }
 check limits-enforced-on-this-host limits_condition

@@ -117,6 +117,7 @@ fn initramfs(
         "vm/limits.yaml",
         "vm/network.yaml",
         "vm/policy.yaml",
+        "vm/resize.sh",
         "vm/resources.sh",
     ] {
         let file = workspace.join("tests").join(file);
