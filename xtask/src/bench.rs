@@ -8,6 +8,7 @@ mod memory;
 pub(crate) mod net;
 pub(crate) mod node_failure;
 mod place;
+pub(crate) mod runtime;
 pub(crate) mod store;
 pub(crate) mod up;
 

@@ -152,6 +152,12 @@ enum Bench {
     },
     /// Deployments until their pods are bound, beside the Kubernetes control plane: pods per second, CPU per pod
     Scheduler(bench::api::scheduler::Options),
+    /// Pod start, image pull and memory per pod through CRI, beside containerd with runc and crun
+    Runtime {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+    },
     /// A new claim until its pod runs; CPU per bound claim at 100 and 1 000 claims
     Storage {
         /// A binary built before, instead of a fresh release build
@@ -263,6 +269,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Scheduler(options),
         } => bench::api::scheduler::run(&workspace, options),
+        Task::Bench {
+            bench: Bench::Runtime { pintle },
+        } => bench::runtime::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench: Bench::Storage { pintle },
         } => bench::api::storage::run(&workspace, &binary(&workspace, pintle)?),

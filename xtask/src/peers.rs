@@ -11,6 +11,8 @@ use crate::{setup, target_dir};
 
 /// The Debian suite that ships etcd 3.5. Its binary also runs on Debian 12.
 const ETCD_SUITE: &str = "trixie";
+/// The same for containerd 1.7, the last version that runs without the cpu controller.
+const CONTAINERD_SUITE: &str = "trixie";
 
 /// The path of etcd 3.5, which is downloaded on first use.
 pub(crate) fn etcd(workspace: &Path) -> Result<PathBuf> {
@@ -46,4 +48,37 @@ pub(crate) fn etcd_version(etcd: &Path) -> Result<String> {
         .find_map(|line| line.strip_prefix("etcd Version: "))
         .map(str::to_owned)
         .with_context(|| format!("failed to find etcd's version in {text:?}"))
+}
+
+/// The path of containerd 1.7, which is downloaded on first use. Its shim lies beside it.
+pub(crate) fn containerd(workspace: &Path) -> Result<PathBuf> {
+    let target = target_dir(workspace);
+    let dir = target.join(format!("tools/containerd-{CONTAINERD_SUITE}"));
+    let program = dir.join("usr/bin/containerd");
+    if output(Command::new(&program).arg("--version")).is_err() {
+        println!("setup: unpacking containerd from Debian {CONTAINERD_SUITE}");
+        let options = setup::suite(workspace, CONTAINERD_SUITE)?;
+        let debs = target.join("debs").join(CONTAINERD_SUITE);
+        setup::unpack(&setup::download_by(&options, &debs, "containerd")?, &dir)?;
+    }
+    Ok(program)
+}
+
+/// The path of conda-forge's runc, which is installed on first use.
+pub(crate) fn runc(workspace: &Path) -> Result<PathBuf> {
+    let dir = target_dir(workspace).join("tools/runc");
+    let program = dir.join("bin/runc");
+    if !program.exists() {
+        setup::conda(&dir, "runc")?;
+    }
+    Ok(program)
+}
+
+/// The path of Debian's crun, which is installed on first use. conda-forge's cannot run on cgroup v2.
+pub(crate) fn crun() -> Result<PathBuf> {
+    let program = PathBuf::from("/usr/bin/crun");
+    if !program.exists() {
+        setup::install(&["crun"])?;
+    }
+    Ok(program)
 }

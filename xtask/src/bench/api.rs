@@ -7,6 +7,7 @@
 mod custom;
 mod http;
 mod loads;
+pub(crate) mod pods;
 pub(crate) mod scheduler;
 mod server;
 pub(crate) mod storage;

@@ -158,7 +158,8 @@ impl Place {
         self.clear()
     }
 
-    fn clear(&self) -> Result<()> {
+    /// Kills every process of the place and removes it.
+    pub(super) fn clear(&self) -> Result<()> {
         remove_cgroup(&self.cgroup)?;
         if self.has_namespace() {
             ip(&format!("netns delete {}", self.name))?;

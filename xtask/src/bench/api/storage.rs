@@ -16,7 +16,7 @@ use crate::bench::{Figure, report};
 use crate::{images, setup};
 
 const CLAIMS: &str = "/api/v1/namespaces/bench/persistentvolumeclaims";
-const PODS: &str = "/api/v1/namespaces/bench/pods";
+pub(super) const PODS: &str = "/api/v1/namespaces/bench/pods";
 const ROUNDS: usize = 21;
 const START_MS: f64 = 300.0;
 /// "The same cost", with room for noise.
@@ -44,7 +44,7 @@ fn claim(name: &str, load: &str) -> Value {
 }
 
 /// Opens a watch of the objects with the label `load`.
-fn watch(server: &Server<'_>, path: &str, load: &str) -> Result<Connection> {
+pub(super) fn watch(server: &Server<'_>, path: &str, load: &str) -> Result<Connection> {
     let mut connection = server.connect()?;
     let path = format!("{path}?watch=1&timeoutSeconds=120&labelSelector=load%3D{load}");
     connection.send(&Request::get(path, JSON))?;
@@ -52,7 +52,7 @@ fn watch(server: &Server<'_>, path: &str, load: &str) -> Result<Connection> {
 }
 
 /// Reads a watch until `count` objects have been in `phase`.
-fn await_phase(watch: &mut Connection, phase: &str, count: usize) -> Result<()> {
+pub(super) fn await_phase(watch: &mut Connection, phase: &str, count: usize) -> Result<()> {
     let (mut buffer, mut reached) = (Vec::new(), std::collections::BTreeSet::new());
     while reached.len() < count {
         ensure!(
@@ -73,7 +73,7 @@ fn await_phase(watch: &mut Connection, phase: &str, count: usize) -> Result<()> 
 }
 
 /// Milliseconds from the first request until the pod is Running, for each of several pods.
-fn starts(server: &Server<'_>, with_claim: bool) -> Result<Vec<f64>> {
+pub(super) fn starts(server: &Server<'_>, with_claim: bool) -> Result<Vec<f64>> {
     let mut connection = server.connect()?;
     let start = |round| {
         let name = format!("start-{with_claim}-{round}");
@@ -145,7 +145,7 @@ fn bind_costs(server: &Server<'_>, count: usize) -> Result<[f64; 2]> {
     ])
 }
 
-fn on_new_server<T>(
+pub(super) fn on_new_server<T>(
     workspace: &Path,
     pintle: &Path,
     work: impl FnOnce(&Place, &Server<'_>) -> Result<T>,
