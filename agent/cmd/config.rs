@@ -548,6 +548,7 @@ impl Settings {
             node_certificate_life: self
                 .node_certificate_life
                 .unwrap_or(defaults.node_certificate_life),
+            approves_node_serving: self.kubelet_port.is_some_and(|port| port != 0),
             secrets_key_file: self.secrets_key_file.clone(),
             data_dir: self.data_dir.clone(),
             bind: self.bind,

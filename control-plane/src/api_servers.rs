@@ -217,7 +217,7 @@ pub(crate) async fn announce(
     }
 }
 
-async fn register(
+pub(crate) async fn register(
     store: &Datastore,
     own: SocketAddr,
     announced: &Announced,

@@ -65,6 +65,8 @@ pub struct ControlPlaneConfig {
     /// `nodeCertificateLife`: how long the certificate of a node lives. It is renewed after
     /// three quarters of that.
     pub node_certificate_life: Duration,
+    /// Nodes get serving certificates for their own names. On if the server has a `kubeletPort`.
+    pub approves_node_serving: bool,
     /// `secretsKeyFile`: root keys for the encryption of Secrets; `None`: the CA's key is the root.
     pub secrets_key_file: Option<PathBuf>,
     /// What becomes of nodes that fail (`nodeMonitorGracePeriod` and the like of the config file).
@@ -112,6 +114,7 @@ impl Default for ControlPlaneConfig {
             node_name: "localhost".to_owned(),
             kubeconfig: PathBuf::from("/etc/pintle/admin.kubeconfig"),
             node_certificate_life: NODE_CERTIFICATE_LIFE,
+            approves_node_serving: false,
             secrets_key_file: None,
             node_life: NodeLife::default(),
             scoring: Scoring::default(),

@@ -9,18 +9,19 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use pintle_api::auth::authenticate::{PeerCertificate, certificate_user};
+use pintle_datastore::Datastore;
 use pintle_proto::node::join_server::Join;
 use pintle_proto::node::{ClusterSettings, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::clock;
 use crate::config::is_dns_subdomain;
 use crate::node_keys::{ClaimError, KeyHash, NodeKeys};
 use crate::pki::{Pki, PkiError, SignedClient, key_hash};
 use crate::token::{JoinTokens, Role, TokenRefusal};
 use crate::version_skew;
+use crate::{api_servers, clock};
 
 /// Prefix of a node's user name.
 pub const NODE_USER_PREFIX: &str = "system:node:";
@@ -38,6 +39,8 @@ pub(crate) struct JoinServer {
     pub(crate) keys: NodeKeys,
     /// Name of the node of this process, which nobody else may have.
     pub(crate) own_node: String,
+    /// Lists the other servers, whose names are as taken.
+    pub(crate) store: Datastore,
     /// Handed to the node with its certificate.
     pub(crate) settings: ClusterSettings,
     /// Handed to the node with its certificate.
@@ -79,7 +82,7 @@ impl Join for JoinServer {
                 .seize(node, key, now)
                 .await
                 .map_err(refused_name)?;
-        } else if node == self.own_node {
+        } else if self.is_server(node).await? {
             return Err(refused_name(ClaimError::Taken(node.to_owned())));
         } else {
             self.keys
@@ -117,6 +120,13 @@ impl Join for JoinServer {
 }
 
 impl JoinServer {
+    /// Also while its Node is deleted: a server's node may have a certificate for the API's names.
+    async fn is_server(&self, node: &str) -> Result<bool, Status> {
+        let servers = api_servers::others(&self.store, "").await;
+        let servers = servers.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(node == self.own_node || servers.iter().any(|(_, server)| server.node == node))
+    }
+
     fn sign(&self, csr_pem: &str, node: &str, now: SystemTime) -> Result<SignedClient, Status> {
         let user = format!("{NODE_USER_PREFIX}{node}");
         self.pki
@@ -216,6 +226,7 @@ mod tests {
             pki: Arc::new(pki),
             keys: api.node_keys(),
             own_node: "own".to_owned(),
+            store: api.store().clone().into(),
             settings: ClusterSettings::default(),
             servers: watch::channel(vec!["192.0.2.1:6443".to_owned()]).1,
             certificate_life: DAY,
@@ -272,8 +283,17 @@ mod tests {
         };
         let said = refusal(&server, old).await;
         assert_eq!(said.code(), Code::FailedPrecondition);
-        let said = refusal(&server, request(&token, "own", &key)).await;
-        assert_eq!(said.code(), Code::AlreadyExists);
+        let other = api_servers::Announced {
+            node: "other".to_owned(),
+            ..api_servers::Announced::by("2".to_owned())
+        };
+        let address = "192.0.2.2:6443".parse().unwrap();
+        let registered = api_servers::register(&server.store, address, &other).await;
+        registered.unwrap();
+        for name in ["own", "other"] {
+            let said = refusal(&server, request(&token, name, &key)).await;
+            assert_eq!(said.code(), Code::AlreadyExists, "{name}");
+        }
         let bad = JoinRequest {
             csr_pem: "nonsense".to_owned(),
             ..request(&token, "a", &key)

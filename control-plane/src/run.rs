@@ -661,6 +661,7 @@ impl ControlPlane {
                 node_keys: self.inner.node_keys.clone(),
                 store: self.inner.store.clone(),
                 node_certificate_ttl: config.node_certificate_life,
+                approves_node_serving: config.approves_node_serving,
                 cidrs: [config.pod_cidr, config.service_cidr],
             })),
             ..ControllersConfig::new(client, config.pod_cidr.to_string(), self.ca_pem())
@@ -673,6 +674,7 @@ impl ControlPlane {
             tokens: Arc::clone(&self.inner.join_tokens),
             keys: self.inner.node_keys.clone(),
             own_node: self.inner.config.node_name.clone(),
+            store: self.inner.store.clone(),
             settings: self.inner.settings.clone(),
             servers: self.inner.servers.subscribe(),
             certificate_life: self.inner.config.node_certificate_life,

@@ -35,6 +35,7 @@ pub(crate) struct ClusterSigner {
     pub(crate) node_keys: NodeKeys,
     pub(crate) store: Datastore,
     pub(crate) node_certificate_ttl: Duration,
+    pub(crate) approves_node_serving: bool,
     /// The pod and Service CIDRs.
     pub(crate) cidrs: [ClusterCidr; 2],
 }
@@ -77,6 +78,11 @@ impl Signer for ClusterSigner {
         spec: &CertificateSigningRequestSpec,
         nodes: &[Arc<Node>],
     ) -> Result<(), String> {
+        if !self.approves_node_serving {
+            return Err(
+                "nodes get serving certificates only if the servers have a kubeletPort".to_owned(),
+            );
+        }
         approval::check(spec, nodes, &self.cidrs)
     }
 

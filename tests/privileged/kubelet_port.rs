@@ -109,4 +109,16 @@ fn scrapers_are_authenticated_and_authorized() {
     });
     let status = run(&mut agent.pintle(&["status"]));
     assert!(status.contains("10250, certificate expires"), "{status}");
+
+    // Without the port on the server, not even the node's own request is approved.
+    server.signal(nix::sys::signal::Signal::SIGTERM);
+    server.configure("bind: 198.18.0.1");
+    server.up();
+    server.kubectl("delete csr copy");
+    let out = server.kubectl_stdin(&create.replace("node2", "node1"), &request.to_string());
+    assert!(out.status.success(), "{}", text(&out.stderr));
+    server.wait("the request is denied", |server| {
+        let message = server.field("csr copy", "{.status.conditions[*].message}");
+        message.contains("only if the servers have a kubeletPort")
+    });
 }
