@@ -142,12 +142,14 @@ impl Server {
         socket.set_nodelay(true)?;
         let stream = tokio::time::timeout_at(deadline, self.tls.accept(socket)).await??;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let client = chain.first().and_then(|it| User::of_certificate(it));
+        let client = chain.first().map(|it| it.to_vec());
         let requested = Arc::new(tokio::sync::Notify::new());
         let notify = requested.clone();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             notify.notify_one();
-            let (this, client, (request, _)) = (self.clone(), client.clone(), request.into_parts());
+            // For each request, because the certificate may expire while the connection is open.
+            let client = client.as_deref().and_then(User::of_certificate);
+            let (this, (request, _)) = (self.clone(), request.into_parts());
             Box::pin(
                 async move { Ok::<_, Infallible>(this.respond(&request, client.as_ref()).await) },
             )

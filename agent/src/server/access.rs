@@ -60,7 +60,7 @@ impl User {
         let groups = subject
             .iter_organization()
             .filter_map(|it| it.as_str().ok());
-        (!name.is_empty()).then(|| Self {
+        (!name.is_empty() && certificate.validity().is_valid()).then(|| Self {
             username: name.to_owned(),
             groups: groups
                 .chain(["system:authenticated"])
