@@ -208,20 +208,20 @@ fn namespaces(
     }
     let mode = |field, value| -> Result<_> {
         Ok(match known(field, value)? {
-            Mode::Pod => None,
-            Mode::Container => Some(NamespaceMode::Container),
-            Mode::Node => Some(NamespaceMode::Node),
-            Mode::Target => Some(NamespaceMode::Target(options.target_id.clone())),
+            Mode::Pod => NamespaceMode::Pod,
+            Mode::Container => NamespaceMode::Container,
+            Mode::Node => NamespaceMode::Node,
+            Mode::Target => NamespaceMode::Target(options.target_id.clone()),
         })
     };
     let ipc = mode("namespace_options.ipc", options.ipc)?;
-    let has_target = matches!(ipc, Some(NamespaceMode::Target(_)));
+    let has_target = matches!(ipc, NamespaceMode::Target(_));
     ensure(
         !has_target,
         "namespace_options.ipc",
         "only a PID namespace has a target",
     )?;
-    Ok((mode("namespace_options.pid", options.pid)?, ipc))
+    Ok((Some(mode("namespace_options.pid", options.pid)?), Some(ipc)))
 }
 
 /// A profile from its field, or else from the deprecated string.
