@@ -88,7 +88,9 @@ fn with_node(mut device: Device) -> io::Result<Device> {
         major: rustix::fs::major(metadata.rdev()),
         minor: rustix::fs::minor(metadata.rdev()),
     });
-    device.mode.get_or_insert(metadata.mode());
+    // Without udev a block device is 0600, and a container that is only in group 0 could not open its volume.
+    let group = if kind == DeviceKind::Block { 0o060 } else { 0 };
+    device.mode.get_or_insert(metadata.mode() | group);
     Ok(device)
 }
 
