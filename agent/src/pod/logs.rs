@@ -60,6 +60,9 @@ impl LogDir {
                 Ok(()) => return Ok(directory),
                 Err(error) => unpublished(&directory, &error),
             }
+            if directory.is_dir() {
+                return Ok(directory);
+            }
             fs::remove_file(record)?;
         }
         builder.create(record)?;
