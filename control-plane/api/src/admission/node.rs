@@ -195,6 +195,10 @@ fn restrict_create(attributes: &Attributes, object: &Object) -> Result<(), Statu
         ("", "pods", _) if object.str_at(&["spec", "serviceAccountName"]).is_some() => refuse(
             format!("node {node:?} can not create pods that reference a service account"),
         ),
+        // A controller would count the pod as its own, and delete one on another node.
+        ("", "pods", _) if !is_controlled_by_node(object, node) => refuse(format!(
+            "node {node:?} can only create pods with a controller owner reference set to itself"
+        )),
         ("", "pods", _) => match object.get_path(&["spec"]).and_then(referred) {
             Some(what) => refuse(format!(
                 "node {node:?} can not create pods that reference {what}"
@@ -254,6 +258,13 @@ fn owners(object: &Object) -> Option<&Value> {
     (!owners.as_array().is_some_and(Vec::is_empty)).then_some(owners)
 }
 
+fn is_controlled_by_node(pod: &Object, node: &str) -> bool {
+    let owners = owners(pod).and_then(Value::as_array);
+    matches!(owners.map(Vec::as_slice), Some([owner])
+        if owner["apiVersion"] == "v1" && owner["kind"] == "Node" && owner["name"] == node
+            && owner["controller"] == true && owner["blockOwnerDeletion"] != true)
+}
+
 /// What of the cluster's the spec of a pod has a node read: a node may read what its pods use, so
 /// it must not say itself what that is.
 fn referred(value: &Value) -> Option<&'static str> {
@@ -276,6 +287,9 @@ fn referred(value: &Value) -> Option<&'static str> {
                 }
                 "csi" if value.is_object() => Some("csidrivers (via CSI volumes)"),
                 "resourceClaims" => Some("resourceclaims"),
+                "serviceAccountToken" if value.is_object() => {
+                    Some("serviceaccounts (via projected volumes)")
+                }
                 _ => referred(value),
             }
         }),
@@ -391,6 +405,22 @@ mod tests {
                 {"key": NOT_READY, "effect": "NoSchedule"},
             ]))
         );
+    }
+
+    #[test]
+    fn only_its_node_owns_a_mirror_pod() {
+        let owner = |kind, name| json!({"apiVersion": "v1", "kind": kind, "name": name, "controller": true});
+        for (owners, expected) in [
+            (json!([owner("Node", "n1")]), true),
+            (json!([]), false),
+            (json!([owner("Node", "n2")]), false),
+            (json!([owner("ReplicationController", "n1")]), false),
+            (json!([owner("Node", "n1"), owner("Node", "n2")]), false),
+        ] {
+            let mut pod = Object::default();
+            pod.set_path(&["metadata", "ownerReferences"], owners.clone());
+            assert_eq!(is_controlled_by_node(&pod, "n1"), expected, "{owners}");
+        }
     }
 
     #[test]
