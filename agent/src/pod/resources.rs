@@ -132,7 +132,13 @@ pub fn qos(pod: &Pod) -> QosClass {
     let mut any = false;
     let mut guaranteed = true;
     let spec_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    let levels: Vec<Option<&ResourceRequirements>> = if spec_level.is_some() {
+    let has_amounts = |it: &ResourceRequirements| {
+        it.requests
+            .iter()
+            .chain(&it.limits)
+            .any(|list| !list.is_empty())
+    };
+    let levels: Vec<Option<&ResourceRequirements>> = if spec_level.is_some_and(has_amounts) {
         vec![spec_level]
     } else {
         all_containers(pod)
@@ -348,7 +354,14 @@ mod tests {
                 QosClass::Burstable,
             ),
         ] {
-            assert_eq!(qos(&pod(containers)), class, "{containers}");
+            let mut pod = pod(containers);
+            assert_eq!(qos(&pod), class, "{containers}");
+            pod.spec.as_mut().unwrap().resources = Some(ResourceRequirements::default());
+            assert_eq!(
+                qos(&pod),
+                class,
+                "{containers} with empty pod-level resources"
+            );
         }
     }
 
