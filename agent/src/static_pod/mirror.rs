@@ -42,8 +42,8 @@ pub(super) fn step(own: Option<&Pod>, stored: Option<&Pod>) -> Option<Step> {
         return delete;
     }
     match (own, annotation(stored, MIRROR)) {
-        // An ordinary pod has the name. The attempt fails, which reports it.
-        (own, None) => own.map(|own| Step::Create(uid(own))),
+        // An ordinary pod. One that a static pod has displaced would stay Ready with a released address.
+        (own, None) => own.and(delete),
         (Some(own), Some(of)) if of == uid(own) => {
             // A terminal phase is final in the API.
             let is_given_up = terminal_phase(stored).is_some() && terminal_phase(own).is_none();

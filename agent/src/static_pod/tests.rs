@@ -308,7 +308,7 @@ fn a_mirror_is_replaced_unless_it_is_a_live_copy() {
         step(Some(&own), Some(&stored(Some("old"), json!({})))),
         delete
     );
-    assert_eq!(step(Some(&own), Some(&stored(None, json!({})))), create);
+    assert_eq!(step(Some(&own), Some(&stored(None, json!({})))), delete);
     let failed = stored(Some(&uid), json!({"phase": "Failed"}));
     assert_eq!(step(Some(&own), Some(&failed)), delete);
     own.status.clone_from(&failed.status);
