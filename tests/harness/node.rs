@@ -485,12 +485,17 @@ impl Node {
     }
 
     /// Waits until `what` is true.
-    pub fn wait(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn wait(&self, what: &str, holds: impl FnMut(&Self) -> bool) {
+        self.wait_up_to(PATIENCE, what, holds);
+    }
+
+    /// The same for what takes several periods of a controller.
+    pub fn wait_up_to(&self, timeout: Duration, what: &str, mut holds: impl FnMut(&Self) -> bool) {
+        let deadline = Instant::now() + timeout;
         while !holds(self) {
             assert!(
                 Instant::now() < deadline,
-                "waited {PATIENCE:?} for: {what}\n{}",
+                "waited {timeout:?} for: {what}\n{}",
                 self.state()
             );
             std::thread::park_timeout(Duration::from_millis(50));

@@ -4,8 +4,11 @@ use crate::harness::http::Steady;
 use crate::harness::node::Node;
 use crate::life_cycle::start_web;
 
+/// A slow response of the node delays its metrics by 30 s, and the next sync by another 15 s.
+const TIMEOUT: std::time::Duration = std::time::Duration::from_mins(2);
+
 fn wait_for_replicas(node: &Node, count: &str) {
-    node.wait(&format!("{count} ready replicas"), |node| {
+    node.wait_up_to(TIMEOUT, &format!("{count} ready replicas"), |node| {
         let fields = "{.spec.replicas},{.status.replicas},{.status.readyReplicas}";
         node.field("deployment/web-api", fields) == [count; 3].join(",")
     });
@@ -13,7 +16,7 @@ fn wait_for_replicas(node: &Node, count: &str) {
 
 /// Waits for the first usable sample, which may take several periods.
 fn wait_for_metrics(node: &Node) {
-    node.wait("the CPU utilization", |node| {
+    node.wait_up_to(TIMEOUT, "the CPU utilization", |node| {
         let path = "{.status.currentMetrics[0].resource.current.averageUtilization}";
         !node.field("hpa/web-api", path).is_empty()
     });
@@ -41,7 +44,7 @@ fn load_scales_a_deployment_up_and_down() {
         assert!(client.stop().answered > 0);
     }
     let stabilized = "{.status.conditions[?(@.type==\"AbleToScale\")].reason}";
-    node.wait("an idle sample", |node| {
+    node.wait_up_to(TIMEOUT, "an idle sample", |node| {
         node.field("hpa/web-api", stabilized) == "ScaleDownStabilized"
     });
     assert_eq!(node.field("deployment/web-api", "{.spec.replicas}"), "5");
