@@ -45,9 +45,7 @@ pub(super) fn observe(rooms: &Rooms, pod: &Pod) -> Observed {
                 ContainerStatus::Running | ContainerStatus::Created => return None,
                 ContainerStatus::Exited(exit) => {
                     let known = spec_of(&container.name).map(|spec| (spec, container.attempt));
-                    let mut exit = termination(rooms, pod, known, &container.id, exit);
-                    exit.started_at = Some(at(container.started_at));
-                    Some(exit)
+                    Some(termination(rooms, pod, known, &container.id, exit))
                 }
             };
             Some(ObservedContainer {
@@ -83,8 +81,11 @@ pub(super) fn termination(
     } else {
         "Error"
     };
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    // The exit of a short run can arrive before the reply that says when it started.
+    let runs = rooms.sandboxes.sandbox(uid).map(|state| state.containers);
+    let run = runs.into_iter().flatten().find(|run| run.id == id);
     let message = container.and_then(|(spec, attempt)| {
-        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let file = rooms.volumes.termination_log(uid, &spec.name, attempt);
         let from_file = read_end(&file, MESSAGE_LIMIT)
             .filter(|bytes| !bytes.is_empty())
@@ -104,7 +105,7 @@ pub(super) fn termination(
         signal: exit.signal,
         reason: reason.to_owned(),
         message,
-        started_at: None,
+        started_at: run.map(|run| at(run.started_at)),
         finished_at: at(exit.finished_at),
     }
 }

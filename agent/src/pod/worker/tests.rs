@@ -467,6 +467,16 @@ async fn a_pod_lives_and_leaves_nothing() {
 }
 
 #[tokio::test]
+async fn an_exit_has_the_start_time_that_the_runtime_knows() {
+    let (bench, pod) = (Bench::new(), pod("u1"));
+    let _worker = bench.start(&pod, &CancellationToken::new());
+    bench.status(is_ready).await;
+    let id = bench.world.sandboxes.lock()["u1"].containers[0].id.clone();
+    let exit = exits::termination(&bench.rooms, &pod, None, &id, &Exit::default());
+    assert_eq!(exit.started_at, Some(Timestamp::UNIX_EPOCH));
+}
+
+#[tokio::test]
 async fn an_agent_that_stops_leaves_the_pod_and_the_next_adopts_it() {
     let bench = Bench::new();
     let first = CancellationToken::new();
