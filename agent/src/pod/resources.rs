@@ -24,54 +24,16 @@ type Amounts = BTreeMap<String, Quantity>;
 
 /// A quantity in thousandths, rounded up; `None` when it is malformed.
 pub fn milli(quantity: &Quantity) -> Option<u64> {
-    let value = parse(&quantity.0)?;
-    let milli = (value * 1000.0).ceil();
-    to_u64(milli)
+    u64::try_from(parse(quantity)?.milli_value()).ok()
 }
 
 /// A quantity in whole units, rounded up; `None` when it is malformed.
 pub fn whole(quantity: &Quantity) -> Option<u64> {
-    to_u64(parse(&quantity.0)?.ceil())
+    u64::try_from(parse(quantity)?.value()).ok()
 }
 
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "the range is checked; amounts beyond 2^53 bytes do not occur on a node"
-)]
-fn to_u64(value: f64) -> Option<u64> {
-    // The cast saturates.
-    (value.is_finite() && value >= 0.0).then_some(value as u64)
-}
-
-/// Number and suffix of a Kubernetes quantity (the API has validated it).
-fn parse(text: &str) -> Option<f64> {
-    let text = text.trim();
-    let scales = [
-        ("Ki", 1024f64),
-        ("Mi", 1024f64.powi(2)),
-        ("Gi", 1024f64.powi(3)),
-        ("Ti", 1024f64.powi(4)),
-        ("Pi", 1024f64.powi(5)),
-        ("Ei", 1024f64.powi(6)),
-        ("n", 1e-9),
-        ("u", 1e-6),
-        ("m", 1e-3),
-        ("k", 1e3),
-        ("M", 1e6),
-        ("G", 1e9),
-        ("T", 1e12),
-        ("P", 1e15),
-    ];
-    for (suffix, scale) in scales {
-        if let Some(number) = text.strip_suffix(suffix) {
-            return number.parse::<f64>().ok().map(|number| number * scale);
-        }
-    }
-    if let Some(number) = text.strip_suffix('E') {
-        return number.parse::<f64>().ok().map(|number| number * 1e18);
-    }
-    text.parse().ok()
+fn parse(quantity: &Quantity) -> Option<pintle_kube_types::Quantity> {
+    pintle_kube_types::Quantity::parse(quantity.0.trim()).ok()
 }
 
 /// CPU shares of a request in thousandths of a CPU.
@@ -325,6 +287,7 @@ mod tests {
     fn quantities() {
         for (text, thousandths, units) in [
             ("100m", 100, 1),
+            ("700m", 700, 1),
             ("1", 1000, 1),
             ("1.5", 1500, 2),
             ("128Mi", 134_217_728_000, 134_217_728),
