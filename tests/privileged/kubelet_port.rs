@@ -33,6 +33,12 @@ fn scrapers_are_authenticated_and_authorized() {
     let address = |number: u8| SocketAddr::from(([198, 18, 0, number], 10250));
     assert_eq!(server.field("node node1", PORT), "0");
     assert!(TcpStream::connect(address(1)).is_err());
+    let proxied = |id: &str| format!("get --raw /api/v1/nodes/{id}/proxy/healthz");
+    for id in ["node1", "node1:10250", "https:node1:10250"] {
+        assert_eq!(server.kubectl(&proxied(id)).trim(), "ok", "{id}");
+    }
+    let refusal = text(&server.try_kubectl(&proxied("node1:9100")).stderr);
+    assert!(refusal.contains("only the kubelet's port"), "{refusal}");
     server.signal(nix::sys::signal::Signal::SIGTERM);
     server.configure("kubeletPort: 10250\nbind: 198.18.0.1");
     server.up();

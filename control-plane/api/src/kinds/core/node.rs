@@ -75,11 +75,33 @@ impl Connect for Proxy {
         path: Option<&str>,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        attributes.read(context.storage())?;
+        let id = attributes.name()?;
+        let refused = || {
+            Status::bad_request(format!(
+                "invalid node request {id:?}: only the kubelet's port can be proxied"
+            ))
+        };
+        let (name, port) = match id.split(':').collect::<Vec<_>>()[..] {
+            [name] => (name, ""),
+            [name, port] | ["" | "https", name, port] => (name, port),
+            _ => return Err(refused()),
+        };
+        let named = Attributes {
+            name: Some(name.to_owned()),
+            ..attributes.clone()
+        };
+        let node = named.read(context.storage())?.object()?;
+        let own = node.get_path(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"]);
+        let is_own = own
+            .and_then(Value::as_u64)
+            .is_some_and(|own| port.parse() == Ok(own));
+        if !is_own && !matches!(port, "" | "10250") {
+            return Err(refused());
+        }
         let path = format!("/{}", path.ok_or_else(Status::no_such_resource)?);
         let query = request.uri().query().unwrap_or_default().to_owned();
         let proxy = context.config().node_proxy.as_ref();
-        let page = stream::page(proxy, attributes.name()?, &path, &query).await?;
+        let page = stream::page(proxy, name, &path, &query).await?;
         Ok(page.map(Body::from))
     }
 }
