@@ -50,11 +50,11 @@ impl Agent {
         let hints = [
             (
                 manifests,
-                "fix or remove the file; the pod that it last declared keeps running",
+                "fix or remove the file; a pod that it declared before keeps running",
             ),
             (
                 mirrors,
-                "the pod runs, but kubectl does not show it correctly",
+                "the pod runs, and kubectl shows it once the API accepts its mirror pod",
             ),
         ];
         let mut checks = Vec::new();
