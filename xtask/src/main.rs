@@ -152,7 +152,7 @@ enum Bench {
     },
     /// Deployments until their pods are bound, beside the Kubernetes control plane: pods per second, CPU per pod
     Scheduler(bench::api::scheduler::Options),
-    /// Pod start, image pull and memory per pod through CRI, beside containerd with runc and crun
+    /// Pod start, image pull and memory per pod through CRI, beside containerd with runc
     Runtime {
         /// A binary built before, instead of a fresh release build
         #[arg(long, value_name = "FILE")]

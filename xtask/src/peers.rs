@@ -73,12 +73,3 @@ pub(crate) fn runc(workspace: &Path) -> Result<PathBuf> {
     }
     Ok(program)
 }
-
-/// The path of Debian's crun, which is installed on first use. conda-forge's cannot run on cgroup v2.
-pub(crate) fn crun() -> Result<PathBuf> {
-    let program = PathBuf::from("/usr/bin/crun");
-    if !program.exists() {
-        setup::install(&["crun"])?;
-    }
-    Ok(program)
-}

@@ -175,10 +175,9 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
     let runtimes = [
         ("Pintle", Runtime::Pintle),
         ("runc", Runtime::Containerd(peers::runc(workspace)?)),
-        ("crun", Runtime::Containerd(peers::crun()?)),
     ];
     let kubectl = setup::debian_kubectl(workspace)?;
-    let mut results = [Samples::new(), Samples::new(), Samples::new()];
+    let mut results = [Samples::new(), Samples::new()];
     for round in 1..=ROUNDS {
         for ((name, runtime), all) in runtimes.iter().zip(&mut results) {
             println!("bench runtime: round {round} of {ROUNDS}, {name}");
@@ -199,19 +198,18 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
             aim,
             must: None,
         };
-        let [own, runc, crun] = results
+        let [own, runc] = results
             .each_mut()
             .map(|all| all.remove(row.key).unwrap_or_default());
         let own = figure("Pintle", row.unit, own, row.targets[0]);
         let runc = figure("containerd, runc", row.unit, runc, None);
-        let crun = figure("containerd, crun", row.unit, crun, None);
         let ratio = figure(
             "ratio to runc",
             "×",
             vec![own.median() / runc.median()],
             row.targets[1],
         );
-        figures.extend([own, runc, crun, ratio]);
+        figures.extend([own, runc, ratio]);
     }
     figures.extend(super::api::pods::measure(workspace, &bench.pintle)?);
     report(workspace, "runtime", &figures)
