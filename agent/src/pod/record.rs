@@ -153,8 +153,8 @@ fn load<T: Codec>(path: &Path) -> Option<T> {
     }
 }
 
-/// Atomically moves `new` to `path`. Ext4 starts disk I/O within a rename that overwrites a file, which would be a
-/// tenth of a pod's start; it does not for an exchange.
+/// Atomically moves `new` to `path`. Ext4 starts disk I/O within a rename that overwrites a file, which can take
+/// milliseconds; it does not for an exchange.
 fn replace(new: &Path, path: &Path) -> io::Result<()> {
     match renameat_with(CWD, new, CWD, path, RenameFlags::EXCHANGE) {
         Ok(()) => std::fs::remove_file(new),

@@ -6,7 +6,7 @@ use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::{Channel, StreamData, StreamFrame};
 use tokio::sync::mpsc;
 
-/// Frames that may be under way to the server.
+/// Maximum number of frames in flight to the server.
 const FRAMES: usize = 16;
 
 /// The two directions of one stream to a node's agent.
