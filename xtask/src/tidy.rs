@@ -63,6 +63,8 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-kube-types",
         ],
     ),
+    ("pintle-explain", &["pintle-kube-codec", "pintle-kube-types"]),
+    ("pintle-ui", &["pintle-explain"]),
     ("pintle-host", &[]),
     ("pintle-image", &["pintle-host", "pintle-shim"]),
     ("pintle-runtime", &["pintle-host", "pintle-shim"]),
@@ -97,6 +99,8 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "pintle-control-plane",
             "pintle-agent",
+            "pintle-explain",
+            "pintle-ui",
             "pintle-shim",
             "pintle-proto",
         ],

@@ -1,0 +1,1 @@
+//! The read-only web page of `pintle ui`, and its server.
