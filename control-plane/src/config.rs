@@ -700,16 +700,8 @@ impl FromStr for Cidr {
     type Err = CidrParseError;
 
     fn from_str(text: &str) -> Result<Self, CidrParseError> {
-        let (address, prefix) = text.split_once('/').ok_or(CidrParseError)?;
-        let address: IpAddr = address.parse().ok().ok_or(CidrParseError)?;
-        if prefix.is_empty() || !prefix.bytes().all(|b| b.is_ascii_digit()) {
-            return Err(CidrParseError);
-        }
-        let prefix: u8 = prefix.parse().ok().ok_or(CidrParseError)?;
-        if prefix > width(address) {
-            return Err(CidrParseError);
-        }
-        Ok(Self::normalised(address, prefix))
+        let net = pintle_kube_types::cidr::parse(text).ok_or(CidrParseError)?;
+        Ok(Self::normalised(net.addr(), net.prefix_len()))
     }
 }
 

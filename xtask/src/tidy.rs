@@ -63,7 +63,10 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-kube-types",
         ],
     ),
-    ("pintle-explain", &["pintle-kube-codec", "pintle-kube-types"]),
+    (
+        "pintle-explain",
+        &["pintle-kube-codec", "pintle-kube-types"],
+    ),
     ("pintle-ui", &["pintle-explain"]),
     ("pintle-host", &[]),
     ("pintle-image", &["pintle-host", "pintle-shim"]),

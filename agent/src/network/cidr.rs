@@ -10,22 +10,15 @@ use std::str::FromStr;
 /// Why a text is no CIDR.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CidrError {
-    /// There is no `/`.
-    #[error("`{0}` is not an address range such as 10.244.0.0/24: the prefix length is missing")]
-    MissingPrefix(String),
-    /// What is before the `/` is no address of the family.
-    #[error("`{text}` does not start with an {family} address")]
-    Address {
+    /// The text is malformed, or of the other family.
+    #[error(
+        "invalid CIDR `{text}`: expected an {family} address, `/` and a prefix length up to {most}"
+    )]
+    Malformed {
         /// What was given.
         text: String,
         /// `IPv4` or `IPv6`.
         family: &'static str,
-    },
-    /// What is after the `/` is not a number up to the length of an address.
-    #[error("`{text}` does not end in a prefix length between 0 and {most}")]
-    Prefix {
-        /// What was given.
-        text: String,
         /// Bits of an address.
         most: u8,
     },
@@ -35,9 +28,7 @@ pub enum CidrError {
 }
 
 /// An address of one of the two families.
-pub trait Address:
-    Copy + Eq + Ord + Hash + fmt::Display + fmt::Debug + FromStr + Into<IpAddr>
-{
+pub trait Address: Copy + Eq + Ord + Hash + fmt::Display + fmt::Debug + Into<IpAddr> {
     /// Its length.
     const BITS: u8;
     /// The family's name as Kubernetes has it.
@@ -202,19 +193,11 @@ impl<A: Address> FromStr for Cidr<A> {
     type Err = CidrError;
 
     fn from_str(text: &str) -> Result<Self, CidrError> {
-        let (address, prefix) = text
-            .split_once('/')
-            .ok_or_else(|| CidrError::MissingPrefix(text.to_owned()))?;
-        let address: A = address.parse().map_err(|_error| CidrError::Address {
-            text: text.to_owned(),
-            family: A::FAMILY,
-        })?;
-        let prefix = prefix
-            .parse()
-            .ok()
-            .filter(|prefix| *prefix <= A::BITS)
-            .ok_or_else(|| CidrError::Prefix {
+        let (address, prefix) = pintle_kube_types::cidr::parse(text)
+            .and_then(|net| Some((A::try_from_ip(net.addr())?, net.prefix_len())))
+            .ok_or_else(|| CidrError::Malformed {
                 text: text.to_owned(),
+                family: A::FAMILY,
                 most: A::BITS,
             })?;
         let cidr = Self::around(address, prefix);
@@ -271,11 +254,8 @@ impl IpRange {
 
     /// The range that a text means in which bits may be set after the prefix.
     pub fn around_text(text: &str) -> Option<Self> {
-        let (address, prefix) = text.split_once('/')?;
-        let address: IpAddr = address.parse().ok()?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.parse().ok().filter(|prefix| *prefix <= most)?;
-        Some(Self::around(address, prefix))
+        let net: pintle_kube_types::cidr::IpNet = text.parse().ok()?;
+        Some(Self::around(net.addr(), net.prefix_len()))
     }
 
     /// Prefix length.
@@ -423,9 +403,9 @@ mod tests {
     #[test]
     fn bad_ranges_say_what_is_wrong() {
         let error = |text: &str| text.parse::<Cidr>().unwrap_err().to_string();
-        assert!(error("10.0.0.0").contains("prefix length is missing"));
-        assert!(error("10.0.0/8").contains("IPv4 address"));
-        assert!(error("10.0.0.0/33").contains("between 0 and 32"));
+        for text in ["10.0.0.0", "10.0.0/8", "10.0.0.0/33", "fd00::/8"] {
+            assert!(error(text).ends_with("an IPv4 address, `/` and a prefix length up to 32"));
+        }
         assert!(error("10.0.0.1/24").contains("the range is 10.0.0.0/24"));
     }
 }

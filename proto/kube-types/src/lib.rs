@@ -21,6 +21,7 @@
 pub const ANNOUNCED_BY: &str = "pintle.io/announced-by";
 
 pub mod balancing;
+pub mod cidr;
 pub mod cron;
 pub mod defaults;
 pub mod depth;

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Serialize;
 
+use crate::cidr::IpNet;
 use crate::field::{ErrorList, ErrorType, FieldError, Path};
 use crate::names;
 
@@ -106,13 +107,11 @@ pub fn immutable<T: PartialEq + Serialize>(errors: &mut ErrorList, path: &Path, 
     }
 }
 
-const IPV4_MAPPED: &str = "must not be an IPv4-mapped IPv6 address";
-
 /// An unambiguous IP address (KEP-4858).
 pub fn ip_address(text: &str) -> Vec<String> {
     let fault = match text.parse::<IpAddr>() {
         Ok(ip) if ip.to_canonical() == ip => return Vec::new(),
-        Ok(_) => IPV4_MAPPED,
+        Ok(_) => "must not be an IPv4-mapped IPv6 address",
         Err(_) => "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
     };
     vec![fault.to_owned()]
@@ -145,23 +144,13 @@ pub fn endpoint_ip(text: &str) -> Vec<String> {
 
 /// An unambiguous CIDR (KEP-4858).
 pub fn cidr(text: &str) -> Vec<String> {
-    let parsed = text.split_once('/').and_then(|(address, length)| {
-        // Refuses a sign and leading zeros.
-        let length = length
-            .parse::<u32>()
-            .ok()
-            .filter(|it| it.to_string() == length)?;
-        let address = address.parse::<IpAddr>().ok()?;
-        let (bits, zeros): (u32, _) = match address {
-            IpAddr::V4(v4) => (32, v4.to_bits().trailing_zeros()),
-            IpAddr::V6(v6) => (128, v6.to_bits().trailing_zeros()),
-        };
-        Some((address, bits.checked_sub(length)? > zeros))
-    });
-    let fault = match parsed {
+    let fault = match crate::cidr::parse_strict(text) {
+        None if text.parse::<IpNet>().is_ok() => "must not have leading 0s in IP or prefix length",
         None => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
-        Some((address, _)) if address.to_canonical() != address => IPV4_MAPPED,
-        Some((_, true)) => "must not have bits set beyond the prefix length",
+        Some(net) if net.addr().to_canonical() != net.addr() => {
+            "must not have an IPv4-mapped IPv6 address"
+        }
+        Some(net) if net.trunc() != net => "must not have bits set beyond the prefix length",
         Some(_) => return Vec::new(),
     };
     vec![fault.to_owned()]

@@ -126,9 +126,7 @@ fn decimal(text: &str) -> Option<u8> {
 }
 
 fn cidr(text: &str) -> bool {
-    text.split_once('/')
-        .and_then(|(address, prefix)| Some(decimal(prefix)? <= address_bits(address)?))
-        .unwrap_or(false)
+    text.parse::<pintle_kube_types::cidr::IpNet>().is_ok()
 }
 
 fn mac(text: &str) -> bool {

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use pintle_kube_types::cidr::{Ipv4Net, Ipv6Net};
+
 use crate::ControllersError;
 
 /// The division of a range into equal parts, and who has which.
@@ -126,20 +128,14 @@ impl NodeRanges {
 
 /// First address and prefix length of an IPv4 range.
 pub(crate) fn parse(cidr: &str) -> Option<(u32, u8)> {
-    let (address, prefix) = cidr.split_once('/')?;
-    let address: Ipv4Addr = address.parse().ok()?;
-    let prefix: u8 = prefix.parse().ok().filter(|prefix| *prefix <= 32)?;
-    let keep = u32::MAX.checked_shl(32 - u32::from(prefix)).unwrap_or(0);
-    Some((u32::from(address) & keep, prefix))
+    let net: Ipv4Net = cidr.parse().ok()?;
+    Some((net.network().to_bits(), net.prefix_len()))
 }
 
 /// First address of an IPv6 range that has 2^`bits` /64s.
 fn parse_6(cidr: &str, bits: u8) -> Option<u128> {
-    let (address, prefix) = cidr.split_once('/')?;
-    let address: Ipv6Addr = address.parse().ok()?;
-    let prefix: u8 = prefix.parse().ok().filter(|prefix| *prefix <= 64 - bits)?;
-    let keep = u128::MAX.checked_shl(128 - u32::from(prefix)).unwrap_or(0);
-    Some(address.to_bits() & keep)
+    let net: Ipv6Net = cidr.parse().ok()?;
+    (net.prefix_len() <= 64 - bits).then(|| net.network().to_bits())
 }
 
 #[cfg(test)]

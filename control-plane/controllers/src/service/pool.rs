@@ -51,20 +51,11 @@ struct Range {
 
 impl Range {
     fn parse(text: &str) -> Option<Self> {
-        let (address, prefix) = text.split_once('/')?;
-        let address: IpAddr = address.parse().ok()?;
-        let family = Family::of(address);
-        let most = match family {
-            Family::V4 => 32,
-            Family::V6 => 128,
-        };
-        let prefix: u32 = prefix.parse().ok().filter(|prefix| *prefix <= most)?;
-        let hosts = !u128::MAX.checked_shl(most - prefix).unwrap_or(0);
-        let first = number(address) & !hosts;
+        let net = pintle_kube_types::cidr::parse(text)?;
         Some(Self {
-            family,
-            first,
-            last: first | hosts,
+            family: Family::of(net.addr()),
+            first: number(net.network()),
+            last: number(net.broadcast()),
         })
     }
 

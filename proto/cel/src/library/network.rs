@@ -50,13 +50,8 @@ fn ip(text: &str) -> Res<IpAddr> {
 }
 
 fn cidr(text: &str) -> Res<IpNet> {
-    let parsed = text.rsplit_once('/').and_then(|(address, bits)| {
-        let length = bits
-            .parse::<u8>()
-            .ok()
-            .filter(|length| length.to_string() == bits)?;
-        IpNet::new(ip(address).ok()?, length).ok()
-    });
+    let parsed = pintle_kube_types::cidr::parse_strict(text)
+        .filter(|net| net.addr().to_canonical() == net.addr());
     parsed.ok_or_else(|| {
         failed(format!(
             "network address parse error during conversion from string: invalid CIDR {text:?}"

@@ -1,7 +1,6 @@
 //! The NetworkPolicy kind.
 
-use std::net::IpAddr;
-
+use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
@@ -9,7 +8,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_kube_types::defaults::{default_absent, each};
 use pintle_kube_types::object::object_entry;
-use pintle_kube_types::validation::{invalid_each, meta, port_number_or_name};
+use pintle_kube_types::validation::{self, invalid_each, meta, port_number_or_name};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value, json};
 
@@ -195,94 +194,20 @@ fn ip_block(block: &IPBlock, path: &Path, accepted: &[&str], errors: &mut ErrorL
         let Some(part) = cidr(except, &path, accepted, errors) else {
             continue;
         };
-        let is_within = whole.bits == part.bits
-            && whole.prefix < part.prefix
-            && whole.masked() == whole.mask(part.address);
-        if !is_within {
+        if !whole.contains(&part) || whole.prefix_len() == part.prefix_len() {
             let detail = "must be a strict subset of `cidr`";
             errors.push(FieldError::invalid(&path, except, detail));
         }
     }
 }
 
-/// A range of addresses, IPv4 ones in the low bits.
-struct Range {
-    address: u128,
-    prefix: u32,
-    /// Of an address of the family.
-    bits: u32,
-}
-
-impl Range {
-    fn mask(&self, address: u128) -> u128 {
-        address
-            .checked_shr(self.bits - self.prefix)
-            .unwrap_or_default()
+/// Validates a CIDR unless it is `accepted`, and parses it even if it has leading zeros or host bits.
+fn cidr(text: &str, path: &Path, accepted: &[&str], errors: &mut ErrorList) -> Option<IpNet> {
+    let parsed = text.parse().ok();
+    if parsed.is_none() || !accepted.contains(&text) {
+        invalid_each(errors, path, text, validation::cidr(text));
     }
-
-    fn masked(&self) -> u128 {
-        self.mask(self.address)
-    }
-}
-
-/// The range a text stands for, with what is wrong with the text; `None`: it stands for none.
-fn cidr(text: &str, path: &Path, accepted: &[&str], errors: &mut ErrorList) -> Option<Range> {
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(path, text, detail));
-    let Some((range, is_strict)) = parse(text) else {
-        refuse("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
-        return None;
-    };
-    if accepted.contains(&text) {
-        return Some(range);
-    }
-    let host_bits = range.bits - range.prefix;
-    if !is_strict {
-        refuse("must not have leading 0s in IP or prefix length");
-    } else if range.bits == 128 && range.address >> 32 == 0xffff {
-        refuse("must not have an IPv4-mapped IPv6 address");
-    } else if range.masked().checked_shl(host_bits).unwrap_or_default() != range.address {
-        refuse("must not have bits set beyond the prefix length");
-    }
-    Some(range)
-}
-
-/// Reads what Kubernetes has always read; false where it does so no more, for leading zeros.
-fn parse(text: &str) -> Option<(Range, bool)> {
-    let (address, prefix) = text.split_once('/')?;
-    if prefix.is_empty() || !prefix.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let plain = |number: &str| {
-        let digits = number.trim_start_matches('0');
-        if digits.is_empty() { "0" } else { digits }.to_owned()
-    };
-    let without_zeros = if address.contains(':') {
-        address.to_owned()
-    } else {
-        let parts: Vec<String> = address
-            .split('.')
-            .map(|part| {
-                if part.is_empty() {
-                    String::new()
-                } else {
-                    plain(part)
-                }
-            })
-            .collect();
-        parts.join(".")
-    };
-    let is_strict = without_zeros == address && plain(prefix) == prefix;
-    let (address, bits) = match without_zeros.parse().ok()? {
-        IpAddr::V4(address) => (u128::from(address.to_bits()), 32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
-    };
-    let prefix = prefix.parse().ok().filter(|prefix| *prefix <= bits)?;
-    let range = Range {
-        address,
-        prefix,
-        bits,
-    };
-    Some((range, is_strict))
+    parsed
 }
 
 static TABLE: Printer = Printer {

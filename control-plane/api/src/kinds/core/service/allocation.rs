@@ -34,26 +34,13 @@ pub(crate) struct ServiceRange {
 impl ServiceRange {
     /// Parses `10.96.0.0/16` or `fd00:96::/108`; with less than four addresses there is no room.
     pub(crate) fn parse(cidr: &str) -> Option<Self> {
-        let (address, prefix) = cidr.split_once('/')?;
-        let address: IpAddr = address.parse().ok()?;
-        let prefix: u32 = prefix.parse().ok()?;
-        let (longest, shortest) = if address.is_ipv4() {
-            (32, 8)
-        } else {
-            (128, 64)
-        };
-        if !(shortest..=longest - 2).contains(&prefix) {
-            return None;
-        }
-        let bits = longest - prefix;
-        let first = match address {
-            IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits() >> bits << bits).into(),
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> bits << bits).into(),
-        };
-        let bits = if address.is_ipv4() {
-            bits
-        } else {
-            bits.min(MOST_BITS)
+        let net = pintle_kube_types::cidr::parse(cidr)?;
+        let first = net.network();
+        let bits = u32::from(net.max_prefix_len() - net.prefix_len());
+        let bits = match (first, bits) {
+            (IpAddr::V4(_), 2..=24) => bits,
+            (IpAddr::V6(_), 2..=64) => bits.min(MOST_BITS),
+            _ => return None,
         };
         let size = 1 << bits;
         Some(Self { first, size })
