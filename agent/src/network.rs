@@ -9,6 +9,7 @@
 
 mod arp;
 mod bandwidth;
+mod big_tcp;
 mod cidr;
 mod drift;
 mod driver;

@@ -28,6 +28,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::bandwidth;
+use super::big_tcp::GsoSize;
 use super::cidr::{Address, Cidr};
 use super::exchange::Exchange;
 use crate::sys;
@@ -76,6 +77,9 @@ pub(super) struct Link {
     pub(super) name: String,
     pub(super) alias: Option<String>,
     pub(super) mtu: u32,
+    pub(super) gso_size: GsoSize,
+    /// The largest GSO size that the driver supports; 0 before Linux 5.19.
+    pub(super) tso_max_size: u32,
     /// Index of the other end, in that end's namespace, or of the link that it is on top of.
     pub(super) peer: Option<u32>,
     /// What makes it; hardware has none.
@@ -685,6 +689,9 @@ fn links(answers: Vec<RouteNetlinkMessage>) -> impl Iterator<Item = Link> {
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+                LinkAttribute::GsoIpv4MaxSize(size) => link.gso_size.ipv4 = size,
+                LinkAttribute::GsoMaxSize(size) => link.gso_size.ipv6 = size,
+                LinkAttribute::TsoMaxSize(size) => link.tso_max_size = size,
                 LinkAttribute::Link(peer) => link.peer = Some(peer),
                 LinkAttribute::LinkNetNsId(id) => link.peer_namespace = Some(id),
                 LinkAttribute::LinkInfo(infos) => {

@@ -30,9 +30,10 @@ use netlink_packet_route::link::InfoKind;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 use parking_lot::Mutex;
 
+use super::big_tcp::GsoSize;
 use super::cidr::{Address, Cidr};
 use super::ipam::{self, Ipam};
-use super::netlink::{BalancedAddress, Netlink, ROUTE_PROTOCOL, Route, Via};
+use super::netlink::{BalancedAddress, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
 use super::overlay::overlay_name;
 use super::peers::Peers;
 use super::pod::{
@@ -78,6 +79,8 @@ pub(super) struct Node {
     gateway: Ipv4Addr,
     gateway_6: Option<Ipv6Addr>,
     mtu: u32,
+    /// Of the uplink.
+    gso_size: GsoSize,
     has_netkit: bool,
     /// False if CNI plugins have connected every pod.
     has_pods: bool,
@@ -109,10 +112,9 @@ impl Node {
         let gateway_6 = config.ipv6.and_then(|ipv6| ipv6.pod_cidr.nth(1));
         let ipam = Ipam::open(&config.state_dir, config.pod_cidr)?;
         let mut netlink = Netlink::open()?;
-        let mtu = match config.mtu {
-            Some(mtu) => mtu,
-            None => uplink_mtu(&mut netlink)?,
-        };
+        let uplink = default_link(&mut netlink)?;
+        let uplink_mtu = uplink.as_ref().map_or(USUAL_MTU, |link| link.mtu);
+        let mtu = config.mtu.unwrap_or(uplink_mtu);
         // A pair of netkit is nothing without its programs, and clsact has none for it.
         let has_netkit = data_path.as_ref().is_some_and(DataPath::has_tcx) && netlink.has_netkit();
         set_forwarding(&config.state_dir, FORWARDING)?;
@@ -146,6 +148,7 @@ impl Node {
             gateway,
             gateway_6,
             mtu,
+            gso_size: uplink.map(|link| link.gso_size).unwrap_or_default(),
             has_netkit,
             has_pods,
             problem,
@@ -272,12 +275,23 @@ impl Node {
             gateway: self.gateway,
             ipv6: self.ipv6_of(address),
             mtu: self.mtu,
+            gso_size: self.pod_gso_size(netlink)?,
             bandwidth,
             near: &[],
         };
         plan.connect(netlink, inside, |connected| {
             self.attach_data_path(uid, connected, address, per_packet)
         })
+    }
+
+    /// The uplink's GSO size, unless the overlay supports less.
+    fn pod_gso_size(&self, netlink: &mut Netlink) -> Result<GsoSize, NetworkError> {
+        let size = self.gso_size;
+        if size == GsoSize::default() {
+            return Ok(size);
+        }
+        let overlay = netlink.link(&overlay_name(&self.config.instance_id))?;
+        Ok(overlay.map_or(size, |link| size.min(link.gso_size)))
     }
 
     /// Keeps the pod's ports of the node from the node's own sockets.
@@ -416,6 +430,7 @@ impl Node {
             gateway: self.gateway,
             gateway_6: self.gateway_6,
             mtu: self.mtu,
+            gso_size: self.gso_size,
         }
         .set(netlink, peers)?;
         let mut known = self.peer_problems.lock();
@@ -805,8 +820,8 @@ fn install_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
     }
 }
 
-/// MTU of the interface of the best default route.
-fn uplink_mtu(netlink: &mut Netlink) -> Result<u32, NetworkError> {
+/// The interface of the best default route.
+fn default_link(netlink: &mut Netlink) -> Result<Option<Link>, NetworkError> {
     let default = netlink
         .routes()?
         .into_iter()
@@ -825,13 +840,12 @@ fn uplink_mtu(netlink: &mut Netlink) -> Result<u32, NetworkError> {
         })
         .min();
     let Some((_, index)) = default else {
-        return Ok(USUAL_MTU);
+        return Ok(None);
     };
     Ok(netlink
         .links()?
         .into_iter()
-        .find(|link| link.index == index)
-        .map_or(USUAL_MTU, |link| link.mtu))
+        .find(|link| link.index == index))
 }
 
 fn remove_masquerade(instance: &str) {

@@ -24,6 +24,7 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use sha2::{Digest as _, Sha256};
 
+use super::big_tcp::GsoSize;
 use super::cidr::{Address, Cidr, Cidr6};
 use super::netlink::{Link, Mac, Netlink, NetlinkError, Route, Via, gone_is_fine, up};
 use super::pod::{link_alias, link_prefix, set_ipv6};
@@ -56,6 +57,7 @@ impl Overlay {
         config: &NetworkConfig,
         (source, source_6): (Ipv4Addr, Option<Ipv6Addr>),
         mtu: u32,
+        gso_size: GsoSize,
         metric: u32,
     ) -> Result<Self, NetworkError> {
         let name = overlay_name(&config.instance_id);
@@ -79,6 +81,7 @@ impl Overlay {
                 .link(&name)?
                 .ok_or_else(|| NetworkError::LinkGone(name.clone()))?
         };
+        gso_size.apply(netlink, &link)?;
         let alias = link_alias(&config.instance_id, "overlay");
         if link.alias.as_deref() != Some(&alias) {
             netlink.set_alias(link.index, &alias)?;

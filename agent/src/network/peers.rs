@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::route::RouteType;
 
+use super::big_tcp::GsoSize;
 use super::cidr::{Cidr, Cidr6};
 use super::netlink::{Netlink, NetlinkError, Route, Via};
 use super::node::{destination, destination_of, gateway_of, is_own_route, route_metric};
@@ -23,6 +24,7 @@ pub(super) struct Peers<'a> {
     pub(super) gateway_6: Option<Ipv6Addr>,
     /// Of the uplink.
     pub(super) mtu: u32,
+    pub(super) gso_size: GsoSize,
 }
 
 /// The routes there are.
@@ -217,7 +219,14 @@ impl Peers<'_> {
         }
         let metric = route_metric(&self.config.instance_id);
         let sources = (self.gateway, self.gateway_6);
-        let overlay = Overlay::make(netlink, self.config, sources, self.mtu, metric)?;
+        let overlay = Overlay::make(
+            netlink,
+            self.config,
+            sources,
+            self.mtu,
+            self.gso_size,
+            metric,
+        )?;
         *made = Some(overlay);
         Ok(overlay)
     }

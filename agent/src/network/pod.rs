@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 
 use super::NetworkError;
 use super::bandwidth::{self, Bandwidth};
+use super::big_tcp::GsoSize;
 use super::cidr::{Address, Cidr, IpRange};
 use super::netlink::{Link, LinkPair, Mac, Netlink, NetlinkError, Route, Via};
 use super::netns;
@@ -42,6 +43,7 @@ pub(super) struct PodPlan<'a> {
     /// Address and gateway of IPv6.
     pub(super) ipv6: Option<(Ipv6Addr, Ipv6Addr)>,
     pub(super) mtu: u32,
+    pub(super) gso_size: GsoSize,
     pub(super) bandwidth: Bandwidth,
     /// What the pod reaches this way when another interface has its default route already.
     pub(super) near: &'a [IpRange],
@@ -190,6 +192,7 @@ impl PodPlan<'_> {
             .link(self.inside)?
             .ok_or_else(|| NetworkError::LinkGone(self.inside.to_owned()))?;
         set_ipv6(self.inside, self.ipv6.is_some());
+        self.gso_size.apply(inside, &eth)?;
         bandwidth::limit(inside, &eth, self.bandwidth.egress)?;
         inside.set_up(eth.index)?;
         let mut routes = self.give_address(inside, eth.index, self.address, self.gateway)?;
@@ -234,6 +237,7 @@ impl PodPlan<'_> {
             host.set_alias(link.index, self.alias)?;
         }
         set_ipv6(self.name, self.ipv6.is_some());
+        self.gso_size.apply(host, link)?;
         bandwidth::limit(host, link, self.bandwidth.ingress)?;
         host.add_neighbour(link.index, self.address, pod_mac(self.address))?;
         host.add_route(&host_route(self.address, self.gateway, link.index))?;

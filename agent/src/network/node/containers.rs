@@ -118,6 +118,7 @@ impl Node {
             gateway: self.gateway,
             ipv6,
             mtu: self.mtu,
+            gso_size: self.pod_gso_size(netlink)?,
             bandwidth,
             near: &near,
         };

@@ -1,5 +1,6 @@
 //! Pods in real network namespaces, on a node that is a namespace too.
 mod bandwidth;
+mod big_tcp;
 mod chaos;
 mod cluster_ip;
 mod containers;

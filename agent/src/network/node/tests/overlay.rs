@@ -11,7 +11,13 @@ use crate::service::Uplink;
 const LONG: usize = 1 << 20;
 
 /// Links a node to the router, which is the way to everybody else.
-fn connect(router: &Namespace, host: &Namespace, own: Ipv4Addr, gateway: Ipv4Addr, name: &str) {
+pub(super) fn connect(
+    router: &Namespace,
+    host: &Namespace,
+    own: Ipv4Addr,
+    gateway: Ipv4Addr,
+    name: &str,
+) {
     let (path, uplink) = (host.path.clone(), name.to_owned());
     router.run(move || {
         let mut netlink = Netlink::open().unwrap();
