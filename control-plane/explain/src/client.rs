@@ -1,0 +1,302 @@
+//! [`Api`] over HTTPS, configured by kubeconfig files.
+//!
+//! kube-client provides the transport: certificates, tokens, credential plugins and proxies.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt, TryStreamExt};
+use http_body_util::BodyExt;
+use kube_client::Config;
+use kube_client::client::{AuthError, Body};
+use kube_client::config::{KubeConfigOptions, Kubeconfig};
+use tokio::time::timeout;
+
+use crate::{Api, ApiError, ApiPath, ByteStream};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// For a whole response, or for the headers of a stream.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_BODY_BYTES: usize = 256 << 20;
+const MAX_ERROR_BYTES: usize = 64 << 10;
+
+/// The API server of one kubeconfig context.
+pub struct Client {
+    transport: kube_client::Client,
+    server: String,
+    context: String,
+}
+
+/// Why kubeconfig files yield no client.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// A file is missing, unreadable or malformed.
+    #[error("failed to load kubeconfig {}: {reason}", path.display())]
+    Load {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// No context was given, and none is current.
+    #[error("the kubeconfig has no current-context: pass --context")]
+    NoContext,
+    /// The context does not exist.
+    #[error("the kubeconfig has no context {context:?}")]
+    UnknownContext {
+        /// Its name.
+        context: String,
+    },
+    /// The context's cluster or credentials cannot be used.
+    #[error("failed to use context {context:?}: {reason}")]
+    Context {
+        /// Its name.
+        context: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+}
+
+impl Client {
+    /// Merges the files as kubectl does: the first to define something wins. Runs the context's
+    /// credential plugin, but sends no request.
+    pub async fn connect(
+        kubeconfigs: &[PathBuf],
+        context: Option<&str>,
+    ) -> Result<Self, ConnectError> {
+        let mut merged = Kubeconfig::default();
+        for path in kubeconfigs {
+            merged = Kubeconfig::read_from(path)
+                .and_then(|next| merged.merge(next))
+                .map_err(|error| ConnectError::Load {
+                    path: path.clone(),
+                    reason: root_cause(&error),
+                })?;
+        }
+        let current = merged.current_context.as_deref();
+        let context = context.or(current).filter(|name| !name.is_empty());
+        let context = context.ok_or(ConnectError::NoContext)?.to_owned();
+        if !merged.contexts.iter().any(|named| named.name == context) {
+            return Err(ConnectError::UnknownContext { context });
+        }
+        let unusable = |reason| ConnectError::Context {
+            context: context.clone(),
+            reason,
+        };
+        let options = KubeConfigOptions {
+            context: Some(context.clone()),
+            ..KubeConfigOptions::default()
+        };
+        let mut config = Config::from_custom_kubeconfig(merged, &options)
+            .await
+            .map_err(|error| unusable(error.to_string()))?;
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // A 503 is an answer: from the node proxy, it says that the node is down.
+        config.default_retry = false;
+        let url = config.cluster_url.to_string();
+        let transport = kube_client::Client::try_from(config);
+        Ok(Self {
+            transport: transport.map_err(|error| unusable(reason(&error)))?,
+            server: url.trim_end_matches('/').to_owned(),
+            context,
+        })
+    }
+
+    /// The context's namespace, or `default`.
+    pub fn namespace(&self) -> &str {
+        self.transport.default_namespace()
+    }
+
+    /// The server's URL.
+    pub fn server(&self) -> &str {
+        &self.server
+    }
+
+    /// The context's name.
+    pub fn context(&self) -> &str {
+        &self.context
+    }
+
+    async fn send(&self, path: &ApiPath) -> Result<ByteStream, ApiError> {
+        let request = http::Request::get(path.to_uri()?)
+            .header(http::header::ACCEPT, "application/json, */*")
+            .header(
+                http::header::USER_AGENT,
+                concat!("pintle/", env!("CARGO_PKG_VERSION")),
+            )
+            .body(Body::empty())
+            .map_err(|error| unreachable(&self.server, error.to_string()))?;
+        let response = self.transport.send(request).await;
+        let response = response.map_err(|error| unreachable(&self.server, reason(&error)))?;
+        let (status, server) = (response.status(), self.server.clone());
+        let chunks = response.into_body().into_data_stream();
+        let body = chunks
+            .map_err(move |error| unreachable(&server, reason(&error)))
+            .boxed();
+        if status.is_success() {
+            return Ok(body);
+        }
+        let body = collect(body, MAX_ERROR_BYTES).await.unwrap_or_default();
+        Err(ApiError::from_response(status.as_u16(), &body))
+    }
+
+    fn timed_out(&self) -> ApiError {
+        let seconds = REQUEST_TIMEOUT.as_secs();
+        unreachable(&self.server, format!("no response within {seconds} s"))
+    }
+}
+
+#[async_trait]
+impl Api for Client {
+    async fn get(&self, path: &ApiPath) -> Result<Bytes, ApiError> {
+        let whole = async { collect(self.send(path).await?, MAX_BODY_BYTES).await };
+        let body = timeout(REQUEST_TIMEOUT, whole).await;
+        body.unwrap_or_else(|_| Err(self.timed_out()))
+    }
+
+    async fn stream(&self, path: &ApiPath) -> Result<ByteStream, ApiError> {
+        let body = timeout(REQUEST_TIMEOUT, self.send(path)).await;
+        body.unwrap_or_else(|_| Err(self.timed_out()))
+    }
+}
+
+async fn collect(mut chunks: ByteStream, max: usize) -> Result<Bytes, ApiError> {
+    let mut body = BytesMut::new();
+    while let Some(chunk) = chunks.try_next().await? {
+        if body.len() + chunk.len() > max {
+            return Err(ApiError::Decode {
+                what: "the response".to_owned(),
+                reason: format!("it is longer than {max} bytes"),
+            });
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body.freeze())
+}
+
+fn unreachable(server: &str, reason: String) -> ApiError {
+    ApiError::Unreachable {
+        server: server.to_owned(),
+        reason,
+    }
+}
+
+fn reason(error: &kube_client::Error) -> String {
+    let auth = match error {
+        kube_client::Error::Auth(error) => Some(error),
+        kube_client::Error::Service(error) => error.downcast_ref::<AuthError>(),
+        _ => None,
+    };
+    match auth {
+        // The library's messages quote the plugin's output, which can hold a token.
+        Some(AuthError::AuthExecRun { out, .. }) => {
+            format!("the credential plugin failed with {}", out.status)
+        }
+        Some(AuthError::AuthExecParse(_)) => {
+            "the credential plugin did not print an ExecCredential".to_owned()
+        }
+        Some(AuthError::AuthExecStart(error)) => {
+            format!("failed to start the credential plugin: {error}")
+        }
+        Some(error) => error.to_string(),
+        None => root_cause(error),
+    }
+}
+
+/// The first line of the innermost error. The outer ones name layers of the HTTP stack, and further
+/// lines quote the kubeconfig, with its keys.
+fn root_cause(mut error: &(dyn Error + 'static)) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    let message = error.to_string();
+    message.lines().next().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    async fn connect(kubeconfig: &str, context: Option<&str>) -> Result<Client, ConnectError> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config");
+        std::fs::write(&path, kubeconfig).unwrap();
+        Client::connect(&[path], context).await
+    }
+
+    /// The CA is empty, so that the host's trust store is not needed.
+    fn kubeconfig(listener: &TcpListener, user: &str) -> String {
+        let address = listener.local_addr().unwrap();
+        format!(
+            "current-context: x
+clusters: [{{name: c, cluster: {{server: 'http://{address}', certificate-authority-data: Cg==}}}}]
+contexts: [{{name: x, context: {{cluster: c, user: u, namespace: shop}}}}]
+users: [{{name: u, user: {user}}}]"
+        )
+    }
+
+    /// Answers one request and returns its head.
+    async fn answer(listener: &TcpListener, status: u16, body: &str) -> String {
+        let mut socket = BufReader::new(listener.accept().await.unwrap().0);
+        let mut head = String::new();
+        while socket.read_line(&mut head).await.unwrap() > 2 {}
+        let length = body.len();
+        let response = format!(
+            "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+        );
+        socket.write_all(response.as_bytes()).await.unwrap();
+        head
+    }
+
+    #[tokio::test]
+    async fn requests_carry_a_plugins_token_and_failures_are_told_apart() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let user = r#"{exec: {apiVersion: client.authentication.k8s.io/v1, command: echo, args: ['{"status": {"token": "t0"}}']}}"#;
+        let client = connect(&kubeconfig(&listener, user), None).await.unwrap();
+        assert_eq!(client.namespace(), "shop");
+        let path = ApiPath::new("/version");
+
+        let (head, body) = tokio::join!(answer(&listener, 200, "{}"), client.get(&path));
+        assert!(head.starts_with("GET /version "), "{head}");
+        assert!(head.contains("Bearer t0"), "{head}");
+        assert_eq!(body.unwrap(), "{}");
+
+        let status = r#"{"message": "no"}"#;
+        let (_, body) = tokio::join!(answer(&listener, 401, status), client.get(&path));
+        assert!(matches!(body, Err(ApiError::Unauthorized { .. })));
+        let (_, body) = tokio::join!(answer(&listener, 403, status), client.get(&path));
+        assert!(body.unwrap_err().is_forbidden());
+
+        // The listener accepts no more.
+        tokio::time::pause();
+        let error = client.get(&path).await.unwrap_err();
+        assert!(matches!(error, ApiError::Unreachable { .. }), "{error}");
+        assert!(error.to_string().contains(client.server()), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_bad_kubeconfig_is_explained_without_its_secrets() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let plugin = "{exec: {apiVersion: client.authentication.k8s.io/v1, command: sh, args: [-c, 'echo hunter2; exit 3']}}";
+        for (text, context, expected) in [
+            (String::new(), None, "no current-context"),
+            (kubeconfig(&listener, "{}"), Some("y"), "no context \"y\""),
+            (
+                kubeconfig(&listener, "{token: hunter2"),
+                None,
+                "failed to load kubeconfig",
+            ),
+            (kubeconfig(&listener, plugin), None, "exit status: 3"),
+        ] {
+            let error = connect(&text, context).await.err().unwrap().to_string();
+            assert!(error.contains(expected), "{error}");
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
+}
