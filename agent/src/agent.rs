@@ -39,7 +39,8 @@ use crate::node::{
     object::NodeFacts,
 };
 use crate::observe::flows::FlowReader;
-use crate::observe::{Drops, Flows, Metrics};
+use crate::observe::traffic::Collector;
+use crate::observe::{Drops, Flows, Metrics, Traffic};
 use crate::pod::confinement::Confinement;
 use crate::pod::manager::{Inputs, Manager};
 use crate::pod::seams::NetworkSlot;
@@ -183,6 +184,7 @@ struct Parts {
     status: StatusPublisher,
     streams: StreamRequests,
     flows: FlowReader,
+    traffic: Collector,
 }
 
 impl std::fmt::Debug for Agent {
@@ -212,9 +214,11 @@ impl Agent {
         }
         formats::record(&config.agent_dir())?;
         let clock = Clock::system();
+        let started = clock.now();
         let cgroups = CgroupTree::build(&cgroup_root(&config))?;
         let runtime = Runtime::build(runtime_config(&config, cgroups))?;
         let images = ImageStore::open(image_config(&config)).await?;
+        let pod_ips = network::cidr("pod-cidr", &config.cluster_cidr)?;
         let service = ServiceProxy::build(&ServiceConfig {
             attach_cgroup: config.cgroup_root.clone(),
             bpffs_dir: config.bpffs_dir.clone(),
@@ -224,7 +228,7 @@ impl Agent {
                 .unwrap_or_else(|| default_memory(host::memory())),
             dual_stack: config.is_dual_stack(),
             cluster_ips: network::cidr("service-cidr", &config.service_cidr)?,
-            pod_ips: network::cidr("pod-cidr", &config.cluster_cidr)?,
+            pod_ips,
         })?;
         let state = ClusterState::new();
         let (link, session, streams) =
@@ -261,6 +265,10 @@ impl Agent {
         let address = address.with_second(config.is_dual_stack());
         let host = HostInfo::read(&config.data_dir, address.known());
         let (table, status) = (PodTable::default(), StatusPublisher::new());
+        let (flows, flow_reader) = Flows::new(state.clone());
+        let drops = Drops::default();
+        let (traffic, collector) =
+            Traffic::new(flows.clone(), drops.clone(), pod_ips, Clock::system());
         let pages = Pages::new(Sources {
             node_name: config.node_name.clone(),
             cpus: host.cpus,
@@ -281,8 +289,12 @@ impl Agent {
                 certificate::identity(&config),
                 volume_manager.clone(),
             ),
+            state: state.clone(),
+            services: service.handle(),
+            traffic,
+            clock: Clock::system(),
+            started,
         });
-        let (flows, flow_reader) = Flows::new();
         Ok(Self {
             inner: Arc::new(Inner {
                 config: Arc::new(config),
@@ -304,7 +316,7 @@ impl Agent {
                 address,
                 session,
                 server: Mutex::default(),
-                drops: Drops::default(),
+                drops,
                 flows,
                 events: sink.clone(),
                 static_problems: static_pods::Problems::default(),
@@ -316,6 +328,7 @@ impl Agent {
                     status,
                     streams,
                     flows: flow_reader,
+                    traffic: collector,
                 })),
                 stop: CancellationToken::new(),
                 stop_workers: CancellationToken::new(),
@@ -401,6 +414,11 @@ impl Agent {
         let service = parts.service.handle();
         self.start_services(parts.service, supervisor);
         self.start_observing(&service, parts.flows, supervisor);
+        let counting = Box::pin(parts.traffic.run());
+        let counting = shutdown.clone().run_until_cancelled_owned(counting);
+        supervisor.spawn("flow counts", Kind::Work, async move {
+            counting.await;
+        });
         let rooms = Arc::new(self.rooms(&parts.sink, &parts.status, control_plane.clone(), &clock));
         let runtime = inner.runtime.clone();
         let inputs = Inputs {

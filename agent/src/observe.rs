@@ -8,6 +8,7 @@
 //! - [`names`]: who has an address.
 //! - [`drops`]: what is dropped, as it happens.
 //! - [`flows`]: connections, as they are opened, refused and ended.
+//! - [`traffic`]: counts of connections and drops, for the `/flows` page.
 //! - [`metrics`]: the data path in numbers.
 //! - [`crowding`]: maps that connections leave hardly any room.
 //! - [`view`]: the data path as tables; [`rules`]: those of policies.
@@ -23,6 +24,7 @@ pub mod metrics;
 pub mod names;
 pub mod rules;
 pub mod trace;
+pub mod traffic;
 pub mod view;
 mod volumes;
 
@@ -36,6 +38,7 @@ pub use maps::{LiveMaps, MapsError};
 pub use metrics::Metrics;
 pub use names::Names;
 pub use trace::{Outcome, Trace};
+pub use traffic::Traffic;
 pub use view::View;
 
 #[cfg(test)]

@@ -12,6 +12,7 @@
 //! - [`support`]: the PodSpec fields that this node refuses (pure).
 //! - [`confinement`]: seccomp, AppArmor and SELinux settings of a container.
 //! - [`record`]: the machine's facts on disk.
+//! - `journey`: the times of each pod's first start.
 //! - [`logs`]: the log files in `/var/log`.
 //! - [`seams`]: the rooms a worker needs, as traits.
 //! - [`build`], [`environment`], [`resources`]: from a Pod to what the runtime starts (pure).
@@ -24,6 +25,7 @@ pub mod confinement;
 pub mod env_file;
 pub mod environment;
 pub mod hooks;
+pub(crate) mod journey;
 pub mod logs;
 pub mod machine;
 pub mod manager;

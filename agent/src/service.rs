@@ -7,6 +7,7 @@
 //! `connect` or `sendmsg` of a process.
 
 mod aliases;
+mod arrivals;
 mod bpffs;
 pub(crate) mod cluster;
 mod datapath;
@@ -34,7 +35,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -44,6 +45,7 @@ use crate::session::ClusterChange;
 use health_check::HealthChecks;
 use sync::Synchroniser;
 
+pub(crate) use arrivals::ServiceBackends;
 pub use datapath::{DataPath, DataPathError, PodLink};
 pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
 pub(crate) use hook::has_tcx;
@@ -53,6 +55,10 @@ pub use uplink::Uplink;
 
 /// Changes taken at once; several changes of one Service cost one comparison.
 const BATCH: usize = 1_024;
+const QUEUED_QUERIES: usize = 16;
+
+/// The keys of Services, and where to send their backends.
+type Query = (Vec<String>, oneshot::Sender<Vec<ServiceBackends>>);
 
 /// How long Services wait after an upgrade for the pods to be in the new maps. Without a pod network
 /// there may be none for long.
@@ -101,12 +107,14 @@ pub struct ServiceProxy {
     node_name: String,
     handle: ServiceHandle,
     changes: mpsc::UnboundedReceiver<ClusterChange>,
+    queries: mpsc::Receiver<Query>,
 }
 
 /// Feeds the data path and tells its state. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ServiceHandle {
     changes: mpsc::UnboundedSender<ClusterChange>,
+    queries: mpsc::Sender<Query>,
     uplink: watch::Sender<Option<Uplink>>,
     status: watch::Sender<ServiceStatus>,
 }
@@ -116,15 +124,18 @@ impl ServiceProxy {
     pub fn build(config: &ServiceConfig) -> Result<Self, DataPathError> {
         let data_path = DataPath::open(config)?;
         let (sender, changes) = mpsc::unbounded_channel();
+        let (query_sender, queries) = mpsc::channel(QUEUED_QUERIES);
         Ok(Self {
             data_path,
             node_name: config.node_name.clone(),
             handle: ServiceHandle {
                 changes: sender,
+                queries: query_sender,
                 uplink: watch::Sender::default(),
                 status: watch::Sender::default(),
             },
             changes,
+            queries,
         })
     }
 
@@ -179,6 +190,11 @@ impl ServiceProxy {
                     synchroniser.reconnected()
                 }
                 Some(_done) = ending.join_next(), if !ending.is_empty() => continue,
+                Some((keys, reply)) = self.queries.recv() => {
+                    // The client may have left.
+                    drop(reply.send(synchroniser.backends(keys)));
+                    continue;
+                }
                 Ok(()) = uplink.changed() => {
                     let uplink = uplink.borrow_and_update().clone();
                     synchroniser.set_uplink(uplink)
@@ -230,6 +246,13 @@ impl ServiceHandle {
         if self.changes.send(change).is_err() {
             tracing::debug!("the service data path has stopped");
         }
+    }
+
+    /// The ready backends that the maps have of these Services. `None`: the data path has stopped.
+    pub(crate) async fn backends(&self, keys: Vec<String>) -> Option<Vec<ServiceBackends>> {
+        let (reply, backends) = oneshot::channel();
+        self.queries.send((keys, reply)).await.ok()?;
+        backends.await.ok()
     }
 
     /// Tells by which interface the world reaches the node now.

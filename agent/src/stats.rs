@@ -1,4 +1,4 @@
-//! The kubelet's read-only pages: statistics, metrics and the pod list.
+//! The node's read-only pages: the kubelet's statistics, metrics and pod list, and Pintle's `/journey` and `/flows`.
 //!
 //! Reads usage only when a page is requested, on blocking threads. Changes nothing. The API server's node proxy
 //! and the node's HTTPS port serve the pages.
@@ -9,12 +9,15 @@
 //! - [`usage`]: `/stats/usage`, from which the API server makes `metrics.k8s.io` (pure).
 //! - [`resource`], [`cadvisor`], [`probes`]: the pages below `/metrics/`, written by [`exposition`].
 //! - [`kubelet`]: the `kubelet_*` and `process_*` series of `/metrics`.
+//! - [`journey`]: `/journey`. `/flows` is made by [`Traffic`]; [`query`] parses the parameters of both.
 
 mod cadvisor;
 mod exposition;
 mod files;
+mod journey;
 mod kubelet;
 pub mod probes;
+mod query;
 mod rate;
 mod resource;
 mod sampler;
@@ -27,16 +30,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
 use pintle_kube_codec::Codec as _;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
+use self::query::JourneyQuery;
+pub use self::query::QueryError;
 use self::sampler::Sampler;
+use crate::clock::Clock;
 use crate::eviction::measure::Meter;
 use crate::image::ImageStore;
-use crate::observe::Metrics;
 use crate::observe::metrics::MetricsError;
+use crate::observe::{Metrics, Traffic};
 use crate::pod::worker::PodTable;
+use crate::service::ServiceHandle;
+use crate::session::ClusterState;
 use crate::status::StatusPublisher;
 use crate::volume::manager::VolumeManager;
 
@@ -59,6 +68,12 @@ pub enum PageError {
     /// The path is unknown.
     #[error("404 page not found")]
     NotFound,
+    /// The query is invalid.
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    /// `/flows` has no source of events.
+    #[error("failed to observe the data path: see the agent's log")]
+    Unobservable,
     /// `/metrics` failed.
     #[error(transparent)]
     Metrics(#[from] MetricsError),
@@ -75,7 +90,8 @@ impl PageError {
     pub fn code(&self) -> u16 {
         match self {
             Self::NotFound => 404,
-            Self::Metrics(_) | Self::Encode(_) | Self::Task(_) => 500,
+            Self::Query(_) => 400,
+            Self::Unobservable | Self::Metrics(_) | Self::Encode(_) | Self::Task(_) => 500,
         }
     }
 }
@@ -98,6 +114,16 @@ pub struct Sources {
     pub volumes: VolumeManager,
     /// Makes `/metrics`.
     pub metrics: Metrics,
+    /// The node's copy of the cluster.
+    pub state: ClusterState,
+    /// Has the backends in the BPF maps.
+    pub services: ServiceHandle,
+    /// Counts connections and drops.
+    pub traffic: Traffic,
+    /// The time.
+    pub clock: Clock,
+    /// When this agent started.
+    pub started: Timestamp,
 }
 
 /// Serves the pages. Cheap to clone.
@@ -153,6 +179,27 @@ impl Pages {
                 (PROMETHEUS, page.await?.into())
             }
             "/metrics/probes" => (PROMETHEUS, probes::page(&sources.table).into()),
+            "/journey" => {
+                let query = JourneyQuery::parse(query)?;
+                let page = journey::page(&sources, &query).await;
+                let page = spawn_blocking(move || serde_json::to_vec(&page));
+                (JSON, page.await??.into())
+            }
+            "/flows" => {
+                let namespace = query::flows_namespace(query)?;
+                let window = sources.traffic.poll().await;
+                let window = window.ok_or(PageError::Unobservable)?;
+                let page = spawn_blocking(move || {
+                    let (node, namespace) = (&sources.node_name, namespace.as_deref());
+                    serde_json::to_vec(&window.page(
+                        node,
+                        namespace,
+                        &sources.state,
+                        &sources.clock,
+                    ))
+                });
+                (JSON, page.await??.into())
+            }
             _ => return Err(PageError::NotFound),
         };
         Ok(Page { content_type, body })

@@ -192,6 +192,7 @@ impl Streams {
         let page = match self.pages.get(path, &target.query).await {
             Ok(page) => page,
             Err(error @ PageError::NotFound) => return Outcome::NotFound(error.to_string()),
+            Err(PageError::Query(error)) => return Outcome::BadRequest(error.to_string()),
             Err(error) => return Outcome::Internal(describe::chain(&error)),
         };
         let head = is_named.then(|| (Channel::Stderr, Bytes::from(page.content_type)));

@@ -55,7 +55,7 @@ impl Agent {
         let shutdown = supervisor.shutdown();
         supervisor.spawn("flows", Kind::Work, async move {
             let clock = Clock::system();
-            let run = flows.run(&inner.config.bpffs_dir, &inner.state, &clock);
+            let run = flows.run(&inner.config.bpffs_dir, &clock);
             if let Some(Err(error)) = shutdown.run_until_cancelled(Box::pin(run)).await {
                 let error = describe::chain(&error);
                 tracing::warn!("connections cannot be followed: {error}");

@@ -66,10 +66,24 @@ pub enum FlowsError {
 /// What somebody who follows is told.
 pub type FlowStream = Pin<Box<dyn Stream<Item = FlowNews> + Send>>;
 
+/// What the reader hands on. Each subscriber resolves the names that it needs.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum News {
+    Event {
+        event: FlowEvent,
+        time: Timestamp,
+        /// The addresses of source, destination and endpoint.
+        ends: [IpAddr; 3],
+    },
+    /// The number of events that did not fit into the ring buffer.
+    Lost(u64),
+}
+
 /// Where to follow connections. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Flows {
-    news: broadcast::WeakSender<Arc<FlowNews>>,
+    news: broadcast::WeakSender<News>,
+    state: ClusterState,
     viewer: Arc<Notify>,
     is_on: watch::Receiver<bool>,
 }
@@ -77,14 +91,14 @@ pub struct Flows {
 /// Reads what the programs tell; [`run`](Self::run) it.
 #[derive(Debug)]
 pub(crate) struct FlowReader {
-    news: broadcast::Sender<Arc<FlowNews>>,
+    news: broadcast::Sender<News>,
     viewer: Arc<Notify>,
     is_on: watch::Sender<bool>,
 }
 
 impl Flows {
     /// Both ends.
-    pub(crate) fn new() -> (Self, FlowReader) {
+    pub(crate) fn new(state: ClusterState) -> (Self, FlowReader) {
         let reader = FlowReader {
             news: broadcast::Sender::new(WAITING),
             viewer: Arc::default(),
@@ -92,6 +106,7 @@ impl Flows {
         };
         let flows = Self {
             news: reader.news.downgrade(),
+            state,
             viewer: reader.viewer.clone(),
             is_on: reader.is_on.subscribe(),
         };
@@ -100,16 +115,24 @@ impl Flows {
 
     /// All connections from the moment on that this answers; `None`: nobody reads them, and the log says why.
     pub async fn follow(&self) -> Option<FlowStream> {
+        let news = BroadcastStream::new(self.subscribe().await?);
+        let mut names = FreshNames::new(self.state.clone());
+        Some(Box::pin(news.map(move |news| match news {
+            Ok(News::Event { event, time, ends }) => FlowNews {
+                flow: Some(describe(&event, time, ends, names.at(time))),
+                lost: 0,
+            },
+            Ok(News::Lost(lost)) | Err(BroadcastStreamRecvError::Lagged(lost)) => missed(lost),
+        })))
+    }
+
+    /// The same connections, without names.
+    pub(super) async fn subscribe(&self) -> Option<broadcast::Receiver<News>> {
         let news = self.news.upgrade()?.subscribe();
         self.viewer.notify_one();
         let mut is_on = self.is_on.clone();
         is_on.wait_for(|is_on| *is_on).await.ok()?;
-        Some(Box::pin(BroadcastStream::new(news).map(
-            |news| match news {
-                Ok(news) => FlowNews::clone(&news),
-                Err(BroadcastStreamRecvError::Lagged(lost)) => missed(lost),
-            },
-        )))
+        Some(news)
     }
 }
 
@@ -119,12 +142,7 @@ fn missed(lost: u64) -> FlowNews {
 
 impl FlowReader {
     /// Reads while somebody follows, for as long as it is let.
-    pub(crate) async fn run(
-        self,
-        bpffs_dir: &Path,
-        state: &ClusterState,
-        clock: &Clock,
-    ) -> Result<(), FlowsError> {
+    pub(crate) async fn run(self, bpffs_dir: &Path, clock: &Clock) -> Result<(), FlowsError> {
         let mut programs = Programs::open(bpffs_dir)?;
         loop {
             self.is_on.send_replace(false);
@@ -137,7 +155,7 @@ impl FlowReader {
             tokio::select! {
                 biased;
                 () = self.news.closed() => {}
-                ended = self.read(&mut programs, state, clock) => return ended,
+                ended = self.read(&mut programs, clock) => return ended,
             }
         }
     }
@@ -149,19 +167,13 @@ impl FlowReader {
     }
 
     /// Hands on what the programs tell, until it is dropped.
-    async fn read(
-        &self,
-        programs: &mut Programs,
-        state: &ClusterState,
-        clock: &Clock,
-    ) -> Result<(), FlowsError> {
-        let mut names = FreshNames::new(state.clone());
+    async fn read(&self, programs: &mut Programs, clock: &Clock) -> Result<(), FlowsError> {
         let mut lost = programs.lost()?;
         programs.let_tell(Some(LEASE))?;
         self.is_on.send_replace(true);
         loop {
             let events = programs.take();
-            for event in &events {
+            for &event in &events {
                 let time = when(event.time, clock);
                 let destination = programs.maps.address(event.destination);
                 let ends = [
@@ -169,15 +181,11 @@ impl FlowReader {
                     destination,
                     programs.maps.address(event.endpoint),
                 ];
-                let flow = describe(event, time, ends, names.at(time));
-                self.tell(FlowNews {
-                    flow: Some(flow),
-                    lost: 0,
-                });
+                self.tell(News::Event { event, time, ends });
             }
             let all = programs.lost()?;
             if all != lost {
-                self.tell(missed(all.wrapping_sub(lost)));
+                self.tell(News::Lost(all.wrapping_sub(lost)));
                 lost = all;
             }
             if events.is_empty() {
@@ -189,9 +197,23 @@ impl FlowReader {
         }
     }
 
-    fn tell(&self, news: FlowNews) {
-        // The last one may just have left.
-        drop(self.news.send(Arc::new(news)));
+    pub(super) fn tell(&self, news: News) {
+        if self.news.send(news).is_err() {
+            tracing::trace!("the last subscriber has left");
+        }
+    }
+}
+
+#[cfg(test)]
+impl FlowReader {
+    /// Does what [`run`](Self::run) does for the first subscriber, without maps.
+    pub(super) async fn serve_first_viewer(&self) {
+        self.first_viewer().await;
+        self.is_on.send_replace(true);
+    }
+
+    pub(super) fn viewers(&self) -> usize {
+        self.news.receiver_count()
     }
 }
 
@@ -360,17 +382,13 @@ mod tests {
 
     /// As the reader does it.
     async fn follow_with(reader: &FlowReader, flows: &Flows) -> FlowStream {
-        let on = async {
-            reader.first_viewer().await;
-            reader.is_on.send_replace(true);
-        };
-        let (stream, ()) = tokio::join!(flows.follow(), on);
+        let (stream, ()) = tokio::join!(flows.follow(), reader.serve_first_viewer());
         stream.expect("a reader")
     }
 
     #[tokio::test]
     async fn the_last_one_who_leaves_is_noticed() {
-        let (flows, reader) = Flows::new();
+        let (flows, reader) = Flows::new(cluster());
         let is_over = async || {
             let closed = reader.news.closed();
             tokio::time::timeout(Duration::ZERO, closed).await.is_ok()
@@ -380,7 +398,7 @@ mod tests {
         assert!(!is_over().await);
         drop(second);
         assert!(!is_over().await, "one is left");
-        reader.tell(missed(3));
+        reader.tell(News::Lost(3));
         assert_eq!(first.next().await, Some(missed(3)));
         drop(first);
         assert!(is_over().await);
@@ -389,10 +407,10 @@ mod tests {
 
     #[tokio::test]
     async fn who_is_slow_hears_how_much_he_has_missed() {
-        let (flows, reader) = Flows::new();
+        let (flows, reader) = Flows::new(cluster());
         let mut stream = follow_with(&reader, &flows).await;
         for _ in 0..WAITING + 5 {
-            reader.tell(FlowNews::default());
+            reader.tell(News::Lost(0));
         }
         assert_eq!(stream.next().await, Some(missed(5)));
         assert_eq!(stream.next().await, Some(FlowNews::default()));
@@ -400,7 +418,7 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_waits_for_a_reader_that_has_ended() {
-        let (flows, reader) = Flows::new();
+        let (flows, reader) = Flows::new(cluster());
         let waiting = flows.clone();
         let waiting = tokio::spawn(async move { waiting.follow().await.is_none() });
         reader.first_viewer().await;

@@ -219,11 +219,10 @@ fn followed(maps: &LiveMaps) -> Array<MapData, u64> {
 
 /// An agent's reader.
 fn read_flows(runtime: &Runtime, bpffs_dir: &Path) -> (Flows, JoinHandle<()>) {
-    let (flows, reader) = Flows::new();
+    let (flows, reader) = Flows::new(ClusterState::new());
     let bpffs_dir = bpffs_dir.to_owned();
     let reading = runtime.spawn(async move {
-        let (state, clock) = (ClusterState::new(), Clock::system());
-        reader.run(&bpffs_dir, &state, &clock).await.unwrap();
+        reader.run(&bpffs_dir, &Clock::system()).await.unwrap();
     });
     (flows, reading)
 }

@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use self::admit::{Held, Verdict};
 use super::admission::Share;
 use super::allocation::Allocation;
+use super::journey::Phase;
 use super::record;
 use super::worker::{Message, Rooms, Worker};
 use crate::describe;
@@ -150,6 +151,7 @@ impl Manager {
         match change {
             PodChange::Pod(_, Some(pod)) => self.pod(&pod, shutdown),
             PodChange::Pod(key, None) => {
+                self.rooms.table.journeys().remove(&key);
                 for handle in self.workers.values().filter(|handle| handle.key == key) {
                     tell(handle, Message::Gone);
                 }
@@ -180,6 +182,10 @@ impl Manager {
             self.queue_resize(pod);
             return;
         }
+        let journey = self.rooms.table.journeys().receive(pod, || {
+            let now = self.rooms.clock.now();
+            (self.synced || !self.is_exempt(&uid, pod)).then_some(now)
+        });
         let key = key(&pod.metadata);
         if !self.synced && !self.adopted.contains(&uid) && !is_static(pod) {
             tracing::info!(
@@ -195,9 +201,16 @@ impl Manager {
         if self.defers_static_pod(&key, pod) {
             return;
         }
+        journey.begin(Phase::Admission, self.rooms.clock.now());
         match self.admit(&uid, pod) {
-            Verdict::Admit(share) => self.start(uid, key, pod, Some(share), shutdown),
-            Verdict::Reject => self.start(uid, key, pod, None, shutdown),
+            Verdict::Admit(share) => {
+                journey.end(Phase::Admission, self.rooms.clock.now());
+                self.start(uid, key, pod, Some(share), shutdown);
+            }
+            Verdict::Reject(message) => {
+                journey.fail(Phase::Admission, &message);
+                self.start(uid, key, pod, None, shutdown);
+            }
             Verdict::Hold => {}
         }
     }

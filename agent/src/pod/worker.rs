@@ -37,6 +37,7 @@ use super::admission::Rejection;
 use super::allocation::Allocation;
 use super::confinement::Confinement;
 use super::environment::Downward;
+use super::journey::Journey;
 use super::machine::{Action, Event, Machine, ProbeKind, Teardown, Termination, terminal_phase};
 use super::record::{self, Record, RecordError};
 use super::seams::{Images, Networks, Sandboxes};
@@ -172,6 +173,7 @@ pub struct Worker {
     uid: String,
     machine: Machine,
     record: Record,
+    journey: Journey,
     inbox: mpsc::UnboundedReceiver<Message>,
     answers: mpsc::UnboundedReceiver<Answer>,
     answer: mpsc::UnboundedSender<Answer>,
@@ -227,6 +229,7 @@ impl Worker {
         let (machine, first) = Machine::resume(pod.clone(), facts, &observed, now);
         let (answer, answers) = mpsc::unbounded_channel();
         Ok(Self {
+            journey: rooms.table.journeys().of(pod).unwrap_or_default(),
             rooms,
             uid,
             machine,
@@ -391,7 +394,9 @@ impl Worker {
         tracing::trace!(pod = self.uid, ?event, "event");
         let generation = self.machine.pod().metadata.generation;
         let containers = self.machine.facts().containers.len();
-        let actions = self.machine.apply(self.rooms.clock.now(), event);
+        let now = self.rooms.clock.now();
+        self.journey.event(&event, &self.machine, now);
+        let actions = self.machine.apply(now, event);
         let meta = &self.machine.pod().metadata;
         // `kubectl debug` waits for the status of the container that it added.
         let is_debugged = self.machine.facts().containers.len() > containers;
@@ -419,6 +424,8 @@ impl Worker {
         }
         for action in actions {
             tracing::debug!(pod = self.uid, ?action, "action");
+            let now = self.rooms.clock.now();
+            self.journey.action(&action, &self.machine, now);
             self.perform(action);
         }
     }
@@ -427,7 +434,9 @@ impl Worker {
     fn publish(&mut self) {
         let pod = self.machine.pod().clone();
         let host = self.rooms.host.address.all();
-        let mut status = pod_status(&self.machine, &host, self.rooms.clock.now());
+        let now = self.rooms.clock.now();
+        let mut status = pod_status(&self.machine, &host, now);
+        self.journey.status(&status, now);
         self.rooms.volumes.report_images(&self.machine, &mut status);
         let before = self.published.as_ref().or(pod.status.as_ref());
         self.rooms.devices.report(&self.uid, &mut status, before);

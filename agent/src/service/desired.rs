@@ -438,6 +438,11 @@ pub(super) fn address(endpoint: &Endpoint) -> Option<IpAddr> {
     endpoint.addresses.first()?.parse().ok()
 }
 
+/// The address of an endpoint that is ready.
+pub(super) fn ready_address(endpoint: &Endpoint) -> Option<IpAddr> {
+    address(endpoint).filter(|_| matches!(usability(endpoint), Usability::Ready))
+}
+
 fn port_number(slice: &EndpointSlice, port: &ServicePort, protocol: u8) -> Option<u16> {
     let wanted = port.name.as_deref().unwrap_or_default();
     slice.ports.iter().flatten().find_map(|candidate| {

@@ -15,6 +15,7 @@ use pintle_ebpf_abi::map;
 use pintle_kube_types::balancing::ALGORITHM;
 
 use super::ServiceStatus;
+use super::arrivals::{Arrivals, ServiceBackends};
 use super::cluster::{ClusterServices, Owner};
 use super::datapath::{DataPath, DataPathError, Reach};
 use super::desired::{self, DesiredPort, Site};
@@ -24,6 +25,7 @@ use super::orphans::{Departures, Orphan};
 use super::stranded::{Stranded, is_nowhere};
 use super::table::{Op, TABLES, Table};
 use super::uplink::Uplink;
+use crate::clock::Clock;
 use crate::describe;
 use crate::session::ClusterChange;
 
@@ -47,6 +49,8 @@ pub(crate) struct Synchroniser {
     outside: Option<String>,
     cluster: ClusterServices,
     table: Option<Table>,
+    /// `None` until the first sync is done: its backends may have served long before this agent started.
+    arrivals: Option<Arrivals>,
     /// What load balancers are told, with the port, by the key of the Service.
     health: BTreeMap<String, (u16, HealthCheck)>,
     /// What the last writes mean for UDP sockets.
@@ -193,6 +197,7 @@ impl Synchroniser {
             outside: None,
             cluster: ClusterServices::default(),
             table: None,
+            arrivals: None,
             health: BTreeMap::new(),
             udp: UdpNews::default(),
             stranded: Vec::new(),
@@ -224,6 +229,7 @@ impl Synchroniser {
         }
         if synced && self.table.is_none() {
             self.broken = self.start().err().map(|error| describe::chain(&error));
+            self.arrivals = self.table.is_some().then(Arrivals::default);
             self.serve_outside(true);
         } else if let Some(table) = &self.table {
             touched.extend(self.failed.keys().cloned());
@@ -375,6 +381,15 @@ impl Synchroniser {
         }
     }
 
+    /// The ready backends that the maps have of these Services. Unknown keys are left out.
+    pub(crate) fn backends(&self, keys: Vec<String>) -> Vec<ServiceBackends> {
+        let (Some(table), Some(arrivals)) = (&self.table, &self.arrivals) else {
+            return Vec::new();
+        };
+        let error = |owner: &Owner| self.failed.get(owner).map(|it| it.words.clone());
+        arrivals.report(keys, (&self.cluster, table, &self.site.aliases), error)
+    }
+
     /// What load balancers are told, by port.
     pub(super) fn health_checks(&self) -> HealthChecks {
         self.health.values().cloned().collect()
@@ -454,6 +469,9 @@ impl Synchroniser {
             self.change(wanted.owner, &ops);
         }
         (self.cluster, self.site) = (cluster, site);
+        if let Some(arrivals) = &mut self.arrivals {
+            arrivals.written(self.failed.keys(), &Clock::system());
+        }
     }
 
     /// Writes together what only adds to the maps: all the Services of a cluster cost a few calls. Answers
@@ -529,6 +547,9 @@ impl Synchroniser {
         }
         self.sends_on |= wanted.sends_on;
         let ops = table.plan(&wanted.owner, &wanted.ports);
+        if let Some(arrivals) = &mut self.arrivals {
+            arrivals.plan(&wanted.owner, &ops, table);
+        }
         self.udp.lost |= table.touches_udp(&ops);
         self.udp.revived |= table.revives_udp(&ops);
         ops

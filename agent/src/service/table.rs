@@ -419,6 +419,32 @@ impl Table {
         ports.into_iter().flat_map(BTreeMap::values).copied()
     }
 
+    /// The frontends of an owner's numbers, including the numbers that it is giving up.
+    fn frontends_by_number(
+        &self,
+        owner: &Owner,
+    ) -> impl Iterator<Item = (u32, &BTreeSet<FrontendKey>)> {
+        let retiring = self.retiring.get(owner).into_iter().flatten().copied();
+        let numbers = self.numbers(owner).chain(retiring);
+        numbers.filter_map(|number| Some((number, self.frontends_of.get(&number)?)))
+    }
+
+    /// Whether the maps have a frontend of an owner.
+    pub(super) fn has_frontend(&self, owner: &Owner) -> bool {
+        self.frontends_by_number(owner).next().is_some()
+    }
+
+    /// The addresses that an owner's frontends lead to, once for each slot.
+    pub(super) fn backend_addresses(&self, owner: &Owner) -> impl Iterator<Item = u32> {
+        self.frontends_by_number(owner).flat_map(|(number, keys)| {
+            let frontends = keys.iter().filter_map(|key| self.frontends.get(key));
+            let count = frontends.map(|frontend| frontend.count).max().unwrap_or(0);
+            let slots = self.sets.get(&number).into_iter().flatten();
+            let reachable = slots.take(count as usize).flatten();
+            reachable.map(|backend| backend.address)
+        })
+    }
+
     /// Whose connections any endpoint gets, since there is no room for more places; the first of them.
     pub(super) fn crowded(&self) -> Option<&Owner> {
         self.crowded.first()

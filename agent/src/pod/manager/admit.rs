@@ -33,8 +33,8 @@ pub(super) struct Held {
 pub(super) enum Verdict {
     /// It runs, and occupies its share.
     Admit(Share),
-    /// Its record says that it failed.
-    Reject,
+    /// Its record says that it failed, with this message.
+    Reject(String),
     /// It is checked again later.
     Hold,
 }
@@ -68,8 +68,8 @@ impl Manager {
         }
         let Rejection { reason, message } = rejection;
         tracing::info!(pod = key(&pod.metadata), reason, message, "pod rejected");
-        self.rooms.events.pod_warning(pod, &reason, message);
-        Verdict::Reject
+        self.rooms.events.pod_warning(pod, &reason, message.clone());
+        Verdict::Reject(message)
     }
 
     /// The node's pods in admission order: those that were admitted before, then the oldest.
@@ -111,7 +111,7 @@ impl Manager {
     }
 
     /// Whether the pod had its verdict from an earlier agent, or will not start anyway.
-    fn is_exempt(&self, uid: &str, pod: &Pod) -> bool {
+    pub(super) fn is_exempt(&self, uid: &str, pod: &Pod) -> bool {
         let status = pod.status.as_ref();
         self.adopted.contains(uid)
             || status.is_some_and(|status| status.start_time.is_some())

@@ -160,7 +160,8 @@ impl Worker {
         };
         let field_path = self.machine.field_path_of(container);
         let (rooms, pod) = (self.rooms.clone(), self.machine.pod().clone());
-        let task = self.task(Box::pin(image::ensure(rooms, pod, spec, field_path)));
+        let ensure = image::ensure(rooms, pod, spec, field_path, self.journey.clone());
+        let task = self.task(Box::pin(ensure));
         self.pulls.insert(container.to_owned(), task);
     }
 

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::Rooms;
 use crate::describe;
 use crate::image::{ImageError, PullRequest, RegistryLogin};
+use crate::pod::journey::Journey;
 use crate::pod::machine::{Announcement, Event, ImageFailure};
 use crate::volume::image::ImageVolume;
 
@@ -16,15 +17,18 @@ pub(super) async fn ensure(
     pod: Arc<Pod>,
     container: Container,
     field_path: Option<String>,
+    journey: Journey,
 ) -> Event {
     let name = container.name.clone();
     let both = async {
         let reference = container.image.as_deref().unwrap_or_default();
         let policy = container.image_pull_policy.as_deref();
-        let image_id = obtain(&rooms, &pod, reference, policy, field_path.clone()).await?;
+        let (image_id, cached) =
+            obtain(&rooms, &pod, reference, policy, field_path.clone()).await?;
         for volume in rooms.volumes.image_volumes(&pod, &container) {
             resolve(&rooms, &pod, &volume, field_path.clone()).await?;
         }
+        journey.set_cached(&container.name, cached);
         Ok(image_id)
     };
     match both.await {
@@ -84,17 +88,18 @@ async fn resolve(
     };
     let image = obtain(rooms, pod, reference, policy, field_path).await;
     volume
-        .pin(pinned.as_deref(), &image.map_err(failed)?)
+        .pin(pinned.as_deref(), &image.map_err(failed)?.0)
         .map_err(|error| failed((ImageFailure::Inspect, describe::chain(&error))))
 }
 
+/// The image's ID, and whether the image was already present.
 async fn obtain(
     rooms: &Rooms,
     pod: &Pod,
     reference: &str,
     policy: Option<&str>,
     field_path: Option<String>,
-) -> Result<String, (ImageFailure, String)> {
+) -> Result<(String, bool), (ImageFailure, String)> {
     let policy = policy.unwrap_or_else(|| default_policy(reference));
     let announce = |reason: &'static str, message: String| {
         rooms.events.pod(
@@ -122,7 +127,7 @@ async fn obtain(
                     "Container image \"{reference}\" already present on machine and can be accessed by the pod"
                 ),
             );
-            return Ok(record.image_ref(reference));
+            return Ok((record.image_ref(reference), true));
         }
         if policy == "Never" {
             return Err((
@@ -155,7 +160,7 @@ async fn obtain(
                     record.size
                 ),
             );
-            Ok(record.image_ref(reference))
+            Ok((record.image_ref(reference), false))
         }
         Err(error) => {
             let reason = match &error {

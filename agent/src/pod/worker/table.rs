@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 use pintle_proto::admin::PodSummary;
 use tokio::sync::watch;
 
+use crate::pod::journey::Journeys;
 use crate::pod::machine::{ContainerFacts, Life, Machine, Teardown};
 use crate::stats::probes::ProbeCounts;
 
@@ -65,6 +66,7 @@ pub struct PodTable(Arc<Inner>);
 struct Inner {
     pods: RwLock<BTreeMap<String, PodEntry>>,
     changes: watch::Sender<u64>,
+    journeys: Journeys,
 }
 
 /// Directory of a pod's logs.
@@ -82,6 +84,11 @@ impl PodTable {
     /// Counts changes, for those who wait for one.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
+    }
+
+    /// The times of the pods' first starts, including those of pods that have no worker yet.
+    pub(crate) fn journeys(&self) -> &Journeys {
+        &self.0.journeys
     }
 
     fn changed(&self) {
