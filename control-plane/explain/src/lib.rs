@@ -17,6 +17,7 @@ mod api;
 mod client;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
+pub mod journey;
 mod list;
 mod object;
 mod resource;
