@@ -71,6 +71,7 @@ pub(crate) mod events {
     pub(crate) mod event;
 }
 pub(crate) mod flowcontrol;
+mod journey;
 pub(crate) mod metrics;
 pub(crate) mod networking {
     pub(crate) mod ingress;
@@ -83,6 +84,7 @@ pub(crate) mod networking {
 pub(crate) mod node {
     pub(crate) mod runtime_class;
 }
+mod node_pages;
 pub(crate) mod policy {
     pub(crate) mod pod_disruption_budget;
 }
@@ -187,6 +189,7 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         resource::slice::resource(),
         flowcontrol::flow_schema::resource(),
         flowcontrol::priority_level::resource(),
+        journey::resource(),
         node_metrics,
         pod_metrics,
     ])

@@ -128,7 +128,8 @@ impl ApiServer {
             storage,
             shutdown: shutdown.clone(),
         });
-        tasks.spawn(async move { hub.run(store, shutdown).await });
+        let clock = core.config.clock.clone();
+        tasks.spawn(async move { hub.run(store, clock, shutdown).await });
         let aggregator = Aggregator::start(core.clone(), lister.clone(), tasks.clone()).await;
         let definitions = definition::lifecycle::run(core.storage.clone());
         tasks.spawn(core.shutdown.clone().run_until_cancelled_owned(definitions));

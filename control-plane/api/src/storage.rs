@@ -6,6 +6,7 @@
 //! - [`persist`]: reads and conditional writes; [`fence`] ties them to leadership.
 //! - [`lister`]: read-only access for authorizers and admission plugins.
 //! - [`hub`]: one watch of the whole store, fanned out to caches per resource.
+//! - `timeline`: when each step of a cached workload or pod was committed.
 //! - [`watch`]: what one client sees of it, through its namespace and selectors.
 
 pub mod convert;
@@ -18,5 +19,6 @@ pub mod lister;
 pub mod persist;
 pub mod projection;
 pub mod stored;
+pub(crate) mod timeline;
 pub mod value;
 pub mod watch;

@@ -46,6 +46,7 @@ mod https;
 mod impersonation;
 mod informers;
 mod input;
+mod journeys;
 mod lists;
 mod managed_fields;
 mod metrics;
@@ -112,6 +113,9 @@ impl NodeProxy for Nodes {
             return Ok(streams::open(target));
         }
         if let Some(stream) = metrics::open(node, &target).await {
+            return Ok(stream);
+        }
+        if let Some(stream) = journeys::open(node, &target).await {
             return Ok(stream);
         }
         if node == https::NODE {

@@ -102,12 +102,12 @@ impl Metrics {
         let subjects = entries.into_iter();
         let subjects: Vec<_> = subjects.filter_map(|it| subject(source, it)).collect();
         let nodes: BTreeSet<_> = subjects.iter().map(|it| it.node.clone()).collect();
-        let reports = self.0.get(&context.config().node_proxy, nodes).await;
+        let reports = self.0.get(context.config(), nodes).await;
         let now = context.storage().now();
         let mut objects = Vec::new();
         for subject in subjects {
             let report = reports.get(&subject.node);
-            objects.extend(report.and_then(|report| object(subject, report, now)));
+            objects.extend(report.and_then(|report| object(subject, &report.page, now)));
             tokio::task::coop::consume_budget().await;
         }
         objects

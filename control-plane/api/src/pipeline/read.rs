@@ -113,6 +113,7 @@ impl Core {
         check_version_match(options, false)?;
         let filter = filter(attributes, options)?;
         if let Some(Action::Handler(handler)) = action {
+            handler.check_list(options)?;
             let (prefix, revision) = (&attributes.resource.prefix, self.hub().revision());
             let objects = handler.select(self, attributes, &filter).await?;
             let entries = objects.iter().map(|object| {

@@ -14,7 +14,7 @@ use crate::config::ApiConfig;
 use crate::outbound::Outbound;
 use crate::registry::strategy::Caller;
 use crate::registry::{Attributes, Registry};
-use crate::request::options::{DeleteOptions, WriteOptions};
+use crate::request::options::{DeleteOptions, ListOptions, WriteOptions};
 use crate::storage::persist::Storage;
 use crate::storage::watch::Filter;
 
@@ -173,6 +173,11 @@ pub trait Handler: Send + Sync {
         _object: Object,
     ) -> Result<Object, Status> {
         Err(Status::method_not_allowed())
+    }
+
+    /// Refuses the options of a list that the kind cannot honour.
+    fn check_list(&self, _options: &ListOptions) -> Result<(), Status> {
+        Ok(())
     }
 
     /// All objects in the request's scope; the pipeline applies selectors.

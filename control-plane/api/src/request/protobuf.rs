@@ -228,7 +228,7 @@ impl<'a> Wire<'a> {
 
 /// The built-in kinds without a protobuf encoding.
 #[cfg(test)]
-pub(crate) const JSON_ONLY: [&str; 3] = ["NodeMetrics", "PodMetrics", "Queue"];
+pub(crate) const JSON_ONLY: [&str; 4] = ["Journey", "NodeMetrics", "PodMetrics", "Queue"];
 
 /// Whether a kind has a protobuf encoding; custom resources have none.
 pub fn supports(kind: &KindSchema) -> bool {

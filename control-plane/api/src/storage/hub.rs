@@ -23,11 +23,13 @@ use pintle_store::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock::SharedClock;
 use crate::storage::convert::Views;
 use crate::storage::encryption::Keyring;
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
 use crate::storage::stored::Stored;
+use crate::storage::timeline::{Arrival, CommitClock, Timeline};
 use crate::storage::value::Encoded;
 
 mod select;
@@ -63,6 +65,8 @@ pub struct Entry {
     selectable: OnceLock<(Arc<[SelectableField]>, Selectable)>,
     protobuf: OnceLock<Bytes>,
     pub(super) views: Views,
+    /// Set for the revisions that the hub saw committed.
+    pub(super) timeline: Option<Arc<Timeline>>,
 }
 
 impl Entry {
@@ -75,6 +79,7 @@ impl Entry {
             selectable: OnceLock::new(),
             protobuf: OnceLock::new(),
             views: Views::default(),
+            timeline: None,
         }
     }
 
@@ -342,11 +347,11 @@ impl ResourceCache {
 
     /// Applies the changes of whole revisions, objects and history under one lock, so that a
     /// snapshot never shows half a transaction.
-    fn apply(&self, changes: Vec<WatchEvent>) {
+    fn apply(&self, changes: Vec<WatchEvent>, arrival: Arrival) {
         let last = {
             let mut cached = self.inner.write();
             for change in changes {
-                if let Some(event) = cached.change(change) {
+                if let Some(event) = cached.change(change, arrival) {
                     for index in &mut cached.indexes {
                         index.apply(&event);
                     }
@@ -370,14 +375,14 @@ impl ResourceCache {
 
 impl Cached {
     /// Updates the objects by one change of the store, and says what it was.
-    fn change(&mut self, change: WatchEvent) -> Option<Event> {
+    fn change(&mut self, change: WatchEvent, arrival: Arrival) -> Option<Event> {
         match change.kind {
             EventKind::Put => {
-                let entry = Arc::new(decode_entry(
-                    change.kv.key,
-                    change.kv.value,
-                    change.kv.mod_revision,
-                )?);
+                let revision = change.kv.mod_revision;
+                let mut entry = decode_entry(change.kv.key, change.kv.value, revision)?;
+                let before = self.objects.get(&entry.key).map(Arc::as_ref);
+                entry.timeline = Timeline::after(before, &entry, arrival.of(revision));
+                let entry = Arc::new(entry);
                 let prev = self.objects.insert(entry.key.clone(), entry.clone());
                 Some(Event::new(false, entry, prev))
             }
@@ -559,14 +564,20 @@ impl Hub {
     }
 
     /// Follows the store until it closes or `shutdown` is cancelled.
-    pub async fn run(&self, store: Datastore, shutdown: CancellationToken) {
-        self.follow(&store, &shutdown).await;
+    pub async fn run(&self, store: Datastore, clock: SharedClock, shutdown: CancellationToken) {
+        let clock = CommitClock::new(clock);
+        tokio::select! {
+            // First, so that an outage is noticed before its backlog is applied.
+            biased;
+            () = clock.track(&store) => {}
+            () = self.follow(&store, &clock, &shutdown) => {}
+        }
         if !shutdown.is_cancelled() {
             self.failed.store(true, Ordering::Relaxed);
         }
     }
 
-    async fn follow(&self, store: &Datastore, shutdown: &CancellationToken) {
+    async fn follow(&self, store: &Datastore, clock: &CommitClock, shutdown: &CancellationToken) {
         loop {
             let mut watcher = match store.watch(WatchRequest {
                 // Every key, so that every revision is seen and none is waited for in vain.
@@ -580,7 +591,10 @@ impl Hub {
                 Err(StoreError::Compacted { .. }) => {
                     let reload = shutdown.run_until_cancelled(self.reload_when_there(store));
                     match reload.await {
-                        Some(Ok(())) => continue,
+                        Some(Ok(())) => {
+                            clock.missed(store.revision());
+                            continue;
+                        }
                         Some(Err(error)) => {
                             tracing::error!(%error, "the watch hub cannot read the store");
                             return;
@@ -599,11 +613,12 @@ impl Hub {
                     () = shutdown.cancelled() => return,
                 };
                 match next {
-                    Some(Ok(batch)) => self.apply(batch.revision, batch.events),
+                    Some(Ok(batch)) => self.apply(batch.revision, batch.events, clock.now()),
                     Some(Err(WatchError::Closed)) | None => return,
                     // Opened again at the next revision; the store's history has what was missed.
                     Some(Err(error)) => {
                         tracing::warn!(%error, "the watch hub fell behind the store");
+                        clock.missed(store.revision());
                         break;
                     }
                 }
@@ -611,7 +626,7 @@ impl Hub {
         }
     }
 
-    fn apply(&self, revision: u64, events: Vec<WatchEvent>) {
+    fn apply(&self, revision: u64, events: Vec<WatchEvent>, arrival: Arrival) {
         let mut by_resource: Vec<(Arc<ResourceCache>, Vec<WatchEvent>)> = Vec::new();
         for mut event in events {
             self.keyring.decrypt_or_log(&mut event.kv);
@@ -628,7 +643,7 @@ impl Hub {
             }
         }
         for (cache, changes) in by_resource {
-            cache.apply(changes);
+            cache.apply(changes, arrival);
         }
         self.revision.send_if_modified(|known| {
             let newer = revision > *known;

@@ -167,6 +167,11 @@ impl Encoded {
         self.bytes.slice(HEADER..)
     }
 
+    /// As [`json_unversioned`](Self::json_unversioned), borrowed; `None` if it is not UTF-8.
+    pub(crate) fn text(&self) -> Option<&str> {
+        std::str::from_utf8(&self.bytes[HEADER..]).ok()
+    }
+
     /// The object's JSON with the given resourceVersion.
     pub fn json(&self, revision: u64) -> Bytes {
         let mut out = Vec::new();

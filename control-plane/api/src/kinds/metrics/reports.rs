@@ -4,23 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
-use parking_lot::Mutex;
 use serde::Deserialize;
-use tokio::sync::OnceCell;
-use tokio::time::Instant;
 
+use crate::config::ApiConfig;
+use crate::kinds::node_pages::{NodePage, NodePages, Request, Response};
 use crate::request::warnings;
-use crate::stream::{NodeProxy, page};
 
-/// How long a report or a failure is reused.
-const TTL: Duration = Duration::from_secs(5);
-/// Includes the second that an idle node takes for its two samples.
-const TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a node that timed out is not asked again, so that it delays few requests.
-const SILENT_TTL: Duration = Duration::from_secs(30);
-/// Nodes that one request asks at a time.
-const CONCURRENCY: usize = 256;
 /// Unreachable nodes that a response names in warnings.
 const MAX_WARNINGS: usize = 5;
 
@@ -42,105 +31,40 @@ pub(super) struct Report {
     pub(super) pods: HashMap<String, BTreeMap<String, Figures>>,
 }
 
-struct Fetched {
-    result: Result<Arc<Report>, String>,
-    expires: Instant,
+impl NodePage for Report {
+    const PATH: &'static str = "/stats/usage";
+    /// Includes the second that an idle node takes for its two samples.
+    const TIMEOUT: Duration = Duration::from_secs(4);
+    const TTL: Duration = Duration::from_secs(5);
+    const SILENT_TTL: Duration = Duration::from_secs(30);
 }
 
-/// The latest fetch from each node. Concurrent requests share one.
+/// The latest report of each node.
 #[derive(Default)]
-pub(super) struct Reports(Mutex<HashMap<String, Arc<OnceCell<Fetched>>>>);
+pub(super) struct Reports(NodePages<Report>);
 
 impl Reports {
     /// The reports of those nodes that respond; the response gets a warning for the others.
     pub(super) async fn get(
         &self,
-        proxy: &Arc<dyn NodeProxy>,
+        config: &ApiConfig,
         nodes: BTreeSet<String>,
-    ) -> HashMap<String, Arc<Report>> {
-        let fetches = self.slots(nodes).into_iter().map(|(node, slot)| {
-            let proxy = proxy.clone();
-            async move {
-                let fetched = slot.get_or_init(|| Box::pin(fetch(&*proxy, &node))).await;
-                (node, fetched.result.clone())
-            }
-        });
-        let fetches: Vec<_> = fetches.collect();
-        let mut results = stream::iter(fetches).buffer_unordered(CONCURRENCY);
+    ) -> HashMap<String, Arc<Response<Report>>> {
+        let request = |node| Request {
+            node,
+            query: String::new(),
+        };
+        let requests = nodes.into_iter().map(request).collect();
+        let outcomes = self.0.get(&*config.node_proxy, &*config.clock, requests);
         let (mut reports, mut failures) = (HashMap::new(), Vec::new());
-        while let Some((node, result)) = results.next().await {
-            match result {
+        for (Request { node, .. }, outcome) in outcomes.await {
+            match outcome {
                 Ok(report) => drop(reports.insert(node, report)),
                 Err(why) => failures.push(format!("no metrics from node {node}: {why}")),
             }
         }
-        failures.sort();
         failures.truncate(MAX_WARNINGS);
         warnings::add(failures);
         reports
-    }
-
-    fn slots(&self, nodes: BTreeSet<String>) -> Vec<(String, Arc<OnceCell<Fetched>>)> {
-        let (mut slots, now) = (self.0.lock(), Instant::now());
-        slots.retain(|_, slot| match slot.get() {
-            Some(fetched) => now < fetched.expires,
-            None => Arc::strong_count(slot) > 1,
-        });
-        let slot = |node: String| (node.clone(), slots.entry(node).or_default().clone());
-        nodes.into_iter().map(slot).collect()
-    }
-}
-
-async fn fetch(proxy: &dyn NodeProxy, node: &str) -> Fetched {
-    let response = tokio::time::timeout(TIMEOUT, page(proxy, node, "/stats/usage", "")).await;
-    let ttl = if response.is_ok() { TTL } else { SILENT_TTL };
-    let result = match response {
-        Ok(Ok(response)) => serde_json::from_slice::<Report>(response.body())
-            .map(Arc::new)
-            .map_err(|error| format!("invalid response: {error}")),
-        Ok(Err(status)) => Err(status.message),
-        Err(_elapsed) => Err(format!("no response within {TIMEOUT:?}")),
-    };
-    Fetched {
-        result,
-        expires: Instant::now() + ttl,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use async_trait::async_trait;
-    use pintle_kube_types::Status;
-    use pintle_proto::node::open_stream::Target;
-
-    use super::*;
-    use crate::stream::NodeStream;
-
-    /// Nodes that never respond.
-    #[derive(Default)]
-    struct Silent(AtomicUsize);
-
-    #[async_trait]
-    impl NodeProxy for Silent {
-        async fn open(&self, _: &str, _: Target) -> Result<NodeStream, Status> {
-            self.0.fetch_add(1, Ordering::Relaxed);
-            std::future::pending().await
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn silent_nodes_cost_one_timeout_for_all_requests() {
-        let (silent, reports) = (Arc::new(Silent::default()), Reports::default());
-        let proxy: Arc<dyn NodeProxy> = silent.clone();
-        let get = || reports.get(&proxy, (0..100).map(|i| format!("n{i}")).collect());
-        let (began, calls) = (Instant::now(), || silent.0.load(Ordering::Relaxed));
-        let (one, other) = tokio::join!(get(), get());
-        assert!(one.is_empty() && other.is_empty() && get().await.is_empty());
-        assert_eq!((began.elapsed(), calls()), (TIMEOUT, 100));
-        tokio::time::sleep(SILENT_TTL).await;
-        get().await;
-        assert_eq!(calls(), 200);
     }
 }

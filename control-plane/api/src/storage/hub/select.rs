@@ -270,6 +270,7 @@ mod tests {
 
     use super::*;
     use crate::storage::hub::{BATCH, Change, HISTORY_EVENTS};
+    use crate::storage::timeline::Arrival;
     use crate::storage::value::Encoded;
 
     fn change(key: &str, node: Option<&str>, revision: u64) -> WatchEvent {
@@ -304,11 +305,10 @@ mod tests {
         let mut write = |name: &str, node, times| {
             for _ in 0..times {
                 revision += 1;
-                cache.apply(vec![change(
-                    &format!("/registry/pods/a/{name}"),
-                    node,
-                    revision,
-                )]);
+                cache.apply(
+                    vec![change(&format!("/registry/pods/a/{name}"), node, revision)],
+                    Arrival::default(),
+                );
             }
             revision
         };
@@ -358,7 +358,7 @@ mod tests {
                 let key = format!("/registry/pods/{namespace}/{name}");
                 let delete = rng.random_bool(0.3) && state.remove(&key).is_some();
                 let node = (!delete).then(|| nodes[rng.random_range(0..3)]);
-                cache.apply(vec![change(&key, node, revision)]);
+                cache.apply(vec![change(&key, node, revision)], Arrival::default());
                 state.extend(node.map(|node| (key, (node, revision))));
                 states.push(state);
 

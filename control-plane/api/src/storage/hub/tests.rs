@@ -8,6 +8,8 @@ use pintle_store::{Op, Txn};
 use tokio_util::sync::CancellationToken;
 
 use super::{Hub, Keyring};
+use crate::clock::SystemClock;
+use crate::storage::timeline::{CommitClock, Step};
 
 #[path = "../../../../datastore/src/tests/server.rs"]
 mod etcd;
@@ -42,9 +44,56 @@ async fn a_store_that_lags_behind_is_waited_for() {
 
     let shutdown = CancellationToken::new();
     let (running, stop) = (Arc::clone(&hub), shutdown.clone());
-    let running = tokio::spawn(async move { running.run(store.into(), stop).await });
+    let running =
+        tokio::spawn(async move { running.run(store.into(), Arc::new(SystemClock), stop).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!running.is_finished() && !hub.failed());
     shutdown.cancel();
     running.await.unwrap();
+}
+
+/// Commits from before the hub followed the store, or from while it was cut off, arrive late.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_has_no_commit_times() {
+    let Some(mut etcd) = etcd::Etcd::start() else {
+        return;
+    };
+    let store = EtcdStore::open(EtcdConfig {
+        address: etcd.address("etcd"),
+        tls: None,
+        patience: Duration::from_mins(1),
+        history: Duration::from_mins(5),
+    });
+    let store = Datastore::from(store.await.unwrap());
+    let write = async || loop {
+        let put = Txn {
+            success: vec![Op::put("/a", "1")],
+            ..Txn::default()
+        };
+        if let Ok(written) = store.txn(put).await {
+            break written.revision;
+        }
+    };
+    let clock = CommitClock::new(Arc::new(SystemClock));
+    let is_timed = |revision| clock.now().of(revision) != Step::Unknown;
+    let until_timing = async |timing: bool| {
+        while is_timed(u64::MAX) != timing {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let before = write().await;
+    let scenario = async {
+        until_timing(true).await;
+        let live = write().await;
+        assert!(!is_timed(before) && is_timed(live));
+        etcd.kill();
+        until_timing(false).await;
+        etcd.up();
+        until_timing(true).await;
+        assert!(!is_timed(live) && is_timed(write().await));
+    };
+    tokio::select! {
+        () = clock.track(&store) => unreachable!(),
+        done = tokio::time::timeout(Duration::from_mins(1), scenario) => done.unwrap(),
+    }
 }

@@ -1,0 +1,130 @@
+//! The steps of a pod: created, bound, running, ready, finished and deleting.
+
+use std::borrow::Cow;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::{Step, project, push_bounded};
+use crate::storage::hub::Entry;
+
+/// Changes of readiness kept per pod.
+pub(super) const READINESS_CHANGES: usize = 4;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PodSteps {
+    pub(crate) created: Step,
+    pub(crate) bound: Step,
+    pub(crate) running: Step,
+    /// The first time.
+    pub(crate) ready: Step,
+    pub(crate) finished: Step,
+    pub(crate) deleting: Step,
+    pub(crate) is_ready: bool,
+    /// The latest changes after `ready`, oldest first.
+    pub(crate) readiness: Vec<(bool, Step)>,
+    /// The pod ran before this server saw it, so it may have been ready then.
+    ran_unobserved: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Pod<'a> {
+    metadata: Metadata,
+    #[serde(borrow)]
+    spec: Spec<'a>,
+    #[serde(borrow)]
+    status: Status<'a>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Metadata {
+    deletion_timestamp: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Spec<'a> {
+    #[serde(default, borrow)]
+    node_name: Cow<'a, str>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status<'a> {
+    #[serde(borrow)]
+    phase: Cow<'a, str>,
+    #[serde(borrow)]
+    conditions: Conditions<'a>,
+}
+
+/// The `status.conditions` of a pod or node.
+#[derive(Default, Deserialize)]
+pub(crate) struct Conditions<'a>(#[serde(borrow)] Vec<Condition<'a>>);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Condition<'a> {
+    #[serde(borrow, rename = "type")]
+    name: Cow<'a, str>,
+    #[serde(borrow)]
+    status: Cow<'a, str>,
+}
+
+impl Conditions<'_> {
+    pub(crate) fn is_ready(&self) -> bool {
+        let mut all = self.0.iter();
+        all.any(|it| it.name == "Ready" && it.status == "True")
+    }
+}
+
+impl PodSteps {
+    pub(super) fn created(entry: &Entry, commit: Step) -> Option<Self> {
+        let steps = Self {
+            created: commit,
+            ..Self::default()
+        };
+        // A create resets the status, so a pod without a node has taken no other step and needs no decoding.
+        if entry.value().text()?.contains(r#""nodeName":"#) {
+            steps.after(entry, commit)
+        } else {
+            Some(steps)
+        }
+    }
+
+    /// The steps of a pod whose creation this server did not see.
+    pub(super) fn found(entry: &Entry) -> Option<Self> {
+        let steps = Self {
+            created: Step::Unknown,
+            ..Self::default()
+        };
+        let mut steps = steps.after(entry, Step::Unknown)?;
+        steps.ran_unobserved = steps.running != Step::Pending;
+        Some(steps)
+    }
+
+    pub(super) fn after(&self, entry: &Entry, commit: Step) -> Option<Self> {
+        let pod: Pod<'_> = project(entry)?;
+        let (phase, is_ready) = (&*pod.status.phase, pod.status.conditions.is_ready());
+        let (is_finished, is_deleting) = (
+            matches!(phase, "Succeeded" | "Failed"),
+            pod.metadata.deletion_timestamp.is_some(),
+        );
+        let mut steps = self.clone();
+        steps.bound.reach(!pod.spec.node_name.is_empty(), commit);
+        steps.running.reach(phase == "Running", commit);
+        steps.finished.reach(is_finished, commit);
+        steps.deleting.reach(is_deleting, commit);
+        if is_ready != steps.is_ready {
+            steps.is_ready = is_ready;
+            steps.ready.reach(steps.ran_unobserved, Step::Unknown);
+            if steps.ready == Step::Pending {
+                steps.ready = commit;
+            } else {
+                push_bounded(&mut steps.readiness, (is_ready, commit), READINESS_CHANGES);
+            }
+        }
+        Some(steps)
+    }
+}
