@@ -42,6 +42,7 @@ mod life_cycle;
 mod local_volumes;
 mod log_files;
 mod metrics;
+mod node_pages;
 mod operators;
 mod pod_spec;
 mod resize;

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 
 use crate::harness::node::{Node, text};
 
-const PODS: &str = r#"
+pub const PODS: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: web, labels: {app: web}}
@@ -42,7 +42,7 @@ spec:
   ports: [{port: 80}]
 "#;
 
-const DENY: &str = r"
+pub const DENY: &str = r"
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: deny}
@@ -78,7 +78,7 @@ fn shown(node: &Node, line: &str) -> String {
 }
 
 /// Whether the client gets a page.
-fn asks(node: &Node, name: &str) -> bool {
+pub fn asks(node: &Node, name: &str) -> bool {
     let line = format!("exec client -- timeout 1 wget -q -O /dev/null http://{name}");
     node.try_kubectl(&line).status.success()
 }
