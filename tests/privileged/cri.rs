@@ -191,7 +191,8 @@ fn the_runtime_alone_keeps_its_sandboxes_through_a_crash_and_leaks_nothing() {
     let cri = Cri::connect(&node);
     let web = cri.run_sandbox(&node, "web", 8080).unwrap();
     let taken = cri.run_sandbox(&node, "other", 8080).unwrap_err();
-    assert!(taken.message().contains("already in use"), "{taken}");
+    let expected = "host port 8080/TCP is already in use by sandbox";
+    assert!(taken.message().contains(expected), "{taken}");
     let server = cri
         .create(&web[..8], "server", &["httpd", "-f", "-h", "/etc"])
         .unwrap();

@@ -28,8 +28,11 @@ use crate::supervisor::{Kind, Supervisor};
 
 /// A sandbox asks for a host port that is taken.
 #[derive(Debug, thiserror::Error)]
-#[error("a host port is already in use by {0}")]
-struct PortInUse(String);
+#[error("host port {port} is already in use by {user}")]
+struct PortInUse {
+    port: String,
+    user: String,
+}
 
 struct Node {
     inner: Arc<Inner>,
@@ -135,13 +138,17 @@ impl Node {
         if ports.contains_key(id) {
             return Ok(());
         }
-        if let Some((other, _)) = ports.iter().find(|(_, it)| own.has_port_conflict(it)) {
-            return Err(PortInUse(format!("sandbox {other}")));
+        for (other, share) in ports.iter() {
+            if let Some(port) = own.port_conflict(share) {
+                let user = format!("sandbox {other}");
+                return Err(PortInUse { port, user });
+            }
         }
-        let table = &self.inner.table;
-        let pods = table.select(|it| !it.is_released && own.has_port_conflict(&Share::of(&it.pod)));
-        if let Some(pod) = pods.first().map(|entry| &entry.summary) {
-            return Err(PortInUse(format!("pod {}/{}", pod.namespace, pod.name)));
+        for entry in self.inner.table.select(|it| !it.is_released) {
+            if let Some(port) = own.port_conflict(&Share::of(&entry.pod)) {
+                let user = format!("pod {}/{}", entry.summary.namespace, entry.summary.name);
+                return Err(PortInUse { port, user });
+            }
         }
         ports.insert(id.to_owned(), own);
         Ok(())

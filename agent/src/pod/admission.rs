@@ -88,10 +88,11 @@ impl Share {
         }
     }
 
-    /// Whether both ask for the same host port.
-    pub fn has_port_conflict(&self, other: &Self) -> bool {
+    /// The first host port that both ask for, such as `8080/TCP`.
+    pub fn port_conflict(&self, other: &Self) -> Option<String> {
         let mut ports = self.ports.iter();
-        ports.any(|own| other.ports.iter().any(|it| own.conflicts_with(it)))
+        let port = ports.find(|own| other.ports.iter().any(|it| own.conflicts_with(it)))?;
+        Some(format!("{}/{}", port.number, port.protocol))
     }
 
     /// Whether it requests more of something than `other`.
