@@ -31,13 +31,18 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
     if settings_of(instance)?.is_none() && !run_dir.exists() {
         return say("nothing to stop");
     }
-    let held = hold(&run_dir).await?;
+    let (held, has_reported) = hold(&run_dir).await?;
     // Who has had the directory meanwhile may have written others.
     let Some(settings) = settings_of(instance)? else {
         return say("nothing to stop");
     };
     let host = pintle_agent::preflight::cgroup_root(settings.cgroup_parent.as_deref())?;
-    let report = |step: String| drop(say(&step));
+    // After an instance has run all these steps itself, running them again is only a check.
+    let report = |step: String| {
+        if !has_reported {
+            drop(say(&step));
+        }
+    };
     pintle_agent::cleanup_host(&node::offline_agent_config(&settings, host), &report)
         .await
         .context("removing what the instance left on this host")?;
@@ -67,12 +72,14 @@ fn settings_of(instance: &Instance) -> Result<Option<Settings>> {
 }
 
 /// Ends whoever is at work in the run directory, and holds that: until it is let go, no other one starts.
-async fn hold(run_dir: &Path) -> Result<RunDir> {
+/// Also returns whether an instance reported its whole teardown.
+async fn hold(run_dir: &Path) -> Result<(RunDir, bool)> {
     let shown = run_dir.display();
+    let mut has_reported = false;
     for patience in PATIENCE {
-        stop(run_dir).await?;
+        has_reported |= stop(run_dir).await?;
         if let Some(held) = RunDir::take_if_free(run_dir, patience).await? {
-            return Ok(held);
+            return Ok((held, has_reported));
         }
         let Some(Holder { pid, .. }) = node::holder(run_dir) else {
             eprintln!("another command is still at work in {shown}");
@@ -87,26 +94,26 @@ async fn hold(run_dir: &Path) -> Result<RunDir> {
     bail!("{shown} is still in use; end the process that has it, then try again")
 }
 
-/// Has the instance at `run_dir` take its pods off the host and end, if one answers.
-async fn stop(run_dir: &Path) -> Result<()> {
+/// Has the instance at `run_dir` take its pods off the host and end, if one answers. True if it finished.
+async fn stop(run_dir: &Path) -> Result<bool> {
     let client = match admin::connect(run_dir).await {
         // It took a connection, and was gone at the next one.
         Err(error) if error.is::<tonic::transport::Error>() => None,
         client => client?,
     };
     let Some(mut client) = client else {
-        return Ok(());
+        return Ok(false);
     };
     let asked = client.stop(StopRequest { remove_pods: true });
     let mut steps = match in_time(node::ANSWER, asked).await {
         Ok(steps) => steps.into_inner(),
-        Err(status) => return refusal(status),
+        Err(status) => return refusal(status).map(|()| false),
     };
     loop {
         match in_time(STEP, steps.message()).await {
             Ok(Some(step)) => say(&step.step)?,
-            Ok(None) => return Ok(()),
-            Err(status) => return refusal(status),
+            Ok(None) => return Ok(true),
+            Err(status) => return refusal(status).map(|()| false),
         }
     }
 }
@@ -283,7 +290,7 @@ mod tests {
     async fn what_is_held_keeps_others_out() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = dir.path().join("run");
-        let first = hold(&run_dir).await.unwrap();
+        let (first, _) = hold(&run_dir).await.unwrap();
         std::fs::create_dir_all(run_dir.join("pods/uid")).unwrap();
         // Another `pintle down` waits for this one, which removes the directory.
         let removal = async { first.remove().unwrap() };
@@ -329,7 +336,7 @@ mod tests {
     async fn an_instance_that_hangs_holds_nobody_up() {
         let dir = tempfile::tempdir().unwrap();
         let _silent = UnixListener::bind(admin::socket_path(dir.path())).unwrap();
-        stop(dir.path()).await.unwrap();
+        assert!(!stop(dir.path()).await.unwrap());
     }
 
     #[tokio::test]
@@ -352,7 +359,7 @@ mod tests {
             drop(killed);
         };
         let (stopped, ()) = tokio::join!(stop(dir.path()), end);
-        stopped.unwrap();
+        assert!(!stopped.unwrap());
         assert!(refusal(Status::internal("a pod stays")).is_err());
     }
 

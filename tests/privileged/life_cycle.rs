@@ -96,6 +96,9 @@ fn down_keeps_the_data_and_reset_removes_it() {
         text(&out.stdout),
         text(&out.stderr)
     );
+    let steps = text(&out.stdout);
+    let count = steps.matches("removing the pod network").count();
+    assert_eq!(count, 1, "{steps}");
     assert_eq!(node.traces(), Vec::<String>::new());
     node.up();
     node.wait("web-api again", |node| {
