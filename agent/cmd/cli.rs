@@ -97,6 +97,16 @@ pub(crate) enum Command {
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
+    /// Show how far a workload's rollout has come, and how long each step took
+    ///
+    /// The steps are STORED, ReplicaSet, Pods, BOUND, RUNNING, Ready and REACHABLE, each with the
+    /// component that acts, its cause and its time since the write that started the rollout. Uses
+    /// the API with the caller's permissions, so it needs no root and works from any machine.
+    #[command(after_help = "Examples:\n  \
+        pintle journey deploy/web-api\n  \
+        pintle journey statefulset db -n shop --follow --timeout 5m\n  \
+        pintle journey pod/web-api-5d4f-x2 -o json")]
+    Journey(crate::journey::JourneyArgs),
     /// Save, verify and restore cluster snapshots
     ///
     /// A snapshot contains all API objects and the cluster's private keys (the CA and the service

@@ -14,9 +14,11 @@ mod cri;
 mod down;
 mod duration;
 mod erase;
+mod explain;
 mod image;
 mod instance;
 mod join_server;
+mod journey;
 mod kubeconfig;
 mod member;
 mod net;
@@ -64,7 +66,10 @@ fn main() -> ExitCode {
         // Whoever read our output has seen enough, as `head` does.
         Err(error) if is_closed_output(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("pintle: {error:#}");
+            // An error can quote what a cluster's users wrote.
+            let message = format!("{error:#}");
+            let lines: Vec<_> = message.lines().map(pintle_explain::text::line).collect();
+            eprintln!("pintle: {}", lines.join("\n"));
             ExitCode::FAILURE
         }
     }
@@ -128,6 +133,9 @@ fn run(cli: Cli) -> Result<()> {
         Command::Status { output } => {
             need_root("status", "only root may speak to the instance")?;
             command_runtime()?.block_on(status::run(&cli.instance, output))
+        }
+        Command::Journey(args) => {
+            command_runtime()?.block_on(Box::pin(journey::run(&cli.instance, args)))
         }
         Command::Snapshot(command) => {
             if !matches!(command, SnapshotCommand::Status { .. }) {

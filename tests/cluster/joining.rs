@@ -206,6 +206,10 @@ fn a_machine_joins_works_comes_back_and_leaves() {
     });
 
     let (service, pods) = web(&server);
+    let mut journey = server.pintle(&["journey", "deploy/web-api", "--follow", "--timeout=60s"]);
+    let shown = run(journey.arg("--kubeconfig").arg(server.path("kubeconfig")));
+    says(&shown, "deployment/web-api: complete after");
+    says(&shown, "Service web-api is in the maps of 2 nodes");
     for name in ["node1", "node2"] {
         let here = pods.iter().filter(|(node, _)| node == name).count();
         assert!(here > 0, "no pod on {name}: {pods:?}");

@@ -36,6 +36,7 @@ mod host;
 mod image_volumes;
 mod images;
 mod journey;
+mod journey_command;
 mod kube_apiserver;
 mod kubelet_port;
 mod life_cycle;

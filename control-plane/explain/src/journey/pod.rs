@@ -376,7 +376,7 @@ impl<'a> Progress<'a> {
                 }
             };
             latest = latest.and_then(|latest: Timestamp| {
-                let reason = "the API server or a node's agent has restarted since";
+                let reason = "a server or agent has restarted since, or the address was reused";
                 Ok(latest.max(event.time.ok_or_else(|| reason.to_owned())?))
             });
         }
