@@ -4,6 +4,7 @@
 //! that runs), gets the images, applies tests/manifests/web.yaml and shows it reachable: from
 //! the host through the ClusterIP, and from a pod by its DNS name.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::command::{find, is_root, output, run};
-use crate::journey::{Journey, Kubectl, fetch_until, travel};
+use crate::journey::{Kubectl, fetch_until};
 use crate::{build, images, setup};
 
 const KUBECONFIG: &str = "/etc/pintle/admin.kubeconfig";
@@ -46,9 +47,13 @@ pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
     output(&mut kubectl.command("delete pod web-client --ignore-not-found --wait"))?;
 
     println!("demo: kubectl apply -f tests/manifests/web.yaml");
-    let journey = travel(&kubectl, &manifest, 3)?;
-    show(&journey);
-    let address = journey.address.context("the Service has a ClusterIP")?;
+    output(kubectl.command("apply -f").arg(&manifest))?;
+    println!("demo: pintle journey deploy/web-api --follow\n");
+    run(Command::new(&pintle)
+        .args(["journey", "deploy/web-api", "--follow", "--timeout=2m"])
+        .args(["--kubeconfig", KUBECONFIG]))?;
+    let ip = kubectl.output("get service web-api -o jsonpath={.spec.clusterIP}")?;
+    let address = SocketAddr::new(ip.parse().context("failed to parse the ClusterIP")?, 80);
     let page = fetch_until(address, Duration::from_secs(5))?;
     println!(
         "\ndemo: from this host, http://{address}/ answers:\n{}",
@@ -169,22 +174,6 @@ fn from_pod(kubectl: &Kubectl) -> Result<String> {
     let page = kubectl.output("logs web-client")?;
     kubectl.output("delete pod web-client --wait=false")?;
     Ok(page)
-}
-
-/// Prints the journey's steps with their times.
-pub(crate) fn show(journey: &Journey) {
-    println!("\n  {:<12} {:>9}", "step", "after");
-    let mut steps = journey.steps.clone();
-    steps.sort_by_key(|(_, time)| *time);
-    for (step, time) in &steps {
-        println!("  {step:<12} {:>6.0} ms", time.as_secs_f64() * 1000.0);
-    }
-    if let Some(inside) = journey.inside() {
-        println!(
-            "  STORED → REACHABLE: {:.0} ms",
-            inside.as_secs_f64() * 1000.0
-        );
-    }
 }
 
 fn indent(text: &str) -> String {

@@ -1,6 +1,9 @@
 //! The journey of web.yaml, timed: YAML → API → STORED → ReplicaSet → Pods → BOUND → RUNNING →
 //! REACHABLE.
 //!
+//! This is `bench up`'s view from outside: it includes kubectl's start and a real request, and does not
+//! rely on the server's own record, which `pintle journey` shows.
+//!
 //! `kubectl get --raw …?watch=1` streams run before `kubectl apply` starts, so each step is
 //! seen the moment the API announces it; reachability is tried from this process.
 
@@ -191,6 +194,22 @@ pub(crate) fn fetch(address: SocketAddr) -> std::io::Result<String> {
         .split_once("\r\n\r\n")
         .map(|(_, body)| body.to_owned())
         .unwrap_or_default())
+}
+
+/// Prints the journey's steps with their times.
+pub(crate) fn show(journey: &Journey) {
+    println!("\n  {:<12} {:>9}", "step", "after");
+    let mut steps = journey.steps.clone();
+    steps.sort_by_key(|(_, time)| *time);
+    for (step, time) in &steps {
+        println!("  {step:<12} {:>6.0} ms", time.as_secs_f64() * 1000.0);
+    }
+    if let Some(inside) = journey.inside() {
+        println!(
+            "  STORED → REACHABLE: {:.0} ms",
+            inside.as_secs_f64() * 1000.0
+        );
+    }
 }
 
 type Parse = fn(&Value) -> Option<Seen>;

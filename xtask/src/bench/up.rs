@@ -17,8 +17,7 @@ use super::{Figure, report};
 use crate::build::MAX_BINARY_MIB;
 use crate::cluster::SHARED_DISK;
 use crate::command::{find, quiet};
-use crate::demo::show;
-use crate::journey::{Journey, Kubectl, STEPS, fetch, fetch_until, travel};
+use crate::journey::{Journey, Kubectl, STEPS, fetch, fetch_until, show, travel};
 use crate::{images, setup};
 
 /// Repetitions of what starts from an empty data directory.
