@@ -17,6 +17,7 @@ use super::names::{protocol_name, protocol_number};
 use super::rules::RuleSets;
 use super::view::View;
 use crate::network::{Direction, Explainer, IpRange, NetlinkError, way_to};
+use crate::service::cluster::{PROXY_NAME, is_proxied};
 
 /// Endpoints of which each step is told.
 const TOLD: usize = 4;
@@ -320,9 +321,18 @@ impl View {
         });
         let Some((_, frontend)) = found else {
             if let Some(owner) = own {
-                let words = format!(
-                    "{owner} has this address, but this node's data path does not translate it for such a client; see `pintle status`"
-                );
+                let services = self.state.services(&owner.namespace);
+                let is_foreign = owner.kind == "Service"
+                    && services.iter().any(|service| {
+                        service.metadata.name.as_ref() == Some(&owner.name) && !is_proxied(service)
+                    });
+                let words = if is_foreign {
+                    format!("{owner} is left to another proxy by its label {PROXY_NAME}")
+                } else {
+                    format!(
+                        "{owner} has this address, but this node's data path does not translate it for such a client; see `pintle status`"
+                    )
+                };
                 trace.block("service", words);
                 return Ok(None);
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
 use pintle_kube_types::external::{Claim, Claims, ExternalPort};
 
@@ -17,6 +18,10 @@ use crate::session::ClusterChange;
 
 /// Label by which an EndpointSlice names its Service.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// Label that leaves a Service to another proxy, whatever its value.
+pub(crate) const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
+/// Label that leaves an EndpointSlice to DNS, whatever its value.
+const HEADLESS: &str = "service.kubernetes.io/headless";
 /// The Service that says what is usual for the others.
 const KUBERNETES: &str = "default/kubernetes";
 
@@ -162,6 +167,21 @@ impl ClusterServices {
             .filter_map(|slice| self.slices.get(slice))
     }
 
+    /// The Service, unless another proxy serves it. kube-proxy's informers select Services and slices
+    /// in the same way (`cmd/kube-proxy/app/server.go`); DNS sees all of them.
+    pub(super) fn proxied_service(&self, key: &str) -> Option<&Arc<Service>> {
+        self.service(key).filter(|service| is_proxied(service))
+    }
+
+    /// The slices of a Service that supply its backends.
+    pub(super) fn proxied_slices<'a>(
+        &'a self,
+        key: &str,
+    ) -> impl Iterator<Item = &'a Arc<EndpointSlice>> + use<'a> {
+        self.slices(key)
+            .filter(|slice| !has_label(&slice.metadata, HEADLESS))
+    }
+
     /// A slice, with the key of its Service.
     pub(crate) fn slice(&self, key: &str) -> Option<(String, &EndpointSlice)> {
         let slice = self.slices.get(key)?;
@@ -201,6 +221,16 @@ impl ClusterServices {
         owners.sort_unstable();
         owners
     }
+}
+
+/// Whether the Service is for this data path and not for another proxy.
+pub(crate) fn is_proxied(service: &Service) -> bool {
+    !has_label(&service.metadata, PROXY_NAME)
+}
+
+fn has_label(metadata: &ObjectMeta, name: &str) -> bool {
+    let labels = metadata.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key(name))
 }
 
 fn has_host_ports(pod: &Pod) -> bool {
@@ -287,6 +317,18 @@ pub(crate) mod fixtures {
         let annotations = service.metadata.annotations.get_or_insert_default();
         annotations.insert(name.to_owned(), value.to_owned());
         ClusterChange::Service(key, Some(Arc::new(service)))
+    }
+
+    /// The Service or slice with a label whose value is empty.
+    pub(crate) fn labelled(mut change: ClusterChange, name: &str) -> ClusterChange {
+        let metadata = match &mut change {
+            ClusterChange::Service(_, Some(service)) => &mut Arc::make_mut(service).metadata,
+            ClusterChange::EndpointSlice(_, Some(slice)) => &mut Arc::make_mut(slice).metadata,
+            other => panic!("{other:?} has no labels"),
+        };
+        let labels = metadata.labels.get_or_insert_default();
+        labels.insert(name.to_owned(), String::new());
+        change
     }
 
     /// The Service with an address of a load balancer.

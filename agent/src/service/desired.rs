@@ -159,11 +159,11 @@ pub(super) struct PortId {
     pub(super) direct: bool,
 }
 
-/// The ports of the Service at `key` as the node serves them; empty when there is no such Service
-/// or it has no address of its own. A port whose clients differ in where they may go, or whose
+/// The ports of the Service at `key` as the node serves them; empty when there is no such Service,
+/// another proxy serves it or it has no address of its own. A port whose clients differ in where they may go, or whose
 /// addresses in whom they are for, is several. Where clients outside ask for another Service it is not served.
 pub(super) fn ports(cluster: &ClusterServices, site: &Site, key: &str) -> Vec<DesiredPort> {
-    let Some(service) = cluster.service(key) else {
+    let Some(service) = cluster.proxied_service(key) else {
         return Vec::new();
     };
     let inside = service.spec.as_ref().map(cluster_addresses);
@@ -308,7 +308,7 @@ pub(super) fn sends_on(
         .iter()
         .any(|port| !port.id.near && port.frontends.iter().any(is_outside))
         && cluster
-            .slices(key)
+            .proxied_slices(key)
             .flat_map(|slice| slice.endpoints.iter().flatten())
             .any(|endpoint| endpoint.node_name.as_ref() != Some(&site.node))
 }
@@ -319,7 +319,7 @@ pub(super) fn health_check(
     site: &Site,
     key: &str,
 ) -> Option<(u16, HealthCheck)> {
-    let service = cluster.service(key)?;
+    let service = cluster.proxied_service(key)?;
     let port = service.spec.as_ref()?.health_check_node_port?;
     let port = u16::try_from(port).ok().filter(|port| *port > 0)?;
     let here = |endpoint: &&Endpoint| {
@@ -327,10 +327,10 @@ pub(super) fn health_check(
             && matches!(usability(endpoint), Usability::Ready)
     };
     // Pods are counted, not their addresses: those of one family are enough.
-    let families = cluster.slices(key).map(|slice| &slice.address_type);
+    let families = cluster.proxied_slices(key).map(|slice| &slice.address_type);
     let family = families.min();
     let endpoints: BTreeSet<_> = cluster
-        .slices(key)
+        .proxied_slices(key)
         .filter(|slice| Some(&slice.address_type) == family)
         .flat_map(|slice| slice.endpoints.iter().flatten())
         .filter(here)
@@ -366,7 +366,7 @@ fn endpoints<'a>(
     (family, protocol): (Family, u8),
 ) -> Vec<(&'a Endpoint, Backend)> {
     let mut endpoints = Vec::new();
-    for slice in cluster.slices(key) {
+    for slice in cluster.proxied_slices(key) {
         if slice.address_type != family.name() {
             continue;
         }
@@ -488,7 +488,7 @@ mod tests {
     use pintle_kube_types::balancing::{FORWARDING, USUAL_FORWARDING};
 
     use super::super::cluster::fixtures::{
-        adjusted, annotated, balanced, created, endpoint, service, slice,
+        adjusted, annotated, balanced, created, endpoint, labelled, service, slice,
     };
     use super::super::testing::NODE;
     use super::*;
@@ -854,6 +854,53 @@ mod tests {
         assert_eq!(reached(&cluster), ["default/c"]);
         cluster.apply(made("c", "10.96.0.22", 2));
         assert_eq!(reached(&cluster), ["default/a"]);
+    }
+
+    /// A LoadBalancer Service with a health check, and its slice with one endpoint on this node.
+    fn checked() -> (ClusterChange, ClusterChange) {
+        let web = adjusted(service("web", "10.96.0.20", &[("", 80, "TCP")]), |spec| {
+            spec.health_check_node_port = Some(31_000);
+        });
+        let local = Endpoint {
+            node_name: Some(NODE.to_owned()),
+            ..endpoint("10.244.0.2", true, true, false)
+        };
+        (
+            balanced(web, "198.51.100.1"),
+            slice("web", &[("", 80, "TCP")], vec![local]),
+        )
+    }
+
+    /// The backends of each of its ports, and the endpoints that its health check reports.
+    fn served(cluster: &ClusterServices) -> (Vec<usize>, Option<usize>) {
+        let ports = ports(cluster, &site(), "default/web");
+        let check = health_check(cluster, &site(), "default/web");
+        (
+            ports.iter().map(|port| port.backends.len()).collect(),
+            check.map(|(_, check)| check.endpoints),
+        )
+    }
+
+    #[test]
+    fn a_service_of_another_proxy_is_not_served() {
+        let (web, slice) = checked();
+        let foreign = labelled(web.clone(), "service.kubernetes.io/service-proxy-name");
+        let mut cluster = cluster(vec![foreign, slice]);
+        assert_eq!(served(&cluster), (vec![], None));
+        assert!(cluster.service("default/web").is_some(), "DNS needs it");
+        cluster.apply(web);
+        assert_eq!(served(&cluster), (vec![1], Some(1)));
+    }
+
+    #[test]
+    fn the_headless_label_hides_a_slice_but_not_a_service() {
+        const LABEL: &str = "service.kubernetes.io/headless";
+        let (web, slice) = checked();
+        let mut cluster = cluster(vec![labelled(web, LABEL), slice.clone()]);
+        assert_eq!(served(&cluster), (vec![1], Some(1)));
+        cluster.apply(labelled(slice, LABEL));
+        assert_eq!(served(&cluster), (vec![0], Some(0)));
+        assert_eq!(cluster.slices("default/web").count(), 1, "DNS needs it");
     }
 
     #[test]
