@@ -65,6 +65,8 @@ impl Role {
 pub(crate) struct Settings<'a> {
     pub(crate) servers: &'a str,
     pub(crate) all: &'a str,
+    /// Gives each machine an IPv6 address too.
+    pub(crate) ipv6: bool,
 }
 
 /// Where a cluster's things are on this host.
@@ -95,7 +97,7 @@ impl Place {
         self.cgroups.join(format!("pintle-cluster-{name}"))
     }
 
-    /// A `pintle` command for a machine's instance, run on it: in its network namespace,
+    /// A `pintle` command for a machine's instance, run on it: in its network namespace and with its hostname,
     /// everything else as here. (`ip netns exec` would also mount another /sys, without the
     /// cgroups and the bpffs of this one.)
     fn on(&self, name: &str, args: &[&str]) -> Command {
@@ -105,6 +107,9 @@ impl Place {
         let mut command = Command::new("sh");
         command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]);
         command.arg(self.cgroup(name).join("host/cgroup.procs"));
+        // Pods with `hostNetwork` see the machine's hostname.
+        let rename = "echo \"$0\" >/proc/sys/kernel/hostname && exec \"$@\"";
+        command.args(["unshare", "--uts", "sh", "-c", rename, name]);
         command.arg("nsenter");
         command.arg(format!("--net={}", network::namespace(name)));
         command.arg("--").arg(self.pintle());
@@ -136,7 +141,7 @@ impl Machine {
         let name = format!("{}-{number}", role.word());
         let address = Ipv4Addr::new(198, 19, 0, role.base() + number);
         println!("cluster: {name} at {address}");
-        network::plug(&name, address)?;
+        network::plug(&name, address, config.ipv6)?;
         let dir = place.machine_dir(&name);
         fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
         let cgroup = place.cgroup(&name);

@@ -4,6 +4,7 @@
 //! The cluster and the suite run in network namespaces that have no route out of the machine.
 
 mod images;
+mod network;
 mod runner;
 mod suite;
 mod tokens;
@@ -21,8 +22,8 @@ use crate::{cluster, target_dir};
 use runner::{Outcome, Runner, Verdict};
 use suite::Suite;
 
-/// Tests that Kubernetes v1.36 fails too, with the reason. They run only with `--all`.
-const OBSOLETE: [(&str, &str); 2] = [
+/// Tests of behaviour that Kubernetes v1.36 no longer has or requires, with the reason. They run only with `--all`.
+const OBSOLETE: [(&str, &str); 7] = [
     (
         "Daemon set [Serial] should update pod when spec was updated",
         "obsolete: expects `creationTimestamp: null` in a ControllerRevision, which 1.34 no longer writes",
@@ -31,10 +32,30 @@ const OBSOLETE: [(&str, &str); 2] = [
         "Events API should ensure that an event can be fetched, patched",
         "obsolete: patches an Event's immutable note, which 1.20 allowed by mistake",
     ),
+    (
+        "[sig-network] EndpointSlice",
+        "obsolete: uses discovery.k8s.io/v1beta1, which 1.25 removed",
+    ),
+    (
+        "Services should implement service.kubernetes.io/headless",
+        "obsolete: labels a Service, and since 1.35 kube-proxy reads this label only on EndpointSlices",
+    ),
+    (
+        "ESIPP [Slow] should work for type=NodePort",
+        "obsolete: expects no masquerading from a pod to another node's address, as on GCE; kubernetes#125203 dropped that",
+    ),
+    ("should create service with ipv4,v6 cluster ip", NO_POLICY),
+    ("should create service with ipv6,v4 cluster ip", NO_POLICY),
 ];
+const NO_POLICY: &str =
+    "obsolete: sets two ipFamilies without ipFamilyPolicy, which Kubernetes now refuses";
 
 /// Nothing listens there, so queries for external names fail at once.
 const NODE_SETTINGS: &str = "dns: {upstreams: [\"198.19.0.1:53\"]}\n";
+/// Unused addresses on the nodes' link.
+const SERVER_SETTINGS: &str = "loadBalancerRanges: [198.19.0.128/26]\n";
+const DUAL_STACK_SETTINGS: &str =
+    "podCidr: 10.244.0.0/16,fd00:244::/48\nserviceCidr: 10.96.0.0/16,fd00:96::/108\n";
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -47,6 +68,9 @@ pub(crate) struct Options {
     /// devices in the mount namespace of PID 1, so use a disposable machine
     #[arg(long, requires = "focus")]
     extended: bool,
+    /// Run the tests of Services, NetworkPolicy and pod networking outside [Conformance] instead
+    #[arg(long, conflicts_with = "extended")]
+    network: bool,
     /// Nodes of the cluster
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=9))]
     nodes: u8,
@@ -67,7 +91,7 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     let dir = std::path::absolute(target_dir(workspace))?.join("conformance");
     let suite = Suite::build(workspace, &dir)?;
     let archives = images::build(workspace, &suite, &dir.join("images"))?;
-    let tests = runner::list(&suite, options.focus.as_deref(), options.extended)?;
+    let tests = select(&suite, options)?;
     let pintle = crate::binary(workspace, options.pintle.clone())?;
 
     cluster::ensure_absent(workspace)?;
@@ -78,16 +102,22 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     fs::create_dir_all(&results)?;
     let (mut outcomes, mut selected) = (Vec::new(), Vec::new());
     for name in tests {
-        match reason_not_to_run(&name).filter(|_| !options.all) {
-            Some(reason) => outcomes.push(Outcome::not_run(name, reason)),
+        match reason_not_to_run(&name, options) {
+            Some(reason) => outcomes.push(Outcome::not_run(name, reason.to_owned())),
             None => selected.push(name),
         }
     }
 
-    let test = || {
+    let test = |tests: &[String], ipv6: bool| {
+        let (servers, node_logs) = if ipv6 {
+            (DUAL_STACK_SETTINGS, results.join("dual-stack"))
+        } else {
+            (SERVER_SETTINGS, results.clone())
+        };
         let settings = cluster::Settings {
-            servers: "",
+            servers,
             all: NODE_SETTINGS,
+            ipv6,
         };
         cluster::up(workspace, &pintle, 1, options.nodes - 1, settings)?;
         cluster::import(workspace, &archives)?;
@@ -98,21 +128,51 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
             logs: &results,
             timeout: Duration::from_secs(options.timeout),
         };
-        let outcomes = tokens::while_providing(&kubectl, || runner.run(&selected, options.jobs));
-        cluster::save_logs(workspace, &results)?;
+        let outcomes = tokens::while_providing(&kubectl, || runner.run(tests, options.jobs));
+        fs::create_dir_all(&node_logs)?;
+        cluster::save_logs(workspace, &node_logs)?;
         outcomes?
     };
-    outcomes.extend(isolated(|| {
-        let outcomes = test();
-        let down = cluster::down(workspace);
-        outcomes.and_then(|outcomes| down.map(|()| outcomes))
-    })?);
+    let (dual_stack, single_stack): (Vec<_>, Vec<_>) = selected
+        .into_iter()
+        .partition(|name| name.contains(network::DUAL_STACK));
+    for (tests, ipv6) in [(single_stack, false), (dual_stack, true)] {
+        if tests.is_empty() {
+            continue;
+        }
+        outcomes.extend(isolated(|| {
+            let outcomes = test(&tests, ipv6);
+            let down = cluster::down(workspace);
+            outcomes.and_then(|outcomes| down.map(|()| outcomes))
+        })?);
+    }
     report(&mut outcomes, &results)
 }
 
-fn reason_not_to_run(test: &str) -> Option<String> {
+/// The names of the tests that the options select.
+fn select(suite: &Suite, options: &Options) -> Result<Vec<String>> {
+    let is_conformance = |name: &String| name.contains("[Conformance]");
+    let focus = options.focus.as_deref().unwrap_or(r"\[Conformance\]");
+    let mut tests;
+    if options.network {
+        tests = runner::list(suite, network::GROUPS)?;
+        tests.retain(|name| !is_conformance(name));
+        if options.focus.is_some() {
+            let matching = runner::list(suite, focus)?;
+            tests.retain(|name| matching.contains(name));
+        }
+    } else {
+        tests = runner::list(suite, focus)?;
+        tests.retain(|name| options.extended || is_conformance(name));
+    }
+    ensure!(!tests.is_empty(), "no test matches {focus:?}");
+    Ok(tests)
+}
+
+fn reason_not_to_run(test: &str, options: &Options) -> Option<&'static str> {
     let obsolete = OBSOLETE.iter().find(|(part, _)| test.contains(part));
-    obsolete.map(|(_, reason)| (*reason).to_owned())
+    let obsolete = obsolete.filter(|_| !options.all).map(|(_, reason)| *reason);
+    obsolete.or_else(|| network::reason_not_to_run(test).filter(|_| options.network))
 }
 
 /// Runs `work` on a thread in a new network namespace, which its threads and children inherit.

@@ -64,6 +64,7 @@ pub(crate) fn run_node_failure(workspace: &Path, pintle: &Path) -> Result<()> {
         cluster::Settings {
             servers: &config,
             all: "",
+            ipv6: false,
         },
     )
     .and_then(|()| losses(workspace));

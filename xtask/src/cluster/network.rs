@@ -44,7 +44,7 @@ pub(super) fn switch() -> Result<()> {
 }
 
 /// A machine's namespace, with `eth0` on the bridge.
-pub(super) fn plug(machine: &str, address: Ipv4Addr) -> Result<()> {
+pub(super) fn plug(machine: &str, address: Ipv4Addr, ipv6: bool) -> Result<()> {
     let space = format!("{PREFIX}{machine}");
     ip(&format!("netns add {space}"))?;
     ip(&format!("-n {space} link set lo up"))?;
@@ -53,6 +53,10 @@ pub(super) fn plug(machine: &str, address: Ipv4Addr) -> Result<()> {
     ))?;
     ip(&format!("-n {SWITCH} link set {machine} master br0 up"))?;
     ip(&format!("-n {space} address add {address}/24 dev eth0"))?;
+    if ipv6 {
+        let address = format!("fd00:19::{}/64", address.octets()[3]);
+        ip(&format!("-n {space} address add {address} dev eth0 nodad"))?;
+    }
     ip(&format!("-n {space} link set eth0 up"))?;
     ip(&format!("-n {space} route add default via {GATEWAY}"))
 }

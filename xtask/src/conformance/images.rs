@@ -50,10 +50,11 @@ fn recipes() -> [(&'static str, Value, &'static [&'static str]); 12] {
     ]
 }
 
-/// Builds the archives that are missing in `dir`, and returns the paths of all.
+/// Builds the archives that are missing in `dir` or older than the suite, and returns the paths of all.
 pub(super) fn build(workspace: &Path, suite: &Suite, dir: &Path) -> Result<Vec<PathBuf>> {
     fs::create_dir_all(dir)?;
     let listed = output(Command::new(suite.program()).arg("--list-images"))?;
+    let modified = |path: &Path| fs::metadata(path).and_then(|it| it.modified()).ok();
     let mut layers = HashMap::new();
     let mut apt = Vec::new();
     let mut archives = Vec::new();
@@ -66,7 +67,7 @@ pub(super) fn build(workspace: &Path, suite: &Suite, dir: &Path) -> Result<Vec<P
         for reference in references {
             let tag = reference.rsplit(':').next().unwrap_or_default();
             let archive = dir.join(format!("{name}-{tag}.tar"));
-            if !archive.exists() {
+            if modified(&archive) < modified(&suite.program()) {
                 println!("conformance: building {reference}");
                 if apt.is_empty() {
                     apt = setup::suite_with(workspace, DEBIAN_SUITE, &["deb", "deb-src"])?;
@@ -123,9 +124,11 @@ fn fill(layer: &str, root: &Path, suite: &Suite, apt: &[String]) -> Result<()> {
         }
         "tools" => {
             let packages =
-                "bash bind9-dnsutils bind9-libs curl dash iproute2 libc-bin netcat-openbsd";
+                "bash bind9-dnsutils bind9-libs curl dash iproute2 libc-bin netcat-openbsd wget";
             unpack(apt, &packages.split(' ').collect::<Vec<_>>(), root)?;
             symlink("nc.openbsd", root.join("bin/nc"))?;
+            // Debian's BusyBox crashes on `wget -T`. GNU wget replaces it, and must not retry either.
+            write("etc/wgetrc", "tries = 1\n")?;
         }
         "nginx" => {
             const PAGES: &str = "usr/local/apache2/htdocs";

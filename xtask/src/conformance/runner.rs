@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -21,7 +21,7 @@ const TIMED_OUT: [i32; 2] = [124, 137];
 pub(super) enum Verdict {
     Passed,
     Failed,
-    /// Is obsolete.
+    /// Is obsolete, or cannot run here.
     NotRun,
 }
 
@@ -63,9 +63,8 @@ impl Outcome {
     }
 }
 
-/// The names of the conformance tests that match `focus`; with `extended`, of all tests that do.
-pub(super) fn list(suite: &Suite, focus: Option<&str>, extended: bool) -> Result<Vec<String>> {
-    let focus = focus.unwrap_or(r"\[Conformance\]");
+/// The names of the tests that match the regular expression `focus`.
+pub(super) fn list(suite: &Suite, focus: &str) -> Result<Vec<String>> {
     let text = output(
         Command::new(suite.program())
             .args(["--provider=skeleton", "--ginkgo.noColor", "--ginkgo.dryRun"])
@@ -80,12 +79,7 @@ pub(super) fn list(suite: &Suite, focus: Option<&str>, extended: bool) -> Result
                 .to_owned(),
         )
     };
-    let names = text.lines().filter_map(name);
-    let names: Vec<_> = names
-        .filter(|it| extended || it.contains("[Conformance]"))
-        .collect();
-    ensure!(!names.is_empty(), "no conformance test matches {focus:?}");
-    Ok(names)
+    Ok(text.lines().filter_map(name).collect())
 }
 
 pub(super) struct Runner<'a> {
