@@ -9,6 +9,7 @@
 //! - [`usage`]: `/stats/usage`, from which the API server makes `metrics.k8s.io` (pure).
 //! - [`resource`], [`cadvisor`], [`probes`]: the pages below `/metrics/`, written by [`exposition`].
 //! - [`kubelet`]: the `kubelet_*` and `process_*` series of `/metrics`.
+//! - [`sockets`]: `/sockets`, the ports that a pod listens on.
 //! - [`journey`]: `/journey`. `/flows` is made by [`Traffic`]; [`query`] parses the parameters of both.
 
 mod cadvisor;
@@ -21,6 +22,7 @@ mod query;
 mod rate;
 mod resource;
 mod sampler;
+mod sockets;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -157,6 +159,11 @@ impl Pages {
         let (content_type, body): (_, Bytes) = match path.strip_suffix('/').unwrap_or(path) {
             "/healthz" => ("text/plain; charset=utf-8", "ok".into()),
             "/pods" => (JSON, spawn_blocking(move || pods(&sources)).await??.into()),
+            "/sockets" => {
+                let query = query.to_owned();
+                let page = spawn_blocking(move || sockets::page(&sources.table, &query));
+                (JSON, page.await??.into())
+            }
             "/stats/summary" => (JSON, Box::pin(self.summary(query)).await?.into()),
             "/stats/usage" => {
                 let snapshot = self.sampler.with_rates().await?;
