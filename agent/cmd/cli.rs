@@ -91,6 +91,7 @@ pub(crate) enum Command {
         #[arg(long, short = 'y')]
         yes: bool,
     },
+    Why(crate::why::Why),
     /// Show component health, suggested fixes and this node's pods
     Status {
         /// Output format

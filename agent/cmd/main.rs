@@ -34,6 +34,7 @@ mod telemetry;
 mod token;
 mod up;
 mod version;
+mod why;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -142,6 +143,10 @@ fn run(cli: Cli) -> Result<()> {
                 need_root("snapshot", "a snapshot holds the cluster's keys")?;
             }
             command_runtime()?.block_on(snapshot::run(&cli.instance, command))
+        }
+        Command::Why(args) => {
+            let status = command_runtime()?.block_on(Box::pin(why::run(&cli.instance, args)))?;
+            std::process::exit(status)
         }
         Command::Image(command) => {
             need_root("image", "only root may speak to the instance")?;

@@ -22,6 +22,7 @@ mod list;
 mod object;
 mod resource;
 pub mod text;
+pub mod why;
 
 pub use api::{Api, ApiError, ApiPath, ByteStream};
 pub use client::{Client, ConnectError};

@@ -1,0 +1,125 @@
+//! `pintle why`: follows an object to the root cause of its state.
+//!
+//! ```text
+//!   Ingress ─▶ Service ─┐
+//!   CronJob ─▶ Job ─────┼─▶ pods, grouped by symptom ─▶ node, claim, ConfigMap, PodGroup, Queue, log
+//!   Deployment ─▶ ReplicaSet ─▶ refused pods ─▶ ResourceQuota, Namespace, webhook ─▶ Service
+//! ```
+//!
+//! Each kind has a function that returns the causes below one object; its caller puts its own object in front of
+//! their chains. An object's status decides whether something is wrong. Events, matched by UID, only add what no
+//! status holds. A read that fails is recorded as not checked.
+
+mod answer;
+mod container;
+mod deletion;
+mod document;
+mod filters;
+mod generic;
+mod ingress;
+mod inquiry;
+mod job;
+mod node;
+mod pod;
+mod ports;
+mod probe;
+mod references;
+mod refusal;
+mod scheduling;
+mod service;
+mod storage;
+mod symptom;
+#[cfg(test)]
+mod tests;
+mod words;
+mod workload;
+
+use futures_util::future::BoxFuture;
+use jiff::Timestamp;
+
+pub use self::answer::{Answer, Cause, Code, Link, NotChecked, Severity, Step, Verdict};
+use self::document::Document;
+use self::inquiry::Inquiry;
+use crate::{Api, ApiError, Target};
+
+/// Explains the state of an object at the time `now`. Fails only if that object cannot be read.
+pub async fn why(api: &dyn Api, target: &Target, now: Timestamp) -> Result<Answer, ApiError> {
+    let object = api.object(&target.path()).await?;
+    let document = Document::new(&target.resource, &object)?;
+    let mut inquiry = Inquiry::new(api, now);
+    let finding = explain(&mut inquiry, &document).await;
+    Ok(Answer::new(
+        document.link(),
+        finding.summary,
+        finding.causes,
+        inquiry.into_not_checked(),
+    ))
+}
+
+/// The state of one object in a line, and what is behind it.
+struct Finding {
+    summary: String,
+    causes: Vec<Cause>,
+}
+
+impl Finding {
+    fn new(summary: impl Into<String>, causes: impl IntoIterator<Item = Cause>) -> Self {
+        Self {
+            summary: summary.into(),
+            causes: causes.into_iter().collect(),
+        }
+    }
+}
+
+/// Explains any object. The chains of the causes start with it.
+fn explain<'a>(inquiry: &'a mut Inquiry<'_>, object: &'a Document) -> BoxFuture<'a, Finding> {
+    Box::pin(async move {
+        // A webhook can refuse the pods of its own Service.
+        if !inquiry.enter(object) {
+            return Finding::new("", None);
+        }
+        let mut finding = match (&*object.resource.group, object.kind()) {
+            ("", "Pod") => pod::explain(inquiry, object).await,
+            _ if object.is_deleted() => deletion::explain(inquiry, object).await,
+            ("", "Service") => service::explain(inquiry, object).await,
+            ("", "Node") => node::explain(inquiry, object).await,
+            ("", "PersistentVolumeClaim") => storage::claim(inquiry, object).await,
+            ("", "PersistentVolume") => storage::volume(inquiry, object).await,
+            ("apps", "Deployment") => workload::deployment(inquiry, object).await,
+            ("apps", "ReplicaSet") | ("", "ReplicationController") => {
+                workload::replica_set(inquiry, object).await
+            }
+            ("apps", "StatefulSet") => workload::stateful_set(inquiry, object).await,
+            ("apps", "DaemonSet") => workload::daemon_set(inquiry, object).await,
+            ("batch", "Job") => job::job(inquiry, object).await,
+            ("batch", "CronJob") => job::cron_job(inquiry, object).await,
+            ("networking.k8s.io", "Ingress") => ingress::explain(inquiry, object).await,
+            ("scheduling.k8s.io", "PodGroup") => scheduling::pod_group(inquiry, object).await,
+            ("scheduling.pintle.io", "Queue") => scheduling::queue(object),
+            _ => generic::explain(inquiry, object).await,
+        };
+        inquiry.leave();
+        finding.causes = under(&object.link(), finding.causes);
+        finding
+    })
+}
+
+/// Puts an object in front of the chains.
+fn under(link: &Link, mut causes: Vec<Cause>) -> Vec<Cause> {
+    for cause in &mut causes {
+        if cause.chain.first() != Some(link) {
+            cause.chain.insert(0, link.clone());
+        }
+    }
+    causes
+}
+
+/// Whether any of the causes is a problem.
+fn has_problem(causes: &[Cause]) -> bool {
+    causes.iter().any(|it| it.severity == Severity::Problem)
+}
+
+/// Whether the causes account for an object that is not in its desired state.
+fn is_explained(causes: &[Cause]) -> bool {
+    causes.iter().any(|it| it.severity != Severity::Note)
+}

@@ -1,0 +1,342 @@
+//! The answer, as JSON and as text for a terminal.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::text::line;
+
+/// What `pintle why` found. Its strings are the cluster's, unescaped; `Display` escapes them.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Answer {
+    /// The object that was asked about.
+    pub object: Link,
+    /// Its health.
+    pub verdict: Verdict,
+    /// Its own state, in a line.
+    pub summary: String,
+    /// Problems first, notes last.
+    pub causes: Vec<Cause>,
+    /// What could not be read.
+    pub not_checked: Vec<NotChecked>,
+}
+
+/// The health of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// It is in its desired state.
+    Healthy,
+    /// It is on its way there, and nothing is known to be in the way.
+    Progressing,
+    /// It will not get there unless something changes.
+    Problem,
+    /// No problem was found, but a required check could not be made.
+    Unknown,
+}
+
+/// How a cause bears on the verdict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// It needs action.
+    Problem,
+    /// It is expected to pass.
+    Progressing,
+    /// It does not change the verdict.
+    Note,
+}
+
+/// The kind of a cause. The names are part of the JSON output; docs/why.md describes them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[expect(missing_docs, reason = "docs/why.md has the table")]
+pub enum Code {
+    Unschedulable,
+    NotScheduled,
+    SchedulingGated,
+    WaitingForGang,
+    WaitingForQueue,
+    ClaimMissing,
+    ClaimUnbound,
+    VolumeFailed,
+    QuotaExceeded,
+    PodSecurity,
+    WebhookDenied,
+    WebhookUnreachable,
+    PolicyDenied,
+    ServiceAccountMissing,
+    CreateRefused,
+    ImagePull,
+    ConfigMapMissing,
+    ConfigMapKeyMissing,
+    SecretMissing,
+    SecretKeyMissing,
+    MountFailed,
+    SandboxFailed,
+    StartFailed,
+    Starting,
+    CrashLoop,
+    InitContainerFailed,
+    ContainerFailed,
+    OutOfMemory,
+    Restarted,
+    ReadinessProbe,
+    LivenessProbe,
+    StartupProbe,
+    ReadinessGate,
+    Evicted,
+    PodFailed,
+    RollingOut,
+    RolloutStuck,
+    RolloutPaused,
+    JobFailed,
+    Suspended,
+    ScaledToZero,
+    SelectorMatchesNothing,
+    NoEndpoints,
+    WrongTargetPort,
+    NoAddress,
+    BackendMissing,
+    Finalizer,
+    Terminating,
+    NodeLost,
+    NodeNotReady,
+    NodePressure,
+    NodeCordoned,
+    Condition,
+}
+
+/// An object in a chain.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Link {
+    /// Its kind.
+    pub kind: String,
+    /// Empty if it is cluster-scoped.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+/// One reason for an object's state.
+#[derive(Clone, Debug, Serialize)]
+pub struct Cause {
+    /// Its kind.
+    pub code: Code,
+    /// How it bears on the verdict.
+    pub severity: Severity,
+    /// What is wrong, in a line.
+    pub summary: String,
+    /// From the object that was asked about to the one at fault.
+    pub chain: Vec<Link>,
+    /// The number of pods in this state, of which the chain has one; 0 if the cause is not about pods.
+    pub pods: usize,
+    /// The facts behind the summary.
+    pub evidence: Vec<String>,
+    /// The last lines of the container's log.
+    pub log: Vec<String>,
+    /// What to do.
+    pub next: Vec<Step>,
+}
+
+/// Something to do.
+#[derive(Clone, Debug, Serialize)]
+pub struct Step {
+    /// In words.
+    pub text: String,
+    /// Quoted for a POSIX shell.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+}
+
+/// A check that could not be made.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct NotChecked {
+    /// The check.
+    pub what: String,
+    /// Why not.
+    pub reason: String,
+    /// Whether the verdict depends on it.
+    pub required: bool,
+}
+
+impl Link {
+    pub(super) fn new(kind: &str, namespace: &str, name: &str) -> Self {
+        Self {
+            kind: kind.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }
+    }
+}
+
+impl Cause {
+    pub(super) fn new(code: Code, severity: Severity, summary: impl Into<String>) -> Self {
+        Self {
+            code,
+            severity,
+            summary: summary.into(),
+            chain: Vec::new(),
+            pods: 0,
+            evidence: Vec::new(),
+            log: Vec::new(),
+            next: Vec::new(),
+        }
+    }
+
+    pub(super) fn problem(code: Code, summary: impl Into<String>) -> Self {
+        Self::new(code, Severity::Problem, summary)
+    }
+
+    pub(super) fn progressing(code: Code, summary: impl Into<String>) -> Self {
+        Self::new(code, Severity::Progressing, summary)
+    }
+
+    pub(super) fn note(code: Code, summary: impl Into<String>) -> Self {
+        Self::new(code, Severity::Note, summary)
+    }
+
+    /// Appends the object at fault to the chain.
+    pub(super) fn at(mut self, link: Link) -> Self {
+        self.chain.push(link);
+        self
+    }
+
+    /// Adds a fact, unless it is empty.
+    pub(super) fn fact(mut self, fact: impl AsRef<str>) -> Self {
+        let fact = fact.as_ref().trim();
+        if !fact.is_empty() {
+            self.evidence.push(super::words::shorten(fact));
+        }
+        self
+    }
+
+    pub(super) fn facts(self, facts: impl IntoIterator<Item = String>) -> Self {
+        facts.into_iter().fold(self, Self::fact)
+    }
+
+    pub(super) fn advise(self, text: impl Into<String>) -> Self {
+        self.step(text, None)
+    }
+
+    /// Adds a step. Its command is `None` if there is none, or none that can be shown safely.
+    pub(super) fn step(mut self, text: impl Into<String>, command: Option<String>) -> Self {
+        let text = text.into();
+        self.next.push(Step { text, command });
+        self
+    }
+}
+
+impl Answer {
+    pub(super) fn new(
+        object: Link,
+        summary: String,
+        mut found: Vec<Cause>,
+        not_checked: Vec<NotChecked>,
+    ) -> Self {
+        found.sort_by_key(|cause| cause.severity);
+        // Several chains can end at one fault.
+        let mut causes: Vec<Cause> = Vec::new();
+        for cause in found {
+            let same = causes.iter_mut().find(|it| {
+                (it.code, it.severity, &it.summary) == (cause.code, cause.severity, &cause.summary)
+                    && (it.chain.last() == cause.chain.last()
+                        || (it.pods > 0
+                            && (&it.evidence, &it.log) == (&cause.evidence, &cause.log)))
+            });
+            match same {
+                Some(same) => {
+                    let mut pods = cause.chain.iter().filter(|link| link.kind == "Pod");
+                    if !pods.any(|pod| same.chain.contains(pod)) {
+                        same.pods += cause.pods;
+                    }
+                }
+                None => causes.push(cause),
+            }
+        }
+        let verdict = match causes.first().map(|cause| cause.severity) {
+            Some(Severity::Problem) => Verdict::Problem,
+            _ if not_checked.iter().any(|it| it.required) => Verdict::Unknown,
+            Some(Severity::Progressing) => Verdict::Progressing,
+            Some(Severity::Note) | None => Verdict::Healthy,
+        };
+        Self {
+            object,
+            verdict,
+            summary,
+            causes,
+            not_checked,
+        }
+    }
+}
+
+impl fmt::Display for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.kind.to_lowercase(), self.name)
+    }
+}
+
+impl fmt::Display for Answer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = match self.verdict {
+            Verdict::Healthy => "is healthy",
+            Verdict::Progressing => "is in progress",
+            Verdict::Problem => "has a problem",
+            Verdict::Unknown => "could not be fully checked",
+        };
+        let heading = format!("{} {verdict}: {}", self.object, self.summary);
+        writeln!(f, "{}", line(&heading))?;
+        for cause in &self.causes {
+            write!(f, "\n{cause}")?;
+        }
+        if !self.not_checked.is_empty() {
+            writeln!(f, "\nNot checked:")?;
+        }
+        for NotChecked { what, reason, .. } in &self.not_checked {
+            writeln!(f, "  {}: {}", line(what), line(reason))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let severity = match self.severity {
+            Severity::Problem => "",
+            Severity::Progressing => " (in progress)",
+            Severity::Note => " (note)",
+        };
+        writeln!(f, "{:?}{severity}: {}", self.code, line(&self.summary))?;
+        let last_pod = self.chain.iter().rposition(|link| link.kind == "Pod");
+        let links = self.chain.iter().enumerate().map(|(index, link)| {
+            if self.pods > 1 && Some(index) == last_pod {
+                format!("{link} (and {} more)", self.pods - 1)
+            } else {
+                link.to_string()
+            }
+        });
+        if self.chain.len() > 1 {
+            section(f, "chain", [links.collect::<Vec<_>>().join(" → ")])?;
+        }
+        section(f, "evidence", self.evidence.iter().cloned())?;
+        // The bar keeps a log line from passing for a line of ours.
+        section(f, "log", self.log.iter().map(|text| format!("| {text}")))?;
+        let steps = self.next.iter().flat_map(|step| match &step.command {
+            Some(command) => vec![format!("{}:", step.text), format!("  {command}")],
+            None => vec![format!("{}.", step.text)],
+        });
+        section(f, "next", steps)
+    }
+}
+
+fn section(
+    f: &mut fmt::Formatter<'_>,
+    mut title: &str,
+    lines: impl IntoIterator<Item = String>,
+) -> fmt::Result {
+    for text in lines {
+        writeln!(f, "  {:<10}{}", std::mem::take(&mut title), line(&text))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,254 @@
+//! Containers that cannot start, or that exit.
+
+use pintle_kube_types::lookup::{items, text};
+
+use super::document::{Document, has_ended, number, plain};
+use super::inquiry::{Inquiry, Need};
+use super::pod::fix;
+use super::symptom::Container;
+use super::words::{count, duration, shorten};
+use super::{Cause, Code, Severity, probe, references};
+use crate::Resource;
+
+const LOG_LINES: usize = 10;
+const LOG_BYTES: &str = "262144";
+
+/// A container that waits for something other than its turn.
+pub(super) async fn blocked(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    container: Container<'_>,
+) -> Cause {
+    let waiting = &container.status["state"]["waiting"];
+    let (reason, message) = (text(&waiting["reason"]), text(&waiting["message"]));
+    if reason.contains("Image") {
+        return pull(inquiry, pod, container, reason, message).await;
+    }
+    let user = format!("container {}", container.name);
+    if let Some(cause) = references::in_environment(inquiry, pod, &user, message).await {
+        return cause;
+    }
+    let cause = Cause::problem(Code::StartFailed, format!("{user} cannot be created"))
+        .fact(format!("{reason}: {message}"));
+    if message.contains("runAsNonRoot") {
+        fix(
+            cause,
+            pod,
+            "Set securityContext.runAsUser to a UID other than 0",
+        )
+    } else {
+        fix(cause, pod, "Correct the container's spec")
+    }
+}
+
+async fn pull(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    container: Container<'_>,
+    reason: &str,
+    message: &str,
+) -> Cause {
+    let image = text(&container.spec["image"]);
+    let summary = format!(
+        "image {image} of container {} cannot be pulled",
+        container.name
+    );
+    let error = message
+        .split_once("ErrImagePull: ")
+        .map_or(message, |it| it.1);
+    let events = inquiry.events(pod, Need::Detail).await;
+    let secrets = events
+        .iter()
+        .find(|it| it.reason == "FailedToRetrieveImagePullSecret");
+    let node = text(&pod["spec"]["nodeName"]);
+    let cause = Cause::problem(Code::ImagePull, summary)
+        .fact(format!("{reason} on node {node}: {error}"))
+        .facts(secrets.map(super::inquiry::Event::describe));
+    let error = error.replace(image, "").to_lowercase();
+    let says = |words: &[&str]| words.iter().any(|word| error.contains(word));
+    if reason == "ErrImageNeverPull" {
+        let advice = format!("Run `pintle image import FILE` on node {node}");
+        fix(
+            cause.advise(advice),
+            pod,
+            "Or change the image or its imagePullPolicy",
+        )
+    } else if reason == "InvalidImageName" || says(&["not found", "manifest unknown"]) {
+        fix(cause, pod, "Correct the image's name or tag")
+    } else if secrets.is_some() {
+        cause.advise("Create the missing pull Secret in the pod's namespace")
+    } else if says(&["unauthorized", "denied", "forbidden", "credentials"]) {
+        let change = if items(&pod["spec"]["imagePullSecrets"]).is_empty() {
+            "Correct the image's name, or add imagePullSecrets"
+        } else {
+            "Correct the image's name, or the credentials in its imagePullSecrets"
+        };
+        fix(cause, pod, change)
+    } else {
+        let advice = format!("Check that node {node} can reach the registry and trusts it");
+        fix(cause.advise(advice), pod, "Or correct the image's name")
+    }
+}
+
+/// A container that has exited and should not have.
+pub(super) async fn exits(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    container: Container<'_>,
+) -> Cause {
+    let (name, exit) = (container.name, container.last_exit());
+    let code = number(&exit["exitCode"]);
+    if exit["reason"] == "StartError" {
+        let cause = Cause::problem(
+            Code::StartFailed,
+            format!("container {name} cannot be started"),
+        )
+        .fact(text(&exit["message"]));
+        return fix(
+            cause,
+            pod,
+            "Correct the container's command, image or mounts",
+        );
+    }
+    let cause = if exit["reason"] == "OOMKilled" {
+        out_of_memory(pod, container, Severity::Problem)
+    } else if let Some(cause) = probe::killed(inquiry, pod, container).await {
+        cause
+    } else if container.is_init {
+        let summary = format!("init container {name} exits with code {code}");
+        Cause::problem(Code::InitContainerFailed, summary)
+    } else if has_ended(pod) || pod["spec"]["restartPolicy"] == "Never" {
+        let summary = format!("container {name} exited with code {code}");
+        Cause::problem(Code::ContainerFailed, summary)
+    } else {
+        let summary = format!("container {name} keeps exiting with code {code}");
+        let cause = Cause::problem(Code::CrashLoop, summary);
+        if code == 0 {
+            let change = "Keep the process in the foreground, or run it as a Job";
+            fix(
+                cause.fact("restartPolicy Always restarts it after a successful exit too"),
+                pod,
+                change,
+            )
+        } else {
+            cause
+        }
+    };
+    let mut cause = cause.fact(last_exit(inquiry, container));
+    if !text(&exit["message"]).is_empty() {
+        cause = cause.fact(format!("termination message: {}", text(&exit["message"])));
+    }
+    with_log(inquiry, pod, container, container.is_running(), cause).await
+}
+
+fn out_of_memory(pod: &Document, container: Container<'_>, severity: Severity) -> Cause {
+    let name = container.name;
+    let own = &container.spec["resources"]["limits"]["memory"];
+    let shared = &pod["spec"]["resources"]["limits"]["memory"];
+    let summary = format!("container {name} was killed for lack of memory");
+    let cause = Cause::new(Code::OutOfMemory, severity, summary);
+    let (fact, change) = if !own.is_null() {
+        (
+            format!("its memory limit is {}", plain(own)),
+            format!("Raise resources.limits.memory of container {name}"),
+        )
+    } else if shared.is_null() {
+        let node = text(&pod["spec"]["nodeName"]);
+        (
+            format!("it has no memory limit, so the memory of node {node} ran out"),
+            format!("Set resources.requests.memory of container {name} to what it uses"),
+        )
+    } else {
+        (
+            format!("the pod's memory limit is {}", plain(shared)),
+            "Raise spec.resources.limits.memory of the pod".to_owned(),
+        )
+    };
+    fix(cause.fact(fact), pod, &change)
+}
+
+fn last_exit(inquiry: &Inquiry<'_>, container: Container<'_>) -> String {
+    let exit = container.last_exit();
+    let code = number(&exit["exitCode"]);
+    let meaning = match (text(&exit["reason"]), code) {
+        ("Error", 126) => "not executable",
+        ("Error", 127) => "command not found",
+        ("Error", 134) => "SIGABRT",
+        ("Error", 137) => "SIGKILL",
+        ("Error", 139) => "SIGSEGV",
+        ("Error", 143) => "SIGTERM",
+        (reason, _) => reason,
+    };
+    let ran = container.last_run().map(duration);
+    let ran = ran.map(|it| format!(", after running for {it}"));
+    format!(
+        "last exit: code {code} ({meaning}) {}{}; {}",
+        inquiry.ago(&exit["finishedAt"]),
+        ran.unwrap_or_default(),
+        count(number(&container.status["restartCount"]), "restart"),
+    )
+}
+
+/// A container that is ready again after a restart.
+pub(super) fn restarted(inquiry: &Inquiry<'_>, pod: &Document, container: Container<'_>) -> Cause {
+    let name = container.name;
+    let cause = if container.last_exit()["reason"] == "OOMKilled" {
+        out_of_memory(pod, container, Severity::Note)
+    } else {
+        Cause::note(
+            Code::Restarted,
+            format!("container {name} was restarted, and is ready again"),
+        )
+    };
+    let command = pod.kubectl("logs", &["-c", name, "--previous"]);
+    cause
+        .fact(last_exit(inquiry, container))
+        .step("Read the log of the run that ended", command)
+}
+
+pub(super) async fn initializing(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    container: Container<'_>,
+) -> Cause {
+    let summary = format!("init container {} has not finished", container.name);
+    let age = duration(inquiry.age(container.running_since()));
+    let cause = Cause::progressing(Code::Starting, summary).fact(format!("it has run for {age}"));
+    with_log(inquiry, pod, container, false, cause).await
+}
+
+/// Adds the end of the log of the container's newest run, or of the one before, and the command that shows it all.
+pub(super) async fn with_log(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    container: Container<'_>,
+    previous: bool,
+    mut cause: Cause,
+) -> Cause {
+    let mut path = Resource::POD
+        .object(pod.namespace(), pod.name())
+        .join("log")
+        .query("container", container.name)
+        .query("tailLines", &LOG_LINES.to_string())
+        .query("limitBytes", LOG_BYTES);
+    let mut flags = vec!["-c", container.name];
+    if previous {
+        path = path.query("previous", "true");
+        flags.push("--previous");
+    }
+    let log = inquiry.api().get(&path).await;
+    let what = format!("the log of container {} of {}", container.name, pod.link());
+    if let Some(log) = inquiry.checked(&what, log, Need::Detail) {
+        let log = String::from_utf8_lossy(&log);
+        cause.log = log.lines().rev().take(LOG_LINES).map(shorten).collect();
+        cause.log.reverse();
+        if cause.log.is_empty() {
+            cause = cause.fact("its log is empty");
+            if cause.next.is_empty() && cause.severity == Severity::Problem {
+                cause = fix(cause, pod, "Check the container's command and arguments");
+            }
+            return cause;
+        }
+    }
+    cause.step("Read the whole log", pod.kubectl("logs", &flags))
+}

@@ -1,0 +1,275 @@
+//! What holds the deletion of an object: finalizers, dependents, and the content of a namespace.
+
+use pintle_kube_types::lookup::{items, text};
+use pintle_kube_types::storage::{
+    CLAIM_PROTECTION, LOCAL_FINALIZER, LOCAL_NODE, VOLUME_PROTECTION,
+};
+use serde_json::json;
+
+use super::document::{Document, describe, has_ended, time};
+use super::inquiry::{Event, Inquiry, Need};
+use super::symptom::DELETION_SLACK;
+use super::words::{duration, kubectl, some};
+use super::{Cause, Code, Finding, Link, Severity, generic, is_explained, storage};
+use crate::{Object, Resource};
+
+const API_SERVICE: Resource = Resource::new(
+    "apiregistration.k8s.io",
+    "v1",
+    "apiservices",
+    "APIService",
+    false,
+);
+
+/// Objects of one kind that are examined.
+const MAX_REMAINING: usize = 3;
+
+/// Seconds since the deletion was due, and how that bears on the verdict.
+fn overdue(inquiry: &Inquiry<'_>, object: &Document) -> (i64, Severity) {
+    match inquiry.age(time(&object["metadata"]["deletionTimestamp"])) {
+        age @ ..=DELETION_SLACK => (age, Severity::Progressing),
+        age => (age, Severity::Problem),
+    }
+}
+
+/// Any object but a pod.
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, object: &Document) -> Finding {
+    let mut causes = finalizers(inquiry, object).await;
+    if object.resource == Resource::NAMESPACE {
+        causes.extend(content(inquiry, object).await);
+    }
+    if !is_explained(&causes) {
+        let conditions = items(&object["status"]["conditions"]).iter();
+        let cause = Cause::progressing(Code::Terminating, "it is being deleted");
+        causes.push(cause.facts(conditions.filter(|it| it["status"] == "True").map(describe)));
+    }
+    let age = duration(overdue(inquiry, object).0);
+    Finding::new(format!("Terminating for {age}"), causes)
+}
+
+pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+    let (age, severity) = overdue(inquiry, pod);
+    let node = text(&pod["spec"]["nodeName"]);
+    if node.is_empty() || has_ended(pod) {
+        let causes = finalizers(inquiry, pod).await;
+        if !causes.is_empty() {
+            return causes;
+        }
+    }
+    let disruption = describe(pod.condition("DisruptionTarget"));
+    if severity == Severity::Progressing {
+        let cause = Cause::progressing(Code::Terminating, "the pod is being stopped");
+        return vec![
+            cause
+                .fact(format!("its grace period ends in {}", duration(-age)))
+                .fact(disruption),
+        ];
+    }
+    let events = inquiry.events(pod, Need::Detail).await;
+    let cause = Cause::problem(
+        Code::Terminating,
+        "the node has not finished stopping the pod",
+    )
+    .fact(format!("its grace period ended {} ago", duration(age)))
+    .facts(
+        events
+            .iter()
+            .find(|it| it.reason == "FailedKillPod")
+            .map(Event::describe),
+    )
+    .fact(disruption)
+    .advise(format!(
+        "Run `pintle status` on node {node}, and read its log"
+    ));
+    vec![cause]
+}
+
+async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> {
+    let (age, severity) = overdue(inquiry, object);
+    let mut causes = Vec::new();
+    for (index, finalizer) in items(&object["metadata"]["finalizers"]).iter().enumerate() {
+        let name = text(finalizer);
+        let summary = format!("finalizer {name} holds the deletion of {}", object.link());
+        let cause = Cause::new(Code::Finalizer, severity, summary)
+            .fact(format!("the deletion has been due for {}", duration(age)));
+        match name {
+            CLAIM_PROTECTION => causes.push(claim_in_use(inquiry, object, cause).await),
+            VOLUME_PROTECTION => {
+                let claim = &object["spec"]["claimRef"];
+                let link = Link::new(
+                    "PersistentVolumeClaim",
+                    text(&claim["namespace"]),
+                    text(&claim["name"]),
+                );
+                let command = kubectl(&["delete", &link.to_string()], &link.namespace, &[]);
+                let cause = cause.fact(format!(
+                    "the volume is bound to claim {}/{}",
+                    link.namespace, link.name
+                ));
+                causes.push(
+                    cause
+                        .at(link)
+                        .step("If its data is no longer needed, delete the claim", command),
+                );
+            }
+            "foregroundDeletion" => {
+                let found = generic::dependents(inquiry, object).await;
+                if is_explained(&found) {
+                    causes.extend(found);
+                } else {
+                    causes.push(cause.advise(
+                        "Look for objects whose ownerReferences name it; they are deleted first",
+                    ));
+                }
+            }
+            _ => {
+                let path = format!("/metadata/finalizers/{index}");
+                let patch = json!([{"op": "test", "path": path, "value": name}, {"op": "remove", "path": path}]);
+                let command = object.kubectl("patch", &["--type=json", "-p", &patch.to_string()]);
+                let advice = match object["metadata"]["annotations"][LOCAL_NODE].as_str() {
+                    Some(node) if name == LOCAL_FINALIZER => {
+                        format!("Check node {node}, which is to delete the data")
+                    }
+                    _ => "Check that the controller of this finalizer runs, and read its log"
+                        .to_owned(),
+                };
+                let cause = cause
+                    .facts(manager(object, name).map(|it| format!("the finalizer was set by {it}")))
+                    .advise(advice)
+                    .step("Only if it is gone for good, skip its cleanup", command);
+                causes.push(cause);
+            }
+        }
+    }
+    causes
+}
+
+/// The field manager that owns a finalizer.
+fn manager<'a>(object: &'a Document, finalizer: &str) -> Option<&'a str> {
+    let key = format!("v:\"{finalizer}\"");
+    let mut entries = items(&object["metadata"]["managedFields"]).iter();
+    let entry = entries.find(|it| !it["fieldsV1"]["f:metadata"]["f:finalizers"][&key].is_null())?;
+    entry["manager"].as_str()
+}
+
+async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause) -> Cause {
+    let path = Resource::POD.collection(claim.namespace());
+    let pods = inquiry
+        .list(&Resource::POD, &path, Need::Detail)
+        .await
+        .unwrap_or_default();
+    let mut users = Vec::new();
+    for object in pods.iter() {
+        let uses = |pod: &Document| {
+            !text(&pod["spec"]["nodeName"]).is_empty()
+                && storage::claim_names(pod)
+                    .iter()
+                    .any(|(name, _)| name == claim.name())
+        };
+        users.extend(
+            inquiry
+                .decode(&Resource::POD, object)
+                .filter(uses)
+                .map(|pod| pod.link()),
+        );
+    }
+    let Some(first) = users.first() else {
+        return cause;
+    };
+    let command = kubectl(&["delete", &first.to_string()], claim.namespace(), &[]);
+    cause
+        .at(first.clone())
+        .fact(format!(
+            "pods that use the claim: {}",
+            some(users.iter().map(|it| &it.name))
+        ))
+        .step("Delete those pods, or scale their workload down", command)
+}
+
+/// What remains in a terminating namespace, according to its conditions.
+async fn content(inquiry: &mut Inquiry<'_>, namespace: &Document) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    let holds = |type_| Some(namespace.condition(type_)).filter(|it| it["status"] == "True");
+    if let Some(condition) = holds("NamespaceDeletionDiscoveryFailure") {
+        let services = inquiry
+            .all(&API_SERVICE, "", Need::Detail)
+            .await
+            .unwrap_or_default();
+        for service in &services {
+            if service.condition("Available")["status"] == "False" {
+                causes.extend(inquiry.follow(service).await);
+            }
+        }
+        let cause = Cause::problem(
+            Code::Terminating,
+            "an API group is unavailable, so its objects cannot be deleted",
+        )
+        .fact(describe(condition))
+        .step(
+            "Repair its server, or delete its APIService",
+            kubectl(&["get", "apiservices"], "", &[]),
+        );
+        causes.push(cause);
+    }
+    if let Some(condition) = holds("NamespaceDeletionContentFailure") {
+        let cause = Cause::problem(
+            Code::Terminating,
+            "the API refuses to delete some of its objects",
+        );
+        causes.push(
+            cause
+                .fact(describe(condition))
+                .advise("Repair what the message names"),
+        );
+    }
+    let remaining = holds("NamespaceContentRemaining").map_or("", |it| text(&it["message"]));
+    let kinds = remaining.split_once(": ").map_or("", |it| it.1).split(", ");
+    let kinds: Vec<&str> = kinds
+        .filter_map(|it| Some(it.split_once(" has ")?.0.trim_end_matches('.')))
+        .collect();
+    for kind in kinds {
+        // Listing Secrets would fetch their data.
+        if kind == "secrets" {
+            let finalizers = holds("NamespaceFinalizersRemaining").map(describe);
+            let command = kubectl(&["get", "secrets"], namespace.name(), &[]);
+            let cause = Cause::new(
+                Code::Finalizer,
+                overdue(inquiry, namespace).1,
+                "Secrets remain in it",
+            );
+            causes.push(
+                cause
+                    .facts(finalizers)
+                    .step("Ask about one of them", command),
+            );
+            continue;
+        }
+        let resource = match inquiry.api().resolve(kind).await {
+            Ok(resource) => resource,
+            Err(error) => {
+                inquiry.skip(kind, &error.to_string(), Need::Verdict);
+                continue;
+            }
+        };
+        let path = resource.collection(namespace.name());
+        let objects = inquiry
+            .list(&resource, &path, Need::Verdict)
+            .await
+            .unwrap_or_default();
+        if resource == Resource::POD {
+            let pods: Vec<&Object> = objects.iter().collect();
+            causes.extend(super::pod::causes(inquiry, &pods, super::pod::Leftovers::Matter).await);
+            continue;
+        }
+        for object in objects.iter().take(MAX_REMAINING) {
+            if let Some(object) = inquiry.decode(&resource, object) {
+                causes.extend(inquiry.follow(&object).await);
+            }
+        }
+        if objects.len() > MAX_REMAINING {
+            let what = format!("{} more {kind}", objects.len() - MAX_REMAINING);
+            inquiry.skip(&what, "they remain too", Need::Detail);
+        }
+    }
+    causes
+}

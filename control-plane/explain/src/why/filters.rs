@@ -1,0 +1,345 @@
+//! Names the nodes that each of the scheduler's filters rejects. Its message has only counts.
+//!
+//! The filters up to resources are repeated here on the current state, in the scheduler's order and with its rules
+//! from `pintle_kube_types`. The nodes that pass them are those that the message's other reasons count.
+
+use std::collections::{BTreeMap, HashMap};
+
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+use pintle_kube_codec::Codec as _;
+use pintle_kube_types::lookup::{entries, items, text};
+use pintle_kube_types::resource_list::{self, ResourceList};
+use pintle_kube_types::{Quantity, placement};
+
+use super::Cause;
+use super::document::{Document, containers, has_ended, number};
+use super::inquiry::{Inquiry, Need};
+use super::pod::fix;
+use super::words::{kubectl, some};
+use crate::Resource;
+
+/// Parts of the scheduler's reasons that depend on the node alone, and of those that depend on its pods.
+const NODE_REASONS: [&str; 4] = [
+    "were unschedulable",
+    "untolerated taint",
+    "Pod's node affinity",
+    "[NodeAffinity]",
+];
+const USAGE_REASONS: [&str; 3] = ["Insufficient ", "Too many pods", "free ports"];
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Filter {
+    Cordoned,
+    Taint(String),
+    Affinity,
+    HostPort(i64),
+    Resource(String),
+}
+
+/// What the pods of a node hold.
+#[derive(Default)]
+struct Usage {
+    requests: ResourceList,
+    /// With the pod that holds each.
+    ports: Vec<(HostPort, String)>,
+}
+
+struct HostPort {
+    number: i64,
+    protocol: String,
+    /// Empty for all.
+    address: String,
+}
+
+impl HostPort {
+    fn clashes(&self, other: &Self) -> bool {
+        (self.number, &self.protocol) == (other.number, &other.protocol)
+            && (self.address.is_empty()
+                || other.address.is_empty()
+                || self.address == other.address)
+    }
+}
+
+fn host_ports(pod: &Document) -> impl Iterator<Item = HostPort> {
+    let ports = containers(pod).flat_map(|container| items(&container["ports"]));
+    ports
+        .filter(|port| number(&port["hostPort"]) > 0)
+        .map(|port| HostPort {
+            number: number(&port["hostPort"]),
+            protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(),
+            address: match text(&port["hostIP"]) {
+                "0.0.0.0" | "::" => String::new(),
+                address => address.to_owned(),
+            },
+        })
+}
+
+/// A pod's requests, with one of the node's `pods`.
+fn requests(pod: &Document) -> ResourceList {
+    let mut total = resource_list::pod_total(&pod["spec"], "requests");
+    resource_list::add(&mut total, &resource_list::parse(&pod["spec"]["overhead"]));
+    total.retain(|_, amount| !amount.is_zero());
+    total.insert("pods".to_owned(), Quantity::from_milli(1000));
+    total
+}
+
+/// `None` if the pod requests nothing.
+pub(super) fn describe_requests(pod: &Document) -> Option<String> {
+    let mut all = requests(pod);
+    all.remove("pods");
+    let list = some(all.iter().map(|(name, amount)| format!("{name}={amount}")));
+    (!all.is_empty()).then(|| format!("the pod requests {list}"))
+}
+
+/// The usage of each node; `None` if the pods of all namespaces cannot be listed.
+async fn usage(inquiry: &mut Inquiry<'_>) -> Option<HashMap<String, Usage>> {
+    let path = Resource::POD.collection("");
+    let pods = inquiry.list(&Resource::POD, &path, Need::Detail).await?;
+    let mut nodes: HashMap<String, Usage> = HashMap::new();
+    for object in pods.iter() {
+        let pod = inquiry.decode(&Resource::POD, object)?;
+        let node = text(&pod["spec"]["nodeName"]);
+        if !node.is_empty() && !has_ended(&pod) {
+            let usage = nodes.entry(node.to_owned()).or_default();
+            resource_list::add(&mut usage.requests, &requests(&pod));
+            let holder = || format!("{}/{}", pod.namespace(), pod.name());
+            usage
+                .ports
+                .extend(host_ports(&pod).map(|port| (port, holder())));
+        }
+    }
+    Some(nodes)
+}
+
+/// The node that a DaemonSet's pod is tied to.
+fn only_node(pod: &Document) -> Option<&str> {
+    let required =
+        &pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    let [term] = items(&required["nodeSelectorTerms"]) else {
+        return None;
+    };
+    let field = items(&term["matchFields"])
+        .iter()
+        .find(|it| it["operator"] == "In")?;
+    match items(&field["values"]) {
+        [name] => name.as_str(),
+        _ => None,
+    }
+}
+
+/// The first of the filters that need no other pods to reject the node, and a detail.
+fn by_rules(pod: &Document, typed: &Pod, node: &Document) -> Option<(Filter, String)> {
+    let cordon = Taint {
+        key: "node.kubernetes.io/unschedulable".to_owned(),
+        effect: "NoSchedule".to_owned(),
+        ..Taint::default()
+    };
+    if node["spec"]["unschedulable"] == true && !placement::tolerates(typed, &cordon) {
+        return Some((Filter::Cordoned, String::new()));
+    }
+    let spec = Node::from_json_value(&serde_json::json!({"spec": node["spec"]}))
+        .ok()?
+        .spec;
+    let mut taints = spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    if let Some(taint) =
+        taints.find(|it| it.effect != "PreferNoSchedule" && !placement::tolerates(typed, it))
+    {
+        let value = taint.value.as_ref().map(|value| format!("={value}"));
+        let taint = format!(
+            "{}{}:{}",
+            taint.key,
+            value.unwrap_or_default(),
+            taint.effect
+        );
+        return Some((Filter::Taint(taint), String::new()));
+    }
+    if placement::allows(typed, node.name(), Some(&node.meta.labels)) {
+        return None;
+    }
+    let detail = entries(&pod["spec"]["nodeSelector"]).find_map(|(key, wanted)| {
+        match node.meta.labels.get(key) {
+            Some(value) if wanted == value.as_str() => None,
+            Some(value) => Some(format!("has {key}={value}")),
+            None => Some(format!("has no label {key}")),
+        }
+    });
+    Some((Filter::Affinity, detail.unwrap_or_default()))
+}
+
+/// A host port that is taken, or else each resource that is short, with a detail.
+fn by_usage(
+    pod: &Document,
+    wanted: &ResourceList,
+    node: &Document,
+    usage: &Usage,
+) -> Vec<(Filter, String)> {
+    for port in host_ports(pod) {
+        if let Some((_, holder)) = usage.ports.iter().find(|(taken, _)| taken.clashes(&port)) {
+            return vec![(Filter::HostPort(port.number), format!("by pod {holder}"))];
+        }
+    }
+    let allocatable = resource_list::parse(&node["status"]["allocatable"]);
+    let short = wanted.iter().filter_map(|(name, amount)| {
+        let has = allocatable.get(name).copied().unwrap_or_default();
+        let free = has.sub(&usage.requests.get(name).copied().unwrap_or_default());
+        let detail = if *amount > has {
+            format!("has {has} in all")
+        } else {
+            format!("{} of {has} left", free.max(Quantity::ZERO))
+        };
+        (*amount > free).then(|| (Filter::Resource(name.clone()), detail))
+    });
+    short.collect()
+}
+
+/// The reasons in `0/3 nodes are available: 1 A, 2 B. preemption: …`, with their counts.
+fn reasons(message: &str) -> Vec<(usize, &str)> {
+    let list = message
+        .split_once("nodes are available: ")
+        .map_or("", |it| it.1);
+    let list = list
+        .split(". ")
+        .next()
+        .unwrap_or_default()
+        .trim_end_matches('.');
+    let counted = list.split(", ").filter_map(|reason| {
+        let (count, reason) = reason.split_once(' ')?;
+        Some((count.parse().ok()?, reason))
+    });
+    counted.collect()
+}
+
+/// Adds the scheduler's message, the nodes by filter and the next steps to a cause.
+pub(super) async fn explain(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    message: &str,
+    cause: Cause,
+) -> Cause {
+    let brief = message.split(" preemption: ").next().unwrap_or_default();
+    let mut cause = cause.fact(format!("scheduler: {brief}"));
+    let mut reasons = reasons(message);
+    let is_any = |reason: &str, parts: &[&str]| parts.iter().any(|part| reason.contains(part));
+    let nodes = if reasons.is_empty() {
+        None
+    } else {
+        inquiry.all(&Resource::NODE, "", Need::Detail).await
+    };
+    let (Some(mut nodes), Ok(typed)) = (nodes, Pod::from_json_value(&pod.json)) else {
+        return fix(
+            cause,
+            pod,
+            "Add a node that fits, or change what the pod requires",
+        );
+    };
+    if let Some(name) = only_node(pod) {
+        nodes.retain(|node| node.name() == name);
+    }
+    let needs_usage = reasons
+        .iter()
+        .any(|(_, reason)| is_any(reason, &USAGE_REASONS));
+    let used = if needs_usage {
+        usage(inquiry).await
+    } else {
+        None
+    };
+    reasons.retain(|(_, it)| {
+        !(is_any(it, &NODE_REASONS) || (used.is_some() && is_any(it, &USAGE_REASONS)))
+    });
+
+    let (wanted, unused) = (requests(pod), Usage::default());
+    let mut rejected: BTreeMap<Filter, Vec<(&str, String)>> = BTreeMap::new();
+    let mut others = Vec::new();
+    for node in &nodes {
+        let usage = used
+            .as_ref()
+            .and_then(|it| it.get(node.name()))
+            .unwrap_or(&unused);
+        let found = match by_rules(pod, &typed, node) {
+            Some(found) => vec![found],
+            None => by_usage(pod, &wanted, node, usage),
+        };
+        if found.is_empty() {
+            others.push(node.name());
+        }
+        for (filter, detail) in found {
+            rejected
+                .entry(filter)
+                .or_default()
+                .push((node.name(), detail));
+        }
+    }
+    for (filter, nodes) in &rejected {
+        let names = some(nodes.iter().map(|(name, detail)| match detail.as_str() {
+            "" => (*name).to_owned(),
+            _ => format!("{name} ({detail})"),
+        }));
+        let title = match filter {
+            Filter::Cordoned => "cordoned".to_owned(),
+            Filter::Taint(taint) => format!("untolerated taint {taint}"),
+            Filter::Affinity => match super::document::pairs(&pod["spec"]["nodeSelector"]) {
+                selector if selector.is_empty() => "required node affinity not met".to_owned(),
+                selector => format!("nodeSelector {selector} or node affinity not met"),
+            },
+            Filter::HostPort(port) => format!("host port {port} taken"),
+            Filter::Resource(name) if name == "pods" => "too many pods".to_owned(),
+            Filter::Resource(name) => {
+                let amount = wanted.get(name).copied().unwrap_or_default();
+                format!("insufficient {name} for a request of {amount}")
+            }
+        };
+        cause = cause.fact(format!("{title}: {names}"));
+    }
+    if !others.is_empty() {
+        let names = some(&others);
+        cause = cause.fact(match reasons[..] {
+            [] => format!("passing these filters now, so the message may be out of date: {names}"),
+            [(count, reason)] if count == others.len() => {
+                format!("{}: {names}", reason.trim_start_matches("node(s) "))
+            }
+            _ => format!("rejected for one of the scheduler's other reasons: {names}"),
+        });
+        if !reasons.is_empty() {
+            cause = fix(
+                cause,
+                pod,
+                "Add a node that meets the constraint, or relax it",
+            );
+        }
+    }
+    // The later the filter, the closer a node is to fitting.
+    let mut advised = Vec::new();
+    for (filter, nodes) in rejected.iter().rev() {
+        if !advised.contains(&std::mem::discriminant(filter)) {
+            advised.push(std::mem::discriminant(filter));
+            cause = advise(cause, pod, filter, nodes.first().map_or("", |it| it.0));
+        }
+    }
+    cause
+}
+
+fn advise(cause: Cause, pod: &Document, filter: &Filter, node: &str) -> Cause {
+    match filter {
+        Filter::Cordoned => cause.step("Uncordon a node", kubectl(&["uncordon", node], "", &[])),
+        Filter::Taint(taint) if taint.starts_with("node.kubernetes.io/") => {
+            let command = kubectl(&["describe", &format!("node/{node}")], "", &[]);
+            cause.step(
+                "Repair the node, whose condition is the reason for its taint",
+                command,
+            )
+        }
+        Filter::Taint(taint) => fix(cause, pod, &format!("Tolerate the taint {taint}")),
+        Filter::Affinity => fix(
+            cause,
+            pod,
+            "Label a node, or correct the nodeSelector or affinity",
+        ),
+        Filter::HostPort(_) => fix(cause, pod, "Add a node, or change the hostPort"),
+        Filter::Resource(name) if name == "pods" => cause.advise("Add a node, or raise maxPods"),
+        Filter::Resource(name) => fix(
+            cause,
+            pod,
+            &format!("Add capacity, or lower the request of {name}"),
+        ),
+    }
+}

@@ -1,0 +1,144 @@
+//! Jobs and CronJobs.
+
+use pintle_kube_types::lookup::text;
+
+use super::document::{Document, describe, number};
+use super::inquiry::{Inquiry, Need};
+use super::pod::{Leftovers, demote};
+use super::references::CURRENT_EVENT;
+use super::words::count;
+use super::workload::{below, selected_pods, unexplained};
+use super::{Cause, Code, Finding, is_explained, refusal};
+use crate::Resource;
+
+/// Running Jobs of a CronJob that are examined.
+const MAX_ACTIVE: usize = 3;
+
+fn failure(job: &Document) -> Option<&serde_json::Value> {
+    let conditions = ["Failed", "FailureTarget"].map(|type_| job.condition(type_));
+    conditions.into_iter().find(|it| it["status"] == "True")
+}
+
+fn has_succeeded(job: &Document) -> bool {
+    ["Complete", "SuccessCriteriaMet"]
+        .iter()
+        .any(|type_| job.condition(type_)["status"] == "True")
+}
+
+fn suspended(object: &Document) -> Cause {
+    let patch = ["--type=merge", "-p", r#"{"spec":{"suspend":false}}"#];
+    Cause::note(
+        Code::Suspended,
+        format!("the {} is suspended", object.kind()),
+    )
+    .step("To resume it", object.kubectl("patch", &patch))
+}
+
+pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Document) -> Finding {
+    let spec = &job["spec"];
+    let [active, ready, succeeded, failed] =
+        ["active", "ready", "succeeded", "failed"].map(|it| number(&job["status"][it]));
+    let counts = format!(
+        "{} active, {succeeded} succeeded, {failed} failed",
+        count(active, "pod")
+    );
+    if has_succeeded(job) {
+        return Finding::new(format!("Complete; {counts}"), None);
+    }
+    if let Some(condition) = failure(job) {
+        let pods = selected_pods(inquiry, job).await;
+        let mut causes = below(inquiry, job, &pods, false, Leftovers::Matter).await;
+        causes.retain(|cause| cause.code != Code::Terminating);
+        let reason = text(&condition["reason"]);
+        let limit = match reason {
+            "BackoffLimitExceeded" => format!("backoffLimit is {}", spec["backoffLimit"]),
+            "DeadlineExceeded" => {
+                format!("activeDeadlineSeconds is {}", spec["activeDeadlineSeconds"])
+            }
+            _ => String::new(),
+        };
+        let mut cause = Cause::problem(Code::JobFailed, format!("the Job has failed ({reason})"))
+            .fact(format!(
+                "{}: {}",
+                inquiry.ago(&condition["lastTransitionTime"]),
+                describe(condition)
+            ))
+            .fact(limit);
+        if causes.is_empty() && spec["template"]["spec"]["restartPolicy"] == "OnFailure" {
+            cause = cause.fact(
+                "its pods and their logs are gone; restartPolicy Never keeps those that fail",
+            );
+        }
+        causes
+            .push(cause.advise("A failed Job is not retried; fix the cause, and create a new one"));
+        return Finding::new(format!("Failed; {counts}"), causes);
+    }
+    if spec["suspend"] == true {
+        return Finding::new(format!("Suspended; {counts}"), [suspended(job)]);
+    }
+    let parallelism = spec["parallelism"].as_i64().unwrap_or(1);
+    let wanted = match spec["completions"].as_i64() {
+        Some(completions) => parallelism.min(completions - succeeded),
+        // A work queue starts no pod after the first has succeeded.
+        None if succeeded > 0 => 0,
+        None => parallelism,
+    };
+    let is_short = active < wanted;
+    let pods = selected_pods(inquiry, job).await;
+    // While a later attempt runs, the failures before it are history.
+    let mut causes = below(inquiry, job, &pods, is_short, Leftovers::of(ready > 0)).await;
+    if is_short && !is_explained(&causes) {
+        causes.push(unexplained(inquiry, job, true).await);
+    }
+    Finding::new(counts, causes)
+}
+
+pub(super) async fn cron_job(inquiry: &mut Inquiry<'_>, cron_job: &Document) -> Finding {
+    let is_suspended = cron_job["spec"]["suspend"] == true;
+    let mut causes = Vec::new();
+    if is_suspended {
+        causes.push(suspended(cron_job));
+    } else {
+        causes = refusal::of_workload(inquiry, cron_job).await;
+        let events = inquiry.events(cron_job, Need::Verdict).await;
+        let mut current = events
+            .iter()
+            .take_while(|it| it.reason != "SuccessfulCreate" && it.age < CURRENT_EVENT);
+        let skips = [
+            "InvalidSchedule",
+            "UnknownTimeZone",
+            "MissSchedule",
+            "JobAlreadyActive",
+        ];
+        if let Some(event) = current.find(|it| skips.contains(&it.reason.as_str())) {
+            let cause = Cause::note(
+                Code::Condition,
+                "the controller has not started a scheduled Job",
+            );
+            causes.push(cause.fact(event.describe()));
+        }
+    }
+    let jobs = inquiry.owned(&Resource::JOB, cron_job).await;
+    let (finished, active): (Vec<&Document>, Vec<&Document>) = jobs
+        .iter()
+        .partition(|job| has_succeeded(job) || failure(job).is_some());
+    for job in active.iter().take(MAX_ACTIVE) {
+        causes.extend(inquiry.follow(job).await);
+    }
+    // Only the newest finished Job says whether the CronJob works.
+    if let Some(job) = finished.first() {
+        let mut found = inquiry.follow(job).await;
+        if is_suspended {
+            demote(&mut found);
+        }
+        causes.extend(found);
+    }
+    let last = match &cron_job["status"]["lastScheduleTime"] {
+        serde_json::Value::Null => "not scheduled yet".to_owned(),
+        time => format!("last scheduled {}", inquiry.ago(time)),
+    };
+    Finding::new(
+        format!("{last}, {} active", count(active.len(), "Job")),
+        causes,
+    )
+}

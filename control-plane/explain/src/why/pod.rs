@@ -1,0 +1,362 @@
+//! Pods: groups them by symptom, and examines one of each group.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pintle_kube_types::lookup::{items, text};
+
+use super::document::{Document, describe, has_ended, time};
+use super::inquiry::{Inquiry, Lookup, Need};
+use super::symptom::{Container, Symptom, failed_at, symptoms};
+use super::words::{count, duration, kubectl, some};
+use super::{
+    Cause, Code, Finding, Link, Severity, container, deletion, node, probe, references, scheduling,
+    under,
+};
+use crate::{Object, Resource};
+
+/// Seconds for which a failed pod can be why its workload is short of pods. A Job's longest backoff is 6 minutes.
+const RECENT_FAILURE: i64 = 600;
+/// Beyond this number of nodes, one list replaces their GETs.
+const MAX_NODE_GETS: usize = 3;
+
+/// What failed and terminating pods mean for their owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Leftovers {
+    /// They are the problem.
+    Matter,
+    /// The owner is short of pods, which recent failures and held deletions explain.
+    MatterIfRecent,
+    /// They have been replaced.
+    Replaced,
+}
+
+impl Leftovers {
+    pub(super) fn of(is_complete: bool) -> Self {
+        if is_complete {
+            Self::Replaced
+        } else {
+            Self::MatterIfRecent
+        }
+    }
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    is_history: bool,
+    symptom: Symptom,
+    template: String,
+}
+
+/// The pods with one key; `sample` is an index into all pods.
+struct Group {
+    sample: usize,
+    size: usize,
+}
+
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, pod: &Document) -> Finding {
+    let mut found = symptoms(pod, inquiry.now());
+    let node = text(&pod["spec"]["nodeName"]);
+    if depends_on_node(pod, &found) {
+        let nodes = BTreeSet::from([node.to_owned()]);
+        if !bad_nodes(inquiry, nodes).await.is_empty() {
+            let node = node.to_owned();
+            found = vec![Symptom::OnBadNode { node }];
+        }
+    }
+    let mut causes = Vec::new();
+    for symptom in &found {
+        causes.extend(examine(inquiry, pod, symptom, 1).await);
+    }
+    let phase = match text(&pod["status"]["phase"]) {
+        _ if pod.is_deleted() => "Terminating",
+        "" => "Pending",
+        "Running" if pod.condition("Ready")["status"] == "True" => "Running and ready",
+        "Running" => "Running but not ready",
+        phase => phase,
+    };
+    let summary = match node {
+        "" => format!("{phase}, without a node"),
+        _ => format!("{phase} on node {node}"),
+    };
+    Finding::new(summary, causes)
+}
+
+/// The causes of the symptoms of these pods.
+pub(super) async fn causes(
+    inquiry: &mut Inquiry<'_>,
+    pods: &[&Object],
+    leftovers: Leftovers,
+) -> Vec<Cause> {
+    // Only one pod is decoded at a time.
+    let mut sick = Vec::new();
+    for (index, object) in pods.iter().enumerate() {
+        let Some(pod) = inquiry.decode(&Resource::POD, object) else {
+            continue;
+        };
+        let found = symptoms(&pod, inquiry.now());
+        let is_history = match leftovers {
+            Leftovers::Matter => false,
+            Leftovers::MatterIfRecent => {
+                has_ended(&pod)
+                    && !pod.is_deleted()
+                    && inquiry.age(failed_at(&pod)) > RECENT_FAILURE
+            }
+            Leftovers::Replaced => has_ended(&pod) || pod.is_deleted(),
+        };
+        let is_leaving = found == [Symptom::Deleted { overdue: false }];
+        if found.is_empty() || (is_leaving && is_history) {
+            continue;
+        }
+        let node = depends_on_node(&pod, &found).then(|| text(&pod["spec"]["nodeName"]).to_owned());
+        // The pod that has waited longest, or that failed last.
+        let rank = if has_ended(&pod) {
+            inquiry.age(failed_at(&pod))
+        } else {
+            -inquiry.age(pod.created())
+        };
+        sick.push((rank, index, is_history, node, template(&pod), found));
+    }
+    sick.sort_by_key(|(rank, index, ..)| (*rank, *index));
+    let nodes = sick.iter().filter_map(|it| it.3.clone()).collect();
+    let bad = bad_nodes(inquiry, nodes).await;
+    let mut groups: BTreeMap<Key, Group> = BTreeMap::new();
+    for (_, sample, is_history, node, mut template, mut found) in sick {
+        if let Some(node) = node.filter(|node| bad.contains(node)) {
+            found = vec![Symptom::OnBadNode { node }];
+            template.clear();
+        }
+        for symptom in found {
+            let key = Key {
+                is_history,
+                symptom,
+                template: template.clone(),
+            };
+            groups.entry(key).or_insert(Group { sample, size: 0 }).size += 1;
+        }
+    }
+    let mut causes = Vec::new();
+    for (key, group) in groups {
+        if !inquiry.spend() {
+            break;
+        }
+        let Some(pod) = inquiry.decode(&Resource::POD, pods[group.sample]) else {
+            continue;
+        };
+        let mut found = examine(inquiry, &pod, &key.symptom, group.size).await;
+        if key.is_history {
+            demote(&mut found);
+        }
+        causes.extend(found);
+    }
+    causes
+}
+
+/// Equal for pods that are made alike: their controller or, without one, what their containers run and need.
+fn template(pod: &Document) -> String {
+    if let Some(controller) = pod.meta.controller() {
+        return controller.uid.clone();
+    }
+    let fields = ["image", "command", "args", "env", "envFrom", "resources"];
+    let values =
+        super::document::containers(pod).flat_map(|it| fields.map(|field| it[field].to_string()));
+    values.collect()
+}
+
+/// Turns causes into notes.
+pub(super) fn demote(causes: &mut [Cause]) {
+    for cause in causes {
+        cause.severity = Severity::Note;
+    }
+}
+
+/// Whether a lost node would explain the symptoms.
+fn depends_on_node(pod: &Document, found: &[Symptom]) -> bool {
+    !text(&pod["spec"]["nodeName"]).is_empty()
+        && !has_ended(pod)
+        && found
+            .iter()
+            .any(|it| !matches!(it, Symptom::Restarted { .. }))
+}
+
+/// Those of the nodes that are not ready or do not exist.
+async fn bad_nodes(inquiry: &mut Inquiry<'_>, mut names: BTreeSet<String>) -> BTreeSet<String> {
+    if names.len() > MAX_NODE_GETS {
+        let is_named = |node: &Object| names.contains(&node.meta.name);
+        let nodes = inquiry
+            .select(&Resource::NODE, "", Need::Detail, &is_named)
+            .await;
+        let Some(nodes) = nodes else {
+            return BTreeSet::new();
+        };
+        for node in nodes.iter().filter(|it| node::is_ready(it)) {
+            names.remove(node.name());
+        }
+        return names;
+    }
+    let mut bad = BTreeSet::new();
+    for name in names {
+        let is_bad = match inquiry.get(&Resource::NODE, "", &name, Need::Detail).await {
+            Lookup::Found(node) => !node::is_ready(&node),
+            Lookup::Missing => true,
+            Lookup::NotChecked => false,
+        };
+        if is_bad {
+            bad.insert(name);
+        }
+    }
+    bad
+}
+
+async fn examine(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    symptom: &Symptom,
+    pods: usize,
+) -> Vec<Cause> {
+    let mut causes = match symptom {
+        Symptom::OnBadNode { node } => vec![node::of_pod(inquiry, pod, node).await],
+        Symptom::Blocked { container, .. } => {
+            vec![container::blocked(inquiry, pod, Container::of(pod, container)).await]
+        }
+        Symptom::Exits { container, .. } => {
+            vec![container::exits(inquiry, pod, Container::of(pod, container)).await]
+        }
+        Symptom::Unscheduled { .. } => scheduling::unscheduled(inquiry, pod).await,
+        Symptom::Unready { container, started } => {
+            vec![probe::unready(inquiry, pod, Container::of(pod, container), *started).await]
+        }
+        Symptom::NotReady => vec![not_ready(inquiry, pod)],
+        Symptom::Creating => references::creating(inquiry, pod).await,
+        Symptom::Initializing { container } => {
+            vec![container::initializing(inquiry, pod, Container::of(pod, container)).await]
+        }
+        Symptom::Failed { reason } => vec![failed(inquiry, pod, reason)],
+        Symptom::Deleted { .. } => deletion::of_pod(inquiry, pod).await,
+        Symptom::Restarted { container } => {
+            vec![container::restarted(
+                inquiry,
+                pod,
+                Container::of(pod, container),
+            )]
+        }
+    };
+    for cause in causes.iter_mut().filter(|cause| cause.pods == 0) {
+        cause.pods = pods;
+    }
+    under(&pod.link(), causes)
+}
+
+fn not_ready(inquiry: &mut Inquiry<'_>, pod: &Document) -> Cause {
+    let gates = items(&pod["spec"]["readinessGates"]).iter();
+    let gates = gates.map(|gate| text(&gate["conditionType"]));
+    let open: Vec<&str> = gates
+        .filter(|gate| pod.condition(gate)["status"] != "True")
+        .collect();
+    let ready = pod.condition("Ready");
+    if !open.is_empty() {
+        let summary = format!("the pod waits for its readiness gates: {}", some(&open));
+        return Cause::problem(Code::ReadinessGate, summary)
+            .facts(open.iter().map(|gate| describe(pod.condition(gate))))
+            .fact(describe(ready))
+            .advise(
+                "Check the controller that sets these conditions, or remove spec.readinessGates",
+            );
+    }
+    // Only the node controller marks such a pod, when its node stops reporting.
+    let since = duration(inquiry.age(time(&ready["lastTransitionTime"])));
+    let node = text(&pod["spec"]["nodeName"]);
+    let summary =
+        "the control plane has marked the pod not ready, as it does when a node stops reporting";
+    Cause::problem(Code::NodeNotReady, summary)
+        .at(Link::new("Node", "", node))
+        .fact(format!(
+            "its containers were ready at the node's last report; the pod has not been for {since}"
+        ))
+        .step(
+            "Check the node",
+            kubectl(&["describe", &format!("node/{node}")], "", &[]),
+        )
+}
+
+fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
+    let (message, node) = (
+        text(&pod["status"]["message"]),
+        text(&pod["spec"]["nodeName"]),
+    );
+    let disruption = pod.condition("DisruptionTarget");
+    let cause = if reason == "Evicted" {
+        let cause = Cause::problem(Code::Evicted, "the node evicted the pod");
+        if message.contains("exceed") {
+            fix(cause, pod, "Raise the limit that the message names")
+        } else {
+            let cause = fix(cause, pod, "Request what the pod really uses");
+            let command = kubectl(&["describe", &format!("node/{node}")], "", &[]);
+            cause.step("See what else fills the node", command)
+        }
+    } else if message.starts_with("Pod was rejected") {
+        let cause = Cause::problem(
+            Code::PodFailed,
+            format!("the node rejected the pod ({reason})"),
+        );
+        fix(
+            cause,
+            pod,
+            "Make the pod fit the node, or leave spec.nodeName to the scheduler",
+        )
+    } else if reason == "DeadlineExceeded" {
+        let seconds = count(&pod["spec"]["activeDeadlineSeconds"], "second");
+        let summary = format!("the pod ran longer than its deadline of {seconds}");
+        fix(
+            Cause::problem(Code::PodFailed, summary),
+            pod,
+            "Raise activeDeadlineSeconds",
+        )
+    } else if disruption["status"] == "True" {
+        let summary = format!("the pod was stopped ({})", text(&disruption["reason"]));
+        Cause::problem(Code::Evicted, summary)
+    } else {
+        Cause::problem(
+            Code::PodFailed,
+            format!("the pod has failed {reason}").trim_end(),
+        )
+    };
+    let age = duration(inquiry.age(failed_at(pod)));
+    let detail = match message {
+        "" => describe(disruption),
+        _ => message.to_owned(),
+    };
+    cause
+        .fact(detail)
+        .fact(format!("on node {node}, {age} ago"))
+        .step(
+            "A failed pod never restarts; remove it",
+            pod.kubectl("delete", &[]),
+        )
+}
+
+/// Adds the step of changing a pod's spec, in the object that the pod is made from.
+pub(super) fn fix(cause: Cause, pod: &Document, change: &str) -> Cause {
+    let Some(owner) = pod.meta.controller() else {
+        return cause.advise(format!("{change}, and recreate the pod"));
+    };
+    let hash = pod.meta.labels.get("pod-template-hash");
+    let deployment = hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-'));
+    let object = match (owner.kind.as_str(), deployment) {
+        ("ReplicaSet", Some(name)) => format!("deployment/{name}"),
+        ("StatefulSet" | "DaemonSet", _) => format!("{}/{}", owner.kind.to_lowercase(), owner.name),
+        ("Job", _) => return cause.advise(format!("{change}, and recreate Job {}", owner.name)),
+        ("Node", _) => {
+            return cause.advise(format!(
+                "{change} in the static pod's file on {}",
+                owner.name
+            ));
+        }
+        (kind, _) => {
+            return cause.advise(format!(
+                "{change} in {kind} {}, and delete the pod",
+                owner.name
+            ));
+        }
+    };
+    cause.step(change, kubectl(&["edit", &object], pod.namespace(), &[]))
+}

@@ -1,0 +1,263 @@
+//! Whether a Service's `targetPort` leads to a socket.
+//!
+//! A port need not be declared to work, and a declared one need not be open. So the pod's node is asked for its
+//! listening sockets, and no traffic is sent to the pod.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use pintle_kube_types::lookup::{items, text};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::document::{Document, containers, number, plain};
+use super::inquiry::{Inquiry, Need};
+use super::pod::fix;
+use super::symptom::Container;
+use super::words::some;
+use super::{Cause, Code, Severity, probe};
+use crate::{Object, Resource};
+
+/// Seconds that a container without any socket counts as starting.
+const STARTUP: i64 = 30;
+/// Pods whose ports are checked.
+const MAX_SAMPLES: usize = 5;
+
+/// A node's page `/sockets`.
+#[derive(Deserialize)]
+pub(super) struct Sockets {
+    tcp: Vec<SocketAddr>,
+    udp: Vec<SocketAddr>,
+}
+
+impl Sockets {
+    fn of(&self, protocol: &str) -> &[SocketAddr] {
+        if protocol == "UDP" {
+            &self.udp
+        } else {
+            &self.tcp
+        }
+    }
+
+    pub(super) fn describe(&self, protocol: &str) -> String {
+        let sockets = some(self.of(protocol).iter().map(ToString::to_string));
+        format!("listening {protocol} sockets in the pod: {sockets}")
+    }
+}
+
+pub(super) async fn listening(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    need: Need,
+) -> Option<Sockets> {
+    let node = Resource::NODE.object("", text(&pod["spec"]["nodeName"]));
+    let path = node
+        .join("proxy")
+        .join("sockets")
+        .query("pod", &pod.meta.uid);
+    let sockets = inquiry.api().json(&path).await;
+    inquiry.checked(
+        &format!("the ports that {} listens on", pod.link()),
+        sockets,
+        need,
+    )
+}
+
+fn protocol(port: &Value) -> &str {
+    port["protocol"].as_str().unwrap_or("TCP")
+}
+
+/// The ports of the containers that keep running.
+fn declared(pod: &Document) -> impl Iterator<Item = &Value> {
+    let running = containers(pod).filter(|it| !Container::of(pod, text(&it["name"])).is_init);
+    running.flat_map(|container| items(&container["ports"]))
+}
+
+fn describe_declared(pod: &Document) -> String {
+    let ports = declared(pod).map(|port| match text(&port["name"]) {
+        "" => format!("{}/{}", port["containerPort"], protocol(port)),
+        name => format!("{}/{} ({name})", port["containerPort"], protocol(port)),
+    });
+    format!("declared ports: {}", some(ports))
+}
+
+/// The number that a Service port leads to in this pod; `None` if the pod has no port of that name.
+fn target(pod: &Document, port: &Value) -> Option<i64> {
+    match &port["targetPort"] {
+        Value::String(name) => declared(pod)
+            .find(|it| it["name"] == name.as_str() && protocol(it) == protocol(port))
+            .map(|it| number(&it["containerPort"])),
+        target if number(target) == 0 => Some(number(&port["port"])),
+        target => Some(number(target)),
+    }
+}
+
+/// Whether the pod's spec mentions the port.
+fn is_mentioned(pod: &Document, target: i64, wanted: &str) -> bool {
+    let probes = containers(pod)
+        .flat_map(|it| ["readinessProbe", "livenessProbe", "startupProbe"].map(|kind| &it[kind]));
+    declared(pod).any(|it| it["containerPort"] == target && protocol(it) == wanted)
+        || (wanted == "TCP" && probes.map(probe::port).any(|port| *port == target))
+}
+
+/// Whether the pod can forward a port without a socket, as a service mesh or a virtual machine does.
+fn can_redirect(pod: &Document) -> bool {
+    let is_capable = |container: &Value| {
+        let security = &container["securityContext"];
+        let added = items(&security["capabilities"]["add"]);
+        security["privileged"] == true || added.iter().any(|it| it == "NET_ADMIN" || it == "ALL")
+    };
+    containers(pod).any(is_capable) || pod.meta.labels.contains_key("kubevirt.io")
+}
+
+/// Checks the Service's ports against one of the ready pods of each controller.
+pub(super) async fn check(
+    inquiry: &mut Inquiry<'_>,
+    service: &Document,
+    ready: &[&Object],
+) -> Vec<Cause> {
+    let mut groups: BTreeMap<&str, (&Object, usize)> = BTreeMap::new();
+    for pod in ready {
+        let owner = pod.meta.controller().map_or(&pod.meta.uid, |it| &it.uid);
+        groups.entry(owner).or_insert((pod, 0)).1 += 1;
+    }
+    let mut groups: Vec<(&Object, usize)> = groups.into_values().collect();
+    groups.sort_by_key(|(_, size)| std::cmp::Reverse(*size));
+    groups.truncate(MAX_SAMPLES);
+    let ports = items(&service["spec"]["ports"]);
+    let mut samples = Vec::new();
+    for (object, size) in groups {
+        samples.extend(
+            inquiry
+                .decode(&Resource::POD, object)
+                .map(|pod| (pod, size)),
+        );
+    }
+    let mut causes = Vec::new();
+    for (pod, size) in &samples {
+        let mut found = Vec::new();
+        let mut numbered = Vec::new();
+        for port in ports {
+            match target(pod, port) {
+                Some(_) if protocol(port) == "SCTP" => {}
+                Some(target) => numbered.push((port, target)),
+                // A named port may be meant for only some of the pods.
+                None if samples
+                    .iter()
+                    .any(|(other, _)| target(other, port).is_some()) =>
+                {
+                    found.push(unnamed(service, pod, port, Severity::Note));
+                }
+                None => found.push(unnamed(service, pod, port, Severity::Problem)),
+            }
+        }
+        // Clients of a headless Service connect to the pod directly, whatever the targetPort.
+        if !numbered.is_empty() && service["spec"]["clusterIP"] != "None" {
+            found.extend(closed(inquiry, service, pod, &numbered).await);
+        }
+        for mut cause in found {
+            cause.pods = *size;
+            causes.push(cause.at(pod.link()));
+        }
+    }
+    causes
+}
+
+fn unnamed(service: &Document, pod: &Document, port: &Value, severity: Severity) -> Cause {
+    let summary = format!(
+        "port {} has the targetPort {}, and the pod has no {} port of that name",
+        port["port"],
+        plain(&port["targetPort"]),
+        protocol(port),
+    );
+    Cause::new(Code::WrongTargetPort, severity, summary)
+        .fact(describe_declared(pod))
+        .step(
+            "Set targetPort to the name or number of one of the pod's ports",
+            service.kubectl("edit", &[]),
+        )
+}
+
+async fn closed(
+    inquiry: &mut Inquiry<'_>,
+    service: &Document,
+    pod: &Document,
+    ports: &[(&Value, i64)],
+) -> Vec<Cause> {
+    // Without the node's page, a port that differs from all declared ones is in doubt.
+    let is_doubtful = |(port, target): &(&Value, i64)| {
+        declared(pod).next().is_some() && !is_mentioned(pod, *target, protocol(port))
+    };
+    let need = if ports.iter().any(is_doubtful) {
+        Need::Verdict
+    } else {
+        Need::Detail
+    };
+    let Some(sockets) = listening(inquiry, pod, need).await else {
+        let notes = ports
+            .iter()
+            .filter(|it| is_doubtful(it))
+            .map(|(port, target)| {
+                let summary = format!(
+                    "port {} leads to port {target}, which the pod does not declare",
+                    port["port"]
+                );
+                Cause::note(Code::WrongTargetPort, summary)
+                    .fact(describe_declared(pod))
+                    .fact("an undeclared port works if the application listens on it")
+                    .step(
+                        "If it does not, correct targetPort",
+                        service.kubectl("edit", &[]),
+                    )
+            });
+        return notes.collect();
+    };
+    let starts =
+        containers(pod).filter_map(|it| Container::of(pod, text(&it["name"])).running_since());
+    let is_young = inquiry.age(starts.max()) < STARTUP;
+    let mut causes = Vec::new();
+    for (port, target) in ports {
+        let all = sockets.of(protocol(port));
+        let bound: Vec<&SocketAddr> = all
+            .iter()
+            .filter(|it| i64::from(it.port()) == *target)
+            .collect();
+        if bound.iter().any(|it| !it.ip().to_canonical().is_loopback()) {
+            continue;
+        }
+        let severity = if can_redirect(pod) {
+            Severity::Note
+        } else if is_young && all.is_empty() {
+            Severity::Progressing
+        } else {
+            Severity::Problem
+        };
+        let what = if bound.is_empty() {
+            "nothing listens"
+        } else {
+            "the pod listens only on loopback"
+        };
+        let summary = format!("port {} leads to port {target}, where {what}", port["port"]);
+        let cause = Cause::new(Code::WrongTargetPort, severity, summary)
+            .fact(sockets.describe(protocol(port)))
+            .fact(describe_declared(pod))
+            .facts(
+                can_redirect(pod)
+                    .then(|| "the pod may forward the port without a socket".to_owned()),
+            );
+        causes.push(if !bound.is_empty() {
+            fix(cause, pod, "Have the application listen on 0.0.0.0")
+        } else if all.is_empty() {
+            cause.step(
+                "See why the application does not listen",
+                pod.kubectl("logs", &["--all-containers"]),
+            )
+        } else {
+            cause.step(
+                "Set targetPort to a port that the pod listens on",
+                service.kubectl("edit", &[]),
+            )
+        });
+    }
+    causes
+}

@@ -1,0 +1,258 @@
+//! What a pod on a node waits for: ConfigMaps, Secrets, volumes and its sandbox.
+//!
+//! Secrets are never requested. The node's message says which one is missing, or which key.
+
+use pintle_kube_types::lookup::{entries, items, text};
+use serde_json::Value;
+
+use super::document::{Document, containers, find, time};
+use super::inquiry::{Event, Inquiry, Lookup, Need};
+use super::pod::fix;
+use super::symptom::Container;
+use super::words::{between, duration, kubectl, some};
+use super::{Cause, Code, Link, has_problem, storage};
+use crate::Resource;
+
+/// Seconds for which a warning counts as current. A repeated Event is written at least every five minutes.
+pub(super) const CURRENT_EVENT: i64 = 900;
+/// Seconds after which a pod that has no containers and is not pulling an image counts as stuck.
+const STUCK: i64 = 300;
+
+const CONFIG_MAP: &str = "ConfigMap";
+const SECRET: &str = "Secret";
+
+fn missing(pod: &Document, user: &str, kind: &str, name: &str) -> Cause {
+    let (code, create) = if kind == SECRET {
+        (
+            Code::SecretMissing,
+            vec!["create", "secret", "generic", name],
+        )
+    } else {
+        (Code::ConfigMapMissing, vec!["create", "configmap", name])
+    };
+    let namespace = pod.namespace();
+    let command = kubectl(&create, namespace, &["--from-file=KEY=FILE"]);
+    let cause = Cause::problem(code, format!("{kind} {name} does not exist"))
+        .at(Link::new(kind, namespace, name))
+        .fact(format!("{user} needs it in namespace {namespace}"))
+        .step("Create it; the pod then starts by itself", command);
+    fix(cause, pod, "Or correct the name")
+}
+
+fn missing_key(pod: &Document, user: &str, kind: &str, name: &str, key: &str) -> Cause {
+    let code = if kind == SECRET {
+        Code::SecretKeyMissing
+    } else {
+        Code::ConfigMapKeyMissing
+    };
+    let link = Link::new(kind, pod.namespace(), name);
+    let object = link.to_string();
+    let mut cause = Cause::problem(code, format!("{kind} {name} has no key {key}"))
+        .at(link)
+        .fact(format!("{user} needs that key"));
+    if kind == SECRET {
+        cause = cause.step(
+            "List its keys",
+            kubectl(&["describe", &object], pod.namespace(), &[]),
+        );
+    }
+    let command = kubectl(&["edit", &object], pod.namespace(), &[]);
+    let cause = cause.step("Add the key; the pod then starts by itself", command);
+    fix(cause, pod, "Or correct the key")
+}
+
+fn keys(config_map: &Document) -> Vec<&str> {
+    let all = entries(&config_map["data"]).chain(entries(&config_map["binaryData"]));
+    all.map(|(key, _)| key).collect()
+}
+
+/// The cause, if the node's message about a container's environment names a missing object or key.
+pub(super) async fn in_environment(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    user: &str,
+    message: &str,
+) -> Option<Cause> {
+    if let Some((kind, name)) = not_found(message) {
+        return Some(missing(pod, user, kind, name));
+    }
+    let (key, object) = message
+        .split_once("couldn't find key ")?
+        .1
+        .split_once(" in ")?;
+    let (kind, name) = object.split_once(' ')?;
+    let name = name.split_once('/')?.1;
+    let cause = missing_key(pod, user, kind, name, key);
+    if kind != CONFIG_MAP {
+        return Some(cause);
+    }
+    let config_map = inquiry
+        .get(&Resource::CONFIG_MAP, pod.namespace(), name, Need::Detail)
+        .await;
+    let has = config_map
+        .found()
+        .map(|it| format!("its keys: {}", some(keys(&it))));
+    Some(cause.facts(has))
+}
+
+/// The kind and name in `secret "NAME" not found`.
+fn not_found(message: &str) -> Option<(&'static str, &str)> {
+    let named = |word| between(message, word, "\" not found");
+    let secret = named("secret \"").map(|name| (SECRET, name));
+    secret.or_else(|| named("configmap \"").map(|name| (CONFIG_MAP, name)))
+}
+
+/// The ConfigMap or Secret sources of a volume, each with its object's name.
+fn sources<'a>(volume: &'a Value, field: &'a str) -> Vec<(&'a str, &'a Value)> {
+    let projected = items(&volume["projected"]["sources"]).iter();
+    let all = projected.chain([volume]).map(|it| &it[field]);
+    all.filter(|source| !source.is_null() && source["optional"] != true)
+        .map(|source| {
+            (
+                source["secretName"]
+                    .as_str()
+                    .unwrap_or(text(&source["name"])),
+                source,
+            )
+        })
+        .collect()
+}
+
+/// What the pod's ConfigMap volumes lack now; `None` if one could not be read.
+async fn config_map_volumes(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option<Vec<Cause>> {
+    let mut causes = Vec::new();
+    for volume in items(&pod["spec"]["volumes"]) {
+        let user = format!("volume {}", text(&volume["name"]));
+        for (name, source) in sources(volume, "configMap") {
+            match inquiry
+                .get(&Resource::CONFIG_MAP, pod.namespace(), name, Need::Detail)
+                .await
+            {
+                Lookup::Found(config_map) => {
+                    let has = keys(&config_map);
+                    let mut wanted = items(&source["items"]).iter().map(|it| text(&it["key"]));
+                    if let Some(key) = wanted.find(|key| !has.contains(key)) {
+                        let cause = missing_key(pod, &user, CONFIG_MAP, name, key);
+                        causes.push(cause.fact(format!("its keys: {}", some(&has))));
+                    }
+                }
+                Lookup::Missing => causes.push(missing(pod, &user, CONFIG_MAP, name)),
+                Lookup::NotChecked => return None,
+            }
+        }
+    }
+    Some(causes)
+}
+
+/// The cause, if a `FailedMount` Event names a missing object or key.
+fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
+    let name = between(&event.message, "for volume \"", "\"")?;
+    let user = format!("volume {name}");
+    if let Some((kind, name)) = not_found(&event.message) {
+        return Some(missing(pod, &user, kind, name));
+    }
+    let (word, key) = event
+        .message
+        .split_once("non-existent ")?
+        .1
+        .split_once(" key: ")?;
+    let (kind, field) = match word {
+        "secret" => (SECRET, "secret"),
+        _ => (CONFIG_MAP, "configMap"),
+    };
+    let mut all = sources(find(&pod["spec"]["volumes"], "name", name), field).into_iter();
+    let (name, _) = all.find(|(_, source)| !find(&source["items"], "key", key).is_null())?;
+    Some(missing_key(pod, &user, kind, name, key))
+}
+
+/// A pod on a node whose containers have not been created.
+pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+    let statuses = containers(pod).map(|it| Container::of(pod, text(&it["name"])).status);
+    let refusal = statuses
+        .map(|status| text(&status["state"]["waiting"]["message"]))
+        .find(|message| message.contains("is not supported"));
+    if let Some(message) = refusal {
+        let cause = Cause::problem(
+            Code::StartFailed,
+            "the node does not support the pod's spec",
+        );
+        return vec![fix(cause.fact(message), pod, "Remove that field")];
+    }
+    let config_maps = config_map_volumes(inquiry, pod).await;
+    let has_config_maps = config_maps.is_some();
+    let mut causes = config_maps.unwrap_or_default();
+    causes.extend(storage::of_pod(inquiry, pod).await);
+    if has_problem(&causes) {
+        return causes;
+    }
+    let events = inquiry.events(pod, Need::Verdict).await;
+    let has_sandbox = pod.condition("PodReadyToStartContainers")["status"] == "True";
+    let node = text(&pod["spec"]["nodeName"]);
+    let describe_node = kubectl(&["describe", &format!("node/{node}")], "", &[]);
+    let attached = events
+        .iter()
+        .position(|it| it.reason == "SuccessfulAttachVolume");
+    for (index, event) in events.iter().enumerate() {
+        let cause = match event.reason.as_str() {
+            _ if event.age > CURRENT_EVENT => break,
+            // Volumes are ready before the first container starts.
+            "Started" => break,
+            "FailedAttachVolume" if attached.is_some_and(|at| at < index) => continue,
+            "FailedMount" | "FailedAttachVolume" => match in_mount(pod, event) {
+                Some(cause)
+                    if has_config_maps
+                        && matches!(
+                            cause.code,
+                            Code::ConfigMapMissing | Code::ConfigMapKeyMissing
+                        ) =>
+                {
+                    continue;
+                }
+                Some(cause) => cause,
+                None => {
+                    let cause = Cause::problem(Code::MountFailed, "a volume cannot be mounted")
+                        .advise(format!(
+                            "Provide the volume's source or driver on node {node}"
+                        ));
+                    fix(cause, pod, "Or correct the volume")
+                }
+            },
+            "FailedCreatePodSandBox" if !has_sandbox => Cause::problem(
+                Code::SandboxFailed,
+                "the node cannot create the pod's sandbox",
+            )
+            .step(
+                "Check the node, also with `pintle status` on it",
+                describe_node,
+            ),
+            _ => continue,
+        };
+        return vec![cause.fact(event.describe())];
+    }
+    let scheduled = time(&pod.condition("PodScheduled")["lastTransitionTime"]);
+    let age = inquiry.age(scheduled.or_else(|| pod.created()));
+    let is_pull = |event: &&Event| matches!(event.reason.as_str(), "Pulling" | "Pulled");
+    let pulling = events.iter().filter(is_pull).find(|event| {
+        let is_done = |it: &Event| {
+            it.reason == "Pulled" && it.container == event.container && it.age <= event.age
+        };
+        !events.iter().any(is_done)
+    });
+    let last = pulling.or(events.first());
+    let cause = if pulling.is_some() {
+        Cause::progressing(Code::Starting, "the node is pulling an image")
+    } else if age > STUCK && last.is_none_or(|event| event.age > STUCK) {
+        Cause::problem(
+            Code::Starting,
+            "the node does not start the pod, and reports no error",
+        )
+        .advise(format!(
+            "Run `pintle status` on node {node}, and read its log"
+        ))
+    } else {
+        Cause::progressing(Code::Starting, "the node is starting the pod")
+    };
+    let cause = cause.fact(format!("on node {node} for {}", duration(age)));
+    causes.push(cause.facts(last.map(Event::describe)));
+    causes
+}

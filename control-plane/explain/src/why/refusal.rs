@@ -1,0 +1,239 @@
+//! Why the API refuses the objects that a controller creates.
+
+use pintle_kube_types::lookup::{entries, items, text};
+use pintle_kube_types::resource_list;
+
+use super::document::{Document, find, plain};
+use super::inquiry::{Event, Inquiry, Lookup, Need};
+use super::references::CURRENT_EVENT;
+use super::words::{between, kubectl};
+use super::{Cause, Code, Link, Severity, under};
+use crate::Resource;
+
+const ADMISSION: &str = "admissionregistration.k8s.io";
+const WEBHOOKS: [Resource; 2] = [
+    Resource::new(
+        ADMISSION,
+        "v1",
+        "validatingwebhookconfigurations",
+        "ValidatingWebhookConfiguration",
+        false,
+    ),
+    Resource::new(
+        ADMISSION,
+        "v1",
+        "mutatingwebhookconfigurations",
+        "MutatingWebhookConfiguration",
+        false,
+    ),
+];
+
+/// Why a workload that is short of pods (a CronJob: of Jobs) cannot create them; empty if it is not known to fail.
+pub(super) async fn of_workload(inquiry: &mut Inquiry<'_>, workload: &Document) -> Vec<Cause> {
+    let condition = workload.condition("ReplicaFailure");
+    let has_condition = matches!(workload.kind(), "ReplicaSet" | "ReplicationController");
+    if has_condition && (condition["status"] != "True" || condition["reason"] != "FailedCreate") {
+        return Vec::new();
+    }
+    let need = if has_condition {
+        Need::Detail
+    } else {
+        Need::Verdict
+    };
+    let events = inquiry.events(workload, need).await;
+    let is_attempt =
+        |it: &&Event| matches!(it.reason.as_str(), "FailedCreate" | "SuccessfulCreate");
+    // Retries are up to 1,000 seconds apart.
+    let failure = events
+        .iter()
+        .find(is_attempt)
+        .filter(|it| it.is_warning && it.age < 2 * CURRENT_EVENT);
+    // The condition keeps the message of the first failure.
+    let message = failure.map_or(text(&condition["message"]), |event| &event.message);
+    if message.is_empty() {
+        return Vec::new();
+    }
+    let what = match workload.kind() {
+        "CronJob" => "Jobs",
+        _ if message.starts_with("Create Claim") => "claims",
+        _ => "pods",
+    };
+    explain(inquiry, workload, what, message).await
+}
+
+/// The causes in the API's message. `what` names the objects that `owner` tries to create.
+pub(super) async fn explain(
+    inquiry: &mut Inquiry<'_>,
+    owner: &Document,
+    what: &str,
+    message: &str,
+) -> Vec<Cause> {
+    let namespace = owner.namespace();
+    let why = [
+        "is forbidden: ",
+        "failed error: ",
+        "Error creating: ",
+        "Error creating job: ",
+    ]
+    .iter()
+    .find_map(|prefix| Some(message.split_once(prefix)?.1))
+    .unwrap_or(message);
+    let refused =
+        |code, by: &str| Cause::problem(code, format!("{by} refuses the {what}")).fact(why);
+    // A webhook's or policy's own text can contain any of the other phrases, so these come first.
+    let cause = if let Some(name) = between(message, "admission webhook \"", "\" denied") {
+        let mut cause = refused(Code::WebhookDenied, &format!("webhook {name}"));
+        cause
+            .chain
+            .extend(configuration(inquiry, name).await.map(|it| it.link()));
+        cause.advise("Change the template as the webhook asks")
+    } else if let Some(name) = between(message, "failed calling webhook \"", "\"") {
+        return unreachable(inquiry, name, what, why).await;
+    } else if message.contains("denied request") {
+        let (kind, name) = match between(message, "ValidatingAdmissionPolicy '", "'") {
+            Some(name) => ("ValidatingAdmissionPolicy", Some(name)),
+            None => (
+                "MutatingAdmissionPolicy",
+                between(message, "policy '", "'").or_else(|| between(message, "policy \"", "\"")),
+            ),
+        };
+        let link = Link::new(kind, "", name.unwrap_or_default());
+        let command = kubectl(&["get", &link.to_string()], "", &["-o", "yaml"]);
+        refused(Code::PolicyDenied, &format!("{kind} {}", link.name))
+            .at(link)
+            .step(
+                "Read the policy, and change the template to satisfy it",
+                command,
+            )
+    } else if let Some(name) = between(why, "exceeded quota: ", ",") {
+        let cause = refused(Code::QuotaExceeded, &format!("ResourceQuota {name}"));
+        quota(inquiry, namespace, name, why, cause).await
+    } else if let Some(name) = between(why, "failed quota: ", ":") {
+        refused(Code::QuotaExceeded, &format!("ResourceQuota {name}"))
+            .at(Link::new("ResourceQuota", namespace, name))
+            .advise("Set those requests and limits in the template, or give them defaults with a LimitRange")
+    } else if let Some(level) = between(why, "violates PodSecurity \"", "\"") {
+        refused(Code::PodSecurity, &format!("Pod Security level {level}"))
+            .at(Link::new("Namespace", "", namespace))
+            .advise("Set the fields that the message names in the pod template")
+            .advise(format!(
+                "Or lower the label pod-security.kubernetes.io/enforce of namespace {namespace}"
+            ))
+    } else if let Some(name) = between(why, "serviceaccount \"", "\" not found") {
+        let command = kubectl(&["create", "serviceaccount", name], namespace, &[]);
+        Cause::problem(
+            Code::ServiceAccountMissing,
+            format!("ServiceAccount {name} does not exist"),
+        )
+        .at(Link::new("ServiceAccount", namespace, name))
+        .fact(why)
+        .step("Create it, or correct serviceAccountName", command)
+    } else {
+        refused(Code::CreateRefused, "the API").advise("Correct what the message names")
+    };
+    vec![cause]
+}
+
+async fn quota(
+    inquiry: &mut Inquiry<'_>,
+    namespace: &str,
+    name: &str,
+    why: &str,
+    cause: Cause,
+) -> Cause {
+    let link = Link::new("ResourceQuota", namespace, name);
+    let edit = kubectl(&["edit", &link.to_string()], namespace, &[]);
+    let mut cause = cause.at(link);
+    let requested = between(why, "requested: ", ", used: ").unwrap_or_default();
+    let requested: Vec<_> = requested
+        .split(',')
+        .filter_map(|it| it.split_once('='))
+        .collect();
+    let fits_now = match inquiry
+        .get(&Resource::RESOURCE_QUOTA, namespace, name, Need::Detail)
+        .await
+    {
+        Lookup::Found(quota) => {
+            let hard = resource_list::parse(&quota["spec"]["hard"]);
+            let used = resource_list::parse(&quota["status"]["used"]);
+            !requested.is_empty()
+                && requested.iter().all(|(resource, amount)| {
+                    let used = used.get(*resource).copied().unwrap_or_default();
+                    let fits = |hard| amount.parse().is_ok_and(|amount| used.add(&amount) <= hard);
+                    hard.get(*resource).copied().is_none_or(fits)
+                })
+        }
+        Lookup::Missing => true,
+        Lookup::NotChecked => false,
+    };
+    if fits_now {
+        cause.severity = Severity::Progressing;
+        return cause.fact(
+            "the quota allows it now; the controller retries with a backoff of up to 17 minutes",
+        );
+    }
+    cause.step(
+        "Lower the requests or the number of replicas, or raise the quota",
+        edit,
+    )
+}
+
+/// The resources of a namespace's quotas that are used up.
+pub(super) async fn exhausted_quotas(inquiry: &mut Inquiry<'_>, namespace: &str) -> Vec<String> {
+    let quotas = inquiry
+        .all(&Resource::RESOURCE_QUOTA, namespace, Need::Detail)
+        .await;
+    let mut facts = Vec::new();
+    for quota in quotas.unwrap_or_default() {
+        let used = resource_list::parse(&quota["status"]["used"]);
+        let hard = resource_list::parse(&quota["spec"]["hard"]);
+        for (name, limit) in entries(&quota["spec"]["hard"]) {
+            if used.get(name) >= hard.get(name) {
+                facts.push(format!(
+                    "ResourceQuota {} is used up: {name}={}",
+                    quota.name(),
+                    plain(limit)
+                ));
+            }
+        }
+    }
+    facts
+}
+
+/// The configuration that has a webhook of this name.
+async fn configuration(inquiry: &mut Inquiry<'_>, webhook: &str) -> Option<Document> {
+    for resource in &WEBHOOKS {
+        let all = inquiry
+            .all(resource, "", Need::Detail)
+            .await
+            .unwrap_or_default();
+        let has_it = |it: &Document| {
+            items(&it["webhooks"])
+                .iter()
+                .any(|it| it["name"] == webhook)
+        };
+        if let Some(configuration) = all.into_iter().find(has_it) {
+            return Some(configuration);
+        }
+    }
+    None
+}
+
+async fn unreachable(inquiry: &mut Inquiry<'_>, name: &str, what: &str, why: &str) -> Vec<Cause> {
+    let summary = format!("webhook {name} cannot be called, so the API refuses the {what}");
+    let cause = Cause::problem(Code::WebhookUnreachable, summary)
+        .fact(why)
+        .advise("Repair the webhook's server");
+    let Some(configuration) = configuration(inquiry, name).await else {
+        return vec![cause];
+    };
+    let command = configuration.kubectl("delete", &[]);
+    let mut causes = vec![cause.step("Only if it is gone for good, remove its checks", command)];
+    let service = &find(&configuration["webhooks"], "name", name)["clientConfig"]["service"];
+    if !service.is_null() {
+        let (namespace, name) = (text(&service["namespace"]), text(&service["name"]));
+        causes.extend(super::service::backend(inquiry, namespace, name, Need::Detail).await);
+        causes.retain(|cause| cause.severity != Severity::Note);
+    }
+    under(&configuration.link(), causes)
+}

@@ -1,0 +1,273 @@
+//! Pods without a node: gates, claims, gangs, queues and the scheduler's filters.
+
+use pintle_kube_types::lookup::{items, text};
+use pintle_kube_types::scheduling::{GROUP, QUEUE_LABEL, SCHEDULED, VERSION};
+
+use super::document::{Document, describe, number, pairs};
+use super::inquiry::{Inquiry, Lookup, Need};
+use super::pod::fix;
+use super::words::{between, count, duration, kubectl, some};
+use super::{Cause, Code, Finding, Link, Severity, filters, has_problem, storage, under};
+use crate::Resource;
+
+const POD_GROUP: Resource = Resource::new(
+    "scheduling.k8s.io",
+    "v1alpha2",
+    "podgroups",
+    "PodGroup",
+    true,
+);
+const QUEUE: Resource = Resource::new(GROUP, VERSION, "queues", "Queue", false);
+
+/// Seconds after which a scheduler that has not reported on a pod counts as absent.
+const SCHEDULER_TIMEOUT: i64 = 30;
+
+pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+    let gates = items(&pod["spec"]["schedulingGates"]);
+    if !gates.is_empty() {
+        let gates = some(gates.iter().map(|gate| text(&gate["name"])));
+        let patch = ["--type=merge", "-p", r#"{"spec":{"schedulingGates":null}}"#];
+        let cause = Cause::problem(
+            Code::SchedulingGated,
+            format!("scheduling gates hold the pod: {gates}"),
+        )
+        .advise("Check the controller that is to remove them")
+        .step("Or remove them yourself", pod.kubectl("patch", &patch));
+        return vec![cause];
+    }
+    let claims = storage::of_pod(inquiry, pod).await;
+    let message = text(&pod.condition("PodScheduled")["message"]);
+    let is_about_claims =
+        message.is_empty() || message.to_lowercase().contains("persistentvolumeclaim");
+    if has_problem(&claims) || (!claims.is_empty() && is_about_claims) {
+        return claims;
+    }
+    let nominated = text(&pod["status"]["nominatedNodeName"]);
+    if !nominated.is_empty() {
+        let summary = "the pod waits for the pods that it has preempted to terminate";
+        let cause =
+            Cause::progressing(Code::Unschedulable, summary).at(Link::new("Node", "", nominated));
+        return vec![cause.fact(message)];
+    }
+    if let Some(name) = pod["spec"]["schedulingGroup"]["podGroupName"].as_str()
+        && let Some(causes) = in_group(inquiry, pod, name, message).await
+    {
+        return causes;
+    }
+    if let Some(cause) = in_queue(inquiry, message).await {
+        return vec![cause];
+    }
+    if pod.condition("PodScheduled")["reason"] == "Unschedulable" {
+        let cause = Cause::problem(Code::Unschedulable, "no node fits the pod");
+        return vec![filters::explain(inquiry, pod, message, cause).await];
+    }
+    let scheduler = pod["spec"]["schedulerName"]
+        .as_str()
+        .unwrap_or("default-scheduler");
+    let age = inquiry.age(pod.created());
+    let cause = if age <= SCHEDULER_TIMEOUT
+        || pod.condition("PodScheduled")["reason"] == "SchedulingGated"
+    {
+        Cause::progressing(
+            Code::NotScheduled,
+            format!("the pod waits for scheduler {scheduler}"),
+        )
+    } else {
+        let cause = Cause::problem(
+            Code::NotScheduled,
+            format!("scheduler {scheduler} has not placed the pod"),
+        );
+        if scheduler == "default-scheduler" {
+            cause.advise("Run `pintle status` on a server, and read its log")
+        } else {
+            fix(
+                cause.advise("Start that scheduler"),
+                pod,
+                "Or remove spec.schedulerName",
+            )
+        }
+    };
+    vec![
+        cause
+            .fact(message)
+            .fact(format!("the pod was created {} ago", duration(age))),
+    ]
+}
+
+/// What a pod's gang waits for; `None` if the pod waits on its own.
+async fn in_group(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    name: &str,
+    message: &str,
+) -> Option<Vec<Cause>> {
+    let link = Link::new(&POD_GROUP.kind, pod.namespace(), name);
+    let cause = match inquiry
+        .get(&POD_GROUP, pod.namespace(), name, Need::Detail)
+        .await
+    {
+        Lookup::Found(group) => waiting(inquiry, &group, Some(pod)).await?,
+        Lookup::Missing => {
+            let cause = Cause::problem(
+                Code::WaitingForGang,
+                format!("PodGroup {name} does not exist"),
+            );
+            fix(
+                cause.advise("Create the PodGroup"),
+                pod,
+                "Or correct spec.schedulingGroup",
+            )
+        }
+        Lookup::NotChecked if message.starts_with("PodGroup ") => Cause::problem(
+            Code::WaitingForGang,
+            format!("the pod waits for its gang {name}"),
+        )
+        .fact(message),
+        Lookup::NotChecked => return None,
+    };
+    Some(under(&link, vec![cause]))
+}
+
+/// What a PodGroup waits for; `None` if it does not wait.
+async fn waiting(
+    inquiry: &mut Inquiry<'_>,
+    group: &Document,
+    member: Option<&Document>,
+) -> Option<Cause> {
+    let condition = group.condition(SCHEDULED);
+    if condition["status"] != "False" {
+        return None;
+    }
+    let (name, message) = (group.name(), text(&condition["message"]));
+    if let Some(cause) = in_queue(inquiry, message).await {
+        return Some(cause);
+    }
+    let size = count(
+        number(&group["spec"]["schedulingPolicy"]["gang"]["minCount"]),
+        "pod",
+    );
+    let cause = |severity, why: &str| {
+        Cause::new(
+            Code::WaitingForGang,
+            severity,
+            format!("gang {name} of {size} {why}"),
+        )
+    };
+    let cause = match text(&condition["reason"]) {
+        "Preempting" | "Reserving" => cause(Severity::Progressing, "waits for other pods to end"),
+        "WaitingForPods" => cause(Severity::Problem, "is incomplete")
+            .advise("Create the missing pods, or recreate the PodGroup with a lower minCount"),
+        "Unschedulable" => {
+            let cause = cause(Severity::Problem, "does not fit as a whole");
+            return Some(match member {
+                // The scheduler's reasons for a later member count the earlier ones, which no node shows.
+                Some(pod) if !message.starts_with("only ") => {
+                    filters::explain(inquiry, pod, message, cause).await
+                }
+                _ => cause
+                    .fact(message)
+                    .facts(member.and_then(filters::describe_requests))
+                    .advise(
+                        "Free or add capacity, or recreate the gang with fewer or smaller pods",
+                    ),
+            });
+        }
+        _ => cause(Severity::Problem, "is not scheduled")
+            .step("Read its Events", group.kubectl("describe", &[])),
+    };
+    Some(cause.fact(describe(condition)))
+}
+
+/// The cause, if the scheduler's message says that a Queue does not admit the pod.
+async fn in_queue(inquiry: &mut Inquiry<'_>, message: &str) -> Option<Cause> {
+    let name = between(message, "Queue ", " ")?;
+    let says = |words: &str| message.contains(&format!("Queue {name} {words}"));
+    let link = Link::new(&QUEUE.kind, "", name);
+    let cause =
+        |what: &str| Cause::problem(Code::WaitingForQueue, format!("Queue {name} {what}")).at(link);
+    if says("does not exist") {
+        let queues = inquiry.all(&QUEUE, "", Need::Detail).await;
+        let queues = queues.map(|all| format!("Queues: {}", some(all.iter().map(Document::name))));
+        let advice = format!("Create the Queue, or correct the label {QUEUE_LABEL}");
+        return Some(cause("does not exist").facts(queues).advise(advice));
+    }
+    if says("is closed") {
+        return Some(cause("is closed").step("Open it", open(name)));
+    }
+    if !says("would exceed") {
+        return None;
+    }
+    let queue = inquiry.get(&QUEUE, "", name, Need::Detail).await.found();
+    let command = kubectl(&["edit", &format!("queue.{GROUP}/{name}")], "", &[]);
+    let is_idle = queue
+        .as_ref()
+        .is_some_and(|it| number(&it["status"]["running"]) == 0);
+    let (what, advice) = if is_idle {
+        (
+            "is too small even when it is empty",
+            "Request less, or raise spec.capability",
+        )
+    } else {
+        (
+            "is at its capability",
+            "Wait for its running pods to end, or raise spec.capability",
+        )
+    };
+    let cause = cause(what)
+        .fact(message)
+        .facts(queue.as_ref().map(usage))
+        .step(advice, command);
+    Some(cause)
+}
+
+fn open(queue: &str) -> Option<String> {
+    let patch = ["--type=merge", "-p", r#"{"spec":{"state":"Open"}}"#];
+    kubectl(&["patch", &format!("queue.{GROUP}/{queue}")], "", &patch)
+}
+
+fn usage(queue: &Document) -> String {
+    let status = &queue["status"];
+    let or_none = |list| {
+        Some(pairs(list))
+            .filter(|it| !it.is_empty())
+            .unwrap_or_else(|| "none".to_owned())
+    };
+    format!(
+        "{} running and {} pending; allocated: {}; capability: {}",
+        count(number(&status["running"]), "pod"),
+        number(&status["pending"]),
+        or_none(&status["allocated"]),
+        or_none(&queue["spec"]["capability"]),
+    )
+}
+
+pub(super) async fn pod_group(inquiry: &mut Inquiry<'_>, group: &Document) -> Finding {
+    let reason = group.condition(SCHEDULED)["reason"].as_str();
+    let cause = waiting(inquiry, group, None).await;
+    Finding::new(
+        reason.unwrap_or("the scheduler has not reported on it"),
+        cause,
+    )
+}
+
+pub(super) fn queue(queue: &Document) -> Finding {
+    let severity = match number(&queue["status"]["pending"]) {
+        0 => Severity::Note,
+        _ => Severity::Problem,
+    };
+    let label = format!("{QUEUE_LABEL}={}", queue.name());
+    let cause = if queue["spec"]["state"] == "Closed" {
+        let summary = format!("Queue {} is closed", queue.name());
+        Some(
+            Cause::new(Code::WaitingForQueue, severity, summary)
+                .step("Open it", open(queue.name())),
+        )
+    } else {
+        let command = kubectl(&["get", "pods,podgroups", "-A", "-l", &label], "", &[]);
+        (severity == Severity::Problem).then(|| {
+            Cause::note(Code::WaitingForQueue, "pods wait in it")
+                .step("Ask about one of them", command)
+        })
+    };
+    Finding::new(usage(queue), cause)
+}

@@ -1,0 +1,307 @@
+//! Services: their selector, endpoints and address.
+
+use std::collections::BTreeSet;
+
+use pintle_kube_types::lookup::{entries, items, text};
+use serde_json::Value;
+
+use super::document::{Document, has_ended, pairs};
+use super::inquiry::{Event, Inquiry, Lookup, Need};
+use super::pod::{self, Leftovers};
+use super::words::{count, kubectl, some};
+use super::{Cause, Code, Finding, Link, Severity, is_explained, ports, workload};
+use crate::{Object, Resource};
+
+/// Seconds that a load balancer may take to assign an address.
+const ADDRESS_TIMEOUT: i64 = 120;
+/// Sets of labels that are shown as near misses.
+const MAX_NEAR_MISSES: usize = 3;
+
+/// The causes in a Service that another object names.
+pub(super) async fn backend(
+    inquiry: &mut Inquiry<'_>,
+    namespace: &str,
+    name: &str,
+    need: Need,
+) -> Vec<Cause> {
+    match inquiry.get(&Resource::SERVICE, namespace, name, need).await {
+        Lookup::Found(service) => inquiry.follow(&service).await,
+        Lookup::Missing => {
+            let summary = format!("Service {name} does not exist in namespace {namespace}");
+            let cause = Cause::problem(Code::BackendMissing, summary)
+                .at(Link::new("Service", namespace, name))
+                .step(
+                    "Create it, or name one that exists",
+                    kubectl(&["get", "services"], namespace, &[]),
+                );
+            vec![cause]
+        }
+        Lookup::NotChecked => Vec::new(),
+    }
+}
+
+pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Finding {
+    let spec = &service["spec"];
+    if spec["type"] == "ExternalName" {
+        return Finding::new(
+            format!("a DNS alias of {}", text(&spec["externalName"])),
+            None,
+        );
+    }
+    let ready = ready_endpoints(inquiry, service).await;
+    let mut causes = if !service.selector().is_empty() {
+        selected(inquiry, service, ready).await
+    } else if ready == Some(0) {
+        // Some operators keep their state in a headless Service that never has endpoints.
+        let severity = if spec["clusterIP"] == "None" {
+            Severity::Note
+        } else {
+            Severity::Problem
+        };
+        let label = format!("kubernetes.io/service-name={}", service.name());
+        let summary = "the Service has no selector, and no EndpointSlice gives it a ready endpoint";
+        let cause = Cause::new(Code::NoEndpoints, severity, summary).advise(format!(
+            "Add spec.selector, or create an EndpointSlice with the label {label}"
+        ));
+        vec![cause]
+    } else {
+        Vec::new()
+    };
+    if spec["type"] == "LoadBalancer"
+        && items(&service["status"]["loadBalancer"]["ingress"]).is_empty()
+    {
+        causes.push(no_address(inquiry, service).await);
+    }
+    let summary = ready.map_or_else(
+        || "its endpoints are unknown".to_owned(),
+        |it| count(it, "ready endpoint"),
+    );
+    Finding::new(summary, causes)
+}
+
+async fn ready_endpoints(inquiry: &mut Inquiry<'_>, service: &Document) -> Option<usize> {
+    let resource = Resource::ENDPOINT_SLICE;
+    let label = format!("kubernetes.io/service-name={}", service.name());
+    let path = resource.collection(service.namespace()).labels(&label);
+    let slices = inquiry.list(&resource, &path, Need::Verdict).await?;
+    let mut ready = BTreeSet::new();
+    for object in slices.iter() {
+        let slice = inquiry.decode(&resource, object)?;
+        for endpoint in items(&slice["endpoints"])
+            .iter()
+            .filter(|it| it["conditions"]["ready"] != false)
+        {
+            // A pod of a dual-stack Service is in two slices.
+            let name = endpoint["targetRef"]["name"].as_str();
+            ready.insert(name.unwrap_or(text(&endpoint["addresses"][0])).to_owned());
+        }
+    }
+    Some(ready.len())
+}
+
+async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
+    let events = inquiry.events(service, Need::Detail).await;
+    let failure = events.iter().find(|it| it.is_warning);
+    let summary = "the LoadBalancer has no external address";
+    if failure.is_none() && inquiry.age(service.created()) < ADDRESS_TIMEOUT {
+        return Cause::progressing(Code::NoAddress, summary);
+    }
+    Cause::problem(Code::NoAddress, summary)
+        .facts(failure.map(Event::describe))
+        .advise(match service["spec"]["loadBalancerClass"].as_str() {
+            Some(class) => format!("Check the controller of the loadBalancerClass {class}"),
+            None => "Give the servers' `loadBalancerRanges` a free address, or use a NodePort"
+                .to_owned(),
+        })
+}
+
+async fn selected(
+    inquiry: &mut Inquiry<'_>,
+    service: &Document,
+    ready: Option<usize>,
+) -> Vec<Cause> {
+    let path = Resource::POD
+        .collection(service.namespace())
+        .labels(&service.selector());
+    let Some(objects) = inquiry.list(&Resource::POD, &path, Need::Verdict).await else {
+        return Vec::new();
+    };
+    let (mut live, mut serving) = (Vec::new(), Vec::new());
+    for object in objects.iter() {
+        let pod = inquiry.decode(&Resource::POD, object);
+        if let Some(pod) = pod.filter(|pod| !has_ended(pod) && !pod.is_deleted()) {
+            live.push(object);
+            if pod.condition("Ready")["status"] == "True" {
+                serving.push(object);
+            }
+        }
+    }
+    if live.is_empty() {
+        return without_pods(inquiry, service, objects.len()).await;
+    }
+    let mut causes = ports::check(inquiry, service, &serving).await;
+    let mut of_pods = pod::causes(inquiry, &live, Leftovers::Replaced).await;
+    // The Service works while it has a pod that stays ready.
+    let looping: usize = of_pods
+        .iter()
+        .filter(|it| it.severity == Severity::Problem)
+        .map(|it| it.pods)
+        .sum();
+    if !serving.is_empty() && looping < live.len() {
+        pod::demote(&mut of_pods);
+    }
+    causes.extend(of_pods);
+    if ready == Some(0) && !is_explained(&causes) {
+        let cause = Cause::progressing(
+            Code::NoEndpoints,
+            "its ready pods are not in its EndpointSlices yet",
+        );
+        causes.push(cause);
+    }
+    causes
+}
+
+/// A Service whose selector matches no pod that runs or will; it matches `ended` others.
+async fn without_pods(inquiry: &mut Inquiry<'_>, service: &Document, ended: usize) -> Vec<Cause> {
+    let (namespace, selector) = (service.namespace(), &service["spec"]["selector"]);
+    let mut causes = Vec::new();
+    for resource in [
+        Resource::DEPLOYMENT,
+        Resource::STATEFUL_SET,
+        Resource::DAEMON_SET,
+    ] {
+        for owner in inquiry
+            .all(&resource, namespace, Need::Detail)
+            .await
+            .unwrap_or_default()
+        {
+            let labels = &owner["spec"]["template"]["metadata"]["labels"];
+            if entries(selector).any(|(key, value)| labels[key] != *value) {
+                continue;
+            }
+            if workload::replicas(&owner) == 0 {
+                let summary = format!("{} {} is scaled to zero", owner.kind(), owner.name());
+                let command = owner.kubectl("scale", &["--replicas=1"]);
+                causes.push(
+                    Cause::problem(Code::ScaledToZero, summary)
+                        .at(owner.link())
+                        .step("Scale it up", command),
+                );
+            } else {
+                let mut found = inquiry.follow(&owner).await;
+                if !is_explained(&found) {
+                    let summary = format!(
+                        "{} {} has no running pod for Service {}",
+                        owner.kind(),
+                        owner.name(),
+                        service.name()
+                    );
+                    found.push(Cause::problem(Code::NoEndpoints, summary).at(owner.link()));
+                }
+                causes.extend(found);
+            }
+        }
+    }
+    if is_explained(&causes) {
+        return causes;
+    }
+    let query = pairs(selector);
+    let summary = format!("the selector {query} matches no running pod in namespace {namespace}");
+    let mut cause = Cause::problem(Code::SelectorMatchesNothing, summary);
+    if ended > 0 {
+        cause = cause.fact(format!(
+            "it matches {} ended or terminating",
+            count(ended, "pod")
+        ));
+    }
+    let path = Resource::POD.collection(namespace);
+    if let Some(pods) = inquiry.list(&Resource::POD, &path, Need::Detail).await {
+        cause = cause.facts(near_misses(selector, &pods));
+    }
+    if cause.evidence.is_empty() {
+        let path = Resource::POD.collection("").labels(&query);
+        let elsewhere = inquiry
+            .list(&Resource::POD, &path, Need::Detail)
+            .await
+            .unwrap_or_default();
+        let namespaces: BTreeSet<&str> = elsewhere
+            .iter()
+            .map(|pod| pod.meta.namespace.as_str())
+            .collect();
+        if !namespaces.is_empty() {
+            let namespaces = some(namespaces);
+            cause = cause.fact(format!(
+                "a Service selects only in its own namespace; it would match in: {namespaces}"
+            ));
+        }
+    }
+    let cause = cause
+        .step(
+            "Compare it with the pods' labels",
+            kubectl(&["get", "pods"], namespace, &["--show-labels"]),
+        )
+        .step("Correct spec.selector", service.kubectl("edit", &[]));
+    causes.push(cause);
+    causes
+}
+
+/// The pods that come closest to matching, by how they differ.
+fn near_misses(selector: &Value, pods: &[Object]) -> Vec<String> {
+    let mut groups: std::collections::BTreeMap<(usize, String), (&str, usize)> =
+        std::collections::BTreeMap::new();
+    for pod in pods {
+        let labels = &pod.meta.labels;
+        let (mut distance, mut is_near, mut differences) = (0, false, Vec::new());
+        for (key, wanted) in entries(selector).map(|(key, value)| (key, text(value))) {
+            let own = labels.get_key_value(key);
+            if own.is_some_and(|(_, value)| value == wanted) {
+                is_near = true;
+                continue;
+            }
+            let similar = own
+                .filter(|(_, value)| is_similar(value, wanted))
+                .or_else(|| labels.iter().find(|(_, value)| *value == wanted));
+            is_near |= similar.is_some();
+            distance += if similar.is_some() { 1 } else { 2 };
+            differences.push(match similar.or(own) {
+                Some((has, value)) => format!("{has}={value} instead of {key}={wanted}"),
+                None => format!("no label {key}"),
+            });
+        }
+        if is_near && distance > 0 {
+            groups
+                .entry((distance, differences.join(", ")))
+                .or_insert((&pod.meta.name, 0))
+                .1 += 1;
+        }
+    }
+    let closest = groups.into_iter().take(MAX_NEAR_MISSES);
+    let facts = closest.map(|((_, difference), (name, pods))| match pods {
+        1 => format!("near miss: pod {name} has {difference}"),
+        _ => format!(
+            "near miss: pod {name} and {} more have {difference}",
+            pods - 1
+        ),
+    });
+    facts.collect()
+}
+
+/// Whether one value contains the other, or they differ in at most two adjacent characters, ignoring case.
+fn is_similar(one: &str, other: &str) -> bool {
+    let (one, other) = (one.to_lowercase(), other.to_lowercase());
+    let (shorter, longer) = (one.len().min(other.len()), one.len().max(other.len()));
+    let prefix = one
+        .bytes()
+        .zip(other.bytes())
+        .take_while(|(a, b)| a == b)
+        .count();
+    let suffix = one
+        .bytes()
+        .rev()
+        .zip(other.bytes().rev())
+        .take_while(|(a, b)| a == b)
+        .count();
+    let common = (prefix + suffix).min(shorter);
+    (common > 0 && longer - common <= 2)
+        || (shorter > 1 && (one.contains(&other) || other.contains(&one)))
+}

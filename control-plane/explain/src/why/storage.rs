@@ -1,0 +1,244 @@
+//! Claims and volumes.
+
+use pintle_kube_types::lookup::{items, text};
+use pintle_kube_types::storage::{BETA_CLASS, NO_PROVISIONER, SELECTED_NODE};
+
+use super::document::{Document, plain};
+use super::inquiry::{Event, Inquiry, Lookup, Need};
+use super::pod::fix;
+use super::words::{duration, kubectl, some};
+use super::{Cause, Code, Finding, Link, Severity};
+use crate::Resource;
+
+/// Seconds after which a provisioner that has not answered counts as absent.
+const PROVISIONING_TIMEOUT: i64 = 120;
+
+/// The names of a pod's claims, each with whether it is that of a generic ephemeral volume.
+pub(super) fn claim_names(pod: &Document) -> Vec<(String, bool)> {
+    let volumes = items(&pod["spec"]["volumes"]).iter();
+    let named = volumes.filter_map(|volume| {
+        if volume["ephemeral"].is_null() {
+            let name = volume["persistentVolumeClaim"]["claimName"].as_str()?;
+            Some((name.to_owned(), false))
+        } else {
+            Some((format!("{}-{}", pod.name(), text(&volume["name"])), true))
+        }
+    });
+    named.collect()
+}
+
+/// What a pod's claims keep it waiting for.
+pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
+    let (resource, namespace) = (Resource::PERSISTENT_VOLUME_CLAIM, pod.namespace());
+    let mut causes = Vec::new();
+    for (name, is_ephemeral) in claim_names(pod) {
+        let link = Link::new(&resource.kind, namespace, &name);
+        match inquiry.get(&resource, namespace, &name, Need::Detail).await {
+            Lookup::Found(claim) => causes.extend(inquiry.follow(&claim).await),
+            Lookup::Missing if is_ephemeral => {
+                let events = inquiry.events(pod, Need::Verdict).await;
+                let failure = events.iter().find(|it| it.reason == "FailedBinding");
+                let cause = if let Some(event) = failure {
+                    super::refusal::explain(inquiry, pod, "claim", &event.message).await
+                } else {
+                    let summary = "the claim of an ephemeral volume is being created";
+                    vec![Cause::progressing(Code::ClaimMissing, summary).at(link)]
+                };
+                causes.extend(cause);
+            }
+            Lookup::Missing => {
+                let others = inquiry.all(&resource, namespace, Need::Detail).await;
+                let others = others.map(|all| {
+                    format!(
+                        "claims in namespace {namespace}: {}",
+                        some(all.iter().map(Document::name))
+                    )
+                });
+                let summary = format!("PersistentVolumeClaim {name} does not exist");
+                let cause = Cause::problem(Code::ClaimMissing, summary)
+                    .at(link)
+                    .facts(others)
+                    .advise("Create the claim");
+                causes.push(fix(cause, pod, "Or correct claimName"));
+            }
+            Lookup::NotChecked => {}
+        }
+    }
+    causes.retain(|cause| cause.severity != Severity::Note);
+    causes
+}
+
+pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Finding {
+    let volume = text(&claim["spec"]["volumeName"]);
+    match text(&claim["status"]["phase"]) {
+        "Bound" => Finding::new(format!("Bound to volume {volume}"), None),
+        "Lost" => {
+            let summary = format!("the claim has lost its volume {volume}");
+            let cause = Cause::problem(Code::VolumeFailed, summary)
+                .at(Link::new("PersistentVolume", "", volume))
+                .advise("Recreate the PersistentVolume, or replace the claim to start with an empty one");
+            Finding::new("Lost", [cause])
+        }
+        _ => Finding::new("Pending", [pending(inquiry, claim).await]),
+    }
+}
+
+async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
+    let (name, spec) = (claim.name(), &claim["spec"]);
+    let annotations = &claim["metadata"]["annotations"];
+    let class_name = annotations[BETA_CLASS]
+        .as_str()
+        .unwrap_or(text(&spec["storageClassName"]));
+    let modes = some(items(&spec["accessModes"]).iter().map(text));
+    let size = plain(&spec["resources"]["requests"]["storage"]);
+    let age = inquiry.age(claim.created());
+    let cause = |severity, why: &str| {
+        Cause::new(
+            Code::ClaimUnbound,
+            severity,
+            format!("claim {name} is not bound: {why}"),
+        )
+        .fact(format!(
+            "it has asked for {size} ({modes}) for {}",
+            duration(age)
+        ))
+    };
+    let list_volumes = kubectl(&["get", "persistentvolumes"], "", &[]);
+    let volume = text(&spec["volumeName"]);
+    if !volume.is_empty() {
+        let events = inquiry.events(claim, Need::Verdict).await;
+        let link = Link::new("PersistentVolume", "", volume);
+        let is_refusal =
+            |it: &&Event| matches!(it.reason.as_str(), "FailedBinding" | "VolumeMismatch");
+        return match events.iter().find(is_refusal) {
+            Some(event) => cause(
+                Severity::Problem,
+                &format!("volume {volume} is not available to it"),
+            )
+            .fact(event.describe())
+            .step("Provide a matching volume of that name", list_volumes),
+            None => cause(
+                Severity::Progressing,
+                &format!("it is being bound to volume {volume}"),
+            ),
+        }
+        .at(link);
+    }
+    if class_name.is_empty() {
+        return cause(
+            Severity::Problem,
+            "it has no StorageClass, and no volume matches it",
+        )
+        .step(
+            "Create a matching PersistentVolume, or recreate the claim with a storageClassName",
+            list_volumes,
+        );
+    }
+    let link = Link::new("StorageClass", "", class_name);
+    let class = match inquiry
+        .get(&Resource::STORAGE_CLASS, "", class_name, Need::Detail)
+        .await
+    {
+        Lookup::Found(class) => Some(class),
+        Lookup::NotChecked => None,
+        Lookup::Missing => {
+            let classes = inquiry
+                .all(&Resource::STORAGE_CLASS, "", Need::Detail)
+                .await;
+            let classes = classes
+                .map(|all| format!("StorageClasses: {}", some(all.iter().map(Document::name))));
+            return cause(
+                Severity::Problem,
+                &format!("StorageClass {class_name} does not exist"),
+            )
+            .at(link)
+            .facts(classes)
+            .advise("Recreate the claim with another storageClassName, or create that class");
+        }
+    };
+    let events = inquiry.events(claim, Need::Detail).await;
+    let event = events.first();
+    let waits = match &class {
+        Some(class) => class["volumeBindingMode"] == "WaitForFirstConsumer",
+        None => event.is_some_and(|it| it.reason.starts_with("WaitFor")),
+    };
+    let failure = events
+        .iter()
+        .find(|it| it.is_warning && it.age < super::references::CURRENT_EVENT);
+    let provisioner = class
+        .as_ref()
+        .map_or("of its class", |it| text(&it["provisioner"]));
+    if let Some(failure) = failure {
+        cause(Severity::Problem, "its volume cannot be provisioned")
+            .at(link)
+            .fact(failure.describe())
+            .advise("Recreate the claim with what its class supports, or repair the provisioner")
+    } else if waits && annotations[SELECTED_NODE].is_null() {
+        cause(
+            Severity::Note,
+            "its class binds it when the first pod that uses it is scheduled",
+        )
+    } else if provisioner == NO_PROVISIONER {
+        cause(
+            Severity::Problem,
+            &format!("no free volume of class {class_name} matches it"),
+        )
+        .at(link)
+        .step("Create a matching PersistentVolume", list_volumes)
+    } else {
+        // The wait for a consumer is not the provisioner's.
+        let asked = events
+            .iter()
+            .filter(|it| it.reason.starts_with("WaitFor"))
+            .map(|it| it.age)
+            .min();
+        if asked.unwrap_or(age) > PROVISIONING_TIMEOUT {
+            cause(
+                Severity::Problem,
+                &format!("the provisioner {provisioner} has not created its volume"),
+            )
+            .advise("Check that the provisioner runs, and read its log")
+        } else {
+            cause(
+                Severity::Progressing,
+                &format!("the provisioner {provisioner} is to create its volume"),
+            )
+        }
+        .at(link)
+        .facts(event.map(Event::describe))
+    }
+}
+
+pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &Document) -> Finding {
+    let phase = text(&volume["status"]["phase"]);
+    let cause = match phase {
+        "Failed" => Cause::problem(Code::VolumeFailed, "the volume cannot be reclaimed")
+            .fact(text(&volume["status"]["message"]))
+            .step(
+                "Clean up its data, then delete it",
+                volume.kubectl("delete", &[]),
+            ),
+        "Released" if volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete" => {
+            let events = inquiry.events(volume, Need::Verdict).await;
+            match events.iter().find(|it| it.is_warning) {
+                Some(event) => Cause::problem(Code::VolumeFailed, "the volume cannot be deleted")
+                    .fact(event.describe())
+                    .advise("Repair the provisioner or the node that holds the data"),
+                None => Cause::progressing(Code::Terminating, "its provisioner is to delete it"),
+            }
+        }
+        "Released" => {
+            let patch = ["--type=merge", "-p", r#"{"spec":{"claimRef":null}}"#];
+            Cause::note(
+                Code::ClaimMissing,
+                "its claim was deleted, and its data is retained",
+            )
+            .step(
+                "To offer the volume and its data to any claim",
+                volume.kubectl("patch", &patch),
+            )
+        }
+        _ => return Finding::new(phase, None),
+    };
+    Finding::new(phase, [cause])
+}

@@ -1,0 +1,117 @@
+//! Claims, deletions and custom resources.
+
+use super::*;
+
+fn widget(metadata: &str, conditions: &str) -> String {
+    format!(
+        "{{apiVersion: example.com/v1, kind: Widget, metadata: {{{metadata} name: w}}, status: {{conditions: [{conditions}]}}}}"
+    )
+}
+
+#[test]
+fn a_claim_may_wait_for_its_consumer() {
+    let class = |mode| {
+        format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: fast}}, provisioner: a.example, volumeBindingMode: {mode}}}"
+        )
+    };
+    let fake = cluster(&[&format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: data, creationTimestamp: '{YESTERDAY}'}}, spec: {{storageClassName: fast}}}}"
+    )]);
+    problem(
+        &fake,
+        "pvc/data",
+        &[Code::ClaimUnbound],
+        &["StorageClass fast does not exist"],
+    );
+    fake.apply(&class("Immediate"));
+    problem(
+        &fake,
+        "pvc/data",
+        &[Code::ClaimUnbound],
+        &["the provisioner a.example has not"],
+    );
+    fake.apply(&class("WaitForFirstConsumer"));
+    healthy(&fake, "pvc/data", &[Code::ClaimUnbound]);
+}
+
+#[test]
+fn a_namespace_leads_to_the_finalizer_of_what_remains() {
+    let deleted = format!("deletionTimestamp: '{A_MINUTE_AGO}',");
+    let fake = cluster(&[
+        &format!(
+            "{{apiVersion: v1, kind: Namespace, metadata: {{{deleted} name: old}}, status: {{conditions: [{{type: NamespaceContentRemaining,
+              status: 'True', message: 'Some resources are remaining: secrets. has 1 resource instances, widgets.example.com has 1 resource instances'}}]}}}}"
+        ),
+        &widget(&format!("{deleted} namespace: old, finalizers: [\"a/it's $(x)\"],"), ""),
+    ]);
+    let parts = [
+        "namespace/old → widget/w",
+        "kubectl patch widget.example.com/w -n old",
+        r"a/it'\''s $(x)",
+    ];
+    problem(&fake, "ns/old", &[Code::Finalizer, Code::Finalizer], &parts);
+    assert!(!fake.requests().iter().any(|uri| uri.contains("secrets")));
+}
+
+#[test]
+fn a_deletion_that_has_just_begun_is_in_progress() {
+    let fake = cluster(&[&widget(
+        &format!("deletionTimestamp: '{A_MOMENT_AGO}', finalizers: [a/b],"),
+        "",
+    )]);
+    expect(
+        &fake,
+        "widget/w",
+        Verdict::Progressing,
+        &[Code::Finalizer],
+        &[],
+    );
+}
+
+#[test]
+fn a_custom_resource_has_conditions_and_workloads() {
+    let fake = cluster(&[&widget(
+        "",
+        "{type: Ready, status: 'True'}, {type: Paused, status: 'False'}",
+    )]);
+    healthy(&fake, "widget/w", &[]);
+    fake.apply(&widget(
+        "",
+        "{type: Ready, status: 'False', message: \"a\\nb\"}",
+    ));
+    fake.apply(
+        &Pod {
+            metadata: &owner("Widget", "w"),
+            ..POD
+        }
+        .crashing("p", 1, "Error"),
+    );
+    problem(
+        &fake,
+        "widget/w",
+        &[Code::CrashLoop, Code::Condition],
+        &["widget/w → pod/p", r"Ready=False: a\nb"],
+    );
+}
+
+#[test]
+fn the_number_of_requests_is_bounded() {
+    let fake = cluster(&[&widget("", "")]);
+    let metadata = owner("Widget", "w");
+    for code in 1..200 {
+        fake.apply(
+            &Pod {
+                metadata: &metadata,
+                ..POD
+            }
+            .crashing(&format!("p{code}"), code, "Error"),
+        );
+    }
+    let text = ask(&fake, "widget/w").to_string();
+    assert!(
+        text.contains("further objects and groups of pods"),
+        "{text}"
+    );
+    assert!(fake.requests().len() < 70, "{:?}", fake.requests());
+}

@@ -1,0 +1,300 @@
+//! Single pods.
+
+use super::*;
+
+const LOG: &str = "/api/v1/namespaces/default/pods/p/log";
+
+#[test]
+fn a_crash_loop_shows_the_log_of_the_run_that_ended() {
+    let fake = cluster(&[&POD.crashing("p", 1, "Error")]);
+    fake.serve(LOG, "newest run\n");
+    fake.serve(&format!("{LOG}?previous=true"), "run before\n");
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::CrashLoop],
+        &["| newest run", "4 restarts"],
+    );
+
+    // Between two crashes it is running and ready.
+    let exit = last_exit(1, "Error", A_MOMENT_AGO);
+    fake.apply(&POD.bound(
+        "p",
+        true,
+        &format!("restartCount: 5, {}, {exit}", running(A_MOMENT_AGO)),
+    ));
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::CrashLoop],
+        &["| run before", "-c app --previous"],
+    );
+}
+
+#[test]
+fn a_pod_that_has_recovered_is_healthy() {
+    for (at, notes) in [(A_MINUTE_AGO, &[Code::Restarted][..]), (YESTERDAY, &[])] {
+        let status = format!(
+            "restartCount: 5, {}, {}",
+            running(at),
+            last_exit(1, "Error", at)
+        );
+        healthy(&cluster(&[&POD.bound("p", true, &status)]), "pod/p", notes);
+    }
+    healthy(
+        &cluster(&[&POD.with_status("p", "phase: Succeeded")]),
+        "pod/p",
+        &[],
+    );
+}
+
+#[test]
+fn a_sidecar_that_is_stopped_after_the_work_has_not_crashed() {
+    let job = Pod {
+        spec: "nodeName: n1, restartPolicy: Never, initContainers: [{name: proxy, restartPolicy: Always}],",
+        ..POD
+    };
+    let status =
+        "phase: Running, containerStatuses: [{name: app, state: {terminated: {exitCode: 0}}}],
+        initContainerStatuses: [{name: proxy, state: {terminated: {exitCode: 143}}}]";
+    healthy(&cluster(&[&job.with_status("p", status)]), "pod/p", &[]);
+}
+
+#[test]
+fn a_log_line_stays_one_line_of_text() {
+    let fake = cluster(&[&POD.crashing("p", 1, "Error")]);
+    fake.serve(LOG, "\x1b[2Jgone\rover\u{202e}\n");
+    let text = problem(&fake, "pod/p", &[Code::CrashLoop], &[r"| \x1b[2Jgone"]);
+    assert!(!text.contains(['\x1b', '\r', '\u{202e}']), "{text:?}");
+    assert_eq!(
+        ask(&fake, "pod/p").causes[0].log,
+        ["\x1b[2Jgone\rover\u{202e}"]
+    );
+}
+
+#[test]
+fn an_oom_kill_names_the_limit() {
+    let limited = Pod {
+        container: "resources: {limits: {memory: 32Mi}},",
+        ..POD
+    };
+    let fake = cluster(&[
+        &limited.crashing("p", 137, "OOMKilled"),
+        &POD.crashing("q", 137, "OOMKilled"),
+    ]);
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::OutOfMemory],
+        &["its memory limit is 32Mi"],
+    );
+    problem(
+        &fake,
+        "pod/q",
+        &[Code::OutOfMemory],
+        &["the memory of node n1 ran out"],
+    );
+}
+
+#[test]
+fn only_events_of_this_very_pod_blame_a_probe() {
+    let probed = Pod {
+        container: "livenessProbe: {httpGet: {path: '/live?token=hidden', port: 80}},",
+        ..POD
+    };
+    let killing = "Container app failed liveness probe, will be restarted";
+    let fake = cluster(&[
+        &probed.crashing("p", 137, "Error"),
+        &event("earlier-p", "Killing", killing),
+    ]);
+    problem(&fake, "pod/p", &[Code::CrashLoop], &["SIGKILL"]);
+    fake.apply(&event("pod-p", "Killing", killing));
+    fake.apply(&event(
+        "pod-p",
+        "Unhealthy",
+        "Liveness probe failed: statuscode: 500",
+    ));
+    let text = problem(
+        &fake,
+        "pod/p",
+        &[Code::LivenessProbe],
+        &["statuscode: 500", "GET /live on port 80"],
+    );
+    assert!(!text.contains("hidden"), "{text}");
+}
+
+#[test]
+fn a_readiness_probe_fails_only_after_its_threshold() {
+    let probed = Pod {
+        container: "readinessProbe: {tcpSocket: {port: 81}},",
+        ..POD
+    };
+    let fake = cluster(&[
+        &probed.bound("new", false, &running(A_MOMENT_AGO)),
+        &probed.bound("old", false, &running(A_MINUTE_AGO)),
+    ]);
+    fake.serve(
+        "/api/v1/nodes/n1/proxy/sockets",
+        r#"{"tcp":["0.0.0.0:80"],"udp":[]}"#,
+    );
+    expect(
+        &fake,
+        "pod/new",
+        Verdict::Progressing,
+        &[Code::ReadinessProbe],
+        &[],
+    );
+    problem(
+        &fake,
+        "pod/old",
+        &[Code::ReadinessProbe],
+        &["port 81", "0.0.0.0:80"],
+    );
+}
+
+#[test]
+fn a_missing_key_is_explained_without_any_value() {
+    let user = Pod {
+        container: "env: [{name: PASSWORD, value: hidden}],",
+        ..POD
+    };
+    let waiting = |name, message| user.waiting(name, "CreateContainerConfigError", message);
+    let fake = cluster(&[
+        &waiting("a", "couldn't find key url in ConfigMap default/settings"),
+        &waiting("b", "couldn't find key token in Secret default/login"),
+        &waiting("c", "secret \"other\" not found"),
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {uri: hidden}}",
+        "{apiVersion: v1, kind: Secret, metadata: {name: login}, data: {user: hidden}}",
+    ]);
+    let texts = [
+        problem(
+            &fake,
+            "pod/a",
+            &[Code::ConfigMapKeyMissing],
+            &["has no key url", "its keys: uri"],
+        ),
+        problem(
+            &fake,
+            "pod/b",
+            &[Code::SecretKeyMissing],
+            &["Secret login has no key token"],
+        ),
+        problem(
+            &fake,
+            "pod/c",
+            &[Code::SecretMissing],
+            &["kubectl create secret generic other -n default"],
+        ),
+    ];
+    assert!(!fake.requests().iter().any(|uri| uri.contains("secrets")));
+    assert!(!texts.concat().contains("hidden"));
+    assert!(
+        !serde_json::to_string(&ask(&fake, "secret/login"))
+            .unwrap()
+            .contains("hidden")
+    );
+}
+
+#[test]
+fn a_config_map_that_exists_now_outweighs_an_event() {
+    let user = Pod {
+        spec: "volumes: [{name: v, configMap: {name: files}}],",
+        ..POD
+    };
+    let fake = cluster(&[
+        &user.waiting("p", "ContainerCreating", ""),
+        &event(
+            "pod-p",
+            "FailedMount",
+            "MountVolume.SetUp failed for volume \"v\" : configmap \"files\" not found",
+        ),
+    ]);
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::ConfigMapMissing],
+        &["volume v needs it"],
+    );
+    fake.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: files}}");
+    expect(&fake, "pod/p", Verdict::Progressing, &[Code::Starting], &[]);
+    fake.refuse("configmaps", 403);
+    problem(&fake, "pod/p", &[Code::ConfigMapMissing], &["Not checked"]);
+}
+
+#[test]
+fn each_filter_has_its_nodes() {
+    let large = Pod {
+        container: "resources: {requests: {cpu: 1500m}},",
+        ..POD
+    };
+    let message = "0/4 nodes are available: 1 Insufficient cpu, 1 node(s) didn't match pod anti-affinity rules, \
+        1 node(s) had untolerated taint(s), 1 node(s) were unschedulable. preemption: 0/4 nodes are available: 4 No.";
+    let fake = cluster(&[
+        &node("n2", "unschedulable: true", "True"),
+        &node(
+            "n3",
+            "taints: [{key: gpu, value: a, effect: NoSchedule}]",
+            "True",
+        ),
+        &node("n4", "", "True"),
+        &Pod {
+            metadata: "namespace: other,",
+            ..large
+        }
+        .ready("neighbour"),
+        &large.unschedulable("p", message),
+    ]);
+    let parts = [
+        "cordoned: n2\n",
+        "untolerated taint gpu=a:NoSchedule: n3\n",
+        "insufficient cpu for a request of 1500m: n1 (500m of 2 left)\n",
+        "didn't match pod anti-affinity rules: n4\n",
+    ];
+    problem(&fake, "pod/p", &[Code::Unschedulable], &parts);
+
+    // Without the other pods, the two nodes cannot be told apart.
+    fake.refuse("/api/v1/pods", 403);
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::Unschedulable],
+        &["other reasons: n1, n4\n", "Not checked"],
+    );
+    fake.refuse("/nodes", 403);
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::Unschedulable],
+        &["1 Insufficient cpu", "nodes is forbidden"],
+    );
+}
+
+#[test]
+fn a_lost_node_outweighs_the_last_status_of_its_pod() {
+    let fake = cluster(&[&POD.crashing("p", 1, "Error"), &node("n1", "", "Unknown")]);
+    problem(&fake, "pod/p", &[Code::NodeLost], &["pod/p → node/n1"]);
+}
+
+#[test]
+fn the_json_has_the_documented_shape() {
+    let fake = cluster(&[&POD.waiting("p", "ErrImagePull", "not found")]);
+    fake.refuse("events", 403);
+    let pod = serde_json::json!({"kind": "Pod", "namespace": "default", "name": "p"});
+    let expected = serde_json::json!({
+        "object": pod,
+        "verdict": "problem",
+        "summary": "Running but not ready on node n1",
+        "causes": [{
+            "code": "ImagePull",
+            "severity": "problem",
+            "summary": "image web:1 of container app cannot be pulled",
+            "chain": [pod],
+            "pods": 1,
+            "evidence": ["ErrImagePull on node n1: not found"],
+            "log": [],
+            "next": [{"text": "Correct the image's name or tag, and recreate the pod"}],
+        }],
+        "notChecked": [{"what": "events", "reason": "/api/v1/namespaces/default/events is forbidden", "required": false}],
+    });
+    assert_eq!(serde_json::to_value(ask(&fake, "pod/p")).unwrap(), expected);
+}

@@ -1,0 +1,215 @@
+//! Services and Ingresses.
+
+use super::workloads::{deployment, refused};
+use super::*;
+
+const SOCKETS: &str = "/api/v1/nodes/n1/proxy/sockets";
+const WEB: Pod<'static> = Pod {
+    metadata: "labels: {app: web},",
+    ..POD
+};
+const SLICE: &str =
+    "{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, endpoints: [{addresses: [10.0.0.1]}],
+    metadata: {name: web-a, labels: {kubernetes.io/service-name: web}}}";
+
+fn service(spec: &str) -> String {
+    format!("{{apiVersion: v1, kind: Service, metadata: {{name: web}}, spec: {{{spec}}}}}")
+}
+
+fn to_port(target: &str) -> String {
+    service(&format!(
+        "selector: {{app: web}}, ports: [{{port: 80, targetPort: {target}}}]"
+    ))
+}
+
+#[test]
+fn a_selector_without_pods_has_near_misses() {
+    let labelled = |name, labels: &str| {
+        Pod {
+            metadata: &format!("labels: {{{labels}}},"),
+            ..POD
+        }
+        .ready(name)
+    };
+    let fake = cluster(&[
+        &to_port("80"),
+        &Pod {
+            metadata: "namespace: shop, labels: {app: web},",
+            ..POD
+        }
+        .ready("far"),
+    ]);
+    problem(
+        &fake,
+        "svc/web",
+        &[Code::SelectorMatchesNothing],
+        &["it would match in: shop"],
+    );
+    for pod in [
+        labelled("a", "app: wbe"),
+        labelled("b", "run: web"),
+        labelled("c", "app: database"),
+    ] {
+        fake.apply(&pod);
+    }
+    let parts = [
+        "pod a has app=wbe instead of app=web",
+        "pod b has run=web instead of app=web",
+    ];
+    let text = problem(&fake, "svc/web", &[Code::SelectorMatchesNothing], &parts);
+    assert!(!text.contains("database"), "{text}");
+}
+
+#[test]
+fn a_service_without_pods_leads_to_their_workload() {
+    let fake = cluster(&[&to_port("80"), &deployment(0, 0, "")]);
+    problem(
+        &fake,
+        "svc/web",
+        &[Code::ScaledToZero],
+        &["kubectl scale deployment/web"],
+    );
+
+    // The webhook refuses the pods of its own Service.
+    fake.apply(&refused(
+        "Internal error occurred: failed calling webhook \"a.example\": no endpoints",
+    ));
+    fake.apply(
+        "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: hooks},
+          webhooks: [{name: a.example, clientConfig: {service: {namespace: default, name: web}}}]}",
+    );
+    let chain =
+        "service/web → deployment/web → replicaset/web-1 → validatingwebhookconfiguration/hooks";
+    problem(&fake, "svc/web", &[Code::WebhookUnreachable], &[chain]);
+    problem(
+        &fake,
+        "deploy/web",
+        &[Code::WebhookUnreachable, Code::NoEndpoints],
+        &["Deployment web has no running pod for Service web"],
+    );
+}
+
+#[test]
+fn sockets_decide_whether_a_target_port_is_wrong() {
+    let declaring = Pod {
+        container: "ports: [{name: http, containerPort: 8080}],",
+        ..WEB
+    };
+    let fake = cluster(&[&declaring.ready("p"), SLICE]);
+    fake.serve(
+        SOCKETS,
+        r#"{"tcp":["[::]:9090","127.0.0.1:7070"],"udp":["0.0.0.0:8080"]}"#,
+    );
+    fake.apply(&to_port("9090"));
+    healthy(&fake, "svc/web", &[]);
+    for (target, part) in [
+        ("http", "port 8080, where nothing listens"),
+        ("7070", "only on loopback"),
+        ("htp", "no TCP port of that name"),
+    ] {
+        fake.apply(&to_port(target));
+        problem(&fake, "svc/web", &[Code::WrongTargetPort], &[part]);
+    }
+}
+
+#[test]
+fn without_the_sockets_an_undeclared_port_is_unknown() {
+    let declaring = Pod {
+        container: "ports: [{containerPort: 8080}], readinessProbe: {tcpSocket: {port: 81}},",
+        ..WEB
+    };
+    let fake = cluster(&[&declaring.ready("p"), SLICE, &to_port("9090")]);
+    fake.refuse("proxy", 403);
+    expect(
+        &fake,
+        "svc/web",
+        Verdict::Unknown,
+        &[Code::WrongTargetPort],
+        &["Not checked"],
+    );
+    for target in ["8080", "81"] {
+        fake.apply(&to_port(target));
+        expect(&fake, "svc/web", Verdict::Healthy, &[], &["Not checked"]);
+    }
+}
+
+#[test]
+fn a_pod_that_can_redirect_needs_no_socket() {
+    let mesh = Pod {
+        container: "securityContext: {capabilities: {add: [NET_ADMIN]}},",
+        ..WEB
+    };
+    let fake = cluster(&[&mesh.ready("p"), SLICE, &to_port("80")]);
+    fake.serve(SOCKETS, r#"{"tcp":[],"udp":[]}"#);
+    healthy(&fake, "svc/web", &[Code::WrongTargetPort]);
+}
+
+#[test]
+fn a_service_works_while_one_pod_does() {
+    let fake = cluster(&[&to_port("80"), &WEB.crashing("bad", 1, "Error")]);
+    problem(
+        &fake,
+        "svc/web",
+        &[Code::CrashLoop],
+        &["service/web → pod/bad"],
+    );
+    fake.apply(&WEB.ready("good"));
+    fake.apply(SLICE);
+    healthy(&fake, "svc/web", &[Code::CrashLoop]);
+}
+
+#[test]
+fn services_without_a_selector() {
+    healthy(
+        &cluster(&[&service("type: ExternalName, externalName: a.example")]),
+        "svc/web",
+        &[],
+    );
+    healthy(
+        &cluster(&[&service("clusterIP: None")]),
+        "svc/web",
+        &[Code::NoEndpoints],
+    );
+    healthy(&cluster(&[&service(""), SLICE]), "svc/web", &[]);
+    problem(
+        &cluster(&[&service("")]),
+        "svc/web",
+        &[Code::NoEndpoints],
+        &[],
+    );
+}
+
+#[test]
+fn an_ingress_leads_to_its_backends() {
+    let ingress = |port: u16, status: &str| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {{name: shop}}, status: {{{status}}},
+              spec: {{defaultBackend: {{service: {{name: web, port: {{number: {port}}}}}}}}}}}"
+        )
+    };
+    let fake = cluster(&[&ingress(8080, "")]);
+    problem(
+        &fake,
+        "ingress/shop",
+        &[Code::BackendMissing],
+        &["Service web does not exist"],
+    );
+    fake.apply(&service("ports: [{port: 80}]"));
+    fake.apply(SLICE);
+    problem(
+        &fake,
+        "ingress/shop",
+        &[Code::BackendMissing],
+        &["has no port 8080"],
+    );
+    fake.apply(&ingress(80, ""));
+    expect(
+        &fake,
+        "ingress/shop",
+        Verdict::Unknown,
+        &[],
+        &["none has published an address"],
+    );
+    fake.apply(&ingress(80, "loadBalancer: {ingress: [{ip: 192.0.2.1}]}"));
+    healthy(&fake, "ingress/shop", &[]);
+}

@@ -1,0 +1,202 @@
+//! Deployments, StatefulSets, Jobs and CronJobs.
+
+use super::*;
+
+const SELECTOR: &str = "selector: {matchLabels: {app: web}}";
+
+/// Deployment `web` and its ReplicaSet `web-1`.
+pub(super) fn deployment(desired: u32, available: u32, conditions: &str) -> String {
+    let (owner, template) = (
+        owner("Deployment", "web"),
+        "template: {metadata: {labels: {app: web}}}",
+    );
+    let total = if conditions.is_empty() {
+        desired
+    } else {
+        available
+    };
+    let counts = format!("replicas: {total}, availableReplicas: {available}");
+    format!(
+        "{{apiVersion: apps/v1, kind: Deployment, metadata: {{name: web}},
+          spec: {{replicas: {desired}, {SELECTOR}, {template}}}, status: {{{counts}, updatedReplicas: {total}}}}}\n---
+         {{apiVersion: apps/v1, kind: ReplicaSet, metadata: {{{owner} name: web-1}},
+          spec: {{replicas: {desired}, {SELECTOR}}}, status: {{{counts}, conditions: [{conditions}]}}}}"
+    )
+}
+
+pub(super) fn refused(message: &str) -> String {
+    deployment(
+        1,
+        0,
+        &format!(
+            "{{type: ReplicaFailure, status: 'True', reason: FailedCreate, message: {message:?}}}"
+        ),
+    )
+}
+
+fn member(kind: &str, name: &str) -> String {
+    format!(
+        "{} labels: {{app: web, pod-template-hash: '1'}},",
+        owner(kind, name)
+    )
+}
+
+#[test]
+fn pods_with_one_cause_are_examined_once() {
+    let metadata = member("ReplicaSet", "web-1");
+    let pod = Pod {
+        metadata: &metadata,
+        ..POD
+    };
+    let requests = |pods: u32| {
+        let fake = cluster(&[
+            &deployment(pods + 1, 0, ""),
+            &pod.waiting("odd", "ErrImagePull", "not found"),
+        ]);
+        for number in 0..pods {
+            fake.apply(&pod.crashing(&format!("web-{number}"), 1, "Error"));
+        }
+        let chain = format!(
+            "deployment/web → replicaset/web-1 → pod/web-0 (and {} more)",
+            pods - 1
+        );
+        let parts = [chain.as_str(), "kubectl edit deployment/web -n default"];
+        let text = problem(
+            &fake,
+            "deploy/web",
+            &[Code::ImagePull, Code::CrashLoop],
+            &parts,
+        );
+        assert!(text.lines().count() < 25, "{text}");
+        fake.requests().len()
+    };
+    // The only difference is a second page of the list.
+    assert_eq!(requests(600), requests(3) + 1);
+}
+
+#[test]
+fn pods_that_were_replaced_are_notes() {
+    let metadata = member("ReplicaSet", "web-1");
+    let pod = Pod {
+        metadata: &metadata,
+        ..POD
+    };
+    let evicted = pod.with_status(
+        "old",
+        "phase: Failed, reason: Evicted, message: low on memory",
+    );
+    let fake = cluster(&[&deployment(1, 1, ""), &pod.ready("new"), &evicted]);
+    healthy(&fake, "deploy/web", &[Code::Evicted]);
+    fake.apply(&deployment(2, 1, ""));
+    problem(&fake, "deploy/web", &[Code::Evicted], &["low on memory"]);
+    healthy(&cluster(&[&deployment(0, 0, "")]), "deploy/web", &[]);
+}
+
+#[test]
+fn what_is_forbidden_is_never_healthy() {
+    for resource in ["pods", "replicasets"] {
+        let fake = cluster(&[&deployment(1, 1, "")]);
+        fake.refuse(resource, 403);
+        expect(
+            &fake,
+            "deploy/web",
+            Verdict::Unknown,
+            &[],
+            &["Not checked", resource],
+        );
+    }
+}
+
+#[test]
+fn a_webhook_that_quotes_another_refusal_is_still_the_cause() {
+    let fake = cluster(&[&refused(
+        "admission webhook \"a.example\" denied the request: exceeded quota: x, y",
+    )]);
+    problem(
+        &fake,
+        "deploy/web",
+        &[Code::WebhookDenied],
+        &["webhook a.example refuses the pods"],
+    );
+}
+
+#[test]
+fn a_quota_that_was_raised_is_no_longer_a_problem() {
+    let quota = |hard| {
+        format!(
+            "{{apiVersion: v1, kind: ResourceQuota, metadata: {{name: q}}, spec: {{hard: {{pods: '{hard}'}}}}, status: {{used: {{pods: '2'}}}}}}"
+        )
+    };
+    let message = "pods \"p\" is forbidden: exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2";
+    let fake = cluster(&[&refused(message), &quota(2)]);
+    problem(
+        &fake,
+        "deploy/web",
+        &[Code::QuotaExceeded],
+        &["replicaset/web-1 → resourcequota/q"],
+    );
+    fake.apply(&quota(3));
+    expect(
+        &fake,
+        "deploy/web",
+        Verdict::Progressing,
+        &[Code::QuotaExceeded],
+        &["allows it now"],
+    );
+}
+
+#[test]
+fn a_stateful_set_waits_for_a_broken_pod_of_an_earlier_revision() {
+    let metadata = format!(
+        "{} labels: {{app: web, controller-revision-hash: old}},",
+        owner("StatefulSet", "db")
+    );
+    let fake = cluster(&[
+        &format!(
+            "{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: db}}, spec: {{{SELECTOR}}}, status: {{replicas: 1, updateRevision: new}}}}"
+        ),
+        &Pod {
+            metadata: &metadata,
+            ..POD
+        }
+        .crashing("db-0", 1, "Error"),
+    ]);
+    problem(
+        &fake,
+        "sts/db",
+        &[Code::CrashLoop, Code::RolloutStuck],
+        &["kubectl delete pod/db-0"],
+    );
+}
+
+#[test]
+fn a_cron_job_is_as_healthy_as_its_newest_finished_job() {
+    let job = |name: &str, created: &str, end: &str| {
+        let owner = owner("CronJob", "nightly");
+        format!(
+            "{{apiVersion: batch/v1, kind: Job, metadata: {{{owner} name: {name}, creationTimestamp: '{created}'}}, spec: {{{SELECTOR}}},
+              status: {{conditions: [{{type: {end}, status: 'True', reason: BackoffLimitExceeded}}]}}}}"
+        )
+    };
+    let metadata = member("Job", "first");
+    let failed =
+        "phase: Failed, containerStatuses: [{name: app, state: {terminated: {exitCode: 2}}}]";
+    let fake = cluster(&[
+        "{apiVersion: batch/v1, kind: CronJob, metadata: {name: nightly}}",
+        &job("first", YESTERDAY, "Failed"),
+        &Pod {
+            metadata: &metadata,
+            ..POD
+        }
+        .with_status("p", failed),
+    ]);
+    let codes = [Code::ContainerFailed, Code::JobFailed];
+    problem(
+        &fake,
+        "cronjob/nightly",
+        &codes,
+        &["cronjob/nightly → job/first → pod/p"],
+    );
+    fake.apply(&job("second", A_MINUTE_AGO, "Complete"));
+    healthy(&fake, "cronjob/nightly", &[]);
+}

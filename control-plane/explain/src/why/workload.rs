@@ -1,0 +1,286 @@
+//! Deployments, ReplicaSets, StatefulSets and DaemonSets.
+
+use std::sync::Arc;
+
+use pintle_kube_types::lookup::text;
+
+use super::document::{Document, describe, number, pairs};
+use super::inquiry::{Inquiry, Need};
+use super::pod::{self, Leftovers};
+use super::words::{count, duration};
+use super::{Cause, Code, Finding, has_problem, is_explained, refusal, under};
+use crate::{Object, Resource};
+
+/// The pods that a workload's selector matches.
+pub(super) async fn selected_pods(inquiry: &mut Inquiry<'_>, workload: &Document) -> Arc<[Object]> {
+    let path = Resource::POD
+        .collection(workload.namespace())
+        .labels(&workload.selector());
+    inquiry
+        .list(&Resource::POD, &path, Need::Verdict)
+        .await
+        .unwrap_or_default()
+}
+
+/// The causes in a controller's pods and, if it `is_short` of them, in its attempts to create more.
+pub(super) async fn below(
+    inquiry: &mut Inquiry<'_>,
+    controller: &Document,
+    pods: &[Object],
+    is_short: bool,
+    leftovers: Leftovers,
+) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    if is_short {
+        causes = refusal::of_workload(inquiry, controller).await;
+    }
+    let own: Vec<&Object> = pods
+        .iter()
+        .filter(|pod| pod.meta.is_owned_by(&controller.meta.uid))
+        .collect();
+    causes.extend(pod::causes(inquiry, &own, leftovers).await);
+    causes
+}
+
+pub(super) fn replicas(workload: &Document) -> i64 {
+    workload["spec"]["replicas"].as_i64().unwrap_or(1)
+}
+
+fn availability(available: i64, desired: i64, updated: i64) -> String {
+    let counts = format!("{available}/{desired} pods available");
+    match desired {
+        0 => "scaled to zero".to_owned(),
+        _ if updated < desired && available > 0 => format!("{counts}, {updated} up to date"),
+        _ => counts,
+    }
+}
+
+/// The cause for a workload that is not in its desired state, though no pod has a symptom.
+pub(super) async fn unexplained(
+    inquiry: &mut Inquiry<'_>,
+    workload: &Document,
+    is_short: bool,
+) -> Cause {
+    let min_ready = number(&workload["spec"]["minReadySeconds"]);
+    let cause = |summary| Cause::progressing(Code::RollingOut, summary);
+    if is_short {
+        // Events are rate-limited, so a refusal after many successful creations can have none.
+        let quotas = refusal::exhausted_quotas(inquiry, workload.namespace()).await;
+        cause("the controller has not created all pods yet").facts(quotas)
+    } else if min_ready > 0 {
+        cause("the rollout is in progress").fact(format!(
+            "a pod is available once it has been ready for {}",
+            duration(min_ready)
+        ))
+    } else {
+        cause("the rollout is in progress")
+    }
+}
+
+pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Document) -> Finding {
+    let desired = replicas(deployment);
+    let [total, updated, available] = ["replicas", "updatedReplicas", "availableReplicas"]
+        .map(|it| number(&deployment["status"][it]));
+    let is_complete = deployment.is_observed() && [total, updated, available] == [desired; 3];
+    let pods = selected_pods(inquiry, deployment).await;
+    let mut sets = inquiry.owned(&Resource::REPLICA_SET, deployment).await;
+    sets.sort_by_key(|set| {
+        let revision = text(&set["metadata"]["annotations"]["deployment.kubernetes.io/revision"]);
+        std::cmp::Reverse(revision.parse::<u64>().ok())
+    });
+    let mut causes = Vec::new();
+    for set in &sets {
+        // The failed pods of an earlier revision do not hold up this one.
+        let leftovers = Leftovers::of(is_complete || (replicas(set) == 0 && total > 0));
+        let is_short = number(&set["status"]["replicas"]) < replicas(set);
+        let found = below(inquiry, set, &pods, is_short, leftovers).await;
+        causes.extend(under(&set.link(), found));
+    }
+    let progress = deployment.condition("Progressing");
+    let is_rolling = updated < desired || total > updated;
+    if deployment["spec"]["paused"] == true {
+        let cause = if is_rolling {
+            Cause::problem(Code::RolloutPaused, "the rollout is paused")
+        } else {
+            Cause::note(
+                Code::RolloutPaused,
+                "rollouts are paused, so a change of the template has no effect",
+            )
+        };
+        causes.push(cause.step("Resume", deployment.kubectl("rollout resume", &[])));
+    } else if !is_complete
+        && deployment.is_observed()
+        && progress["reason"] == "ProgressDeadlineExceeded"
+    {
+        let deadline = duration(number(&deployment["spec"]["progressDeadlineSeconds"]));
+        let mut cause = Cause::problem(
+            Code::RolloutStuck,
+            format!("the rollout has made no progress for over {deadline}"),
+        )
+        .fact(describe(progress));
+        if total > updated {
+            cause = cause.fact(format!(
+                "it keeps {} of earlier revisions",
+                count(total - updated, "pod")
+            ));
+        }
+        if is_explained(&causes) {
+            cause = cause.advise("Fix what holds up the new pods; the rollout then continues");
+        }
+        if sets.len() > 1 {
+            cause = cause.step(
+                "To go back to the previous revision",
+                deployment.kubectl("rollout undo", &[]),
+            );
+        }
+        // What holds up the new pods is the root cause, also if it could still pass.
+        for found in causes
+            .iter_mut()
+            .filter(|it| it.severity == super::Severity::Progressing)
+        {
+            found.severity = super::Severity::Problem;
+        }
+        causes.push(cause);
+    } else if !is_complete && progress["reason"] == "ReplicaSetCreateError" {
+        causes.extend(
+            refusal::explain(
+                inquiry,
+                deployment,
+                "ReplicaSet",
+                text(&progress["message"]),
+            )
+            .await,
+        );
+    }
+    if !is_complete && !is_explained(&causes) {
+        causes.push(unexplained(inquiry, deployment, total < desired).await);
+    }
+    Finding::new(availability(available, desired, updated), causes)
+}
+
+/// The causes of a workload that creates its pods itself.
+async fn direct(
+    inquiry: &mut Inquiry<'_>,
+    workload: &Document,
+    is_short: bool,
+    is_complete: bool,
+) -> Vec<Cause> {
+    let is_complete = is_complete && workload.is_observed();
+    let pods = selected_pods(inquiry, workload).await;
+    let mut causes = below(
+        inquiry,
+        workload,
+        &pods,
+        is_short,
+        Leftovers::of(is_complete),
+    )
+    .await;
+    if !is_complete && !is_explained(&causes) {
+        causes.push(unexplained(inquiry, workload, is_short).await);
+    }
+    causes
+}
+
+pub(super) async fn replica_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Finding {
+    let desired = replicas(set);
+    let [total, available] = ["replicas", "availableReplicas"].map(|it| number(&set["status"][it]));
+    let causes = direct(
+        inquiry,
+        set,
+        total < desired,
+        [total, available] == [desired; 2],
+    )
+    .await;
+    Finding::new(availability(available, desired, desired), causes)
+}
+
+fn on_delete(outdated: i64) -> Cause {
+    let summary = format!(
+        "the update strategy OnDelete leaves {} at an earlier revision",
+        count(outdated, "pod")
+    );
+    Cause::note(Code::RolloutPaused, summary).advise("Delete a pod to update it")
+}
+
+pub(super) async fn stateful_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Finding {
+    let desired = replicas(set);
+    let [total, updated, available] =
+        ["replicas", "updatedReplicas", "availableReplicas"].map(|it| number(&set["status"][it]));
+    let strategy = &set["spec"]["updateStrategy"];
+    let partition = number(&strategy["rollingUpdate"]["partition"]);
+    let is_manual = strategy["type"] == "OnDelete";
+    let is_updated = is_manual || updated >= desired - partition;
+    let is_complete = is_updated && [total, available] == [desired; 2];
+    let mut causes = direct(inquiry, set, total < desired, is_complete).await;
+    if updated < total && is_manual {
+        causes.push(on_delete(total - updated));
+    } else if updated < total && is_updated {
+        let summary = format!(
+            "partition {partition} leaves {} at an earlier revision",
+            count(total - updated, "pod")
+        );
+        let cause = Cause::note(Code::RolloutPaused, summary);
+        causes.push(cause.step("To continue, lower the partition", set.kubectl("edit", &[])));
+    } else if has_problem(&causes) && !is_manual && set["spec"]["podManagementPolicy"] != "Parallel"
+    {
+        // The controller waits for a broken pod to become ready even if the template has been corrected since.
+        let pods = selected_pods(inquiry, set).await;
+        let revision = text(&set["status"]["updateRevision"]);
+        let is_broken = |pod: &Object| {
+            let link = super::Link::new("Pod", set.namespace(), &pod.meta.name);
+            causes.iter().any(|it| {
+                it.severity == super::Severity::Problem && it.chain.first() == Some(&link)
+            })
+        };
+        let is_outdated = |pod: &Object| {
+            pod.meta
+                .labels
+                .get("controller-revision-hash")
+                .is_some_and(|it| it != revision)
+        };
+        let stuck = pods.iter().find(|pod| {
+            pod.meta.deletion_timestamp.is_none() && is_outdated(pod) && is_broken(pod)
+        });
+        if let Some(pod) = stuck.and_then(|pod| inquiry.decode(&Resource::POD, pod)) {
+            let summary = format!(
+                "the rollout waits for pod {}, which is of an earlier revision and not ready",
+                pod.name()
+            );
+            let cause = Cause::problem(Code::RolloutStuck, summary).at(pod.link());
+            causes.push(cause.step(
+                "Delete it to get one from the current template",
+                pod.kubectl("delete", &[]),
+            ));
+        }
+    }
+    Finding::new(
+        availability(available, desired, updated.max(desired - (total - updated))),
+        causes,
+    )
+}
+
+pub(super) async fn daemon_set(inquiry: &mut Inquiry<'_>, set: &Document) -> Finding {
+    let [desired, total, updated, available] = [
+        "desiredNumberScheduled",
+        "currentNumberScheduled",
+        "updatedNumberScheduled",
+        "numberAvailable",
+    ]
+    .map(|it| number(&set["status"][it]));
+    let is_manual = set["spec"]["updateStrategy"]["type"] == "OnDelete";
+    let is_complete = available >= desired && (is_manual || updated >= desired);
+    let mut causes = direct(inquiry, set, total < desired, is_complete).await;
+    if is_manual && updated < total {
+        causes.push(on_delete(total - updated));
+    }
+    if desired > 0 || !set.is_observed() {
+        return Finding::new(availability(available, desired, updated), causes);
+    }
+    let selector = pairs(&set["spec"]["template"]["spec"]["nodeSelector"]);
+    let cause = Cause::note(
+        Code::ScaledToZero,
+        "no node matches its nodeSelector, affinity and tolerations",
+    );
+    causes.push(cause.facts((!selector.is_empty()).then(|| format!("nodeSelector: {selector}"))));
+    Finding::new("it needs no pods", causes)
+}
