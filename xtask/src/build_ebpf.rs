@@ -79,17 +79,6 @@ fn is_logging() -> bool {
     std::env::var_os(LOG).is_some()
 }
 
-/// Builds the programs that `cargo xtask bench net` measures with.
-pub(crate) fn run_bench(workspace: &Path) -> Result<()> {
-    let object = compile(workspace, workspace, "pintle-bpf-bench")?;
-    install(&object, &bench_object(workspace))
-}
-
-/// Where they lie after that.
-pub(crate) fn bench_object(workspace: &Path) -> PathBuf {
-    target_dir(workspace).join("bpf/bench.bpf.o")
-}
-
 /// Compiles the binary `name` of the checkout at `sources` and returns the object.
 pub(crate) fn compile(workspace: &Path, sources: &Path, name: &str) -> Result<Vec<u8>> {
     let toolchain = toolchain(workspace)?;

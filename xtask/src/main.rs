@@ -192,16 +192,11 @@ enum Bench {
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=5000))]
         nodes: u32,
     },
-    /// Pods and Services beside kube-proxy's rules on a bridge: throughput, round trips, new
-    /// connections, requests, packets, with up to 30 000 Services
-    Net {
-        /// Nodes and load built before, instead of a fresh release build
-        #[arg(long, value_name = "FILE")]
-        program: Option<PathBuf>,
-        /// Fewer Services, rounds and seconds
-        #[arg(long)]
-        quick: bool,
-    },
+    /// Services, pod traffic, NetworkPolicy and DNS beside kube-proxy on the bridge plugin, with up to 30 000 Services
+    Net(bench::net::Options),
+    /// The clients and servers that `bench net` runs in pods
+    #[command(hide = true, subcommand)]
+    NetLoad(bench::net::Load),
     /// Whether a node's memory levels off while its pods come and go
     Churn {
         /// A binary built before, instead of a fresh release build
@@ -292,11 +287,11 @@ fn run(task: Task) -> Result<()> {
             bench::store::run_store(&workspace, &pintle, load, keys, part)
         }
         Task::Bench {
-            bench: Bench::Net { program, quick },
-        } => {
-            let program = program.map_or_else(|| bench::net::build_net(&workspace), Ok)?;
-            bench::net::run_net(&workspace, &program, quick)
-        }
+            bench: Bench::Net(options),
+        } => bench::net::run(&workspace, &options),
+        Task::Bench {
+            bench: Bench::NetLoad(load),
+        } => load.run(),
         Task::Bench {
             bench: Bench::Churn { pintle, load },
         } => bench::churn::run(&workspace, &binary(&workspace, pintle)?, load),

@@ -41,6 +41,39 @@ pub(crate) fn kube_apiserver(workspace: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
+/// The path of kube-proxy, which is installed on first use.
+pub(crate) fn kube_proxy(workspace: &Path) -> Result<PathBuf> {
+    let dir = target_dir(workspace).join("tools/kubernetes-node");
+    let program = dir.join("bin/kube-proxy");
+    if !program.exists() {
+        let version = setup::KUBERNETES_VERSION;
+        setup::conda(&dir, &format!("kubernetes-node={version}"))?;
+    }
+    Ok(program)
+}
+
+/// The path of conda-forge's CoreDNS, which is installed on first use.
+pub(crate) fn coredns(workspace: &Path) -> Result<PathBuf> {
+    let dir = target_dir(workspace).join("tools/coredns");
+    let program = dir.join("bin/coredns");
+    if !program.exists() {
+        setup::conda(&dir, "coredns")?;
+    }
+    Ok(program)
+}
+
+/// The path of a program of a Debian package, which is unpacked on first use. Installing a server's package would
+/// start it on the machine.
+pub(crate) fn unpacked(workspace: &Path, package: &str, program: &str) -> Result<PathBuf> {
+    let target = target_dir(workspace);
+    let dir = target.join("tools").join(package);
+    if !dir.join(program).exists() {
+        println!("setup: unpacking Debian's {package}");
+        setup::unpack(&setup::download(&target.join("debs"), package)?, &dir)?;
+    }
+    Ok(dir.join(program))
+}
+
 /// The version that an etcd binary reports, such as `3.5.16`.
 pub(crate) fn etcd_version(etcd: &Path) -> Result<String> {
     let text = output(Command::new(etcd).arg("--version"))?;

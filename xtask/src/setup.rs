@@ -227,14 +227,15 @@ pub(crate) fn etcd(workspace: &Path) -> Result<PathBuf> {
 
 /// Debian's CNI plugins, unpacked under target/tools: where they are installed, other runtimes of the
 /// machine find them.
-fn cni_plugins(workspace: &Path) -> Result<()> {
+pub(crate) fn cni_plugins(workspace: &Path) -> Result<PathBuf> {
     let target = crate::target_dir(workspace);
     let dir = target.join("tools").join(CNI_PACKAGE);
-    if dir.join("usr/lib/cni/bridge").exists() {
-        return Ok(());
+    let plugins = dir.join("usr/lib/cni");
+    if !plugins.join("bridge").exists() {
+        println!("setup: unpacking Debian's CNI plugins");
+        unpack(&download(&target.join("debs"), CNI_PACKAGE)?, &dir)?;
     }
-    println!("setup: unpacking Debian's CNI plugins");
-    unpack(&download(&target.join("debs"), CNI_PACKAGE)?, &dir)
+    Ok(plugins)
 }
 
 /// A kube-apiserver to compare with and to run on Pintle's store, under target/tools. Two tests need it,

@@ -5,7 +5,6 @@
 //! CPU time, unlike latency, does not depend on the load generator's speed.
 
 mod custom;
-mod http;
 mod loads;
 pub(crate) mod pods;
 pub(crate) mod scheduler;

@@ -10,10 +10,10 @@ use nix::unistd::Pid;
 use serde_json::{Map, Value, json};
 
 use super::figure;
-use super::http::{Connection, JSON, Request};
 use super::loads::{Size, each};
 use super::server::Server;
 use crate::bench::Figure;
+use crate::bench::http::{Connection, JSON, Request};
 use crate::bench::memory::pss_mib;
 use crate::bench::place::Place;
 

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
 use super::custom;
-use super::http::{Connection, JSON, PROTOBUF, Request};
 use super::server::Server;
+use crate::bench::http::{Connection, JSON, PROTOBUF, Request};
 
 const PODS: &str = "/api/v1/namespaces/bench/pods";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/bench/configmaps";

@@ -7,11 +7,11 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::figure;
-use super::http::Request;
 use super::loads::{call_all, connect};
 use super::server::Server;
 use super::storage::{PODS, await_phase, on_new_server, starts, watch};
 use crate::bench::Figure;
+use crate::bench::http::Request;
 use crate::images;
 
 const BURST: usize = 110;

@@ -13,9 +13,9 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
 use super::figure;
-use super::http::{Connection, JSON, Request};
 use super::loads::{call_all, connect, container};
 use super::server::Server;
+use crate::bench::http::{Connection, JSON, Request};
 use crate::bench::memory::peak_rss_mib;
 use crate::bench::place::Place;
 use crate::bench::{Figure, report_with_details};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use super::http::Connection;
+use crate::bench::http::Connection;
 use crate::bench::place::{API, Place};
 use crate::command::{output, quiet};
 

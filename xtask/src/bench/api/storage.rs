@@ -8,9 +8,9 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use super::figure;
-use super::http::{Connection, JSON, Request};
 use super::loads::{call_all, connect};
 use super::server::Server;
+use crate::bench::http::{Connection, JSON, Request};
 use crate::bench::place::Place;
 use crate::bench::{Figure, report};
 use crate::{images, setup};

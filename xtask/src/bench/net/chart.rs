@@ -1,130 +1,145 @@
-//! The results as a picture: a panel for each kind of work, a group of bars for each number of Services.
+//! The main results as an SVG image: a panel for each figure, with a group of bars for each case.
 
-use super::place::Kind;
-use super::trial::{Results, WORKS, Way, Work};
+use std::fmt;
 
-const KINDS: [Kind; 4] = [Kind::Pintle, Kind::Legacy, Kind::Nft, Kind::Nftables];
-const WIDTH: f64 = 860.0;
-const LEFT: f64 = 20.0;
-/// Of one panel, and of the bars in it.
-const PANEL: f64 = 190.0;
-const BARS: f64 = 120.0;
-const TOP: f64 = 70.0;
+use super::plan::{CLUSTER_IP, ENDPOINT_CHANGE, NODE_PORT, POD_TO_POD, PROGRAMMING};
+use super::table::{Cell, Row, Table, number};
+use super::trial::Work;
 
-/// Colours that can be told apart by people who see few, on light and on dark ground.
+const WIDTH: f64 = 900.0;
+const MARGIN: f64 = 20.0;
+const PANEL_HEIGHT: f64 = 225.0;
+const BAR_HEIGHT: f64 = 115.0;
+const MAX_BAR_WIDTH: f64 = 46.0;
+
+/// The colours are Okabe and Ito's, which colour-blind readers can tell apart.
 const STYLE: &str = "\
 text{font:12px system-ui,sans-serif;fill:#24292f}\
-.title{font-weight:600;font-size:14px}.value{font-size:10px;text-anchor:middle}\
-.ground{fill:#fff}.line{stroke:#8c959f}.direct{stroke:#57606a;stroke-dasharray:4 3}\
-.k0{fill:#0072b2}.k1{fill:#e69f00}.k2{fill:#cc79a7}.k3{fill:#7f8c8d}\
-@media(prefers-color-scheme:dark){text{fill:#e6edf3}.ground{fill:#0d1117}\
-.line{stroke:#6e7681}.direct{stroke:#adbac7}.k0{fill:#56b4e9}}";
+.title{font-weight:600;font-size:14px}.value{font-size:9px}.value,.case{text-anchor:middle}\
+.ground{fill:#fff}.axis{fill:#8c959f}\
+.c0{fill:#0072b2}.c1{fill:#e69f00}.c2{fill:#cc79a7}.c3{fill:#009e73}\
+@media(prefers-color-scheme:dark){text{fill:#e6edf3}.ground{fill:#0d1117}.c0{fill:#56b4e9}}";
 
-/// Draws the ClusterIP's figures; a dashed line is the pod's own address, on Pintle's network.
-pub(super) fn draw(results: &Results, services: &[u32]) -> String {
-    let height = TOP + PANEL * WORKS.len() as f64;
-    let mut svg = Svg(String::new());
-    svg.add(format_args!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" \
-         aria-label=\"A ClusterIP by Pintle and by kube-proxy\"><style>{STYLE}</style>\
-         <rect class=\"ground\" width=\"{WIDTH}\" height=\"{height}\"/>"
-    ));
-    svg.text(
-        LEFT,
-        24.0,
-        "title",
-        "A pod reaches another one on its node by a ClusterIP",
-    );
-    for (at, kind) in KINDS.into_iter().enumerate() {
-        let x = LEFT + 150.0 * at as f64;
-        svg.add(format_args!(
-            "<rect class=\"k{at}\" x=\"{x}\" y=\"38\" width=\"12\" height=\"12\"/>"
-        ));
-        svg.text(x + 18.0, 48.0, "", kind.name());
+/// Leaves out the panels that were not measured.
+pub(super) fn draw(tables: &[Table]) -> String {
+    let connections = Work::Connections.figure();
+    let lines: [&[(&str, &str, &str)]; 3] = [
+        &[(CLUSTER_IP, connections, "higher")],
+        &[
+            (NODE_PORT, connections, "higher"),
+            (PROGRAMMING, ENDPOINT_CHANGE, "lower"),
+        ],
+        &[
+            (POD_TO_POD, Work::Throughput.figure(), "higher"),
+            (POD_TO_POD, Work::RoundTrip.figure(), "lower"),
+        ],
+    ];
+    let (mut svg, mut top) = (Svg(String::new()), 10.0);
+    for line in lines {
+        let panels: Vec<_> = line
+            .iter()
+            .filter_map(|&(title, figure, better)| {
+                let table = tables.iter().find(|table| table.title == title)?;
+                Some((table, figure, better))
+            })
+            .collect();
+        let width = (WIDTH - MARGIN) / panels.len() as f64;
+        for (at, (table, figure, better)) in panels.iter().enumerate() {
+            let left = MARGIN + width * at as f64;
+            let title = match table.title {
+                PROGRAMMING => format!("{figure}; {better} is better"),
+                title => format!("{figure} {title}; {better} is better"),
+            };
+            svg.text("title", left, top + 16.0, &title);
+            svg.legend(table, left, top + 28.0);
+            let rows = table.rows.iter().filter(|row| row.figure == *figure);
+            let floor = top + 64.0 + BAR_HEIGHT;
+            svg.bars(&rows.collect::<Vec<_>>(), left, floor, width - MARGIN);
+        }
+        if !panels.is_empty() {
+            top += PANEL_HEIGHT;
+        }
     }
-    let x = LEFT + 600.0;
-    svg.line("direct", (x, 44.0), (x + 24.0, 44.0));
-    svg.text(x + 30.0, 48.0, "", "without a Service (Pintle)");
-    for (at, work) in WORKS.into_iter().enumerate() {
-        svg.panel(results, services, work, TOP + PANEL * at as f64);
-    }
-    svg.0.push_str("</svg>\n");
-    svg.0
+    format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {top}\" role=\"img\" \
+         aria-label=\"Pintle beside kube-proxy on a bridge\">\n<style>{STYLE}</style>\n\
+         <rect class=\"ground\" width=\"{WIDTH}\" height=\"{top}\"/>\n{}</svg>\n",
+        svg.0
+    )
 }
 
 struct Svg(String);
 
 impl Svg {
-    fn add(&mut self, element: std::fmt::Arguments<'_>) {
+    fn add(&mut self, element: fmt::Arguments<'_>) {
         self.0.push_str(&element.to_string());
         self.0.push('\n');
     }
 
-    fn text(&mut self, x: f64, y: f64, class: &str, text: &str) {
+    fn text(&mut self, class: &str, x: f64, y: f64, text: &str) {
         self.add(format_args!(
-            "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{text}</text>"
+            r#"<text class="{class}" x="{x:.1}" y="{y:.1}">{text}</text>"#
         ));
     }
 
-    fn line(&mut self, class: &str, from: (f64, f64), to: (f64, f64)) {
+    fn rect(&mut self, class: &str, x: f64, y: f64, width: f64, height: f64) {
         self.add(format_args!(
-            "<line class=\"{class}\" x1=\"{:.1}\" y1=\"{:.1}\" x2=\"{:.1}\" y2=\"{:.1}\"/>",
-            from.0, from.1, to.0, to.1
+            r#"<rect class="{class}" x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}"/>"#
         ));
     }
 
-    fn panel(&mut self, results: &Results, services: &[u32], work: Work, top: f64) {
-        let (name, unit) = work.name();
-        let better = if work == Work::Exchange {
-            "less"
-        } else {
-            "more"
-        };
-        let title = format!("{name} ({unit}, {better} is better)");
-        self.text(LEFT, top + 14.0, "title", &title);
-        let direct = results.median(work, (Way::Pod, Kind::Pintle, services[0]));
-        let value = |kind, services| results.median(work, (Way::Service, kind, services));
-        let all = services
-            .iter()
-            .flat_map(|services| KINDS.map(|kind| value(kind, *services)));
-        let most = all
-            .chain([direct])
-            .flatten()
-            .fold(f64::MIN_POSITIVE, f64::max);
-        let floor = top + 36.0 + BARS;
-        let y = |value: f64| floor - BARS * value / most;
-        let group = (WIDTH - 2.0 * LEFT) / services.len() as f64;
-        let bar = (group - 24.0) / KINDS.len() as f64;
-        for (at, services) in services.iter().enumerate() {
-            let left = LEFT + group * at as f64;
-            for (at, kind) in KINDS.into_iter().enumerate() {
-                let Some(value) = value(kind, *services) else {
-                    continue;
-                };
-                let (x, y) = (left + 12.0 + bar * at as f64, y(value));
-                self.add(format_args!(
-                    "<rect class=\"k{at}\" x=\"{:.1}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"{:.1}\"/>",
+    fn legend(&mut self, table: &Table, mut x: f64, y: f64) {
+        for (column, name) in table.columns.iter().enumerate() {
+            self.rect(&format!("c{column}"), x, y, 11.0, 11.0);
+            self.text("key", x + 15.0, y + 10.0, name);
+            x += 28.0 + 6.2 * name.len() as f64;
+        }
+        let mut cells = table.rows.iter().flat_map(|row| &row.cells);
+        if table.title == CLUSTER_IP && cells.any(|cell| cell.samples.is_empty()) {
+            self.text(
+                "key",
+                x,
+                y + 10.0,
+                "n/a: the Services were not loaded in time",
+            );
+        }
+    }
+
+    fn bars(&mut self, rows: &[&Row], left: f64, floor: f64, width: f64) {
+        let cells = rows.iter().flat_map(|row| &row.cells);
+        let highest = cells.filter_map(Cell::median).fold(0.0, f64::max);
+        let group = width / rows.len() as f64;
+        for (at, row) in rows.iter().enumerate() {
+            let centre = left + group * (at as f64 + 0.5);
+            let count = row.cells.len() as f64;
+            let bar = ((group - 10.0) / count).min(MAX_BAR_WIDTH);
+            for (column, cell) in row.cells.iter().enumerate() {
+                let x = centre + bar * (column as f64 - count / 2.0);
+                let value = cell.median();
+                let height = value.map_or(0.0, |value| (BAR_HEIGHT * value / highest).max(1.0));
+                self.rect(
+                    &format!("c{column}"),
                     x + 1.0,
+                    floor - height,
                     bar - 2.0,
-                    floor - y
-                ));
-                self.text(x + bar / 2.0, y - 3.0, "value", &short(value));
+                    height,
+                );
+                let label = value.map_or_else(|| "n/a".to_owned(), short);
+                self.text("value", x + bar / 2.0, floor - height - 3.0, &label);
             }
-            let label = format!("{services} Services");
-            self.text(left + group / 2.0 - 35.0, floor + 15.0, "", &label);
+            for (line, words) in row.case.split(", ").enumerate() {
+                self.text("case", centre, floor + 15.0 + 14.0 * line as f64, words);
+            }
         }
-        self.line("line", (LEFT, floor), (WIDTH - LEFT, floor));
-        if let Some(direct) = direct {
-            self.line("direct", (LEFT, y(direct)), (WIDTH - LEFT, y(direct)));
-        }
+        self.rect("axis", left, floor, width, 1.0);
     }
 }
 
-/// With three digits or so.
+/// At most five characters.
 fn short(value: f64) -> String {
-    match value {
-        0.0..100.0 => format!("{value:.1}"),
-        100.0..10_000.0 => format!("{value:.0}"),
-        _ => format!("{:.1}k", value / 1000.0),
+    if value < 1000.0 {
+        number(value)
+    } else {
+        format!("{:.1}k", value / 1000.0)
     }
 }

@@ -1,259 +1,169 @@
-//! Trials and what came of them.
+//! One measurement: a client program, run once against one address.
+
+use std::net::SocketAddrV4;
+use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::place::{Cluster, Kind};
-use crate::bench::Figure;
+use super::lab::{CONGESTION_CONTROL, Host, Lab};
+use super::load;
+use crate::command::output;
 
-/// What the client does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The file with dnsperf's queries, in the lab's directory.
+pub(super) const QUERIES: &str = "queries";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Work {
-    Stream,
-    Exchange,
-    Connect,
-    Request,
-    Datagram,
+    Connections,
+    RoundTrip,
+    Datagrams,
+    Throughput,
+    HttpKeepAlive,
+    HttpClose,
+    Dns,
 }
-
-pub(super) const WORKS: [Work; 5] = [
-    Work::Stream,
-    Work::Exchange,
-    Work::Connect,
-    Work::Request,
-    Work::Datagram,
-];
 
 impl Work {
-    /// As the load is told.
-    pub(super) fn word(self) -> &'static str {
+    pub(super) const ALL: [Self; 7] = [
+        Self::Connections,
+        Self::RoundTrip,
+        Self::Datagrams,
+        Self::Throughput,
+        Self::HttpKeepAlive,
+        Self::HttpClose,
+        Self::Dns,
+    ];
+
+    pub(super) fn figure(self) -> &'static str {
         match self {
-            Self::Stream => "stream",
-            Self::Exchange => "exchange",
-            Self::Connect => "connect",
-            Self::Request => "request",
-            Self::Datagram => "datagram",
+            Self::Connections => "new connections/s",
+            Self::RoundTrip => "round trip (µs)",
+            Self::Datagrams => "UDP packets/s",
+            Self::Throughput => "throughput (Gbit/s)",
+            Self::HttpKeepAlive => "HTTP requests/s with keep-alive",
+            Self::HttpClose => "HTTP requests/s without keep-alive",
+            Self::Dns => "DNS queries/s",
         }
     }
 
-    /// For people, with the unit of [`Measured::value`].
-    pub(super) fn name(self) -> (&'static str, &'static str) {
+    /// Longer trials get fewer rounds.
+    pub(super) fn rounds(self) -> u16 {
         match self {
-            Self::Stream => ("TCP throughput", "Gbit/s"),
-            Self::Exchange => ("round trip, p50", "µs"),
-            Self::Connect => ("new connections", "1/s"),
-            Self::Request => ("HTTP requests", "1/s"),
-            Self::Datagram => ("UDP packets", "1/s"),
+            Self::Connections | Self::RoundTrip | Self::Datagrams => 15,
+            Self::Throughput => 7,
+            Self::HttpKeepAlive | Self::HttpClose | Self::Dns => 5,
         }
     }
 
-    /// What CPU time is counted for.
-    fn unit(self) -> &'static str {
-        match self {
-            Self::Stream => "µs/MB",
-            Self::Exchange | Self::Connect | Self::Request | Self::Datagram => "µs",
-        }
-    }
-}
-
-/// How the client reaches the server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Way {
-    /// By its address, on the same node.
-    Pod,
-    /// By the ClusterIP, on the same node.
-    Service,
-    /// The same from a socket that no program of the node sees, as those of virtual machines: the packets are for
-    /// the ClusterIP when they leave the pod.
-    Packets,
-    /// From outside, by the node's port.
-    NodePort,
-    /// The same, where endpoints are on another node: what a processor of the node sends on.
-    Onward,
-    /// By its address, from a pod of another node.
-    OtherNode,
-    /// The same with a router between the nodes: by VXLAN.
-    Overlay,
-}
-
-impl Way {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Pod => "pod",
-            Self::Service => "ClusterIP",
-            Self::Packets => "ClusterIP packet by packet",
-            Self::NodePort => "node port",
-            Self::Onward => "node port, sent on by one core",
-            Self::OtherNode => "other node",
-            Self::Overlay => "other node by VXLAN",
-        }
-    }
-}
-
-/// Who is reached how: the way, what serves it, and its number of Services.
-pub(super) type Who = (Way, Kind, u32);
-
-/// One contender on one way.
-pub(super) struct Subject<'a> {
-    pub(super) cluster: &'a Cluster,
-    pub(super) way: Way,
-    /// What the client does there.
-    pub(super) works: &'static [Work],
-}
-
-impl Subject<'_> {
-    pub(super) fn who(&self) -> Who {
-        (self.way, self.cluster.kind, self.cluster.services)
-    }
-
-    /// Whether it is compared with others that are hardly faster or slower.
-    pub(super) fn is_close(&self, work: Work) -> bool {
-        let is_on_node = matches!(self.way, Way::Pod | Way::Service);
-        let is_compared = self.works == WORKS && work != Work::Datagram;
-        self.cluster.kind == Kind::Pintle && is_on_node && is_compared
-    }
-}
-
-/// So many Services, for people.
-pub(super) fn count(services: u32) -> String {
-    match services {
-        1 => "1 Service".to_owned(),
-        _ => format!("{services} Services"),
-    }
-}
-
-/// What one trial came to.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Measured {
-    /// Rate, or time of a round trip.
-    pub(super) value: f64,
-    pub(super) p99: f64,
-    /// CPU time of client and server for each unit of the work, in microseconds.
-    pub(super) cpu: f64,
-}
-
-impl Measured {
-    pub(super) fn read(work: Work, line: &str) -> Result<Self> {
-        let value: Value = serde_json::from_str(line).context("reading the load's line")?;
-        let number = |name: &str| {
-            let number = value.get(name).and_then(Value::as_f64);
-            number.with_context(|| format!("the load's line has no {name}"))
+    /// The figure in the client's output. A trial with errors has none.
+    fn parse(self, text: &str) -> Result<f64> {
+        let after = |label: &str| {
+            let (_, rest) = text.split_once(label)?;
+            rest.split_whitespace().next()
         };
-        let rate = number("per_second")?;
-        let cpu = number("cpu_us")?;
-        Ok(Self {
-            value: match work {
-                Work::Stream => rate * 8.0 / 1e9,
-                Work::Exchange => number("p50_us")?,
-                Work::Connect | Work::Request | Work::Datagram => rate,
-            },
-            p99: number("p99_us")?,
-            cpu: if work == Work::Stream { cpu * 1e6 } else { cpu },
+        let figure = match self {
+            Self::Connections | Self::RoundTrip | Self::Datagrams => text.trim().parse().ok(),
+            Self::Throughput => {
+                let report: Value = serde_json::from_str(text)?;
+                let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
+                let as_stated = report["end"]["sender_tcp_congestion"] == CONGESTION_CONTROL;
+                bits.filter(|_| as_stated).map(|bits| bits / 1e9)
+            }
+            Self::HttpKeepAlive | Self::HttpClose => {
+                let failed = text.contains("Socket errors") || text.contains("Non-2xx");
+                let rate = after("Requests/sec:").filter(|_| !failed);
+                rate.and_then(|rate| rate.parse().ok())
+            }
+            Self::Dns => {
+                let resolved = after("NOERROR") == after("Queries completed:");
+                let rate = after("Queries per second:").filter(|_| resolved);
+                rate.and_then(|rate| rate.parse().ok())
+            }
+        };
+        figure
+            .filter(|figure| *figure > 0.0)
+            .with_context(|| format!("no valid result in:\n{text}"))
+    }
+}
+
+pub(super) struct Trial {
+    pub(super) work: Work,
+    pub(super) client: Host,
+    pub(super) target: SocketAddrV4,
+}
+
+impl Trial {
+    /// A failed attempt is reported and repeated once: iperf3's server, for one, does not listen between two tests.
+    pub(super) fn run(&self, lab: &Lab) -> Result<f64> {
+        let (figure, client) = (self.work.figure(), &self.client.name);
+        let attempt = || {
+            self.attempt(lab)
+                .with_context(|| format!("{figure} from {client} to {}", self.target))
+        };
+        attempt().or_else(|error| {
+            println!("bench net: repeating {error:#}");
+            sleep(Duration::from_secs(1));
+            attempt()
         })
     }
-}
 
-/// All trials of one contender on one way with one kind of work, by round.
-pub(super) struct Series {
-    work: Work,
-    who: Who,
-    trials: Vec<Measured>,
-}
-
-impl Series {
-    fn name(&self) -> String {
-        let (way, kind, services) = self.who;
-        match services {
-            0 => format!("{}, {}", way.name(), kind.name()),
-            _ => format!("{}, {}, {}", way.name(), kind.name(), count(services)),
+    fn attempt(&self, lab: &Lab) -> Result<f64> {
+        let (target, ip, port) = (self.target, self.target.ip(), self.target.port());
+        let own = |name: &str| load::arguments(lab, &format!("{name} {target}"));
+        let tool = |line: String| line.split(' ').map(Into::into).collect();
+        let wrk = format!("wrk --threads 1 --connections 16 --duration 1s http://{target}/");
+        let mut command = self.client.pinned(lab.client_cpu);
+        command.current_dir(&lab.dir);
+        command.args(["timeout", "--foreground", "30"]);
+        command.args(match self.work {
+            Work::Connections => own("connections"),
+            Work::RoundTrip => own("round-trip"),
+            Work::Datagrams => own("datagrams"),
+            Work::Throughput => tool(format!(
+                "iperf3 --client {ip} --port {port} --time 1 --json"
+            )),
+            Work::HttpKeepAlive | Work::HttpClose => tool(wrk),
+            Work::Dns => tool(format!("dnsperf -s {ip} -p {port} -d {QUERIES} -l 1 -t 1")),
+        });
+        if self.work == Work::HttpClose {
+            command.args(["--header", "Connection: close"]);
         }
-    }
-
-    fn figure(&self, name: String, unit: &'static str, what: fn(&Measured) -> f64) -> Figure {
-        Figure {
-            name,
-            unit,
-            samples: self.trials.iter().map(what).collect(),
-            aim: None,
-            must: None,
-        }
+        self.work.parse(&output(&mut command)?)
     }
 }
 
-/// Everything that was measured with the load.
-#[derive(Default)]
-pub(super) struct Results {
-    series: Vec<Series>,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Results {
-    pub(super) fn add(&mut self, who: Who, work: Work, measured: Measured) {
-        let known = self.series.iter_mut();
-        let mut known = known.filter(|series| (series.work, series.who) == (work, who));
-        match known.next() {
-            Some(series) => series.trials.push(measured),
-            None => self.series.push(Series {
-                work,
-                who,
-                trials: vec![measured],
-            }),
-        }
-    }
-
-    /// The trials of one series in the order of the rounds; empty where there is none.
-    pub(super) fn get(&self, work: Work, who: Who) -> &[Measured] {
-        let mut series = self.series.iter();
-        let found = series.find(|series| (series.work, series.who) == (work, who));
-        found.map_or(&[], |series| &series.trials)
-    }
-
-    /// The median, if it was measured.
-    pub(super) fn median(&self, work: Work, who: Who) -> Option<f64> {
-        let trials = self.get(work, who).iter();
-        let mut values: Vec<f64> = trials.map(|trial| trial.value).collect();
-        values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).copied()
-    }
-
-    /// Prints what came of one kind of work.
-    pub(super) fn show(&self, work: Work) {
-        let (name, unit) = work.name();
-        println!(
-            "\n{:<48} {:>10} {:>10} {:>10} {:>9}",
-            format!("{name} ({unit})"),
-            "median",
-            "min",
-            "max",
-            format!("CPU {}", work.unit()),
+    #[test]
+    fn a_trial_with_errors_has_no_result() {
+        let parse = |work: Work, text: &str| work.parse(text).ok();
+        let wrk = "  1200 requests in 1.00s\nRequests/sec:   1200.50\n";
+        assert_eq!(parse(Work::HttpClose, wrk), Some(1200.5));
+        let failed = format!("  Socket errors: connect 3, read 0\n{wrk}");
+        assert_eq!(parse(Work::HttpClose, &failed), None);
+        let dns = |codes: &str| {
+            format!(
+                "Queries completed: 90 (100.00%)\nResponse codes: {codes}\nQueries per second: 90.0\n"
+            )
+        };
+        assert_eq!(parse(Work::Dns, &dns("NOERROR 90 (100.00%)")), Some(90.0));
+        assert_eq!(
+            parse(Work::Dns, &dns("NOERROR 9 (10.00%), SERVFAIL 81")),
+            None
         );
-        for series in self.series.iter().filter(|series| series.work == work) {
-            let mut values: Vec<f64> = series.trials.iter().map(|trial| trial.value).collect();
-            values.sort_by(f64::total_cmp);
-            let digits = if values[0] < 1000.0 { 2 } else { 0 };
-            println!(
-                "{:<48} {:>10.digits$} {:>10.digits$} {:>10.digits$} {:>9.2}",
-                series.name(),
-                values[values.len() / 2],
-                values[0],
-                values[values.len() - 1],
-                series.figure(String::new(), "", |trial| trial.cpu).median(),
-            );
-        }
-    }
-
-    /// All of it, for the file.
-    pub(super) fn figures(&self) -> Vec<Figure> {
-        let mut figures = Vec::new();
-        for series in &self.series {
-            let (work, unit) = series.work.name();
-            let name = |what: &str| format!("{what}: {}", series.name());
-            figures.push(series.figure(name(work), unit, |trial| trial.value));
-            if series.work == Work::Exchange {
-                figures.push(series.figure(name("round trip, p99"), "µs", |trial| trial.p99));
-            }
-            let cpu = name(&format!("{work}, CPU"));
-            figures.push(series.figure(cpu, series.work.unit(), |trial| trial.cpu));
-        }
-        figures
+        assert_eq!(
+            parse(Work::Throughput, r#"{"end": {}, "error": "busy"}"#),
+            None
+        );
+        let iperf = |name: &str| {
+            let end = serde_json::json!({"sum_received": {"bits_per_second": 2e9}, "sender_tcp_congestion": name});
+            parse(Work::Throughput, &format!(r#"{{"end": {end}}}"#))
+        };
+        assert_eq!((iperf("cubic"), iperf("bbr")), (Some(2.0), None));
+        assert_eq!(parse(Work::Datagrams, "0\n"), None);
     }
 }

@@ -1,0 +1,280 @@
+//! A Pintle cluster of two nodes. The server is the far node, so the measured node receives its objects over TLS,
+//! as kube-proxy does.
+
+use std::fs;
+use std::net::SocketAddrV4;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+
+use super::lab::{Host, Lab, wait_for};
+use super::load::Probe;
+use super::objects::{self, ANSWER_PORT, Backend, CHANGING_IP, POD_CIDR};
+use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay};
+use crate::bench::http::{Connection, JSON, Request};
+use crate::cluster::SHARED_DISK;
+use crate::command::{output, quiet};
+
+/// Connections over which objects are created.
+const WRITERS: usize = 8;
+/// How many Services must answer for all to count as loaded.
+const LOAD_SAMPLE: u16 = 20;
+
+pub(super) struct Cluster<'a> {
+    pub(super) name: String,
+    pub(super) site: Site,
+    pub(super) underlay: Underlay,
+    pub(super) api: Api,
+    /// How many numbered Services it has.
+    pub(super) services: u16,
+    lab: &'a Lab,
+    agent: Child,
+}
+
+impl<'a> Cluster<'a> {
+    /// Starts both nodes and their pods.
+    pub(super) fn start(lab: &'a Lab, name: &str, underlay: Underlay) -> Result<Self> {
+        let machines = Machines::new(lab, name, underlay)?;
+        let (near, far) = (&machines.near, &machines.far);
+        let kubeconfig = lab.dir.join(format!("{name}.kubeconfig"));
+        let server = format!(
+            "bind: 0.0.0.0\npodCidr: {POD_CIDR}\nkubeconfig: {}\n",
+            kubeconfig.display()
+        );
+        for (node, role, ip, more) in [(far, "far", FAR_IP, &*server), (near, "near", NEAR_IP, "")]
+        {
+            let config = format!(
+                "{SHARED_DISK}{more}nodeName: {role}\nnodeIp: {ip}\ncgroupParent: {}\n\
+                 dataPathMemory: 64Mi\ndns: {{upstreams: ['127.0.0.1:53']}}\n",
+                lab.cgroup(&node.name)?.display()
+            );
+            lab.write(&format!("{}.yaml", node.name), &config)?;
+        }
+        lab.spawn(&far.name, &mut daemon(lab, far, "up"))?;
+        let api = Api::log_in(lab, far, &kubeconfig)?;
+        let token = wait_for("a join token", || {
+            output(&mut pintle(lab, far, "token create"))
+        })?;
+        let mut join = daemon(lab, near, "agent");
+        join.args(["--join", &format!("{FAR_IP}:6443")]);
+        let agent = lab.spawn(&near.name, join.env("PINTLE_TOKEN", token.trim()))?;
+        for node in [far, near] {
+            let mut import = pintle(lab, node, "image import");
+            import.arg(&lab.tools.busybox_image);
+            wait_for(&node.name, || quiet(&mut import))?;
+        }
+        api.write(&Role::ALL.map(objects::pod))?;
+        let pods = Role::ALL.into_iter().map(|role| {
+            let node = lab.cgroup(&format!("{name}-{}", role.node()))?;
+            let (ip, (pid, cgroup)) = wait_for(&format!("the pod {}", role.name()), || {
+                let pod = api.get(&format!("{}/{}", objects::PODS, role.name()))?;
+                let ip = pod["status"]["podIP"].as_str();
+                let ip = ip.with_context(|| pod["status"].to_string())?.parse()?;
+                Ok((ip, find_process(&node, role).context("it has no process")?))
+            })?;
+            let host = Host::attach(&format!("{name}-{}", role.name()), &pid, cgroup)?;
+            Ok(Pod { host, ip })
+        });
+        let pods = pods.collect::<Result<_>>()?;
+        let site = Site::start(lab, machines, pods)?;
+        Ok(Self {
+            name: name.to_owned(),
+            site,
+            underlay,
+            api,
+            services: 0,
+            lab,
+            agent,
+        })
+    }
+
+    /// Creates the Services while the near node's agent is stopped, and times its start with [`Self::time_load`].
+    pub(super) fn load_services(&mut self, count: u16, timeout: Duration) -> Result<Duration> {
+        kill(Pid::from_raw(self.agent.id().try_into()?), Signal::SIGTERM)?;
+        self.agent.wait()?;
+        let backends = [Role::Server, Role::Standby, Role::Remote].map(|role| self.backend(role));
+        self.api.write(&objects::services(count, backends))?;
+        self.services = count;
+        let near = &self.site.machines.near;
+        let start = || {
+            self.lab
+                .spawn(&near.name, &mut daemon(self.lab, near, "agent"))
+        };
+        let (agent, took) = self.time_load(&self.site, timeout, start)?;
+        self.agent = agent;
+        // The agent has rewritten the routes of the pods that it adopted.
+        self.lab.settle()?;
+        self.site.set_congestion_control()?;
+        took.with_context(|| format!("Pintle did not load {count} Services in {timeout:?}"))
+    }
+
+    /// The time from the start of a proxy until the site's client reaches Services from all over the list.
+    pub(super) fn time_load(
+        &self,
+        site: &Site,
+        timeout: Duration,
+        start: impl FnOnce() -> Result<Child>,
+    ) -> Result<(Child, Option<Duration>)> {
+        let step = usize::from(self.services / 2 / LOAD_SAMPLE).max(1);
+        let answering = (0..self.services).step_by(2).rev().step_by(step);
+        let sample: Vec<_> = answering.map(objects::numbered).collect();
+        let probe = Probe::prepare(self.lab, site.client(), &sample, None, timeout)?;
+        self.lab.settle()?;
+        let (mut proxy, took) = probe.time(start)?;
+        if let Some(status) = proxy.try_wait()? {
+            return Err(anyhow!(
+                "the proxy of {} ended: {status}",
+                site.machines.near.name
+            ));
+        }
+        Ok((proxy, took))
+    }
+
+    /// The times from sending an endpoint's replacement to the API until the new backend answers the site's client.
+    pub(super) fn time_endpoint_changes(&self, site: &Site, count: usize) -> Result<Vec<Duration>> {
+        let mut connection = self.api.connect()?;
+        let address = [SocketAddrV4::new(CHANGING_IP, ANSWER_PORT)];
+        let mut change = |role| {
+            let request = objects::endpoint_change(self.backend(role));
+            let timeout = super::lab::TIMEOUT;
+            let probe = Probe::prepare(self.lab, site.client(), &address, Some(role), timeout)?;
+            self.lab.settle()?;
+            let (_, took) = probe.time(|| connection.call(&request))?;
+            took.context("an endpoint change did not take effect")
+        };
+        // The first is not counted: it may change nothing.
+        let roles = [Role::Server, Role::Standby].into_iter().cycle();
+        let times = roles.take(count + 1).map(&mut change);
+        Ok(times.collect::<Result<Vec<_>>>()?.split_off(1))
+    }
+
+    /// Isolates the pods by `count` policies, of which the last allows the measured traffic.
+    pub(super) fn isolate(&self, count: u16) -> Result<()> {
+        let unrelated: Vec<_> = (1..count).map(objects::unrelated_policy).collect();
+        self.api.write(&unrelated)?;
+        let client = self.site.client();
+        let address = [SocketAddrV4::new(
+            self.site.pod(Role::Server).ip,
+            ANSWER_PORT,
+        )];
+        wait_for("the policies to deny traffic", || {
+            let probe =
+                Probe::prepare(self.lab, client, &address, None, Duration::from_millis(500))?;
+            let ((), took) = probe.time(|| Ok(()))?;
+            ensure!(took.is_none(), "the server answers");
+            Ok(())
+        })?;
+        self.api.write(&[objects::allowing_policy()])?;
+        Probe::reach(self.lab, client, &address)
+    }
+
+    pub(super) fn pod_cidr(&self, node: &str) -> Result<String> {
+        let node = self.api.get(&format!("/api/v1/nodes/{node}"))?;
+        let cidr = node["spec"]["podCIDR"].as_str();
+        Ok(cidr.context("a Node has no podCIDR")?.to_owned())
+    }
+
+    fn backend(&self, role: Role) -> Backend {
+        (role, self.site.pod(role).ip)
+    }
+}
+
+/// A `pintle` command for a node's instance.
+fn pintle(lab: &Lab, node: &Host, words: &str) -> Command {
+    let mut command = node.command(&lab.pintle);
+    command.args(words.split(' '));
+    command.arg("--data-dir").arg(lab.dir.join(&node.name));
+    command.args(["--run-dir", &format!("/run/{}", node.name)]);
+    command
+}
+
+fn daemon(lab: &Lab, node: &Host, verb: &str) -> Command {
+    let mut command = pintle(lab, node, verb);
+    let config = lab.dir.join(format!("{}.yaml", node.name));
+    command.arg("--config").arg(config);
+    command
+}
+
+/// The process ID and cgroup of a pod's container.
+fn find_process(cgroup: &Path, role: Role) -> Option<(String, PathBuf)> {
+    let variable = format!("ROLE={}", role.name());
+    let has_role = |pid: &&str| {
+        fs::read_to_string(format!("/proc/{pid}/environ"))
+            .is_ok_and(|environment| environment.split('\0').any(|it| it == variable))
+    };
+    let processes = fs::read_to_string(cgroup.join("cgroup.procs")).ok()?;
+    if let Some(pid) = processes.lines().find(has_role) {
+        return Some((pid.to_owned(), cgroup.to_owned()));
+    }
+    let mut children = fs::read_dir(cgroup).ok()?.flatten();
+    children.find_map(|child| find_process(&child.path(), role))
+}
+
+/// Access to a cluster's API as its administrator.
+pub(super) struct Api {
+    pub(super) token: String,
+    server: Host,
+}
+
+impl Api {
+    fn log_in(lab: &Lab, server: &Host, kubeconfig: &Path) -> Result<Self> {
+        let kubectl = |words: &str| {
+            let mut command = server.command(&lab.tools.kubectl);
+            command.arg("--kubeconfig").arg(kubeconfig);
+            command.args(["--cache-dir", "kube-cache"]);
+            output(command.args(words.split(' ')).current_dir(&lab.dir))
+        };
+        // Without its kubeconfig, kubectl would fall back to a default server.
+        wait_for("the kubeconfig", || Ok(fs::metadata(kubeconfig)?))?;
+        let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 86_400}});
+        lab.write("token.json", &request.to_string())?;
+        let response = wait_for("the API", || {
+            kubectl(
+                "create --raw /api/v1/namespaces/kube-system/serviceaccounts/default/token -f token.json",
+            )
+        })?;
+        kubectl(
+            "create clusterrolebinding bench --clusterrole cluster-admin --serviceaccount kube-system:default",
+        )?;
+        let response: Value = serde_json::from_str(&response)?;
+        let token = response["status"]["token"].as_str();
+        Ok(Self {
+            token: token.context("the TokenRequest has no token")?.to_owned(),
+            server: server.clone(),
+        })
+    }
+
+    fn connect(&self) -> Result<Connection> {
+        let openssl = self.server.command("openssl");
+        Connection::open(openssl, "127.0.0.1:6443", &self.token)
+    }
+
+    fn get(&self, path: &str) -> Result<Value> {
+        let body = self.connect()?.call(&Request::get(path, JSON))?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    fn write(&self, requests: &[Request]) -> Result<()> {
+        let send = |requests: &[Request]| {
+            let mut connection = self.connect()?;
+            requests
+                .iter()
+                .try_for_each(|request| connection.call(request).map(drop))
+        };
+        thread::scope(|scope| {
+            let shares = requests.chunks(requests.len().div_ceil(WRITERS).max(100));
+            let writers: Vec<_> = shares.map(|it| scope.spawn(move || send(it))).collect();
+            writers.into_iter().try_for_each(|writer| {
+                writer
+                    .join()
+                    .unwrap_or_else(|_| Err(anyhow!("a writer panicked")))
+            })
+        })
+    }
+}

@@ -1,0 +1,306 @@
+//! The benchmark's sandbox, and the hosts in it.
+//!
+//! The benchmark runs in its own PID, mount and network namespaces, so the kernel removes its processes, links and
+//! BPF pins however it ends. Only a directory and empty cgroups can remain, and the next run removes them.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, setns};
+use nix::unistd::Pid;
+use sha2::{Digest as _, Sha256};
+
+use crate::cluster::{cgroup_root, remove_cgroup};
+use crate::command::{output, quiet};
+use crate::{images, peers, setup};
+
+/// Set inside the sandbox, to the path of `pintle`.
+const INSIDE: &str = "PINTLE_BENCH_NET";
+/// The sandbox's first process. It stays, because PID 1 must reap orphans and would ignore Ctrl-C.
+const INIT: &str = r#"mount -t tmpfs none /run
+while umount --lazy /sys/fs/bpf 2>/dev/null; do :; done
+mount -t bpf none /sys/fs/bpf
+"$@"
+exit"#;
+/// The sandbox is idle if it uses less than a tenth of this interval.
+const IDLE_FOR: Duration = Duration::from_millis(100);
+/// The default of Linux. A machine's own may be BBR, whose pacing limits throughput on virtual links.
+pub(super) const CONGESTION_CONTROL: &str = "cubic";
+pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
+
+pub(super) struct Tools {
+    pub(super) kube_proxy: PathBuf,
+    pub(super) coredns: PathBuf,
+    pub(super) cni_plugins: PathBuf,
+    pub(super) kubectl: PathBuf,
+    pub(super) nginx: PathBuf,
+    pub(super) busybox_image: PathBuf,
+    pub(super) xtask: PathBuf,
+}
+
+impl Tools {
+    pub(super) fn install(workspace: &Path) -> Result<Self> {
+        setup::require(&[
+            ("dnsperf", "dnsperf"),
+            ("ip", "iproute2"),
+            ("iperf3", "iperf3"),
+            ("iptables", "iptables"),
+            ("nft", "nftables"),
+            ("openssl", "openssl"),
+            ("wrk", "wrk"),
+        ])?;
+        let mut images = images::run(workspace)?.into_iter();
+        let busybox = images.find(|image| image.ends_with("busybox-1.36.tar"));
+        Ok(Self {
+            kube_proxy: peers::kube_proxy(workspace)?,
+            coredns: peers::coredns(workspace)?,
+            cni_plugins: setup::cni_plugins(workspace)?,
+            kubectl: setup::debian_kubectl(workspace)?,
+            nginx: peers::unpacked(workspace, "nginx", "usr/sbin/nginx")?,
+            busybox_image: busybox.context("no busybox image")?,
+            xtask: std::env::current_exe()?,
+        })
+    }
+}
+
+/// Runs this command again in the sandbox. After a failure `dir` is kept for its logs.
+pub(super) fn enter(dir: &Path, pintle: &Path) -> Result<()> {
+    let pintle = pintle
+        .canonicalize()
+        .with_context(|| format!("failed to find {}", pintle.display()))?;
+    fs::create_dir_all(dir)?;
+    let lock = File::create(dir.with_extension("lock"))?;
+    lock.try_lock().context("another `bench net` is running")?;
+    let cgroup = root_cgroup(dir)?;
+    remove_cgroup(&cgroup)?;
+    fs::remove_dir_all(dir)?;
+    fs::create_dir(dir)?;
+    if !Path::new("/proc/sys/net/bridge").exists() {
+        quiet(Command::new("modprobe").arg("br_netfilter"))
+            .context("kube-proxy on a bridge needs br_netfilter")?;
+    }
+    let status = Command::new("setpriv")
+        .args(["--pdeathsig", "KILL", "unshare", "--net", "--pid"])
+        .args(["--kill-child", "--mount-proc", "sh", "-ec", INIT, "sh"])
+        .arg(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .env(INSIDE, pintle)
+        .status()
+        .context("failed to start setpriv")?;
+    remove_cgroup(&cgroup)?;
+    ensure!(status.success(), "the logs are in {}", dir.display());
+    Ok(fs::remove_dir_all(dir)?)
+}
+
+/// Named after the directory, so that checkouts do not remove each other's.
+fn root_cgroup(dir: &Path) -> Result<PathBuf> {
+    let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
+    let name = format!("pintle-bench-net-{}", hex::encode(&digest[..4]));
+    Ok(cgroup_root()?.join(name))
+}
+
+pub(super) struct Lab {
+    pub(super) tools: Tools,
+    pub(super) pintle: PathBuf,
+    pub(super) dir: PathBuf,
+    pub(super) client_cpu: usize,
+    pub(super) server_cpu: usize,
+    cgroup: PathBuf,
+}
+
+impl Lab {
+    /// None outside the sandbox.
+    pub(super) fn entered(dir: &Path, tools: Tools) -> Result<Option<Self>> {
+        let Some(pintle) = std::env::var_os(INSIDE) else {
+            return Ok(None);
+        };
+        let allowed = sched_getaffinity(Pid::this())?;
+        let mut cpus = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true));
+        let cpus = cpus.next().zip(cpus.next());
+        let (client_cpu, server_cpu) = cpus.context("the benchmark needs two CPUs")?;
+        Ok(Some(Self {
+            tools,
+            pintle: pintle.into(),
+            dir: dir.to_owned(),
+            client_cpu,
+            server_cpu,
+            cgroup: root_cgroup(dir)?,
+        }))
+    }
+
+    /// The versions and settings that the results depend on.
+    pub(super) fn describe(&self) -> Result<String> {
+        let version = |program: &Path, flag: &str| {
+            let text = output(Command::new(program).arg(flag))?;
+            anyhow::Ok(text.lines().next().unwrap_or_default().to_owned())
+        };
+        Ok(format!(
+            "{}; kube-proxy of {}; {}; {}; {}; Linux {}; congestion control {CONGESTION_CONTROL}",
+            version(&self.pintle, "version")?,
+            version(&self.tools.kube_proxy, "--version")?,
+            version(Path::new("iptables"), "--version")?,
+            version(Path::new("nft"), "--version")?,
+            version(&self.tools.coredns, "-version")?,
+            version(Path::new("uname"), "-r")?,
+        ))
+    }
+
+    pub(super) fn cgroup(&self, name: &str) -> Result<PathBuf> {
+        let cgroup = self.cgroup.join(name);
+        fs::create_dir_all(&cgroup)
+            .with_context(|| format!("failed to create {}", cgroup.display()))?;
+        Ok(cgroup)
+    }
+
+    pub(super) fn write(&self, name: &str, text: &str) -> Result<PathBuf> {
+        let path = self.dir.join(name);
+        fs::write(&path, text).with_context(|| format!("failed to write {}", path.display()))?;
+        Ok(path)
+    }
+
+    /// A new network namespace. Its processes run in the cgroup `NAME/host`.
+    pub(super) fn host(&self, name: &str) -> Result<Host> {
+        quiet(Command::new("ip").args(["netns", "add", name]))?;
+        Host::configure(name, self.cgroup(&format!("{name}/host"))?)
+    }
+
+    /// Starts a process that writes to `NAME.log`. It ends with the sandbox at the latest.
+    pub(super) fn spawn(&self, name: &str, command: &mut Command) -> Result<Child> {
+        let path = self.dir.join(format!("{name}.log"));
+        let log = File::options().create(true).append(true).open(path)?;
+        command.stdin(Stdio::null());
+        command.stdout(log.try_clone()?).stderr(log);
+        command
+            .spawn()
+            .with_context(|| format!("failed to start {name}"))
+    }
+
+    /// Keeps both CPUs from idling: a virtual CPU's wake-up time varies by more than a round trip takes.
+    pub(super) fn keep_awake(&self) -> Result<()> {
+        self.settle()?;
+        let host = self.host("awake")?;
+        let idle = self.cgroup("awake")?.join("cpu.idle");
+        if idle.exists() {
+            fs::write(idle, "1").context("failed to write cpu.idle")?;
+        }
+        for cpu in [self.client_cpu, self.server_cpu] {
+            let mut command = host.command("chrt");
+            command.args(["--idle", "0", "taskset", "-c", &cpu.to_string()]);
+            self.spawn("awake", command.args(["sh", "-c", "while :; do :; done"]))?;
+        }
+        Ok(())
+    }
+
+    /// Waits until no process of the benchmark is busy.
+    pub(super) fn settle(&self) -> Result<()> {
+        let used = || {
+            let stat = fs::read_to_string(self.cgroup.join("cpu.stat"))?;
+            let mut lines = stat.lines();
+            let usage = lines.find_map(|line| line.strip_prefix("usage_usec "));
+            let usage = usage.context("cpu.stat has no usage_usec")?;
+            anyhow::Ok(Duration::from_micros(usage.parse()?))
+        };
+        wait_for("the clusters to become idle", || {
+            let before = used()?;
+            sleep(IDLE_FOR);
+            ensure!(used()? < before + IDLE_FOR / 10, "they are busy");
+            Ok(())
+        })
+    }
+}
+
+/// Retries `attempt` until it succeeds.
+pub(super) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let result = attempt();
+        if result.is_ok() || Instant::now() > deadline {
+            return result.with_context(|| format!("timed out waiting for {what}"));
+        }
+        sleep(Duration::from_millis(50));
+    }
+}
+
+/// A node, a pod or an external machine: a named network namespace and a cgroup.
+#[derive(Clone)]
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) cgroup: PathBuf,
+}
+
+impl Host {
+    /// The network namespace and cgroup of a running process.
+    pub(super) fn attach(name: &str, pid: &str, cgroup: PathBuf) -> Result<Self> {
+        quiet(Command::new("ip").args(["netns", "attach", name, pid]))?;
+        Self::configure(name, cgroup)
+    }
+
+    fn configure(name: &str, cgroup: PathBuf) -> Result<Self> {
+        let name = name.to_owned();
+        let host = Self { name, cgroup };
+        host.ip("link set lo up")?;
+        // Otherwise a trial's closed connections would slow down the next one.
+        host.sysctl("ipv4/tcp_max_tw_buckets", "0")?;
+        Ok(host)
+    }
+
+    pub(super) fn netns(&self) -> String {
+        format!("/run/netns/{}", self.name)
+    }
+
+    pub(super) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]);
+        command.arg(self.cgroup.join("cgroup.procs"));
+        command.args(["nsenter", &format!("--net={}", self.netns()), "--"]);
+        command.arg(program);
+        command
+    }
+
+    /// A command that runs on one CPU, ahead of the machine's other work.
+    pub(super) fn pinned(&self, cpu: usize) -> Command {
+        let mut command = self.command("nice");
+        command.args(["-n", "-20", "taskset", "-c", &cpu.to_string()]);
+        command
+    }
+
+    /// Runs `ip` with each line.
+    pub(super) fn ip(&self, lines: &str) -> Result<()> {
+        lines.lines().try_for_each(|line| {
+            let mut command = Command::new("nsenter");
+            command.args([&format!("--net={}", self.netns()), "--", "ip"]);
+            quiet(command.args(line.split_whitespace()))
+        })
+    }
+
+    /// Sets the congestion control on all routes. The sysctl accepts only what the machine allows to any user.
+    pub(super) fn set_congestion_control(&self) -> Result<()> {
+        let routes = output(Command::new("ip").args(["-n", &self.name, "-4", "route"]))?;
+        routes.lines().try_for_each(|route| {
+            self.ip(&format!(
+                "route change {route} congctl {CONGESTION_CONTROL}"
+            ))
+        })
+    }
+
+    /// Writes a file below this namespace's /proc/sys/net.
+    pub(super) fn sysctl(&self, name: &str, value: &str) -> Result<()> {
+        self.within(|| Ok(fs::write(Path::new("/proc/sys/net").join(name), value)?))
+            .with_context(|| format!("failed to set {name} to {value} in {}", self.name))
+    }
+
+    /// Runs `work` on a thread in this network namespace.
+    pub(super) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        let enter = || {
+            setns(File::open(self.netns())?, CloneFlags::CLONE_NEWNET)?;
+            work()
+        };
+        thread::scope(|scope| scope.spawn(enter).join())
+            .unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
+    }
+}

@@ -1,0 +1,142 @@
+//! The API objects of a cluster, and their addresses. Pure.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use serde_json::{Value, json};
+
+use super::site::Role;
+use crate::bench::http::Request;
+
+/// Answers a connection with one byte and closes it.
+pub(super) const ANSWER_PORT: u16 = 8001;
+pub(super) const ECHO_PORT: u16 = 8002;
+/// Counts UDP datagrams.
+pub(super) const SINK_PORT: u16 = 8003;
+pub(super) const HTTP_PORT: u16 = 8080;
+pub(super) const IPERF_PORT: u16 = 5201;
+
+pub(super) const POD_CIDR: &str = "10.244.0.0/16";
+pub(super) const SERVICE_CIDR: &str = "10.96.0.0/16";
+pub(super) const DNS_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+/// The Service for long-lived flows, with one endpoint.
+pub(super) const FLOWS_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 101);
+/// The Service whose endpoint is replaced.
+pub(super) const CHANGING_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 102);
+pub(super) const LOCAL_NODE_PORT: u16 = 30001;
+pub(super) const REMOTE_NODE_PORT: u16 = 30002;
+
+pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
+const SERVICES: &str = "/api/v1/namespaces/default/services";
+const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+
+/// A pod behind a Service.
+pub(super) type Backend = (Role, Ipv4Addr);
+
+/// The address of one of the numbered Services. Even ones lead to the connection server, odd ones to nginx.
+pub(super) fn numbered(index: u16) -> SocketAddrV4 {
+    let [high, low] = (index + 256).to_be_bytes();
+    let port = [ANSWER_PORT, HTTP_PORT][usize::from(index % 2)];
+    SocketAddrV4::new(Ipv4Addr::new(10, 96, high, low), port)
+}
+
+pub(super) fn numbered_name(index: u16) -> String {
+    format!("service-{index}")
+}
+
+/// A pod that only provides a network namespace and a cgroup. It stays while its node's agent is stopped.
+pub(super) fn pod(role: Role) -> Request {
+    let name = role.name();
+    let container = json!({
+        "name": "sleep", "image": "busybox:1.36", "imagePullPolicy": "Never", "command": ["sleep", "86400"],
+        "env": [{"name": "ROLE", "value": name}],
+    });
+    let spec = json!({
+        "nodeName": role.node(), "containers": [container], "tolerations": [{"operator": "Exists"}],
+        "automountServiceAccountToken": false, "enableServiceLinks": false,
+    });
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
+    Request::post(PODS, &pod)
+}
+
+/// Creates `count` numbered Services with two endpoints each, and four for special purposes.
+pub(super) fn services(count: u16, [server, standby, remote]: [Backend; 3]) -> Vec<Request> {
+    let port = |port: u16, protocol: &str| json!({"name": format!("p{port}"), "port": port, "protocol": protocol});
+    let answer = [port(ANSWER_PORT, "TCP")];
+    let flows = [
+        port(ECHO_PORT, "TCP"),
+        port(IPERF_PORT, "TCP"),
+        port(SINK_PORT, "UDP"),
+    ];
+    let mut requests = Vec::new();
+    let mut add = |name: &str, spec: Value, ports: &[Value], backends: &[Backend]| {
+        let mut service =
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}});
+        service["spec"] = spec;
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+            "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
+            "ports": ports, "endpoints": endpoints(backends),
+        });
+        requests.extend([
+            Request::post(SERVICES, &service),
+            Request::post(SLICES, &slice),
+        ]);
+    };
+    let cluster_ip = |ip: Ipv4Addr, ports: &[Value]| json!({"clusterIP": ip, "ports": ports});
+    add("flows", cluster_ip(FLOWS_IP, &flows), &flows, &[server]);
+    let changing = cluster_ip(CHANGING_IP, &answer);
+    add("changing", changing, &answer, &[server]);
+    for (name, host, node_port, backend) in [
+        ("local", 103, LOCAL_NODE_PORT, server),
+        ("remote", 104, REMOTE_NODE_PORT, remote),
+    ] {
+        let mut spec = cluster_ip(Ipv4Addr::new(10, 96, 0, host), &answer);
+        spec["type"] = json!("NodePort");
+        spec["ports"][0]["nodePort"] = json!(node_port);
+        add(name, spec, &answer, &[backend]);
+    }
+    for index in 0..count {
+        let address = numbered(index);
+        let ports = [port(address.port(), "TCP")];
+        let spec = cluster_ip(*address.ip(), &ports);
+        add(&numbered_name(index), spec, &ports, &[server, standby]);
+    }
+    requests
+}
+
+/// Replaces the endpoint of the Service at [`CHANGING_IP`].
+pub(super) fn endpoint_change(backend: Backend) -> Request {
+    let patch = json!({"endpoints": endpoints(&[backend])});
+    Request::patch(&format!("{SLICES}/changing"), &patch)
+}
+
+fn endpoints(backends: &[Backend]) -> Value {
+    let endpoint = |(role, ip): &Backend| json!({"addresses": [ip], "nodeName": role.node(), "conditions": {"ready": true}});
+    backends.iter().map(endpoint).collect()
+}
+
+/// A policy that isolates every pod in both directions, and allows one port of an address that no pod has.
+pub(super) fn unrelated_policy(index: u16) -> Request {
+    let [high, low] = index.to_be_bytes();
+    let peer = json!({"ipBlock": {"cidr": format!("172.16.{high}.{low}/32")}});
+    policy(&format!("unrelated-{index}"), &peer, &[10_000 + index])
+}
+
+/// The policy that allows the measured traffic.
+pub(super) fn allowing_policy() -> Request {
+    let ports = [ANSWER_PORT, ECHO_PORT, IPERF_PORT];
+    policy("allowing", &json!({"podSelector": {}}), &ports)
+}
+
+fn policy(name: &str, peer: &Value, ports: &[u16]) -> Request {
+    let ports: Vec<_> = ports.iter().map(|port| json!({"port": port})).collect();
+    let spec = json!({
+        "podSelector": {}, "policyTypes": ["Ingress", "Egress"],
+        "ingress": [{"from": [peer], "ports": ports}], "egress": [{"to": [peer], "ports": ports}],
+    });
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": name}, "spec": spec,
+    });
+    Request::post(POLICIES, &policy)
+}

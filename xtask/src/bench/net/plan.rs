@@ -1,0 +1,365 @@
+//! Builds the clusters and their peers, and lays out the tables.
+
+use std::iter::once;
+use std::net::SocketAddrV4;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use super::big_tcp;
+use super::bridge::{Bridge, Mode};
+use super::cluster::Cluster;
+use super::lab::{Lab, TIMEOUT};
+use super::objects::{
+    self, ANSWER_PORT, DNS_IP, ECHO_PORT, FLOWS_IP, HTTP_PORT, IPERF_PORT, LOCAL_NODE_PORT,
+    REMOTE_NODE_PORT, SINK_PORT,
+};
+use super::site::{NEAR_IP, Role, Site, Underlay};
+use super::table::{Cell, Row, Table, Target, grouped};
+use super::trial::{QUERIES, Trial, Work};
+use super::{Options, Part};
+
+pub(super) const CLUSTER_IP: &str = "via a ClusterIP";
+pub(super) const NODE_PORT: &str = "via a NodePort";
+pub(super) const PROGRAMMING: &str = "programming";
+pub(super) const POD_TO_POD: &str = "pod to pod";
+pub(super) const ENDPOINT_CHANGE: &str = "endpoint change (ms)";
+
+/// The Services of every cluster that is not about their number.
+const SMALL: u16 = 10;
+/// Above this size, endpoint changes and wrk are left out: they would take minutes.
+const DETAILED: u16 = 10_000;
+const POD_WORKS: [(Work, u16); 3] = [
+    (Work::Throughput, IPERF_PORT),
+    (Work::RoundTrip, ECHO_PORT),
+    (Work::Connections, ANSWER_PORT),
+];
+
+/// The tables, with the samples of loading and changing Services, and trials for all others.
+pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
+    let proxies: Vec<_> = once("Pintle").chain(Mode::ALL.map(Mode::name)).collect();
+    let mut plan = Plan {
+        lab,
+        options,
+        cluster_ip: Table::new(CLUSTER_IP, &proxies),
+        programming: Table::new(PROGRAMMING, &proxies),
+        node_port: Table::new(NODE_PORT, &proxies),
+        pods: Table::new(
+            POD_TO_POD,
+            &[
+                "Pintle",
+                "bridge",
+                "Pintle with BIG TCP",
+                "bridge with BIG TCP",
+            ],
+        ),
+        too_slow: Vec::new(),
+    };
+    plan.programming.ratios.clear();
+    plan.pods.ratios = vec![(0, 1), (2, 1), (2, 3)];
+    let mut others = Vec::new();
+    let mut small = Cluster::start(lab, "small", Underlay::default())?;
+    let took = small.load_services(SMALL, TIMEOUT)?;
+    if options.wants(Part::Services) {
+        plan.services(&small, took)?;
+        for size in options.sizes() {
+            let started = Instant::now();
+            let mut cluster = Cluster::start(lab, &format!("s{size}"), Underlay::default())?;
+            let took = cluster.load_services(size, TIMEOUT)?;
+            println!(
+                "bench net: created {size} Services in {:.0?}",
+                started.elapsed()
+            );
+            plan.services(&cluster, took)?;
+        }
+    }
+    if options.wants(Part::NodePort) {
+        plan.node_ports(&small)?;
+    }
+    if options.wants(Part::Pods) {
+        let cases = [
+            (Role::Server, "one node"),
+            (Role::Remote, "two nodes, direct route"),
+        ];
+        plan.pods(&small, &cases)?;
+    }
+    if options.wants(Part::Vxlan) {
+        let underlay = Underlay {
+            routed: true,
+            big_tcp: false,
+        };
+        let mut routed = Cluster::start(lab, "routed", underlay)?;
+        routed.load_services(SMALL, TIMEOUT)?;
+        plan.pods(&routed, &[(Role::Remote, "two nodes, VXLAN")])?;
+    }
+    if options.wants(Part::Policies) {
+        others.push(policies(lab, &small, options.policies())?);
+    }
+    if options.wants(Part::Dns) {
+        others.push(dns(lab, &small)?);
+    }
+    let tables = [plan.cluster_ip, plan.programming, plan.node_port, plan.pods];
+    let mut tables: Vec<_> = tables.into_iter().chain(others).collect();
+    tables.retain(|table| !table.rows.is_empty());
+    for table in &mut tables {
+        let figures: Vec<_> = table.rows.iter().map(|row| row.figure).collect();
+        let first = |row: &Row| figures.iter().position(|figure| *figure == row.figure);
+        table.rows.sort_by_key(first);
+    }
+    Ok(tables)
+}
+
+struct Plan<'a> {
+    lab: &'a Lab,
+    options: &'a Options,
+    cluster_ip: Table,
+    programming: Table,
+    node_port: Table,
+    pods: Table,
+    /// The modes that did not load a size, and are not tried with a larger one.
+    too_slow: Vec<Mode>,
+}
+
+/// A proxy that has loaded a cluster's Services.
+struct Loaded<'a> {
+    site: &'a Site,
+    took: Duration,
+    changes: Vec<Duration>,
+    order: Vec<SocketAddrV4>,
+}
+
+impl Loaded<'_> {
+    /// A trial of the Service with this port that is in the middle of the proxy's list, or last in it.
+    fn trial(&self, work: Work, port: u16, last: bool) -> Option<Trial> {
+        let end = if last {
+            self.order.len()
+        } else {
+            self.order.len().div_ceil(2)
+        };
+        let (before, after) = self.order.split_at(end);
+        let mut nearest = before.iter().rev().chain(after);
+        let target = nearest.find(|address| address.port() == port)?;
+        Some(trial(work, self.site, *target))
+    }
+}
+
+impl Plan<'_> {
+    /// Has each kube-proxy load the cluster's Services, one at a time. Pintle's agent took `took` for it.
+    fn services(&mut self, cluster: &Cluster<'_>, took: Duration) -> Result<()> {
+        let size = cluster.services;
+        let changes = |site| match size {
+            ..=DETAILED => cluster.time_endpoint_changes(site, self.options.endpoint_changes()),
+            _ => Ok(Vec::new()),
+        };
+        let bridges = Mode::ALL.map(|mode| Bridge::new(self.lab, cluster, mode.name(), mode));
+        let bridges = bridges.into_iter().collect::<Result<Vec<_>>>()?;
+        let mut proxies = vec![Some(Loaded {
+            site: &cluster.site,
+            took,
+            changes: changes(&cluster.site)?,
+            order: (0..size).map(objects::numbered).collect(),
+        })];
+        let timeout = Duration::from_secs(self.options.load_timeout.into());
+        for (mode, bridge) in Mode::ALL.into_iter().zip(&bridges) {
+            let (name, started) = (mode.name(), Instant::now());
+            let took = if self.too_slow.contains(&mode) {
+                None
+            } else {
+                bridge.load_services(cluster, timeout)?
+            };
+            let Some(took) = took else {
+                bridge.stop_proxies()?;
+                ensure!(size > SMALL, "{name} did not load {size} Services");
+                println!("bench net: {name} does not load {size} Services in {timeout:?}");
+                self.too_slow.push(mode);
+                proxies.push(None);
+                continue;
+            };
+            let changes = changes(&bridge.site)?;
+            bridge.stop_proxies()?;
+            let order = bridge.service_order(size)?;
+            ensure!(
+                order.len() == usize::from(size),
+                "{name} has {} of {size} Services",
+                order.len()
+            );
+            println!(
+                "bench net: {name} loaded {size} Services in {took:.1?}; done after {:.0?}",
+                started.elapsed()
+            );
+            proxies.push(Some(Loaded {
+                site: &bridge.site,
+                took,
+                changes,
+                order,
+            }));
+        }
+        self.add_service_rows(size, &proxies);
+        Ok(())
+    }
+
+    fn add_service_rows(&mut self, size: u16, proxies: &[Option<Loaded<'_>>]) {
+        let case = format!("{} Services", grouped(&size.to_string()));
+        let timed = |figure, samples: fn(&Loaded<'_>) -> Vec<f64>| {
+            let cells = proxies.iter().map(|proxy| Cell {
+                trial: None,
+                samples: proxy.as_ref().map(samples).unwrap_or_default(),
+            });
+            Row::new(figure, &case, cells.collect())
+        };
+        let load = timed("start until loaded (s)", |proxy| {
+            vec![proxy.took.as_secs_f64()]
+        });
+        self.programming.rows.push(load);
+        if size <= DETAILED {
+            let mut row = timed(ENDPOINT_CHANGE, |proxy| {
+                let times = proxy.changes.iter();
+                times.map(|time| time.as_secs_f64() * 1e3).collect()
+            });
+            row.worst = Some(("slowest", f64::max));
+            self.programming.rows.push(row);
+        }
+        let mut add = |work, case: &str, pick: &dyn Fn(&Loaded<'_>) -> Option<Trial>| {
+            let trials = proxies.iter().map(|proxy| pick(proxy.as_ref()?));
+            self.cluster_ip
+                .rows
+                .push(Row::of_trials(work, case, trials));
+        };
+        let mut listed = |work, case: &str, port, last| {
+            add(work, case, &|proxy| proxy.trial(work, port, last));
+        };
+        if size > SMALL {
+            let (middle, last) = (format!("{case}, middle"), format!("{case}, last"));
+            listed(Work::Connections, &middle, ANSWER_PORT, false);
+            listed(Work::Connections, &last, ANSWER_PORT, true);
+            if Some(size)
+                == self
+                    .options
+                    .sizes()
+                    .into_iter()
+                    .rfind(|size| *size <= DETAILED)
+            {
+                listed(Work::HttpClose, &middle, HTTP_PORT, false);
+            }
+            return;
+        }
+        listed(Work::Connections, &case, ANSWER_PORT, false);
+        listed(Work::HttpClose, &case, HTTP_PORT, false);
+        listed(Work::HttpKeepAlive, &case, HTTP_PORT, false);
+        for (work, port) in [
+            (Work::Throughput, IPERF_PORT),
+            (Work::RoundTrip, ECHO_PORT),
+            (Work::Datagrams, SINK_PORT),
+        ] {
+            let target = SocketAddrV4::new(FLOWS_IP, port);
+            add(work, &case, &|proxy| Some(trial(work, proxy.site, target)));
+        }
+    }
+
+    fn node_ports(&mut self, cluster: &Cluster<'_>) -> Result<()> {
+        let mut clients = vec![cluster.site.machines.external.clone()];
+        for mode in Mode::ALL {
+            let name = format!("ports-{}", mode.name());
+            let bridge = Bridge::new(self.lab, cluster, &name, mode)?;
+            bridge.load_both_nodes()?;
+            clients.push(bridge.site.machines.external);
+        }
+        for (port, case) in [
+            (LOCAL_NODE_PORT, "backend on the node"),
+            (REMOTE_NODE_PORT, "backend on another node"),
+        ] {
+            let (work, target) = (Work::Connections, SocketAddrV4::new(NEAR_IP, port));
+            let clients = clients.iter().cloned();
+            let trials = clients.map(|client| {
+                Some(Trial {
+                    work,
+                    client,
+                    target,
+                })
+            });
+            let mut row = Row::of_trials(work, case, trials);
+            row.target = Some(Target {
+                bound: 1.25,
+                ratios: Mode::ALL.len(),
+            });
+            self.node_port.rows.push(row);
+        }
+        Ok(())
+    }
+
+    fn pods(&mut self, cluster: &Cluster<'_>, cases: &[(Role, &str)]) -> Result<()> {
+        let underlay = Underlay {
+            big_tcp: true,
+            ..cluster.underlay
+        };
+        let mut big = Cluster::start(self.lab, &format!("{}-big", cluster.name), underlay)?;
+        big.load_services(SMALL, TIMEOUT)?;
+        let bridge = |cluster: &Cluster<'_>| {
+            let bridge = Bridge::new(self.lab, cluster, "bridge", Mode::Iptables)?;
+            bridge.load_both_nodes()?;
+            anyhow::Ok(bridge.site)
+        };
+        let (plain, tuned) = (bridge(cluster)?, bridge(&big)?);
+        let mut sites = vec![Some(&cluster.site), Some(&plain)];
+        for site in [&big.site, &tuned] {
+            sites.push(big_tcp::is_enabled(site.client(), "eth0")?.then_some(site));
+        }
+        for (work, port) in POD_WORKS {
+            for &(role, case) in cases {
+                let mut row = pod_row(work, case, &sites, role, port);
+                let bound = match (work, role) {
+                    (Work::Throughput, Role::Server) => Some(1.5),
+                    (Work::Throughput, _) => Some(1.3),
+                    (Work::RoundTrip, Role::Server) => Some(0.65),
+                    _ => None,
+                };
+                row.target = bound.map(|bound| Target { bound, ratios: 2 });
+                self.pods.rows.push(row);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn policies(lab: &Lab, without: &Cluster<'_>, count: u16) -> Result<Table> {
+    let isolated = Cluster::start(lab, "isolated", Underlay::default())?;
+    isolated.isolate(count)?;
+    let with = format!("{} policies", grouped(&count.to_string()));
+    let mut table = Table::new("NetworkPolicy", &[&with, "no policy"]);
+    let sites = [Some(&isolated.site), Some(&without.site)];
+    let rows = POD_WORKS.map(|(work, port)| pod_row(work, "one node", &sites, Role::Server, port));
+    table.rows.extend(rows);
+    Ok(table)
+}
+
+fn dns(lab: &Lab, cluster: &Cluster<'_>) -> Result<Table> {
+    let names = (0..cluster.services).map(objects::numbered_name);
+    let queries: Vec<_> = names
+        .map(|name| name + ".default.svc.cluster.local A\n")
+        .collect();
+    lab.write(QUERIES, &queries.concat())?;
+    let bridge = Bridge::new(lab, cluster, "dns", Mode::Iptables)?;
+    bridge.start_coredns()?;
+    let trials = [(&cluster.site, DNS_IP), (&bridge.site, NEAR_IP)]
+        .map(|(site, ip)| Some(trial(Work::Dns, site, SocketAddrV4::new(ip, 53))));
+    let mut table = Table::new("DNS", &["Pintle", "CoreDNS"]);
+    table
+        .rows
+        .push(Row::of_trials(Work::Dns, "Service names", trials));
+    Ok(table)
+}
+
+/// Trials from each site's client to one of its pods.
+fn pod_row(work: Work, case: &str, sites: &[Option<&Site>], role: Role, port: u16) -> Row {
+    let to_pod = |site: &Site| trial(work, site, SocketAddrV4::new(site.pod(role).ip, port));
+    Row::of_trials(work, case, sites.iter().map(|site| site.map(to_pod)))
+}
+
+fn trial(work: Work, site: &Site, target: SocketAddrV4) -> Trial {
+    let client = site.client().clone();
+    Trial {
+        work,
+        client,
+        target,
+    }
+}

@@ -1,0 +1,177 @@
+//! The machines and pods of one contender. All contenders of a cluster use the same addresses.
+//!
+//! ```text
+//!   external ── near node ── a link, or a router ── far node
+//!               ├ client                            └ remote
+//!               ├ server
+//!               └ standby
+//! ```
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+use anyhow::Result;
+
+use super::big_tcp;
+use super::lab::{Host, Lab};
+use super::load::{self, Probe};
+use super::objects::{ANSWER_PORT, HTTP_PORT, IPERF_PORT};
+
+pub(super) const NEAR_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+pub(super) const FAR_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+/// The nodes' default gateway: the router if there is one.
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
+const EXTERNAL_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 2);
+/// The near node's address on the link to the external client.
+const EXTERNAL_GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 1);
+
+/// What connects the nodes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Underlay {
+    /// A router instead of a link, so that pod traffic needs VXLAN.
+    pub(super) routed: bool,
+    pub(super) big_tcp: bool,
+}
+
+pub(super) struct Machines {
+    pub(super) near: Host,
+    pub(super) far: Host,
+    pub(super) external: Host,
+}
+
+impl Machines {
+    pub(super) fn new(lab: &Lab, name: &str, underlay: Underlay) -> Result<Self> {
+        let host = |role: &str| lab.host(&format!("{name}-{role}"));
+        let (near, far, external) = (host("near")?, host("far")?, host("external")?);
+        let nodes = [(&near, NEAR_IP, "near"), (&far, FAR_IP, "far")];
+        let router = underlay.routed.then(|| host("router")).transpose()?;
+        if let Some(router) = &router {
+            router.sysctl("ipv4/ip_forward", "1")?;
+            for (node, ip, port) in nodes {
+                veth(node, "eth0", router, port)?;
+                router.ip(&format!("address add {GATEWAY} peer {ip} dev {port}"))?;
+            }
+        } else {
+            veth(&near, "eth0", &far, "eth0")?;
+        }
+        for (node, ip, _) in nodes {
+            let length = if underlay.routed { 32 } else { 24 };
+            node.ip(&format!(
+                "address add {ip}/{length} dev eth0
+                 route add {GATEWAY} dev eth0
+                 route add default via {GATEWAY} src {ip}"
+            ))?;
+        }
+        if underlay.big_tcp {
+            let mut hosts = [&near, &far].into_iter().chain(&router);
+            hosts.try_for_each(big_tcp::enable)?;
+        }
+        veth(&near, "eth1", &external, "eth0")?;
+        near.ip(&format!("address add {EXTERNAL_GATEWAY}/24 dev eth1"))?;
+        external.ip(&format!(
+            "address add {EXTERNAL_IP}/24 dev eth0
+             route add {NEAR_IP} via {EXTERNAL_GATEWAY}"
+        ))?;
+        Ok(Self {
+            near,
+            far,
+            external,
+        })
+    }
+}
+
+/// Connects two hosts.
+pub(super) fn veth(one: &Host, name: &str, other: &Host, peer: &str) -> Result<()> {
+    let netns = &other.name;
+    one.ip(&format!(
+        "link add name {name} up type veth peer name {peer} netns {netns}"
+    ))?;
+    other.ip(&format!("link set dev {peer} up"))
+}
+
+/// A pod's part. Its discriminant is the byte with which it answers a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Client,
+    Server,
+    Standby,
+    Remote,
+}
+
+impl Role {
+    pub(super) const ALL: [Self; 4] = [Self::Client, Self::Server, Self::Standby, Self::Remote];
+
+    pub(super) fn name(self) -> &'static str {
+        ["client", "server", "standby", "remote"][self as usize]
+    }
+
+    pub(super) fn node(self) -> &'static str {
+        if self == Self::Remote { "far" } else { "near" }
+    }
+}
+
+pub(super) struct Pod {
+    pub(super) host: Host,
+    pub(super) ip: Ipv4Addr,
+}
+
+pub(super) struct Site {
+    pub(super) machines: Machines,
+    /// In the order of [`Role::ALL`].
+    pods: Vec<Pod>,
+}
+
+impl Site {
+    /// Starts the servers in the pods, and waits until the client reaches them.
+    pub(super) fn start(lab: &Lab, machines: Machines, pods: Vec<Pod>) -> Result<Self> {
+        let site = Self { machines, pods };
+        site.set_congestion_control()?;
+        for node in [&site.machines.near, &site.machines.far] {
+            // All namespaces share conntrack's hash table, which one trial must not fill for the next.
+            node.sysctl("netfilter/nf_conntrack_tcp_timeout_time_wait", "1")?;
+            node.sysctl("netfilter/nf_conntrack_tcp_timeout_close", "1")?;
+        }
+        let nginx = lab.write("nginx.conf", &nginx_config())?;
+        let mut addresses = Vec::new();
+        for role in [Role::Server, Role::Standby, Role::Remote] {
+            let Pod { host, ip } = site.pod(role);
+            let pinned = || host.pinned(lab.server_cpu);
+            let serve = load::arguments(lab, &format!("serve {}", role as u8));
+            lab.spawn(&host.name, pinned().args(serve))?;
+            let mut command = pinned();
+            command.arg(&lab.tools.nginx).args(["-e", "stderr", "-c"]);
+            lab.spawn(&host.name, command.arg(&nginx))?;
+            let iperf = ["iperf3", "--server", "--port", &IPERF_PORT.to_string()];
+            lab.spawn(&host.name, pinned().args(iperf))?;
+            addresses.push(SocketAddrV4::new(*ip, ANSWER_PORT));
+        }
+        Probe::reach(lab, site.client(), &addresses)?;
+        Ok(site)
+    }
+
+    pub(super) fn set_congestion_control(&self) -> Result<()> {
+        let pods = self.pods.iter().map(|pod| &pod.host);
+        pods.chain([&self.machines.external])
+            .try_for_each(Host::set_congestion_control)
+    }
+
+    pub(super) fn pod(&self, role: Role) -> &Pod {
+        &self.pods[role as usize]
+    }
+
+    pub(super) fn client(&self) -> &Host {
+        &self.pod(Role::Client).host
+    }
+}
+
+fn nginx_config() -> String {
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|name| format!("{name}_temp_path /run/nginx;"))
+        .concat();
+    format!(
+        "daemon off; master_process off; pid /run/nginx.pid; error_log stderr; events {{}}
+         http {{
+           {temporary} access_log off; keepalive_requests 1000000;
+           server {{ listen {HTTP_PORT}; return 200 hello; }}
+         }}"
+    )
+}
