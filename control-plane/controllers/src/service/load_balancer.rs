@@ -20,6 +20,7 @@ use pintle_kube_types::external::Claims;
 use serde_json::json;
 
 use super::endpointslice::{SERVICE_NAME, families};
+use super::membership::HEADLESS_LABEL;
 use super::pool::{AddressPool, Family, Refused};
 use super::{balancing, contested, unserved};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
@@ -200,6 +201,8 @@ impl LoadBalancers {
             .list_namespace(objects::namespace(&service.metadata));
         let of_service = slices.iter().filter(|slice| {
             let labels = slice.metadata.labels.as_ref();
+            // Nodes take no backends from a headless slice.
+            let labels = labels.filter(|labels| !labels.contains_key(HEADLESS_LABEL));
             labels.and_then(|labels| labels.get(SERVICE_NAME)) == name
         });
         let endpoints = of_service.flat_map(|slice| slice.endpoints.iter().flatten());
@@ -248,6 +251,14 @@ fn is_ours(service: &Service) -> bool {
     })
 }
 
+/// Whether a Service that is not this controller's still has an announcer, or an address that no
+/// controller owns: the API of 0.1.0 kept the status when the type changed.
+fn has_leftovers(service: &Service) -> bool {
+    let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
+    announced_by(service).is_some()
+        || (kind != Some("LoadBalancer") && !addresses(service).is_empty())
+}
+
 /// Whether clients outside can be sent to the node.
 fn is_eligible(node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
@@ -287,11 +298,10 @@ impl Reconcile for LoadBalancers {
         let (current, announcer) = (addresses(&service), announced_by(&service));
         if !is_ours(&service) {
             self.release(key, &[]);
-            // What another controller has written is not touched.
-            return match announcer {
-                Some(_) => self.write(&service, &[], None).await,
-                None => Ok(()),
-            };
+            if has_leftovers(&service) {
+                self.write(&service, &[], None).await?;
+            }
+            return Ok(());
         }
         let (given, refused) = self.allocate(key, &service);
         if !current.is_empty() && refused.contains(&Refused::Unmanaged) {
@@ -323,5 +333,23 @@ impl Reconcile for LoadBalancers {
             );
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_a_leftover_unless_another_class_owns_it() {
+        let has = |spec: serde_json::Value, ingress: serde_json::Value| {
+            let service = json!({"spec": spec, "status": {"loadBalancer": {"ingress": ingress}}});
+            has_leftovers(&serde_json::from_value(service).unwrap())
+        };
+        let ingress = json!([{"ip": "192.0.2.1"}]);
+        assert!(has(json!({"type": "ClusterIP"}), ingress.clone()));
+        assert!(!has(json!({"type": "ClusterIP"}), json!([])));
+        let foreign = json!({"type": "LoadBalancer", "loadBalancerClass": "example.com/lb"});
+        assert!(!has(foreign, ingress));
     }
 }

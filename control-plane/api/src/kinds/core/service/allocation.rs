@@ -206,7 +206,9 @@ pub(super) fn prepare_update(new: &mut Object, old: &Object) {
     }
     normalise_cluster_ips(new);
     if wants_node_ports(&now, new) {
-        keep_node_ports(new, old);
+        // Kubernetes matches ports by name (`patchAllocatedValues`). A renamed one keeps its own too.
+        keep_node_ports(new, old, port_name);
+        keep_node_ports(new, old, port_key);
     } else if has_node_ports(&before) && !has_node_ports(&now) {
         drop_node_ports(new, old);
     }
@@ -231,6 +233,10 @@ pub(super) fn prepare_update(new: &mut Object, old: &Object) {
     if before == "LoadBalancer" && now != "LoadBalancer" {
         let fields = ["allocateLoadBalancerNodePorts", "loadBalancerClass"];
         drop_unchanged(new, old, &fields);
+    }
+    // As `dropTypeDependentFields` does: nodes would otherwise go on serving the address.
+    if now != "LoadBalancer" {
+        new.remove_path(&["status", "loadBalancer", "ingress"]);
     }
 }
 
@@ -279,6 +285,10 @@ fn ports(service: &Object) -> Vec<Value> {
     }
 }
 
+fn port_name(port: &Value) -> String {
+    port["name"].as_str().unwrap_or_default().to_owned()
+}
+
 fn port_key(port: &Value) -> (String, i64) {
     (
         port["protocol"].as_str().unwrap_or("TCP").to_owned(),
@@ -293,7 +303,7 @@ fn node_port_of(port: &Value) -> Option<u16> {
         .filter(|port| *port > 0)
 }
 
-fn keep_node_ports(new: &mut Object, old: &Object) {
+fn keep_node_ports<K: Eq>(new: &mut Object, old: &Object, key: fn(&Value) -> K) {
     let taken: BTreeSet<u16> = ports(new).iter().filter_map(node_port_of).collect();
     let before = ports(old);
     let mut list = ports(new);
@@ -303,7 +313,7 @@ fn keep_node_ports(new: &mut Object, old: &Object) {
         }
         let same = before
             .iter()
-            .find(|old| port_key(old) == port_key(port))
+            .find(|old| key(old) == key(port))
             .and_then(node_port_of);
         if let Some(number) = same.filter(|number| !taken.contains(number)) {
             port["nodePort"] = json!(number);
@@ -614,7 +624,7 @@ mod tests {
         }}))
         .expect("an object");
         let mut new = Object::from_value(json!({"spec": {
-            "type": "NodePort", "ports": [{"port": 80, "protocol": "TCP"}, {"port": 81}],
+            "type": "NodePort", "ports": [{"name": "a", "port": 80}, {"name": "b", "port": 81}],
         }}))
         .expect("an object");
         prepare_update(&mut new, &old);
@@ -625,6 +635,44 @@ mod tests {
         prepare_update(&mut new, &old);
         assert_eq!(new.pointer("/spec/ports/0/nodePort"), None);
     }
+
+    #[test]
+    fn a_node_port_follows_the_name_of_its_port() {
+        let with = |ports: Value| {
+            Object::from_value(json!({"spec": {"type": "NodePort", "ports": ports}}))
+                .expect("an object")
+        };
+        let old = with(json!([{"name": "web", "port": 80, "nodePort": 30080}]));
+        let mut new = with(json!([{"name": "other", "port": 80}, {"name": "web", "port": 81}]));
+        prepare_update(&mut new, &old);
+        let kept: Vec<_> = ports(&new).iter().map(node_port_of).collect();
+        assert_eq!(kept, [None, Some(30080)]);
+    }
+
+    #[test]
+    fn only_a_load_balancer_keeps_its_ingress() {
+        let balancer = json!({"ingress": [{"ip": "192.0.2.1"}]});
+        let old = Object::from_value(json!({
+            "spec": {"type": "LoadBalancer"}, "status": {"loadBalancer": balancer},
+        }))
+        .expect("an object");
+        for kind in ["LoadBalancer", "NodePort", "ClusterIP", "ExternalName"] {
+            let mut new = old.clone();
+            new.set_path(&["spec", "type"], json!(kind));
+            prepare_update(&mut new, &old);
+            let expected = if kind == "LoadBalancer" {
+                balancer.clone()
+            } else {
+                json!({})
+            };
+            assert_eq!(
+                new.pointer("/status/loadBalancer"),
+                Some(&expected),
+                "{kind}"
+            );
+        }
+    }
+
     #[test]
     fn changing_only_the_single_cluster_ip_changes_the_list() {
         let old = Object::from_value(json!({"spec": {

@@ -66,7 +66,7 @@ pub(super) fn settle(
         for (count, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")] {
             if count == 2 {
                 let why = format!(
-                    "must be RequireDualStack or PreferDualStack when multiple {what} are specified"
+                    "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
                 );
                 return refuse("ipFamilyPolicy", SINGLE, why);
             }
