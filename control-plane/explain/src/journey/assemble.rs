@@ -295,7 +295,10 @@ impl Parts<'_> {
             StepName::Stored | StepName::ReplicaSet | StepName::Pods => {
                 let owners: BTreeSet<_> = self.rollouts.iter().map(|it| it.controller).collect();
                 let created = self.pods.iter().filter(|it| !it.is_earlier).count();
-                let cause = format!("created {}", counted(created, "pod"));
+                let cause = match created {
+                    0 => "the pods already existed".to_owned(),
+                    _ => format!("created {}", counted(created, "pod")),
+                };
                 return (enumerate(owners, ", "), cause);
             }
             StepName::Bound => {

@@ -15,7 +15,7 @@ const LISTED_PODS: usize = 20;
 /// The first, median and last of some values.
 pub(super) fn spread(mut values: Vec<f64>) -> [Option<f64>; 3] {
     values.sort_by(f64::total_cmp);
-    let median = values.get(values.len() / 2);
+    let median = values.get(values.len().saturating_sub(1) / 2);
     [values.first(), median, values.last()].map(Option::<&f64>::copied)
 }
 

@@ -297,7 +297,10 @@ impl<'a> Progress<'a> {
                 Mark::Passed(self.time(|record| &record.bound))
             }
             StepName::Bound => {
+                let scheduled = pod.condition("PodScheduled");
+                let is_gated = scheduled.is_some_and(|it| it.reason == "SchedulingGated");
                 let owner = match pod.spec.scheduler_name.as_str() {
+                    _ if is_gated => "scheduling gate's owner".to_owned(),
                     "" | "default-scheduler" => SCHEDULER.to_owned(),
                     name => format!("{SCHEDULER} {name}"),
                 };

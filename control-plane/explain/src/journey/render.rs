@@ -19,7 +19,7 @@ pub fn render(journey: &Journey) -> String {
     for step in &journey.steps {
         // A phase is listed above the step that it leads to.
         let leads_here = |phase: &&Phase| match phase.name.as_str() {
-            "readiness" => step.name == StepName::Ready,
+            "readiness" => step.name == StepName::Ready && step.state != StepState::Skipped,
             _ => step.name == StepName::Running,
         };
         rows.extend(journey.phases.iter().filter(leads_here).map(phase_row));
@@ -124,7 +124,7 @@ fn phase_row(phase: &Phase) -> Vec<String> {
     if let (Some(median), Some(max)) = (phase.median_ms, phase.max_ms) {
         parts.push(match phase.count - phase.unfinished {
             1 => format!("took {max:.1} ms"),
-            _ => format!("took {median:.1} ms, at most {max:.1}"),
+            _ => format!("median {median:.1} ms, max {max:.1} ms"),
         });
     }
     match phase.cached {

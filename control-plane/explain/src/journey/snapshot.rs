@@ -49,8 +49,7 @@ impl Kind {
         match RESOURCES.iter().find(|(_, it)| is_it(it)) {
             Some((Self::Service | Self::ControllerRevision, _)) => None,
             Some((kind, _)) => Some(*kind),
-            // Only a group with a dot can be a CRD's.
-            None => resource.group.contains('.').then_some(Self::Custom),
+            None => (!is_built_in(&resource.group)).then_some(Self::Custom),
         }
     }
 
@@ -65,6 +64,12 @@ impl Kind {
         ) || (other == Self::Pod && self != Self::Pod)
             || (other == Self::Service && !matches!(self, Self::Job | Self::CronJob))
     }
+}
+
+/// Whether a group is Kubernetes' own. Deeper ones below `k8s.io`, such as the Gateway API's, are of CRDs.
+fn is_built_in(group: &str) -> bool {
+    let name = group.strip_suffix(".k8s.io").unwrap_or(group);
+    !name.contains('.') || matches!(name, "rbac.authorization" | "flowcontrol.apiserver")
 }
 
 /// What a list or a watch delivers.

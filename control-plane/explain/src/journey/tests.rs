@@ -162,8 +162,8 @@ STORED                 0.0      0.0  API server             created by kubectl
 ReplicaSet             2.0      2.0  Deployment controller  created web-1
 Pods         2/2       5.0      6.0  ReplicaSet controller  created 2 pods
 BOUND        2/2       6.0      7.0  scheduler              assigned to n1
-  pull                 7.0      9.0                         took 1.0 ms, at most 1.0; cached
-  start                9.0     35.0                         took 25.0 ms, at most 25.0
+  pull                 7.0      9.0                         median 1.0 ms, max 1.0 ms; cached
+  start                9.0     35.0                         median 25.0 ms, max 25.0 ms
 RUNNING      2/2      35.0     36.0  node agent             containers started
 Ready        2/2      45.0     46.0  containers             reported ready
 REACHABLE    2/2      55.0     56.0  node agent             Service web is in the maps of 2 nodes
@@ -180,7 +180,7 @@ web-1-1       n1     6.0    7.0     36.0   46.0       56.0
         json["steps"][3],
         json!({
             "name": "bound", "state": "done", "owner": "scheduler", "cause": "assigned to n1",
-            "done": 2, "total": 2, "firstMs": 6.0, "medianMs": 7.0, "lastMs": 7.0,
+            "done": 2, "total": 2, "firstMs": 6.0, "medianMs": 6.0, "lastMs": 7.0,
         })
     );
     assert_eq!(json["pods"][0]["times"]["reachable"], 55.0);
@@ -324,6 +324,19 @@ async fn a_stuck_rollout_names_who_acts_next() {
 }
 
 #[tokio::test]
+async fn an_unbound_pod_waits_for_the_scheduler_or_a_gate() {
+    for (reason, owner) in [
+        ("Unschedulable", "scheduler"),
+        ("SchedulingGated", "scheduling gate's owner"),
+    ] {
+        let status = format!("{{conditions: [{{type: PodScheduled, reason: {reason}}}]}}");
+        let fake = Fake::new(&pod("p", "", "r", &status).replace("nodeName: n1", ""));
+        let expected = format!("Bound, {owner}: {reason}");
+        assert_eq!(next(&journey(&fake, "pod/p").await), expected);
+    }
+}
+
+#[tokio::test]
 async fn only_pods_of_the_current_revision_count() {
     let status = "observedGeneration: 2, updateRevision: r2, desiredNumberScheduled: 2";
     let fake = Fake::new(&workload("DaemonSet", "d", "", 2, "", status));
@@ -412,8 +425,10 @@ async fn a_custom_resource_has_the_journey_of_what_it_controls() {
     let site = journey(&fake, "site/s").await;
     assert_eq!(outline(&site), "Done 2 5 6 35 45 55");
 
-    let service = get(&fake, &target(&fake, "svc/web").await).await;
-    assert!(matches!(service, Err(JourneyError::NotAWorkload { .. })));
+    for object in ["svc/web", "cm/web", "lease/web"] {
+        let refused = get(&fake, &target(&fake, object).await).await;
+        assert!(matches!(refused, Err(JourneyError::NotAWorkload { .. })));
+    }
 }
 
 #[tokio::test(start_paused = true)]
