@@ -130,6 +130,16 @@ pub(crate) enum Command {
             pintle net flows --follow client            stream a pod's connections and their backends"
     )]
     Net(NetCommand),
+    /// Serve a read-only web page that shows the cluster live
+    ///
+    /// It shows workloads with their journeys and problems, logs, Events, nodes and a map of
+    /// Services. Listens on loopback only, and prints a link that signs one browser in. Uses the API
+    /// with the caller's permissions, so it needs no root and works from any machine.
+    #[command(after_help = "Examples:\n  \
+        pintle ui\n  \
+        pintle ui --context staging -n shop\n  \
+        ssh -t -L 8800:127.0.0.1:8800 SERVER sudo pintle ui --port 8800")]
+    Ui(crate::ui::Ui),
     /// List and remove servers, or recover from quorum loss
     #[command(subcommand)]
     Member(MemberCommand),

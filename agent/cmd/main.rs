@@ -32,6 +32,7 @@ mod status;
 mod table;
 mod telemetry;
 mod token;
+mod ui;
 mod up;
 mod version;
 mod why;
@@ -156,6 +157,7 @@ fn run(cli: Cli) -> Result<()> {
             need_root("net", "only root may read the kernel's maps")?;
             command_runtime()?.block_on(net::run(&cli.instance, command))
         }
+        Command::Ui(ui) => command_runtime()?.block_on(ui::run(&cli.instance, ui)),
         Command::Member(command) => {
             need_root("member", "only root may speak to the instance")?;
             command_runtime()?.block_on(member::run(&cli.instance, command))

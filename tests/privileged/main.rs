@@ -52,6 +52,7 @@ mod seeing;
 mod settings;
 mod shutdown;
 mod starts;
+mod ui;
 mod volumes;
 
 /// What the stories share.

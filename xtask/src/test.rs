@@ -5,6 +5,7 @@
 //! `.config/nextest.toml` says which tests run side by side.
 
 mod lint;
+mod page;
 mod report;
 
 use std::path::{Path, PathBuf};
@@ -74,6 +75,7 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         step("house rules", || tidy::run(workspace))?;
         step("rustfmt", || lint::rustfmt(workspace))?;
         step("licences and bans", || lint::deny(workspace))?;
+        step("web page", || page::check(workspace))?;
         step("clippy and build", || {
             lint::clippy_bpf(workspace)?;
             lint::clippy_example(workspace)?;
@@ -88,6 +90,7 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         pintle = step("release build", || build::run_build(workspace))?;
         build::check_size(&pintle)?;
         step("operators", || operators::prepare(workspace))?;
+        step("browser", || page::install_browser(workspace))?;
         step("PostgreSQL image", || {
             images::build_if_missing(workspace, &images::postgres::RECIPE)
         })?;

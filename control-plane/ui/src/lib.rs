@@ -1,1 +1,25 @@
 //! The read-only web page of `pintle ui`, and its server.
+//!
+//! ```text
+//! browser ─▶ guard ─┬▶ assets                         the page, from `page/`
+//!                   └▶ session ─┬▶ live               list and watch ─▶ projection ─▶ deltas
+//!                               ├▶ logs               one container's log
+//!                               └▶ queries            why, journey, annotations, usage, flows
+//! ```
+//!
+//! The server is not a proxy: it builds every API path itself, and objects leave it only through the allow lists of
+//! `projection`. It keeps no cache, so the caller's RBAC decides every request.
+
+mod assets;
+mod guard;
+mod live;
+mod logs;
+mod projection;
+mod queries;
+mod response;
+mod server;
+mod session;
+#[cfg(test)]
+mod tests;
+
+pub use server::{Config, Error, Server};

@@ -1,0 +1,101 @@
+// The view of Services: the map, the drops and flows that it draws, and the list.
+
+/** @import { Column, Table } from "./table.js" */
+/** @import { Flow } from "./traffic.js" */
+/** @import { Reference, Service } from "./types.js" */
+import { portsOf } from "./about.js";
+import { AGE, NAME, NAMESPACE, STATUS, inNamespace, keyOf, textOf } from "./columns.js";
+import { h } from "./dom.js";
+import { age, count, number } from "./format.js";
+import { listView, none } from "./lists.js";
+import { serviceMap } from "./map.js";
+import { route } from "./route.js";
+import { all, collection, outage } from "./store.js";
+import { grid, table } from "./table.js";
+import { idOf, traffic } from "./traffic.js";
+import { card, empty, failed, filter, notice, objectLink } from "./widgets.js";
+
+const MAX_FLOWS = 50;
+
+/** @type {Table<Service>} */
+const SERVICES = {
+  noun: "Service",
+  sort: "Status",
+  key: keyOf,
+  text: (it) => `${textOf(it)} ${it.spec.clusterIP ?? ""}`,
+  columns: [
+    NAME,
+    NAMESPACE,
+    STATUS,
+    { title: "Type", class: "muted optional", width: "8rem", cell: (it) => it.spec.type },
+    { title: "ClusterIP", class: "muted optional", width: "9rem", cell: (it) => it.spec.clusterIP ?? "–" },
+    { title: "Ports", class: "muted", width: "20%", cell: portsOf },
+    AGE,
+  ],
+};
+
+export function servicesView() {
+  const services = inNamespace(all("Service"));
+  return listView("Services", ["Service", "EndpointSlice"], services, () => {
+    const seen = traffic(route().query.ns ?? collection("Service").namespace);
+    const matches = filter();
+    const flows = seen.flows.filter((it) => matches(() => `${idOf(it.source)} ${idOf(it.destination)}`));
+    const used = new Set(flows.map((it) => idOf(it.destination)));
+    const drawn = services.filter((it) => used.has(keyOf(it)) || matches(() => SERVICES.text(it)));
+    const [drops, connections] = [flows.filter((it) => it.reason), flows.filter((it) => !it.reason)];
+    const hint = [h("code", {}, "kubectl expose deployment NAME --port=80"), " creates one."];
+    return [
+      ...gaps(seen),
+      drawn.length + flows.length > 0 && card("Map", serviceMap(drawn, flows, seen), legend()),
+      drops.length > 0 && flowCard("Drops", drops, seen.isPartial),
+      connections.length > 0 && flowCard("Connections", connections, seen.isPartial),
+      table(SERVICES, services, empty(none("Services"), hint)),
+    ];
+  });
+}
+
+/** Says which traffic is missing from the map. @param {ReturnType<typeof traffic>} seen */
+function gaps({ failure, unread, skipped }) {
+  const [first] = unread;
+  const others = unread.length > 1 ? ` and ${count(unread.length - 1, "other")}` : "";
+  return [
+    failure && !outage() && failed("the flows", failure),
+    first?.error && failed(`the flows of node ${first.name}${others}`, first.error),
+    skipped > 0 && notice("idle", `The flows of ${count(skipped, "more node")} are not read.`),
+  ];
+}
+
+function legend() {
+  const entries = { flow: "connections", drop: "drops", quiet: "none seen" };
+  const items = Object.entries(entries).map(([kind, text]) => h("li", {}, h("span.line", { class: kind }), text));
+  return h("ul.legend", { "aria-hidden": true }, items);
+}
+
+/** @param {Reference} end */
+function endLink(end) {
+  return objectLink(end, [end.namespace && h("span.muted.optional", {}, `${end.namespace}/`), end.name]);
+}
+
+/**
+ * @param {"Drops" | "Connections"} title
+ * @param {Flow[]} flows
+ * @param {boolean} isPartial
+ */
+function flowCard(title, flows, isPartial) {
+  /** @type {Column<Flow>[]} */
+  const columns = [
+    { title: "From", width: "22%", cell: (it) => endLink(it.source) },
+    { title: "To", width: "22%", cell: (it) => endLink(it.destination) },
+    { title: "Port", class: "muted optional", width: "7rem", cell: (it) => it.port },
+    title === "Drops"
+      ? { title: "Reason", class: "wrap", cell: (it) => it.reason }
+      : { title: "Kind of client", class: "muted optional", cell: (it) => it.source.kind },
+    { title: "Count", class: "number", width: "6rem", cell: (it) => `${isPartial ? "≥ " : ""}${number(it.count)}` },
+    { title: "Last seen", class: "number muted optional", width: "6.5rem", cell: (it) => age(it.idle) },
+  ];
+  const largest = flows.length > MAX_FLOWS ? `The ${MAX_FLOWS} largest of ${number(flows.length)}, counted` : "Counted";
+  // In the order of their counts, the rows would keep changing places.
+  const shown = flows.slice(0, MAX_FLOWS).sort((a, b) => (a.key < b.key ? -1 : 1));
+  const rows = grid(title, columns, shown, (it) => it.key);
+  return card(title, rows, h("span.muted", {}, `${largest} while this view is open`));
+}

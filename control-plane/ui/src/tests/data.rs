@@ -1,0 +1,197 @@
+//! What the browser receives.
+
+use serde_json::json;
+
+use super::*;
+
+/// Wherever an object can hold a credential, it holds `hunter2`.
+const CLUSTER: &str = r#"
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: web
+  labels: {app: web}
+  annotations:
+    team: <b>shop</b>
+    kubectl.kubernetes.io/last-applied-configuration: hunter2
+    objectset.rio.cattle.io/applied: hunter2
+    kubernetes.io/change-cause: kubectl set env deploy/web PASSWORD=hunter2 --record
+    example.com/copy: '{"env":[{"name":"PASSWORD","value":"hunter2"}]}'
+spec:
+  replicas: 1
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}, annotations: {key: hunter2}}
+    spec:
+      initContainers: &containers
+      - name: app
+        image: nginx
+        command: [serve, hunter2]
+        args: [hunter2]
+        env: [{name: PASSWORD, value: hunter2}]
+        livenessProbe: {httpGet: {port: 80, httpHeaders: [{name: Authorization, value: hunter2}]}}
+      containers: *containers
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata: {name: report}
+spec:
+  schedule: "@daily"
+  jobTemplate: {spec: {template: {spec: {containers: [{name: app, env: [{name: A, value: hunter2}]}]}}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: web, annotations: {kubectl.kubernetes.io/last-applied-configuration: hunter2}}
+spec:
+  containers: &containers [{name: app, image: nginx, env: [{name: PASSWORD, value: hunter2}]}]
+  initContainers: *containers
+  ephemeralContainers: *containers
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: db}
+stringData: {password: hunter2}
+"#;
+
+fn pod(namespace: &str, name: &str, phase: &str) -> String {
+    let metadata = json!({"namespace": namespace, "name": name});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"phase": phase}})
+        .to_string()
+}
+
+fn of_kind<'a>(batch: &'a Value, kind: &str) -> &'a Value {
+    let mut deltas = batch.as_array().unwrap().iter();
+    deltas.find(|it| it["kind"] == kind).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_credential_reaches_the_browser() {
+    let fake = Fake::new(CLUSTER);
+    let page = Page::open(&fake).await;
+    let batch = page.stream("/api/live").await.next().await;
+    assert_eq!(
+        of_kind(&batch, "Deployment")["put"][0]["spec"],
+        json!({"replicas": 1, "template": {"spec": {"containers": [{"name": "app", "image": "nginx"}]}}})
+    );
+    assert!(!batch.to_string().contains("hunter2"), "{batch}");
+
+    for (kind, name) in [("Deployment", "web"), ("Pod", "web"), ("CronJob", "report")] {
+        for route in ["annotations", "why", "journey"] {
+            let uri = format!("/api/{route}?kind={kind}&namespace=default&name={name}");
+            let (status, body) = page.get(&uri).await;
+            assert_eq!(status, StatusCode::OK, "{uri}: {body}");
+            assert!(!body.to_string().contains("hunter2"), "{uri}: {body}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn annotations_that_copy_a_manifest_are_withheld() {
+    let page = Page::open(&Fake::new(CLUSTER)).await;
+    let uri = "/api/annotations?kind=Deployment&namespace=default&name=web";
+    let expected = json!({
+        "team": "<b>shop</b>",
+        "kubectl.kubernetes.io/last-applied-configuration": null,
+        "objectset.rio.cattle.io/applied": null,
+        "kubernetes.io/change-cause": null,
+        "example.com/copy": null,
+    });
+    assert_eq!(page.get(uri).await.1, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_are_coalesced() {
+    let fake = Fake::new(&pod("default", "old", "Running"));
+    let page = Page::open(&fake).await;
+    let mut live = page.stream("/api/live").await;
+    assert_eq!(of_kind(&live.next().await, "Pod")["reset"], true);
+
+    for phase in ["Pending", "Running", "Succeeded"] {
+        fake.apply(&pod("default", "new", phase));
+    }
+    fake.apply(&pod("default", "old", "Failed"));
+    fake.delete("Pod", "default", "old");
+    let metadata = json!({"namespace": "default", "name": "new", "uid": "pod-new"});
+    let expected = json!([{
+        "kind": "Pod", "namespace": null, "reset": false, "error": null, "remove": ["pod-old"],
+        "put": [{"metadata": metadata, "status": {"phase": "Succeeded"}}],
+    }]);
+    assert_eq!(live.next().await, expected);
+    assert_eq!(live.next().await, json!([]), "a heartbeat");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_is_reported_and_followed_by_a_relist() {
+    let fake = Fake::new(&pod("default", "old", "Running"));
+    let page = Page::open(&fake).await;
+    let mut live = page.stream("/api/live").await;
+    live.next().await;
+
+    fake.refuse("pods", 503);
+    fake.close_watches(false);
+    assert_eq!(of_kind(&live.next().await, "Pod")["error"]["status"], 502);
+
+    fake.delete("Pod", "default", "old");
+    fake.refuse("pods", 0);
+    let expected = json!({"kind": "Pod", "namespace": null, "reset": true, "error": null, "remove": [], "put": []});
+    assert_eq!(of_kind(&live.next().await, "Pod"), &expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_of_one_namespace_sees_it_and_what_is_forbidden() {
+    let fake = Fake::new(&pod("default", "a", "Running"));
+    fake.apply(&pod("shop", "b", "Running"));
+    for path in ["/api/v1/pods", "/api/v1/nodes", "/events"] {
+        fake.refuse(path, 403);
+    }
+    let page = Page::open(&fake).await;
+    for (uri, namespace, name) in [
+        ("/api/live", "default", "a"),
+        ("/api/live?fallback=shop", "shop", "b"),
+    ] {
+        let mut live = page.stream(uri).await;
+        let batch = live.next().await;
+        let pods = of_kind(&batch, "Pod");
+        assert_eq!(pods["namespace"], namespace);
+        assert_eq!(pods["error"], Value::Null);
+        assert_eq!(pods["put"].as_array().unwrap().len(), 1);
+        assert_eq!(pods["put"][0]["metadata"]["name"], name);
+        for kind in ["Node", "Event"] {
+            assert_eq!(of_kind(&batch, kind)["error"]["status"], 403);
+        }
+        let requests = fake.requests().len();
+        assert_eq!(live.next().await, json!([]));
+        assert_eq!(fake.requests().len(), requests, "refusals are not retried");
+    }
+}
+
+#[tokio::test]
+async fn log_lines_are_bounded_text() {
+    let fake = Fake::default();
+    let mut log = b"<script>\n\xff\n".to_vec();
+    log.extend([b'x'; 9000]);
+    let path = "/api/v1/namespaces/shop/pods/web/log?container=app&previous=true&follow=false";
+    fake.serve(path, log);
+    let page = Page::open(&fake).await;
+    let uri = "/api/logs?namespace=shop&pod=web&container=app&previous=true";
+    let batch = page.stream(uri).await.next().await;
+    let expected = json!(["<script>", "\u{fffd}", "x".repeat(8192)]);
+    assert_eq!(batch["lines"], expected);
+}
+
+#[tokio::test]
+async fn a_node_without_flows_does_not_hide_the_others() {
+    let fake = Fake::default();
+    for name in ["n1", "n2"] {
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
+        fake.apply(&node.to_string());
+    }
+    fake.refuse("n1/proxy", 403);
+    let path = "/api/v1/nodes/n2/proxy/flows?namespace=shop";
+    fake.serve(path, r#"{"flows": []}"#);
+    let page = Page::open(&fake).await;
+    let (_, body) = page.get("/api/flows?namespace=shop").await;
+    assert_eq!(body["nodes"][0]["error"]["status"], 403);
+    let expected = json!({"name": "n2", "page": {"flows": []}});
+    assert_eq!(body["nodes"][1], expected);
+}

@@ -1,0 +1,73 @@
+//! The tools that check the page of `pintle ui`: tsc, ESLint, Prettier and, for `--full`, Chromium.
+//!
+//! Building Pintle needs none of them. The npm packages are installed under target/tools, as the lock file pins
+//! them, and linked into the crate, where Node.js and editors look for them.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::command::{quiet, run};
+use crate::{setup, target_dir};
+
+const CRATE: &str = "control-plane/ui";
+const LOCK_FILE: &str = "package-lock.json";
+
+/// Checks the types, lints and formatting of the page and its tests, and runs the tests that need no browser.
+pub(super) fn check(workspace: &Path) -> Result<()> {
+    install_packages(workspace)?;
+    let dir = workspace.join(CRATE);
+    run(npm(&dir).args(["run", "--silent", "check"]))?;
+    quiet(npm(&dir).arg("test"))
+}
+
+/// Installs what the browser test needs.
+pub(super) fn install_browser(workspace: &Path) -> Result<()> {
+    setup::require(&[("chromium", "chromium")])?;
+    install_packages(workspace)
+}
+
+fn install_packages(workspace: &Path) -> Result<()> {
+    setup::require(&[("node", "nodejs"), ("npm", "npm")])?;
+    let source = workspace.join(CRATE);
+    let tools = target_dir(workspace).join("tools/page");
+    let modules = tools.join("node_modules");
+    // Written last, so that an interrupted installation is repeated.
+    let stamp = modules.join(".installed");
+    let lock = fs::read(source.join(LOCK_FILE)).context("failed to read the npm lock file")?;
+    if fs::read(&stamp).ok().as_ref() != Some(&lock) {
+        println!("setup: installing the page's tools with npm");
+        fs::create_dir_all(&tools)?;
+        for file in ["package.json", LOCK_FILE] {
+            fs::copy(source.join(file), tools.join(file))?;
+        }
+        quiet(npm(&tools).args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]))?;
+        fs::write(&stamp, lock)?;
+    }
+    let link = source.join("node_modules");
+    if link.is_symlink() {
+        fs::remove_file(&link)?;
+    }
+    std::os::unix::fs::symlink(std::path::absolute(modules)?, &link)
+        .with_context(|| format!("failed to create the link {}", link.display()))
+}
+
+fn npm(dir: &Path) -> Command {
+    let mut command = Command::new("npm");
+    command.arg("--no-update-notifier").current_dir(dir);
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `npm install --omit-lockfile-registry-resolved` writes such a file, which works with any registry.
+    #[test]
+    fn the_lock_file_names_no_registry() {
+        let lock = fs::read_to_string(crate::workspace().join(CRATE).join(LOCK_FILE)).unwrap();
+        assert!(lock.contains("\"integrity\"") && !lock.contains("\"resolved\""));
+    }
+}
