@@ -197,6 +197,17 @@ pub(crate) fn choose(
     }
 }
 
+/// In place of [`choose`], for a connection that gets SNAT only.
+#[inline(always)]
+pub(crate) fn same_destination(key: &FlowKey, known: Option<&Flow>) -> (Backend, u16) {
+    let backend = Backend {
+        address: key.destination,
+        port: key.destination_port,
+        flags: 0,
+    };
+    (backend, port_at(&backend, known))
+}
+
 /// Whether a flow is of a TCP connection on which the client has sent a FIN, or either side a RST.
 #[inline(always)]
 fn is_closed(flow: &Flow, protocol: u32) -> bool {

@@ -16,7 +16,8 @@
 //! The last is for Services with direct server return, and the other node finds the same backend: both have
 //! the same table of them. It can be only where no router lies between the two. A node that had no room for the
 //! table sends on as in the second case, whoever asks it, and so does each where a node or a pod asks: the backend may
-//! be on the same node, where answers to these do not pass here.
+//! be on the same node, where answers to these do not pass here. Other nodes know only one address of this node, and
+//! may return what it sends from another one. That is sent again with SNAT to the known address ([`is_returned`]).
 //! So a backend on this node sees the client's address, as `externalTrafficPolicy: Local` promises.
 //! Neither way passes the node's own stack, but for backends that are processes of the node itself. What
 //! goes out again does so before it costs a packet's memory, where the interface's driver can
@@ -112,6 +113,9 @@ fn forward(ctx: &TcContext, flow: &Flow, ttl: u8, protocol: u8) -> i32 {
     }
     if let Some(exit) = Exit::of(ctx, flow) {
         return exit.take();
+    }
+    if maps::is_own(flow.destination) {
+        return TC_ACT_OK;
     }
     // SAFETY: the context is valid for the whole program.
     let uplink = unsafe { (*ctx.skb.skb).ifindex };
@@ -267,8 +271,19 @@ pub extern "C" fn own_flags(flags: u32, count: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn may_leave(client: u32, at: u32) -> u32 {
-    let is_outside = !maps::is_peer(client) && !cluster_ip::is_pod(client);
+    let is_outside = !maps::is_peer(client) && !maps::is_own(client) && !cluster_ip::is_pod(client);
     u32::from(is_outside && !maps::is_peer(at))
+}
+
+/// Whether this node sent the packet itself, from a secondary address, and another node took it for an external
+/// client's and forwarded it here for direct server return. A local backend's reply would never pass the uplink, so
+/// it could not be translated. A global function for the reason that `slot_of` of [`choice`](crate::choice) is one.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn is_returned(flags: u32, client: u32, at: u32) -> u32 {
+    let is_secondary =
+        flags & DIRECT != 0 && maps::is_own(client) && maps::node(client) != Some(client);
+    u32::from(is_secondary && !maps::is_own(at))
 }
 
 /// A packet of no known connection, or one that opens a known one again.
@@ -305,7 +320,12 @@ fn open(
     }
     // Another node decides by its table, which may have been another one before.
     let known = known.filter(|flow| flow.flags & UNTOUCHED == 0);
-    let Some((backend, port)) = choose(client, key, scope, &frontend, known, asker) else {
+    let chosen = if is_returned(frontend.flags, key.source, key.destination) == 0 {
+        choose(client, key, scope, &frontend, known, asker)
+    } else {
+        Some(flows::same_destination(key, known))
+    };
+    let Some((backend, port)) = chosen else {
         return Opened::NotOurs;
     };
     let Some(node) = maps::node(backend.address) else {

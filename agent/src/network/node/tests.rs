@@ -4,6 +4,7 @@ mod big_tcp;
 mod chaos;
 mod cluster_ip;
 mod containers;
+mod direct;
 mod driver;
 mod ipv6;
 mod mesh;

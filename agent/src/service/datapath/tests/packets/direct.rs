@@ -154,3 +154,33 @@ fn a_node_leaves_the_answer_to_others_only_at_its_own_address_that_they_know() {
         }
     });
 }
+
+/// Another node has taken the packet for an external client's, and forwarded it to the node that sent it.
+#[test]
+fn a_nodes_own_packet_that_comes_back_is_sent_again_from_its_primary_address() {
+    with_programs("packets-returned", |programs| {
+        for addresses in ADDRESSES {
+            let addresses = addresses.map(|text| text.parse::<IpAddr>().unwrap());
+            let [node, _, _, secondary, service, backend] = addresses;
+            know(programs, node, OWN_ADDRESS);
+            know(programs, secondary, OWN_ADDRESS);
+            let words = format!("route add local {secondary} dev lo");
+            let status = Command::new("ip").args(words.split(' ')).status().unwrap();
+            assert!(status.success(), "ip {words}");
+            serve(programs, [node, service, backend]);
+            let request = datagram([secondary, service]);
+            let (verdict, mut frame) = programs.in_kernel(program::UPLINK_INGRESS, &request);
+            assert_eq!((verdict, ends(&frame)), (REDIRECT, [node, service]));
+
+            // The addresses end where the ports begin, and the datagram has no payload.
+            let ports = frame.len() - 8;
+            let width = if node.is_ipv4() { 4 } else { 16 };
+            frame[..6].fill(0);
+            frame[ports - 2 * width..ports].rotate_left(width);
+            frame[ports..ports + 4].rotate_left(2);
+            let (verdict, reply) = programs.in_kernel(program::UPLINK_INGRESS, &frame);
+            assert_eq!((verdict, ends(&reply)), (OK, [service, secondary]));
+            assert_eq!(reply[ports + 2..ports + 4], CLIENT_PORT.to_be_bytes());
+        }
+    });
+}
