@@ -122,10 +122,13 @@ pub struct ServiceHandle {
 impl ServiceProxy {
     /// Loads the programs, adopting maps and links that are pinned already.
     pub fn build(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        let data_path = DataPath::open(config)?;
+        Ok(Self::of(DataPath::open(config)?, config))
+    }
+
+    fn of(data_path: DataPath, config: &ServiceConfig) -> Self {
         let (sender, changes) = mpsc::unbounded_channel();
         let (query_sender, queries) = mpsc::channel(QUEUED_QUERIES);
-        Ok(Self {
+        Self {
             data_path,
             node_name: config.node_name.clone(),
             handle: ServiceHandle {
@@ -136,7 +139,7 @@ impl ServiceProxy {
             },
             changes,
             queries,
-        })
+        }
     }
 
     /// The feeding end.

@@ -79,12 +79,26 @@ fn is_logging() -> bool {
     std::env::var_os(LOG).is_some()
 }
 
+/// Builds the programs with logging, for the test of their log, and returns the object's path.
+pub(crate) fn logging_object(workspace: &Path) -> Result<PathBuf> {
+    let path = std::path::absolute(target_dir(workspace).join("bpf/log.bpf.o"))?;
+    install(
+        &compile_with(workspace, workspace, "pintle-bpf", true)?,
+        &path,
+    )?;
+    Ok(path)
+}
+
 /// Compiles the binary `name` of the checkout at `sources` and returns the object.
 pub(crate) fn compile(workspace: &Path, sources: &Path, name: &str) -> Result<Vec<u8>> {
+    compile_with(workspace, sources, name, is_logging())
+}
+
+fn compile_with(workspace: &Path, sources: &Path, name: &str, log: bool) -> Result<Vec<u8>> {
     let toolchain = toolchain(workspace)?;
     let target = target_dir(workspace).join("bpf-build");
     println!("build-ebpf: compiling with {}", toolchain.name);
-    run_cargo(sources, &toolchain, &target, name)?;
+    run_cargo(sources, &toolchain, &target, name, log)?;
     let built = target.join(TARGET).join("release").join(name);
     let stripped = target.join(name).with_extension("o");
     std::fs::copy(&built, &stripped).with_context(|| format!("reading {}", built.display()))?;
@@ -119,7 +133,13 @@ fn rustflags(workspace: &Path, toolchain: &Toolchain) -> Result<String> {
     Ok(flags.join("\x1f"))
 }
 
-fn run_cargo(workspace: &Path, toolchain: &Toolchain, target: &Path, name: &str) -> Result<()> {
+fn run_cargo(
+    workspace: &Path,
+    toolchain: &Toolchain,
+    target: &Path,
+    name: &str,
+    log: bool,
+) -> Result<()> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut path = toolchain
         .linker
@@ -151,7 +171,7 @@ fn run_cargo(workspace: &Path, toolchain: &Toolchain, target: &Path, name: &str)
         .env("RUSTC_BOOTSTRAP", "1")
         .env("CARGO_ENCODED_RUSTFLAGS", rustflags(workspace, toolchain)?)
         .env("CARGO_TARGET_DIR", target);
-    if is_logging() {
+    if log {
         command.args(["--features", "log"]);
     }
     for name in [

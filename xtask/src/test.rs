@@ -95,7 +95,11 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
             images::build_if_missing(workspace, &images::postgres::RECIPE)
         })?;
         let released = step("last release", || released::binary(workspace))?;
+        let logging = step("BPF programs with logging", || {
+            build_ebpf::logging_object(workspace)
+        })?;
         env.extend([
+            ("PINTLE_BPF_LOG_OBJECT", logging),
             ("PINTLE_BIN", pintle.clone()),
             ("PINTLE_RELEASED_BIN", released),
         ]);

@@ -316,16 +316,16 @@ impl DataPath {
     /// Loads the object, adopting what is pinned under [`ServiceConfig::bpffs_dir`], and
     /// attaches what is not attached yet.
     pub fn open(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        Self::open_with(config, hook::has_tcx())
+        Self::open_with(config, hook::has_tcx(), OBJECT)
     }
 
     /// As on a kernel before 6.6.
     #[cfg(test)]
     pub(crate) fn open_without_tcx(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        Self::open_with(config, false)
+        Self::open_with(config, false, OBJECT)
     }
 
-    fn open_with(config: &ServiceConfig, tcx: bool) -> Result<Self, DataPathError> {
+    fn open_with(config: &ServiceConfig, tcx: bool, object: &[u8]) -> Result<Self, DataPathError> {
         bpffs::mount_for(&config.bpffs_dir)?;
         let links_dir = config.bpffs_dir.join("links");
         std::fs::create_dir_all(&links_dir).map_err(|source| DataPathError::CreateDirectory {
@@ -360,7 +360,7 @@ impl DataPath {
             }
         }
         let mut ebpf = loader
-            .load(OBJECT)
+            .load(object)
             .map_err(|source| DataPathError::Load(Box::new(source)))?;
         let log = ProgramLog::of(&mut ebpf);
         let mut maps = Maps {

@@ -1,4 +1,5 @@
 //! The data path in the real kernel: own cgroup, own pins, backends on the loopback device.
+mod log;
 mod packets;
 
 use std::collections::HashSet;
