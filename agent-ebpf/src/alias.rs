@@ -67,9 +67,15 @@ pub(crate) fn of(address: &Address6) -> Option<u32> {
 pub(crate) fn of_client(address: &Address6) -> Option<u32> {
     match of(address) {
         Some(alias) => Some(alias),
-        // SAFETY: LRU elements can be reused while we look; the worst is one packet that is sent astray.
-        None => unsafe { CLIENTS.get(address) }.copied(),
+        None => client(address),
     }
+}
+
+/// The alias of an external client that has one.
+#[inline(always)]
+pub(crate) fn client(address: &Address6) -> Option<u32> {
+    // SAFETY: LRU elements can be reused while we look; the worst is one packet that is sent astray.
+    unsafe { CLIENTS.get(address) }.copied()
 }
 
 /// The address behind an alias, or that of IPv6 of a pod of this node. All zeros for the node itself, which

@@ -48,6 +48,18 @@ pub(crate) fn shot(reason: Reason, flow: &FlowKey, pod: u32, ifindex: u32) -> i3
     TC_ACT_SHOT
 }
 
+/// A packet of which no more is known.
+#[inline(always)]
+pub(crate) fn addresses(source: u32, destination: u32) -> FlowKey {
+    FlowKey {
+        source,
+        destination,
+        source_port: 0,
+        destination_port: 0,
+        protocol: 0,
+    }
+}
+
 /// Counts a packet of which nothing else is worth telling.
 #[inline(always)]
 pub(crate) fn shot_unseen(reason: Reason) -> i32 {

@@ -8,10 +8,14 @@ pub(crate) const ETH_P_IP: u32 = 0x0800_u16.to_be() as u32;
 pub(crate) const IPPROTO_ICMP: u8 = 1;
 pub(crate) const IPPROTO_TCP: u8 = 6;
 pub(crate) const IPPROTO_UDP: u8 = 17;
+pub(crate) const IPPROTO_SCTP: u8 = 132;
+/// Version 4 and a header of 20 bytes, without options.
+pub(crate) const PLAIN: u8 = 0x45;
 /// The IPv4 header follows the Ethernet header.
 pub(crate) const IP: usize = 14;
 /// Offset of the time to live; the protocol follows it.
 pub(crate) const IP_TTL: usize = IP + 8;
+pub(crate) const IP_CHECKSUM: usize = IP + 10;
 /// Offset of the source's address; the destination's follows it.
 pub(crate) const IP_SOURCE: usize = IP + 12;
 pub(crate) const FIN: u8 = 0x01;
@@ -52,6 +56,12 @@ pub(crate) fn header(ctx: &TcContext, at: usize) -> Option<(Header, usize)> {
 pub(crate) fn ether_type(ctx: &TcContext) -> u32 {
     // SAFETY: the context is valid for the whole program.
     unsafe { (*ctx.skb.skb).protocol }
+}
+
+/// Whether a segment with these flags opens a connection.
+#[inline(always)]
+pub(crate) fn opens(flags: u8) -> bool {
+    flags & (SYN | ACK) == SYN
 }
 
 /// By what a sum of 16-bit words changes when these are replaced, as the kernel's helpers take it and

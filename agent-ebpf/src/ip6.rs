@@ -5,23 +5,20 @@
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::Address6;
 
-use crate::ip::IP;
-
 pub(crate) const ETH_P_IPV6: u32 = 0x86dd_u16.to_be() as u32;
 pub(crate) const IPPROTO_ICMPV6: u8 = 58;
 /// Bytes of the header.
 pub(crate) const HEADER: usize = 40;
-/// From its beginning.
-const LENGTH: usize = 4;
+/// Offsets in it.
 pub(crate) const NEXT: usize = 6;
 pub(crate) const HOPS: usize = 7;
 pub(crate) const SOURCE: usize = 8;
 pub(crate) const DESTINATION: usize = 24;
 
 /// Headers that may stand between it and what the packet carries.
-const HOP_BY_HOP: u8 = 0;
+pub(crate) const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
-pub(crate) const FRAGMENT: u8 = 44;
+const FRAGMENT: u8 = 44;
 const AUTHENTICATION: u8 = 51;
 const OPTIONS: u8 = 60;
 /// Most of them that are passed over; senders use one or two.
@@ -30,6 +27,26 @@ const HEADERS: u32 = 5;
 /// not the last.
 const OFFSET: u16 = 0xfff8_u16.to_be();
 const MORE: u16 = 1_u16.to_be();
+
+/// The fixed header.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct Header {
+    version: u8,
+    flow: [u8; 3],
+    pub(crate) length: u16,
+    pub(crate) next: u8,
+    pub(crate) hop_limit: u8,
+    pub(crate) source: Address6,
+    pub(crate) destination: Address6,
+}
+
+/// The header at `at`. `None`: it is truncated, or of another version.
+#[inline(always)]
+pub(crate) fn header(ctx: &TcContext, at: usize) -> Option<Header> {
+    let header: Header = ctx.load(at).ok()?;
+    (header.version >> 4 == 6).then_some(header)
+}
 
 /// What a packet carries.
 #[derive(Clone, Copy)]
@@ -45,15 +62,11 @@ pub(crate) struct Payload {
     pub(crate) id: u32,
 }
 
-/// What the packet with its header at `at` carries. `None`: it is cut short, or none that anybody sends.
+/// Skips the extension headers of the packet at `at`, starting with `next`. `None`: they are truncated or too many.
 #[inline(always)]
-pub(crate) fn payload(ctx: &TcContext, at: usize) -> Option<Payload> {
-    let version: u8 = ctx.load(at).ok()?;
-    if version >> 4 != 6 {
-        return None;
-    }
+pub(crate) fn payload(ctx: &TcContext, at: usize, next: u8) -> Option<Payload> {
     let mut payload = Payload {
-        protocol: ctx.load(at + NEXT).ok()?,
+        protocol: next,
         start: at + HEADER,
         is_rest: false,
         has_more: false,
@@ -80,14 +93,6 @@ pub(crate) fn payload(ctx: &TcContext, at: usize) -> Option<Payload> {
         }
     }
     None
-}
-
-/// Whether all is there that the header speaks of. It says nothing of the length where the kernel has
-/// put so many packets together that it cannot.
-#[inline(always)]
-pub(crate) fn is_whole(ctx: &TcContext) -> bool {
-    let length: Result<u16, _> = ctx.load(IP + LENGTH);
-    length.is_ok_and(|length| (IP + HEADER) as u32 + u32::from(u16::from_be(length)) <= ctx.len())
 }
 
 /// One of the addresses of the packet with its header at `at`.

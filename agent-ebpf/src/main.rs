@@ -8,6 +8,7 @@
 //! ([`policy`]), and let clients outside reach Services ([`uplink`]), and those in pods whose sockets are not
 //! this node's ([`cluster_ip`]). What does not get through is
 //! counted, and told to the agent ([`drops`]), and so is every connection while somebody follows them ([`events`]).
+//! The TC programs share one parser ([`packet`]) and the modules [`nat`], [`deliver`] and [`exit`].
 //! Who reacts next: the kernel's network stack. They need
 //! Linux 6.1 and keep working while no agent runs.
 #![no_std]
@@ -24,24 +25,32 @@
 mod log;
 mod alias;
 mod choice;
+mod cidr;
 mod cluster_ip;
+mod deliver;
 mod drops;
 mod events;
+mod exit;
 mod flows;
 mod ip;
 mod ip6;
 mod maps;
+mod nat;
+mod packet;
 mod pod;
 mod policy;
 mod remote;
 mod route;
 mod socket;
 mod uplink;
+mod zero;
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_UNSPEC};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
 use pintle_ebpf_abi::{INSIDE, OF_POD, OUTSIDE};
+
+use packet::{ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
 
 /// `connect(2)` on an IPv4 socket.
 #[cgroup_sock_addr(connect4)]
@@ -119,23 +128,25 @@ pub fn sock_release(ctx: SockContext) -> i32 {
 /// What a pod sends, as the host side of its interface gets it; by netkit, as it is sent there.
 #[classifier]
 pub fn pod_egress(ctx: TcContext) -> i32 {
-    let is_request = cluster_ip::is_asked_by_pod(&ctx);
-    if noted(&ctx, u32::from(is_request)) != 0 {
-        let again = TcContext::new(ctx.skb.skb);
-        let verdict = if uplink::icmp::carries(&ctx) {
-            pod_errors(again)
+    let skb = ctx.skb.skb;
+    let packet = &mut Packet::empty();
+    packet.parse(&ctx);
+    if noted(&ctx, u32::from(cluster_ip::is_request(packet))) != 0 {
+        let verdict = if packet.is(ICMP_ERROR) {
+            pod_errors(skb, packet)
         } else {
-            pod_requests(again)
+            pod_requests(skb, packet)
         };
         let verdict = noted(&ctx, verdict as u32) as i32;
         if verdict != TC_ACT_OK {
             return verdict;
         }
+        // Policies and routes apply to the translated headers.
+        packet.parse(&ctx);
     }
-    let verdict = pod_packets(TcContext::new(ctx.skb.skb));
-    let verdict = noted(&ctx, verdict as u32) as i32;
-    if verdict == TC_ACT_UNSPEC && cluster_ip::is_for_pod(&ctx) {
-        pod_departures(ctx)
+    let verdict = noted(&ctx, pod_packets(skb, packet) as u32) as i32;
+    if verdict == TC_ACT_UNSPEC && packet.is(TO_POD) {
+        pod_departures(skb, packet)
     } else {
         verdict
     }
@@ -144,30 +155,35 @@ pub fn pod_egress(ctx: TcContext) -> i32 {
 // Functions of their own, and so are the next ones: in one they need all the stack that a program has.
 
 #[inline(never)]
-fn pod_errors(ctx: TcContext) -> i32 {
-    cluster_ip::pass_on(&ctx)
+fn pod_errors(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    cluster_ip::pass_on(&TcContext::new(skb), packet)
 }
 
 #[inline(never)]
-fn pod_requests(ctx: TcContext) -> i32 {
-    cluster_ip::request(&ctx)
+fn pod_requests(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    cluster_ip::request(&TcContext::new(skb), packet)
 }
 
 #[inline(never)]
-fn pod_packets(ctx: TcContext) -> i32 {
-    go_on(pod::egress(&ctx))
+fn pod_packets(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(pod::egress(&TcContext::new(skb), packet))
 }
 
 #[inline(never)]
-fn pod_departures(ctx: TcContext) -> i32 {
-    go_on(remote::leave(&ctx))
+fn pod_departures(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(remote::leave(&TcContext::new(skb), packet))
 }
 
 /// What the host sends to a pod, seen there too.
 #[classifier]
 pub fn pod_answers(ctx: TcContext) -> i32 {
-    if !pod::is_settled(&ctx) && cluster_ip::may_answer(&ctx) {
-        pod_translated(ctx)
+    if deliver::is_settled(&ctx) {
+        return TC_ACT_UNSPEC;
+    }
+    let packet = &mut Packet::empty();
+    packet.parse(&ctx);
+    if packet.may_be_reply() {
+        pod_translated(ctx.skb.skb, packet)
     } else {
         TC_ACT_UNSPEC
     }
@@ -176,37 +192,41 @@ pub fn pod_answers(ctx: TcContext) -> i32 {
 /// The same of an isolated pod.
 #[classifier]
 pub fn pod_ingress(ctx: TcContext) -> i32 {
-    if pod::is_settled(&ctx) {
+    if deliver::is_settled(&ctx) {
         return TC_ACT_UNSPEC;
     }
-    let verdict = pod_policies(TcContext::new(ctx.skb.skb));
-    let verdict = noted(&ctx, verdict as u32) as i32;
-    if verdict == TC_ACT_UNSPEC && cluster_ip::may_answer(&ctx) {
-        pod_translated(ctx)
+    let skb = ctx.skb.skb;
+    let packet = &mut Packet::empty();
+    packet.parse(&ctx);
+    let verdict = noted(&ctx, pod_policies(skb, packet) as u32) as i32;
+    if verdict == TC_ACT_UNSPEC && packet.may_be_reply() {
+        pod_translated(skb, packet)
     } else {
         verdict
     }
 }
 
 #[inline(never)]
-fn pod_policies(ctx: TcContext) -> i32 {
-    go_on(pod::ingress(&ctx))
+fn pod_policies(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(pod::ingress(&TcContext::new(skb), packet))
 }
 
 #[inline(never)]
-fn pod_translated(ctx: TcContext) -> i32 {
-    go_on(uplink::egress(&ctx, OF_POD))
+fn pod_translated(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(nat::reverse(&TcContext::new(skb), packet, OF_POD))
 }
 
 /// What comes in over the interface with the node's address.
 #[classifier]
 pub fn uplink_ingress(ctx: TcContext) -> i32 {
-    let scope = if cluster_ip::is_asked(&ctx) {
+    let skb = ctx.skb.skb;
+    let packet = &mut Packet::empty();
+    packet.parse(&ctx);
+    let scope = if packet.is(TO_CLUSTER_IP) {
         INSIDE
     } else {
-        if remote::comes_from_pod(&ctx) {
-            let verdict = pod_arrivals(TcContext::new(ctx.skb.skb));
-            let verdict = noted(&ctx, verdict as u32) as i32;
+        if remote::comes_from_pod(packet) {
+            let verdict = noted(&ctx, pod_arrivals(skb, packet) as u32) as i32;
             if verdict != TC_ACT_UNSPEC {
                 return verdict;
             }
@@ -216,42 +236,55 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
         }
         OUTSIDE
     };
-    if uplink::icmp::carries(&ctx) {
-        uplink_errors(ctx)
+    let verdict = if packet.is(ICMP_ERROR) {
+        uplink_errors(skb, packet)
     } else {
-        let scope = noted(&ctx, u32::from(scope));
-        uplink_packets(ctx, scope)
+        uplink_packets(skb, packet, noted(&ctx, u32::from(scope)))
+    };
+    let verdict = noted(&ctx, verdict as u32) as i32;
+    if verdict != uplink::NEEDS_POLICY {
+        return verdict;
     }
+    // Policies apply to the translated headers.
+    packet.parse(&ctx);
+    pod_admissions(skb, packet)
 }
 
 #[inline(never)]
-fn pod_arrivals(ctx: TcContext) -> i32 {
-    go_on(remote::arrive(&ctx))
+fn pod_admissions(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(deliver::admit(&TcContext::new(skb), packet))
 }
 
 #[inline(never)]
-fn uplink_errors(ctx: TcContext) -> i32 {
-    go_on(uplink::pass_on(&ctx))
+fn pod_arrivals(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(remote::arrive(&TcContext::new(skb), packet))
 }
 
 #[inline(never)]
-fn uplink_packets(ctx: TcContext, scope: u32) -> i32 {
-    go_on(uplink::ingress(&ctx, scope as u8))
+fn uplink_errors(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(uplink::pass_on(&TcContext::new(skb), packet))
+}
+
+#[inline(never)]
+fn uplink_packets(skb: *mut __sk_buff, packet: &Packet, scope: u32) -> i32 {
+    go_on(uplink::ingress(&TcContext::new(skb), packet, scope as u8))
 }
 
 /// What goes out over it.
 #[classifier]
 pub fn uplink_egress(ctx: TcContext) -> i32 {
+    exit::note_ethernet(&ctx);
     if maps::is_quiet() {
-        TC_ACT_UNSPEC
-    } else {
-        translated(ctx)
+        return TC_ACT_UNSPEC;
     }
+    let packet = &mut Packet::empty();
+    packet.parse(&ctx);
+    translated(ctx.skb.skb, packet)
 }
 
 #[inline(never)]
-fn translated(ctx: TcContext) -> i32 {
-    go_on(uplink::egress(&ctx, maps::OF_OTHERS))
+fn translated(skb: *mut __sk_buff, packet: &Packet) -> i32 {
+    go_on(nat::reverse(&TcContext::new(skb), packet, maps::OF_OTHERS))
 }
 
 /// What goes into a function of its own or comes out of it, by way of the packet's scratch space, of which the

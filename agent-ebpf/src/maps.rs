@@ -31,8 +31,7 @@ use pintle_ebpf_abi::{
 };
 
 use crate::alias;
-use crate::ip::IPPROTO_TCP;
-use crate::uplink::packet::opens;
+use crate::ip::{IPPROTO_TCP, opens};
 
 /// Addresses that are translated.
 #[map]

@@ -14,7 +14,7 @@
 //! that it only forwards, as for a virtual machine in it, their ports do. A pod's own node may always talk with it.
 //! Who reacts next: [`drops`](crate::drops) hears of what is dropped, and DROPS counts it by pod.
 
-mod packet;
+mod subject;
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{
@@ -28,8 +28,8 @@ use pintle_ebpf_abi::{EVERY_PORT, FlowKey, NO_PORT, POD, Pod, REMOTE, Reason, Ve
 use crate::ip::IPPROTO_TCP;
 use crate::route::{self, words};
 use crate::{alias, drops, maps, noted};
-pub(crate) use packet::Packet;
-use packet::Role;
+use subject::Role;
+pub(crate) use subject::Subject;
 
 /// Seconds after which a flow without connections is forgotten.
 const IDLE: u32 = 120;
@@ -62,7 +62,13 @@ pub(crate) fn is_isolated(pod: &Pod) -> bool {
 
 /// Whether the policies of the pod at `address` let the packet pass.
 #[inline(always)]
-pub(crate) fn permits(ctx: &TcContext, pod: &Pod, address: u32, packet: &Packet, way: Way) -> bool {
+pub(crate) fn permits(
+    ctx: &TcContext,
+    pod: &Pod,
+    address: u32,
+    packet: &Subject,
+    way: Way,
+) -> bool {
     if !is_isolated(pod) || packet.role == Role::Rest {
         return true;
     }
@@ -239,10 +245,11 @@ fn may_be_answer(pod: &Pod, sender: u32, now: u32) -> bool {
 fn socket_state(ctx: &TcContext, pod: &Pod, flow: &FlowKey, remote_port: u16) -> u32 {
     let namespace = u64::from(pod.namespace);
     let socket = if alias::is_of_ipv6(flow.source) {
-        let (Some(remote), Some(own)) = (
-            alias::address(flow.destination),
-            alias::address(flow.source),
-        ) else {
+        // One after the other: the compiler would spill the unset words of a `None`, which the verifier refuses.
+        let Some(remote) = alias::address(flow.destination) else {
+            return NO_SOCKET;
+        };
+        let Some(own) = alias::address(flow.source) else {
             return NO_SOCKET;
         };
         let mut connection = Connection6 {
@@ -299,7 +306,7 @@ pub(crate) fn is_own_node(ctx: &TcContext, address: u32) -> bool {
     }
     // SAFETY: the context is valid for the whole program.
     let interface = unsafe { (*ctx.skb.skb).ifindex };
-    let Some((_, found)) = route::find(ctx, interface, 0, address) else {
+    let Some(found) = route::find(ctx, &mut route::request(interface), 0, address) else {
         return false;
     };
     found == NOT_FORWARDED || found == FORWARDS_NOTHING

@@ -8,24 +8,31 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::Address6;
 
-use crate::ip::{ETH_P_IP, IP, IP_SOURCE, ether_type};
+use crate::ip::IP;
+use crate::packet::Packet;
+use crate::zero::zeroed;
 use crate::{alias, ip6};
 
-pub(crate) const AF_INET: u8 = 2;
-pub(crate) const AF_INET6: u8 = 10;
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
 
-/// The way from `source` to `destination` for what came in by an interface, with what the kernel says of
-/// it. `None`: nobody knows the addresses.
+/// An empty request. The lookups fill it in place, since a copy would take as much stack again.
+#[inline(always)]
+pub(crate) fn request(ingress: u32) -> Route {
+    // SAFETY: zeros are valid for all of its fields.
+    let mut route = unsafe { zeroed::<Route, 16>() };
+    route.ifindex = ingress;
+    route
+}
+
+/// Looks up the route from `source` to `destination` and returns the kernel's result code. `None`: an alias is unknown.
 #[inline(always)]
 pub(crate) fn find<C: EbpfContext>(
     ctx: &C,
-    interface: u32,
+    route: &mut Route,
     source: u32,
     destination: u32,
-) -> Option<(Route, i64)> {
-    // SAFETY: zeros are valid for all of its fields.
-    let mut route: Route = unsafe { core::mem::zeroed() };
-    route.ifindex = interface;
+) -> Option<i64> {
     if alias::is_of_ipv6(destination) {
         route.family = AF_INET6;
         route.__bindgen_anon_3.ipv6_src = words(alias::address(source)?);
@@ -35,28 +42,22 @@ pub(crate) fn find<C: EbpfContext>(
         route.__bindgen_anon_3.ipv4_src = source;
         route.__bindgen_anon_4.ipv4_dst = destination;
     }
-    let found = ask(ctx, &mut route);
-    Some((route, found))
+    Some(ask(ctx, route))
 }
 
-/// The way of a packet that came in by an interface, with what the kernel says of it.
+/// The same for the addresses of a packet, which need no aliases.
 #[inline(always)]
-pub(crate) fn of(ctx: &TcContext, interface: u32) -> Option<(Route, i64)> {
-    // SAFETY: zeros are valid for all of its fields.
-    let mut route: Route = unsafe { core::mem::zeroed() };
-    route.ifindex = interface;
-    if ether_type(ctx) == ETH_P_IP {
-        let [source, destination] = ctx.load(IP_SOURCE).ok()?;
-        route.family = AF_INET;
-        route.__bindgen_anon_3.ipv4_src = source;
-        route.__bindgen_anon_4.ipv4_dst = destination;
-    } else {
+pub(crate) fn of(ctx: &TcContext, route: &mut Route, packet: &Packet) -> Option<i64> {
+    if packet.is_ipv6() {
         route.family = AF_INET6;
         route.__bindgen_anon_3.ipv6_src = ctx.load(IP + ip6::SOURCE).ok()?;
         route.__bindgen_anon_4.ipv6_dst = ctx.load(IP + ip6::DESTINATION).ok()?;
+    } else {
+        route.family = AF_INET;
+        route.__bindgen_anon_3.ipv4_src = packet.key.source;
+        route.__bindgen_anon_4.ipv4_dst = packet.key.destination;
     }
-    let found = ask(ctx, &mut route);
-    Some((route, found))
+    Some(ask(ctx, route))
 }
 
 #[inline(always)]

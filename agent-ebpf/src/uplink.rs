@@ -22,7 +22,7 @@
 //! Neither way passes the node's own stack, but for backends that are processes of the node itself. What
 //! goes out again does so before it costs a packet's memory, where the interface's driver can
 //! ([`xdp`]); what reaches a pod has to meet its policies like anything else.
-//! ICMP errors about such packets ([`icmp`]) go the same ways, or a smaller MTU on the path would be
+//! ICMP errors about such packets ([`icmp`](crate::nat::icmp)) go the same ways, or a smaller MTU on the path would be
 //! known to nobody.
 //!
 //! Where there is no endpoint on this node, but on others, and connections are to stay here, nobody answers, as with
@@ -32,87 +32,86 @@
 //! port of the node where nobody can listen, and the refusal goes out as the Service's.
 //! Who reacts next: the pod, the next machine, or the node's network stack.
 
-pub(crate) mod icmp;
-pub(crate) mod packet;
 pub(crate) mod xdp;
 
-use aya_ebpf::bindings::{
-    BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, TC_ACT_OK,
-    bpf_fib_lookup as Route, bpf_redir_neigh as Neighbour,
-};
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY};
 use aya_ebpf::helpers::generated::bpf_redirect_neigh;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::{DIRECT, Flow, FlowKey, HASHED, INSIDE, Reason, THROUGH, UNTOUCHED};
+use pintle_ebpf_abi::{
+    DIRECT, Flow, FlowKey, HASHED, INSIDE, LIMITED, Pod, Reason, THROUGH, UNTOUCHED,
+};
 
 use crate::drops::{shot, shot_unseen};
+use crate::exit::{Exit, hop};
 use crate::flows::{self, ANY_PORT, choose, frontend, goes_on, silence};
-use crate::ip::{IP, IPPROTO_ICMP};
+use crate::ip::{IP, opens};
 use crate::maps::{Asker, OF_OTHERS};
-use crate::route::{self, AF_INET};
-use crate::{alias, cluster_ip, events, ip6, maps, pod};
-use packet::{Packet, hop, opens};
+use crate::nat::icmp::Quoted;
+use crate::packet::Packet;
+use crate::policy::is_isolated;
+use crate::{alias, cidr, deliver, events, ip6, maps, nat};
 
-const IP_CHECKSUM: usize = IP + 10;
-/// Version 4 and a header of 20 bytes, without options.
-pub(crate) const PLAIN: u8 = 0x45;
+/// In place of a verdict: the packet is translated and for an isolated pod, so [`deliver::admit`] decides.
+pub(crate) const NEEDS_POLICY: i32 = TC_ACT_RECLASSIFY;
 
 /// What comes in, but for what is [`pass_on`]'s. `scope` is that of what it may ask for.
 #[inline(always)]
-pub(crate) fn ingress(ctx: &TcContext, scope: u8) -> i32 {
-    let Some(mut packet) = Packet::read(ctx) else {
+pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, scope: u8) -> i32 {
+    let Some(mut key) = nat::key(ctx, packet) else {
         return TC_ACT_OK;
     };
-    let flags = packet.flags(ctx);
-    let flow = match maps::flow_in_place(&packet.key, OF_OTHERS) {
-        Some(flow) if !opens(flags) && goes_on(&packet.key, flow, flags) => *flow,
-        known => match open(ctx, &mut packet, scope, flags, known) {
+    let flags = packet.control;
+    let flow = match maps::flow_in_place(&key, OF_OTHERS) {
+        Some(flow) if !opens(flags) && goes_on(&key, flow, flags) => *flow,
+        known => match open(ctx, packet, &mut key, scope, known) {
             Opened::Yes(flow) => flow,
             Opened::NotOurs => return TC_ACT_OK,
-            Opened::No(reason) => return shot(reason, &packet.key, 0, 0),
+            Opened::No(reason) => return shot(reason, &key, 0, 0),
         },
     };
-    if flow.flags & UNTOUCHED == 0 && packet.translate(ctx, &flow).is_err() {
+    if flow.flags & UNTOUCHED == 0 && nat::translate(ctx, packet, &key, &flow).is_err() {
         return shot_unseen(Reason::Unwritable);
     }
-    deliver(ctx, &flow, packet.ttl, packet.key.protocol as u8)
+    dispatch(ctx, packet, &flow)
 }
 
 /// What comes in by ICMP: an error about a packet that was translated goes to who sent that packet.
 #[inline(always)]
-pub(crate) fn pass_on(ctx: &TcContext) -> i32 {
-    let Some(quoted) = icmp::Quoted::read(ctx) else {
+pub(crate) fn pass_on(ctx: &TcContext, packet: &Packet) -> i32 {
+    let Some(quoted) = Quoted::read(ctx, packet) else {
         return TC_ACT_OK;
     };
     let Some(flow) = maps::flow(&quoted.answer, OF_OTHERS) else {
         return TC_ACT_OK;
     };
-    if flow.flags & UNTOUCHED == 0 && quoted.translate(ctx, &flow).is_err() {
+    if flow.flags & UNTOUCHED == 0 && quoted.translate(ctx, packet, &flow).is_err() {
         return shot_unseen(Reason::Unwritable);
     }
-    deliver(ctx, &flow, quoted.ttl, IPPROTO_ICMP)
+    dispatch(ctx, packet, &flow)
 }
 
 /// Sends a translated packet where its flow goes.
 #[inline(always)]
-fn deliver(ctx: &TcContext, flow: &Flow, ttl: u8, protocol: u8) -> i32 {
+fn dispatch(ctx: &TcContext, packet: &Packet, flow: &Flow) -> i32 {
     if flow.flags & THROUGH != 0 {
-        return forward(ctx, flow, ttl, protocol);
+        return forward(ctx, packet, flow);
     }
     match maps::pod(flow.destination) {
         // Those that others have connected have no interface here.
-        Some(pod) if pod.ifindex != 0 => pod::admit(ctx, pod, flow.destination),
-        _ => TC_ACT_OK,
+        Some(Pod { ifindex: 0, .. }) | None => TC_ACT_OK,
+        Some(pod) if is_isolated(pod) => NEEDS_POLICY,
+        Some(pod) => deliver::enter(ctx, pod, pod.flags & LIMITED == 0),
     }
 }
 
 /// Sends a packet out again, with this node as one on the way.
 #[inline(always)]
-fn forward(ctx: &TcContext, flow: &Flow, ttl: u8, protocol: u8) -> i32 {
-    if hop(ctx, ttl, protocol).is_err() {
+fn forward(ctx: &TcContext, packet: &Packet, flow: &Flow) -> i32 {
+    if hop(ctx, packet).is_err() {
         return shot_unseen(Reason::Expired);
     }
-    if let Some(exit) = Exit::of(ctx, flow) {
-        return exit.take();
+    if let Some(exit) = Exit::of(ctx, flow.source, flow.destination) {
+        return exit.take(ctx);
     }
     if maps::is_own(flow.destination) {
         return TC_ACT_OK;
@@ -123,71 +122,20 @@ fn forward(ctx: &TcContext, flow: &Flow, ttl: u8, protocol: u8) -> i32 {
     unsafe { bpf_redirect_neigh(uplink, core::ptr::null_mut(), 0, 0) as i32 }
 }
 
-/// By which interface a packet leaves the node, and who takes it there.
-pub(crate) struct Exit {
-    interface: u32,
-    neighbour: Neighbour,
-}
-
-impl Exit {
-    /// `None`: the node has no way there, or forwards nothing.
-    #[inline(always)]
-    fn of(ctx: &TcContext, flow: &Flow) -> Option<Self> {
-        // SAFETY: the context is valid for the whole program.
-        let interface = unsafe { (*ctx.skb.skb).ifindex };
-        let (route, found) = route::find(ctx, interface, flow.source, flow.destination)?;
-        // A neighbour that is not known yet is asked for by who sends the packet; one that is too long
-        // is sent as well, and cut up on the way where it may be.
-        if found != i64::from(BPF_FIB_LKUP_RET_SUCCESS)
-            && found != i64::from(BPF_FIB_LKUP_RET_NO_NEIGH)
-            && found != i64::from(BPF_FIB_LKUP_RET_FRAG_NEEDED)
-        {
-            return None;
-        }
-        Some(Self::by(&route))
-    }
-
-    /// That of a route that was found.
-    #[inline(always)]
-    pub(crate) fn by(route: &Route) -> Self {
-        // SAFETY: zeros are valid for all of its fields.
-        let mut neighbour: Neighbour = unsafe { core::mem::zeroed() };
-        neighbour.nh_family = u32::from(route.family);
-        if route.family == AF_INET {
-            // SAFETY: the lookup was of an IPv4 address, and leaves one there.
-            neighbour.__bindgen_anon_1.ipv4_nh = unsafe { route.__bindgen_anon_4.ipv4_dst };
-        } else {
-            // SAFETY: as above, of IPv6.
-            neighbour.__bindgen_anon_1.ipv6_nh = unsafe { route.__bindgen_anon_4.ipv6_dst };
-        }
-        Self {
-            interface: route.ifindex,
-            neighbour,
-        }
-    }
-
-    #[inline(always)]
-    pub(crate) fn take(mut self) -> i32 {
-        let length = size_of::<Neighbour>() as i32;
-        // SAFETY: the structure is as long as is said; the helper drops what it cannot send.
-        unsafe { bpf_redirect_neigh(self.interface, &raw mut self.neighbour, length, 0) as i32 }
-    }
-}
-
 /// What a pod of this node sends to somebody outside: an answer leaves in the name that its client knows, as the
 /// question came.
 #[inline(always)]
-pub(crate) fn answer(ctx: &TcContext) -> i32 {
+pub(crate) fn answer(ctx: &TcContext, packet: &Packet) -> i32 {
     if maps::is_quiet() {
         return TC_ACT_OK;
     }
-    let packet = Packet::read(ctx);
-    let quoted = match packet {
+    let own = nat::key(ctx, packet);
+    let quoted = match own {
         Some(_) => None,
-        None => icmp::Quoted::read(ctx),
+        None => Quoted::read(ctx, packet),
     };
-    let key = match (&packet, &quoted) {
-        (Some(packet), _) => packet.key,
+    let key = match (&own, &quoted) {
+        (Some(key), _) => *key,
         (None, Some(quoted)) => quoted.answer,
         (None, None) => return TC_ACT_OK,
     };
@@ -195,41 +143,18 @@ pub(crate) fn answer(ctx: &TcContext) -> i32 {
     let Some(flow) = maps::flow(&key, OF_OTHERS) else {
         return TC_ACT_OK;
     };
-    let Some(exit) = Exit::of(ctx, &flow) else {
-        // The stack says why, or `egress` sees it.
+    let Some(exit) = Exit::of(ctx, flow.source, flow.destination) else {
+        // The stack says why, or `nat::reverse` sees it.
         return TC_ACT_OK;
     };
-    let translated = match (packet, quoted) {
-        (Some(packet), _) => packet.translate(ctx, &flow),
-        (None, Some(quoted)) => quoted.translate(ctx, &flow),
-        (None, None) => return TC_ACT_OK,
+    let translated = match quoted {
+        None => nat::translate(ctx, packet, &key, &flow),
+        Some(quoted) => quoted.translate(ctx, packet, &flow),
     };
     if translated.is_err() {
         return shot_unseen(Reason::Unwritable);
     }
-    exit.take()
-}
-
-/// What the node sends: answers of backends that are its own processes, refusals, and what is sent on, which
-/// is as it should be. To a pod, also answers from elsewhere. `whose` is as for [`maps::flow`].
-#[inline(always)]
-pub(crate) fn egress(ctx: &TcContext, whose: u32) -> i32 {
-    if let Some(packet) = Packet::read(ctx) {
-        if let Some(flow) = maps::flow(&packet.key, whose)
-            && flow.flags & THROUGH == 0
-            && goes_on(&packet.key, &flow, packet.flags(ctx))
-            && packet.translate(ctx, &flow).is_err()
-        {
-            return shot_unseen(Reason::Unwritable);
-        }
-    } else if let Some(quoted) = icmp::Quoted::read(ctx)
-        && let Some(flow) = maps::flow(&quoted.answer, whose)
-        && flow.flags & THROUGH == 0
-        && quoted.translate(ctx, &flow).is_err()
-    {
-        return shot_unseen(Reason::Unwritable);
-    }
-    TC_ACT_OK
+    exit.take(ctx)
 }
 
 enum Opened {
@@ -271,7 +196,7 @@ pub extern "C" fn own_flags(flags: u32, count: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn may_leave(client: u32, at: u32) -> u32 {
-    let is_outside = !maps::is_peer(client) && !maps::is_own(client) && !cluster_ip::is_pod(client);
+    let is_outside = !maps::is_peer(client) && !maps::is_own(client) && !cidr::is_pod(client);
     u32::from(is_outside && !maps::is_peer(at))
 }
 
@@ -290,17 +215,18 @@ pub extern "C" fn is_returned(flags: u32, client: u32, at: u32) -> u32 {
 #[inline(always)]
 fn open(
     ctx: &TcContext,
-    packet: &mut Packet,
+    packet: &Packet,
+    key: &mut FlowKey,
     scope: u8,
-    flags: u8,
     known: Option<&Flow>,
 ) -> Opened {
-    let Some(mut frontend) = frontend(&packet.key, scope) else {
+    let flags = packet.control;
+    let Some(mut frontend) = frontend(key, scope) else {
         return Opened::NotOurs;
     };
     frontend.flags = own_flags(frontend.flags, frontend.count);
     if packet.is_tcp() && !opens(flags) {
-        if maps::is_own(packet.key.destination) {
+        if maps::is_own(key.destination) {
             return Opened::NotOurs;
         }
         // Of a connection that is forgotten, or that came by way of another node. With direct server return its
@@ -309,10 +235,10 @@ fn open(
             frontend.count = 0;
         }
     }
-    let Some(client) = client_of(ctx, &mut packet.key) else {
+    let Some(client) = client_of(ctx, key) else {
         return Opened::No(Reason::NoPort);
     };
-    let key = &packet.key;
+    let key = &*key;
     let asker = Asker::packet(key.protocol, flags);
     if let Some(reason) = silence(&frontend, key, asker) {
         trace!(ctx, "nobody answers {:i}", u32::from_be(key.source));
@@ -338,12 +264,7 @@ fn open(
     let (source, flags) = if is_here {
         (key.source, 0)
     } else {
-        let way = Flow {
-            source: node,
-            destination: backend.address,
-            ..Flow::default()
-        };
-        let exit = Exit::of(ctx, &way);
+        let exit = Exit::of(ctx, node, backend.address);
         match exit.and_then(|exit| maps::overlay(exit.interface, backend.address)) {
             // Its node sends answers the way that packets come there.
             Some(name) => (name, THROUGH),

@@ -13,10 +13,9 @@ use pintle_ebpf_abi::{FlowKey, UNTOUCHED};
 mod ipv6;
 mod way;
 
-use super::PLAIN;
 use crate::alias;
 use crate::ip::{
-    ETH_P_IP, FIN, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET, RST, SYN, amend, difference, fold,
+    ETH_P_IP, FIN, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET, PLAIN, RST, SYN, amend, difference, fold,
 };
 use crate::ip6::ETH_P_IPV6;
 use way::Way;
@@ -87,6 +86,8 @@ fn send_on(ctx: &mut XdpContext, back: Back) -> Option<u32> {
         || version != PLAIN
         || frame[FRAGMENT] & (OFFSET | MORE) != 0
         || life <= 1
+        // Only a GSO packet may have no length, and the driver receives none.
+        || frame[LENGTH] == 0
         // Cut short, or too long for one buffer.
         || ETHERNET + u32::from(u16::from_be(frame[LENGTH])) > length as u32
     {

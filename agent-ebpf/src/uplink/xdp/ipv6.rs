@@ -7,7 +7,7 @@ use pintle_ebpf_abi::{Address6, FlowKey, UNTOUCHED};
 use super::{Back, ETHERNET, LIMITS, VERSION, address, halves, is_own, leave, way, words};
 use crate::ip::{IPPROTO_TCP, IPPROTO_UDP, amend, difference, fold};
 use crate::ip6::HEADER;
-use crate::uplink::packet::difference6;
+use crate::nat::difference6;
 use crate::{alias, route};
 
 // As for IPv4.
@@ -31,7 +31,11 @@ pub(super) fn send_on(ctx: &mut XdpContext, back: Back) -> Option<u32> {
     let [version, _] = frame[VERSION].to_ne_bytes();
     let [protocol, life] = frame[NEXT].to_ne_bytes();
     let carried = u32::from(u16::from_be(frame[LENGTH]));
-    if version >> 4 != 6 || life <= 1 || ETHERNET + HEADER as u32 + carried > length as u32 {
+    if version >> 4 != 6
+        || life <= 1
+        || carried == 0
+        || ETHERNET + HEADER as u32 + carried > length as u32
+    {
         return None;
     }
     match protocol {

@@ -55,7 +55,8 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
     if !goes_on(key, &flow, 0) {
         return None;
     }
-    let (route, found) = route::find(ctx, interface, flow.source, flow.destination)?;
+    let route = &mut route::request(interface);
+    let found = route::find(ctx, route, flow.source, flow.destination)?;
     if found != i64::from(BPF_FIB_LKUP_RET_SUCCESS) || route.ifindex != interface {
         return None;
     }

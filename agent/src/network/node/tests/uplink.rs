@@ -503,3 +503,37 @@ fn node_ports_by_tcx() {
 fn node_ports_by_clsact() {
     check("uplink-clsact", DataPath::open_without_tcx);
 }
+
+/// The programs cache the next hop, and must notice when it changes.
+#[test]
+fn replies_follow_a_next_hop_whose_hardware_address_changes() {
+    if !is_root() {
+        return;
+    }
+    let Some(test) = TestNode::new("uplink-next-hop") else {
+        return;
+    };
+    let state = tempfile::tempdir().unwrap();
+    let [host, pod, outside] = [(); 3].map(|()| Namespace::new());
+    link(&host, &outside);
+    let config = test.config();
+    let data_path = host.run(move || DataPath::open(&config).unwrap());
+    let node = build(&host, state.path(), Some(data_path.clone()));
+    let pod_ip = attach(&host, &node, "uid", &pod);
+    pod.serve(80);
+    let mut services = test.synchroniser(data_path);
+    let _services = host.run(move || {
+        services.set_uplink(Uplink::of(NEAR.into()));
+        assert_eq!(services.apply(changes(&[pod_ip])).problem, None);
+        services
+    });
+    for last in 1..=3 {
+        ip(
+            &outside,
+            format!("link set eth0 address 02:00:00:00:77:0{last}"),
+        );
+        for _ in 0..50 {
+            assert_eq!(outside.ask((NEAR, NODE_PORT)).unwrap(), FAR.to_string());
+        }
+    }
+}

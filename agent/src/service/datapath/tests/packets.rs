@@ -2,6 +2,7 @@
 //! an interface that they come from (`BPF_PROG_TEST_RUN`).
 
 mod affinity;
+mod big_tcp;
 mod damaged;
 mod direct;
 mod pods;

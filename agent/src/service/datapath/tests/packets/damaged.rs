@@ -4,10 +4,10 @@ use super::*;
 use crate::observe::LiveMaps;
 
 // What `NODE`, `CLIENT`, `BACKEND` and `POD` are called by IPv6.
-const NODE_6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
-const CLIENT_6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 9);
-const BACKEND_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 8, 0, 0, 0, 2);
-const POD_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 7, 0, 0, 0, 2);
+pub(super) const NODE_6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+pub(super) const CLIENT_6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 9);
+pub(super) const BACKEND_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 8, 0, 0, 0, 2);
+pub(super) const POD_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 7, 0, 0, 0, 2);
 /// A header with options for the receiver, which may stand before what a packet carries.
 const OPTIONS: u8 = 60;
 /// Bytes of Ethernet and IPv6 headers, and of those of IPv4.
@@ -15,7 +15,7 @@ const HEADERS_6: usize = 54;
 const HEADERS: usize = 34;
 
 /// The beginning of a frame with IPv6.
-fn link_6(receiver: [u8; 6]) -> Vec<u8> {
+pub(super) fn link_6(receiver: [u8; 6]) -> Vec<u8> {
     [&receiver[..], &NEIGHBOUR, &[0x86, 0xdd]].concat()
 }
 
@@ -59,7 +59,7 @@ fn damaged() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Has the connections and the isolated pod that there are by IPv4 also by IPv6.
-fn know_ipv6(programs: &Programs) {
+pub(super) fn know_ipv6(programs: &Programs) {
     let aliases = programs.data_path.aliases();
     let [node, client, backend] =
         [NODE_6, CLIENT_6, BACKEND_6].map(|address| aliases.wire(address.into()));

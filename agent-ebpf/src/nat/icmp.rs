@@ -8,18 +8,13 @@ use aya_ebpf::bindings::BPF_F_PSEUDO_HDR;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{Flow, FlowKey};
 
-use super::packet::{is_elsewhere, keep_sum};
-use super::{IP_CHECKSUM, PLAIN};
-use crate::alias::{self, NOBODY};
-use crate::ip::{
-    ETH_P_IP, Header, IP, IP_SOURCE, IPPROTO_ICMP, IPPROTO_TCP, IPPROTO_UDP, difference, ether_type,
-};
-
-use crate::ip6::{self, ETH_P_IPV6, IPPROTO_ICMPV6};
+use super::keep_sum;
+use crate::alias;
+use crate::ip::{Header, IP, IP_CHECKSUM, IP_SOURCE, IPPROTO_TCP, IPPROTO_UDP, PLAIN, difference};
+use crate::ip6;
+use crate::packet::{ICMP_ERROR, Packet, is_elsewhere};
 use crate::route::words;
 
-const IP_PROTOCOL: usize = IP + 9;
-const IP_6_NEXT: usize = IP + 6;
 /// The ICMP header: type, code, checksum and four bytes that depend on the type.
 const ICMP: usize = IP + 20;
 const CHECKSUM: usize = ICMP + 2;
@@ -37,46 +32,29 @@ const ICMP_6: usize = IP + ip6::HEADER;
 const UNREACHABLE_6: u8 = 1;
 const BAD_PARAMETER_6: u8 = 4;
 const QUOTED_6: usize = ICMP_6 + 8;
-
-/// Whether a packet is one of ICMP, and so none of TCP or UDP.
-#[inline(always)]
-pub(crate) fn carries(ctx: &TcContext) -> bool {
-    let protocol = ether_type(ctx);
-    if alias::is_dual_stack() && protocol == ETH_P_IPV6 {
-        return ctx.load::<u8>(IP_6_NEXT) == Ok(IPPROTO_ICMPV6);
-    }
-    protocol == ETH_P_IP && ctx.load::<u8>(IP_PROTOCOL) == Ok(IPPROTO_ICMP)
-}
+/// Bytes of the hop-by-hop header that a quoted BIG TCP packet may have.
+const JUMBO_HEADER: usize = 8;
 
 /// An error and the packet it is about.
 pub(crate) struct Quoted {
     /// What an answer to the quoted packet would look like: by that its connection is known.
     pub(crate) answer: FlowKey,
-    pub(super) ttl: u8,
-    source: u32,
-    destination: u32,
+    /// The offset of the quoted ports.
+    ports: usize,
 }
 
 impl Quoted {
     /// `None`: something else.
     #[inline(always)]
-    pub(crate) fn read(ctx: &TcContext) -> Option<Self> {
-        if is_elsewhere(ctx) {
+    pub(crate) fn read(ctx: &TcContext, packet: &Packet) -> Option<Self> {
+        if !packet.is(ICMP_ERROR) || is_elsewhere(ctx) {
             return None;
         }
-        let protocol = ether_type(ctx);
-        if alias::is_dual_stack() && protocol == ETH_P_IPV6 {
-            return Self::read6(ctx);
+        if packet.is_ipv6() {
+            return Self::read6(ctx, packet);
         }
-        if protocol != ETH_P_IP {
-            return None;
-        }
-        let header: Header = ctx.load(IP).ok()?;
-        if header.version != PLAIN || header.protocol != IPPROTO_ICMP {
-            return None;
-        }
-        let kind: u8 = ctx.load(ICMP).ok()?;
-        if kind != UNREACHABLE && kind != TIME_EXCEEDED && kind != BAD_PARAMETER {
+        let is_quoting = matches!(packet.control, UNREACHABLE | TIME_EXCEEDED | BAD_PARAMETER);
+        if packet.transport() != ICMP || !is_quoting {
             return None;
         }
         let quoted: Header = ctx.load(QUOTED).ok()?;
@@ -93,27 +71,31 @@ impl Quoted {
                 destination_port: source_port,
                 protocol: u32::from(quoted.protocol),
             },
-            ttl: header.ttl,
-            source: header.source,
-            destination: header.destination,
+            ports: QUOTED_PORTS,
         })
     }
 
-    /// The same of IPv6 (RFC 4443), of which no part has options.
+    /// The same of IPv6 (RFC 4443).
     #[inline(always)]
-    fn read6(ctx: &TcContext) -> Option<Self> {
-        let [next, ttl]: [u8; 2] = ctx.load(IP_6_NEXT).ok()?;
-        let kind: u8 = ctx.load(ICMP_6).ok()?;
-        if next != IPPROTO_ICMPV6 || !(UNREACHABLE_6..=BAD_PARAMETER_6).contains(&kind) {
+    fn read6(ctx: &TcContext, packet: &Packet) -> Option<Self> {
+        let is_quoting = (UNREACHABLE_6..=BAD_PARAMETER_6).contains(&packet.control);
+        if packet.transport() != ICMP_6 || !is_quoting {
             return None;
         }
-        let protocol: u8 = ctx.load(QUOTED_6 + 6).ok()?;
+        let mut protocol: u8 = ctx.load(QUOTED_6 + ip6::NEXT).ok()?;
+        let mut ports = QUOTED_6 + ip6::HEADER;
+        if protocol == ip6::HOP_BY_HOP {
+            let [next, 0]: [u8; 2] = ctx.load(ports).ok()? else {
+                return None;
+            };
+            (protocol, ports) = (next, ports + JUMBO_HEADER);
+        }
         if protocol != IPPROTO_TCP && protocol != IPPROTO_UDP {
             return None;
         }
         let destination = ip6::address(ctx, QUOTED_6 + ip6::DESTINATION)?;
         let source = ip6::address(ctx, QUOTED_6 + ip6::SOURCE)?;
-        let [source_port, destination_port]: [u16; 2] = ctx.load(QUOTED_6 + ip6::HEADER).ok()?;
+        let [source_port, destination_port]: [u16; 2] = ctx.load(ports).ok()?;
         Some(Self {
             answer: FlowKey {
                 source: alias::of_client(&destination)?,
@@ -122,9 +104,7 @@ impl Quoted {
                 destination_port: source_port,
                 protocol: u32::from(protocol),
             },
-            ttl,
-            source: NOBODY,
-            destination: NOBODY,
+            ports,
         })
     }
 
@@ -156,23 +136,31 @@ impl Quoted {
         ]);
         ctx.l4_csum_replace(checksum, 0, u64::from(inner), 0)?;
         let ports = [flow.destination_port, flow.source_port];
-        ctx.store(QUOTED_6 + ip6::HEADER, &ports, 0)
+        ctx.store(self.ports, &ports, 0)
     }
 
     /// Makes the error one about the packet as its sender knows it, and addresses it to that one.
     #[inline(always)]
-    pub(crate) fn translate(&self, ctx: &TcContext, flow: &Flow) -> Result<(), i64> {
-        if alias::is_of_ipv6(self.answer.source) {
+    pub(crate) fn translate(
+        &self,
+        ctx: &TcContext,
+        packet: &Packet,
+        flow: &Flow,
+    ) -> Result<(), i64> {
+        if packet.is_ipv6() {
             return self.translate6(ctx, flow);
         }
         let answer = &self.answer;
         // Who was to get the packet says so himself: by the name that the sender has for him.
-        let source = if self.source == answer.source {
+        let source = if packet.key.source == answer.source {
             flow.source
         } else {
-            self.source
+            packet.key.source
         };
-        let ends = difference([(self.source, source), (self.destination, flow.destination)]);
+        let ends = difference([
+            (packet.key.source, source),
+            (packet.key.destination, flow.destination),
+        ]);
         ctx.l3_csum_replace(IP_CHECKSUM, 0, u64::from(ends), 0)?;
         ctx.store(IP_SOURCE, &[source, flow.destination], 0)?;
         // A header and its checksum add up to the same before and after, so the error's own

@@ -7,13 +7,11 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::FlowKey;
 
 use crate::alias;
-use crate::ip::{ACK, IP, IPPROTO_ICMP, IPPROTO_TCP, IPPROTO_UDP, OFFSET, SYN, ether_type, header};
-use crate::ip6::{self, ETH_P_IPV6, IPPROTO_ICMPV6};
+use crate::ip::{IP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, header, opens};
+use crate::ip6;
+use crate::packet::{HAS_TRANSPORT, ICMP, LATER_FRAGMENT, Packet};
 
-const IPPROTO_SCTP: u8 = 132;
-const TCP_FLAGS: usize = 13;
-/// The first chunk follows ports, tag and checksum; it begins with its type.
-const SCTP_CHUNK: usize = 12;
+/// The type of the SCTP chunk that opens an association.
 const INIT: u8 = 1;
 /// An ICMP error quotes the packet it is about behind its own header.
 const QUOTED: usize = 8;
@@ -35,7 +33,8 @@ pub(super) enum Role {
     Any,
 }
 
-pub(crate) struct Packet {
+/// The flow that a packet belongs to. For an ICMP error that is the flow of the quoted packet.
+pub(crate) struct Subject {
     pub(super) source: u32,
     pub(super) destination: u32,
     pub(super) source_port: u16,
@@ -44,29 +43,40 @@ pub(crate) struct Packet {
     pub(super) role: Role,
 }
 
-impl Packet {
-    /// `None`: no packet that anybody could take.
+impl Subject {
+    /// `None`: the packet is malformed.
     #[inline(always)]
-    pub(crate) fn read(ctx: &TcContext) -> Option<Self> {
-        if alias::is_dual_stack() && ether_type(ctx) == ETH_P_IPV6 {
-            return Self::read6(ctx);
+    pub(crate) fn of(ctx: &TcContext, packet: &Packet) -> Option<Self> {
+        if !packet.is(HAS_TRANSPORT) {
+            return None;
         }
-        let (header, start) = header(ctx, IP)?;
-        let packet = Self {
-            source: header.source,
-            destination: header.destination,
-            source_port: 0,
-            destination_port: 0,
-            protocol: header.protocol,
+        let mut subject = Self {
+            source: packet.key.source,
+            destination: packet.key.destination,
+            source_port: packet.key.source_port,
+            destination_port: packet.key.destination_port,
+            protocol: packet.protocol(),
             role: Role::Any,
         };
-        if header.fragment & OFFSET != 0 {
-            return Some(packet.rest());
+        if packet.is_ipv6() {
+            subject.source = remote(ctx, IP + ip6::SOURCE)?;
+            subject.destination = remote(ctx, IP + ip6::DESTINATION)?;
         }
-        if header.protocol == IPPROTO_ICMP {
-            return packet.icmp(ctx, start);
+        if packet.is(ICMP) {
+            return if packet.is_ipv6() {
+                subject.icmp6(ctx, packet)
+            } else {
+                subject.icmp(ctx, packet)
+            };
         }
-        packet.carried(ctx, start)
+        subject.role = match subject.protocol {
+            _ if packet.is(LATER_FRAGMENT) => Role::Rest,
+            IPPROTO_TCP if opens(packet.control) => Role::Opens,
+            IPPROTO_TCP => Role::Within,
+            IPPROTO_SCTP if packet.control == INIT => Role::Opens,
+            _ => Role::Any,
+        };
+        Some(subject)
     }
 
     /// Whether it opens a connection, as far as a packet alone says so.
@@ -87,52 +97,6 @@ impl Packet {
     }
 
     #[inline(always)]
-    fn read6(ctx: &TcContext) -> Option<Self> {
-        let payload = ip6::payload(ctx, IP)?;
-        let packet = Self {
-            source: alias::give_remote(&ip6::address(ctx, IP + ip6::SOURCE)?)?,
-            destination: alias::give_remote(&ip6::address(ctx, IP + ip6::DESTINATION)?)?,
-            source_port: 0,
-            destination_port: 0,
-            protocol: payload.protocol,
-            role: Role::Any,
-        };
-        if payload.is_rest {
-            return Some(packet.rest());
-        }
-        if payload.protocol == IPPROTO_ICMPV6 {
-            return packet.icmp6(ctx, payload.start);
-        }
-        packet.carried(ctx, payload.start)
-    }
-
-    #[inline(always)]
-    fn rest(self) -> Self {
-        Self {
-            role: Role::Rest,
-            ..self
-        }
-    }
-
-    /// With what the header of its protocol says.
-    #[inline(always)]
-    fn carried(mut self, ctx: &TcContext, start: usize) -> Option<Self> {
-        self.ports(ctx, start)?;
-        if self.protocol == IPPROTO_TCP {
-            let flags: u8 = ctx.load(start + TCP_FLAGS).ok()?;
-            self.role = if flags & (SYN | ACK) == SYN {
-                Role::Opens
-            } else {
-                Role::Within
-            };
-        } else if self.protocol == IPPROTO_SCTP && ctx.load::<u8>(start + SCTP_CHUNK).ok()? == INIT
-        {
-            self.role = Role::Opens;
-        }
-        Some(self)
-    }
-
-    #[inline(always)]
     fn ports(&mut self, ctx: &TcContext, start: usize) -> Option<()> {
         if matches!(self.protocol, IPPROTO_TCP | IPPROTO_UDP | IPPROTO_SCTP) {
             let ports: [u16; 2] = ctx.load(start).ok()?;
@@ -142,14 +106,14 @@ impl Packet {
     }
 
     #[inline(always)]
-    fn icmp(mut self, ctx: &TcContext, start: usize) -> Option<Self> {
-        match ctx.load::<u8>(start).ok()? {
+    fn icmp(mut self, ctx: &TcContext, packet: &Packet) -> Option<Self> {
+        match packet.control {
             // Echo, timestamp, information and address mask requests.
             8 | 13 | 15 | 17 => self.role = Role::Opens,
             // Unreachable, quench, redirect, time exceeded and bad parameter: of the flow that the
             // quoted packet belongs to, going the way of its answers.
             3 | 4 | 5 | 11 | 12 => {
-                let (quoted, start) = header(ctx, start + QUOTED)?;
+                let (quoted, start) = header(ctx, packet.transport() + QUOTED)?;
                 // An error is for who sent that packet. One for somebody else quotes an invented one.
                 if quoted.source != self.destination {
                     return None;
@@ -166,23 +130,22 @@ impl Packet {
 
     /// The same of IPv6 (RFC 4443).
     #[inline(always)]
-    fn icmp6(mut self, ctx: &TcContext, start: usize) -> Option<Self> {
-        match ctx.load::<u8>(start).ok()? {
+    fn icmp6(mut self, ctx: &TcContext, packet: &Packet) -> Option<Self> {
+        match packet.control {
             // Echo and node information requests.
             128 | 139 => self.role = Role::Opens,
             // Unreachable, too big, time exceeded and bad parameter.
             1..=4 => {
-                let at = start + QUOTED;
-                let quoted = ip6::payload(ctx, at)?;
-                let source = ip6::address(ctx, at + ip6::SOURCE)?;
-                if alias::give_remote(&source)? != self.destination {
+                let at = packet.transport() + QUOTED;
+                let quoted = ip6::payload(ctx, at, ctx.load(at + ip6::NEXT).ok()?)?;
+                if remote(ctx, at + ip6::SOURCE)? != self.destination {
                     return None;
                 }
                 self.protocol = quoted.protocol;
                 if !quoted.is_rest {
                     self.ports(ctx, quoted.start)?;
                 }
-                self.source = alias::give_remote(&ip6::address(ctx, at + ip6::DESTINATION)?)?;
+                self.source = remote(ctx, at + ip6::DESTINATION)?;
                 return Some(self.error());
             }
             _ => self.role = Role::Answers,
@@ -200,4 +163,10 @@ impl Packet {
             ..self
         }
     }
+}
+
+/// The alias of the IPv6 address at `at`, which gets one if it is outside the cluster.
+#[inline(always)]
+fn remote(ctx: &TcContext, at: usize) -> Option<u32> {
+    alias::give_remote(&ip6::address(ctx, at)?)
 }

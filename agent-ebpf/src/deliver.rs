@@ -1,0 +1,69 @@
+//! Redirects a packet into a local pod's interface, bypassing the host's routing and netfilter.
+
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT};
+use aya_ebpf::helpers::generated::{bpf_redirect, bpf_redirect_peer};
+use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::{LIMITED, Pod, Reason};
+
+use crate::drops::{addresses, shot, shot_unseen};
+use crate::maps;
+use crate::packet::Packet;
+use crate::policy::{Subject, Way, permits};
+
+/// Mark of a packet that needs nothing any more on the host side of the pod that it is for. No mark goes from one
+/// network namespace to another, so no pod can set it.
+const SETTLED: u32 = 0x7069_6e74;
+
+/// Delivers an external packet that NAT has addressed to an isolated pod, if its policies allow that.
+#[inline(always)]
+pub(crate) fn admit(ctx: &TcContext, packet: &Packet) -> i32 {
+    let address = packet.key.destination;
+    let Some(pod) = maps::pod(address) else {
+        return TC_ACT_OK;
+    };
+    let Some(subject) = Subject::of(ctx, packet) else {
+        return shot(Reason::Malformed, &addresses(0, address), address, 0);
+    };
+    if !permits(ctx, pod, address, &subject, Way::In) {
+        return TC_ACT_SHOT;
+    }
+    enter(ctx, pod, pod.flags & LIMITED == 0)
+}
+
+/// Puts a packet into a pod's interface: straight, or by way of the host side, where limits are and answers are
+/// translated.
+#[inline(always)]
+pub(crate) fn enter(ctx: &TcContext, pod: &Pod, is_straight: bool) -> i32 {
+    // Destination and source of the Ethernet header lie together, and so do the addresses in
+    // the entry.
+    let mut header = [0_u8; 12];
+    header[..6].copy_from_slice(&pod.pod_mac);
+    header[6..].copy_from_slice(&pod.host_mac);
+    let peer = pod.ifindex;
+    if ctx.store(0, &header, 0).is_err() {
+        return shot_unseen(Reason::Unwritable);
+    }
+    if is_straight {
+        // SAFETY: the context is valid for the whole program.
+        let came_by = unsafe { (*ctx.skb.skb).ingress_ifindex };
+        if came_by != 0 {
+            // SAFETY: the helper (Linux 5.10) has no preconditions; an interface that is gone makes the
+            // kernel drop the packet.
+            return unsafe { bpf_redirect_peer(peer, 0) as i32 };
+        }
+        // A pod that is connected by netkit is just sending it, and no interface has received it yet: then the
+        // kernel takes it into a pod by the host side only. The queue that it waits in is the only one, too.
+        // SAFETY: as above, and programs like this one may write there.
+        unsafe { (&raw mut (*ctx.skb.skb).mark).write(SETTLED) };
+    }
+    // SAFETY: as above.
+    unsafe { bpf_redirect(peer, 0) as i32 }
+}
+
+/// Whether a packet that the host side sends into a pod has been straight on its way there.
+#[inline(always)]
+pub(crate) fn is_settled(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the whole program.
+    let mark = unsafe { (*ctx.skb.skb).mark };
+    mark == SETTLED
+}

@@ -1,0 +1,286 @@
+//! The parser of the TC programs. Each program parses a packet once and hands the [`Packet`] to its stages; only a
+//! stage that follows NAT parses the rewritten headers.
+//!
+//! No stage takes a length from the IP header. A GSO packet over 64 KiB (BIG TCP) has 0 there, and on IPv6 may have
+//! a hop-by-hop header with the jumbo option (RFC 2675), which is skipped like any other extension header.
+
+use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::{FIRST_PORT, FlowKey};
+
+use crate::alias::{self, NOBODY};
+use crate::cidr::{CLUSTER_IPS, CLUSTER_IPS_6, POD_IPS, POD_IPS_6, contains, contains_6};
+use crate::ip::{
+    self, ETH_P_IP, IP, IPPROTO_ICMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET,
+    ether_type,
+};
+use crate::ip6::{self, ETH_P_IPV6, IPPROTO_ICMPV6};
+use crate::zero::zeroed;
+
+// The bits of `Packet::flags`.
+/// By the EtherType.
+pub(crate) const IPV4: u16 = 1 << 0;
+/// By the EtherType, and only in a dual-stack cluster.
+const IPV6: u16 = 1 << 1;
+/// The IP header is valid, so the addresses and the TTL are set.
+pub(crate) const HAS_ADDRESSES: u16 = 1 << 2;
+/// The protocol is set, and so are its ports and `control`, unless this is a [`LATER_FRAGMENT`].
+pub(crate) const HAS_TRANSPORT: u16 = 1 << 3;
+/// The length in the IP header is within the frame and covers the ports.
+pub(crate) const VALID_LENGTH: u16 = 1 << 4;
+pub(crate) const MORE_FRAGMENTS: u16 = 1 << 5;
+/// A fragment other than the first. It has no transport header.
+pub(crate) const LATER_FRAGMENT: u16 = 1 << 6;
+pub(crate) const FRAGMENT: u16 = MORE_FRAGMENTS | LATER_FRAGMENT;
+/// ICMP over IPv4 or ICMPv6 over IPv6, with its type in `control`.
+pub(crate) const ICMP: u16 = 1 << 7;
+/// Unfragmented [`ICMP`] that may quote another packet.
+pub(crate) const ICMP_ERROR: u16 = 1 << 8;
+/// An IPv6 address is link-local or unspecified.
+pub(crate) const LINK_LOCAL: u16 = 1 << 9;
+pub(crate) const FROM_POD: u16 = 1 << 10;
+pub(crate) const TO_POD: u16 = 1 << 11;
+pub(crate) const TO_CLUSTER_IP: u16 = 1 << 12;
+
+const ECHO_REPLY: u8 = 0;
+const ECHO: u8 = 8;
+/// The first ICMPv6 type that is not an error.
+const INFORMATIONAL: u8 = 128;
+/// Bytes of the shortest transport header with ports.
+const UDP_HEADER: usize = 8;
+/// `skb->pkt_type` of frames for another host.
+const PACKET_OTHERHOST: u32 = 3;
+
+/// The headers of a packet. At most 32 bytes, the least stack that Linux 6.1 charges a program anyway.
+#[repr(C)]
+pub(crate) struct Packet {
+    /// An IPv6 address is its cluster alias, or [`NOBODY`].
+    pub(crate) key: FlowKey,
+    /// Identifies the fragments of a datagram.
+    pub(crate) id: u32,
+    transport: u16,
+    flags: u16,
+    pub(crate) ttl: u8,
+    /// The TCP flags, the ICMP type or the type of the first SCTP chunk.
+    pub(crate) control: u8,
+    padding: u16,
+}
+
+/// The start of a TCP header.
+#[repr(C)]
+#[derive(Clone, Copy)]
+struct Tcp {
+    ports: [u16; 2],
+    numbers: [u16; 4],
+    offset: u8,
+    flags: u8,
+}
+
+/// A global function: the verifier checks it once, instead of following each of its paths through the caller.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn parse_packet(skb: *mut __sk_buff, packet: *mut Packet) -> u32 {
+    // SAFETY: the only caller passes a `&mut Packet`. The verifier assumes that it may be null.
+    let Some(packet) = (unsafe { packet.as_mut() }) else {
+        return 0;
+    };
+    let ctx = TcContext::new(skb);
+    *packet = Packet::empty();
+    let protocol = ether_type(&ctx);
+    let parsed = if protocol == ETH_P_IP {
+        packet.ipv4(&ctx)
+    } else if alias::is_dual_stack() && protocol == ETH_P_IPV6 {
+        packet.ipv6(&ctx)
+    } else {
+        None
+    };
+    if parsed
+        .and_then(|start| packet.read_transport(&ctx, start))
+        .is_some()
+    {
+        packet.flags |= HAS_TRANSPORT;
+    }
+    0
+}
+
+impl Packet {
+    /// A packet that is not IP.
+    #[inline(always)]
+    pub(crate) fn empty() -> Self {
+        // SAFETY: all fields are integers.
+        unsafe { zeroed::<Self, 7>() }
+    }
+
+    /// Reads the headers as they are now.
+    #[inline(always)]
+    pub(crate) fn parse(&mut self, ctx: &TcContext) {
+        parse_packet(ctx.skb.skb, self);
+    }
+
+    /// Whether any of these flags is set.
+    #[inline(always)]
+    pub(crate) fn is(&self, flags: u16) -> bool {
+        self.flags & flags != 0
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_ip(&self) -> bool {
+        self.is(IPV4 | IPV6)
+    }
+
+    /// In a single-stack cluster the verifier removes the code that depends on this.
+    #[inline(always)]
+    pub(crate) fn is_ipv6(&self) -> bool {
+        alias::is_dual_stack() && self.is(IPV6)
+    }
+
+    #[inline(always)]
+    pub(crate) fn protocol(&self) -> u8 {
+        self.key.protocol as u8
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_tcp(&self) -> bool {
+        self.protocol() == IPPROTO_TCP
+    }
+
+    /// The offset of the transport header in the frame.
+    #[inline(always)]
+    pub(crate) fn transport(&self) -> usize {
+        usize::from(self.transport)
+    }
+
+    /// Whether a packet for a pod may need reverse NAT: a reply to a port that only NAT allocates, an ICMP error, or
+    /// a packet whose ports are unknown.
+    #[inline(always)]
+    pub(crate) fn may_be_reply(&self) -> bool {
+        self.is(FRAGMENT | ICMP_ERROR) || u16::from_be(self.key.destination_port) >= FIRST_PORT
+    }
+
+    #[inline(always)]
+    fn set(&mut self, flag: u16, value: bool) {
+        if value {
+            let flags = &raw mut self.flags;
+            // SAFETY: it points into `self`. Volatile keeps the flags out of registers, where the verifier would
+            // follow each of their combinations.
+            let before = unsafe { flags.read_volatile() };
+            // SAFETY: as above.
+            unsafe { flags.write_volatile(before | flag) };
+        }
+    }
+
+    /// Returns the offset of the transport header.
+    #[inline(always)]
+    fn ipv4(&mut self, ctx: &TcContext) -> Option<usize> {
+        self.flags = IPV4;
+        let (header, start) = ip::header(ctx, IP)?;
+        // No host has such an address, and the maps would take it for an IPv6 one.
+        if alias::is_of_ipv6(header.source) || alias::is_of_ipv6(header.destination) {
+            return None;
+        }
+        self.flags |= HAS_ADDRESSES;
+        self.key.source = header.source;
+        self.key.destination = header.destination;
+        self.key.protocol = u32::from(header.protocol);
+        self.id = u32::from(header.id);
+        self.ttl = header.ttl;
+        self.set(FROM_POD, contains(&POD_IPS, header.source));
+        self.set(TO_POD, contains(&POD_IPS, header.destination));
+        self.set(TO_CLUSTER_IP, contains(&CLUSTER_IPS, header.destination));
+        self.set(MORE_FRAGMENTS, header.fragment & MORE != 0);
+        self.set(LATER_FRAGMENT, header.fragment & OFFSET != 0);
+        self.check_length(ctx, IP, header.length, start);
+        Some(start)
+    }
+
+    /// Returns the offset of the transport header.
+    #[inline(always)]
+    fn ipv6(&mut self, ctx: &TcContext) -> Option<usize> {
+        self.flags = IPV6;
+        let header = ip6::header(ctx, IP)?;
+        let (source, destination) = (&header.source, &header.destination);
+        self.flags |= HAS_ADDRESSES;
+        self.key.source = alias::of(source).unwrap_or(NOBODY);
+        self.key.destination = alias::of(destination).unwrap_or(NOBODY);
+        self.ttl = header.hop_limit;
+        self.set(
+            LINK_LOCAL,
+            ip6::is_of_link(source) || ip6::is_of_link(destination),
+        );
+        self.set(FROM_POD, contains_6(&POD_IPS_6, source));
+        self.set(TO_POD, contains_6(&POD_IPS_6, destination));
+        self.set(TO_CLUSTER_IP, contains_6(&CLUSTER_IPS_6, destination));
+        let payload = ip6::payload(ctx, IP, header.next)?;
+        self.key.protocol = u32::from(payload.protocol);
+        self.id = payload.id;
+        self.set(MORE_FRAGMENTS, payload.has_more);
+        self.set(LATER_FRAGMENT, payload.is_rest);
+        self.check_length(ctx, IP + ip6::HEADER, header.length, payload.start);
+        Some(payload.start)
+    }
+
+    /// Sets [`VALID_LENGTH`], given the IP header's big-endian `length`, which counts from the offset `from`.
+    #[inline(always)]
+    fn check_length(&mut self, ctx: &TcContext, from: usize, length: u16, transport: usize) {
+        // SAFETY: the context is valid for the whole program.
+        let is_gso = unsafe { (*ctx.skb.skb).gso_size } != 0;
+        let frame = ctx.len() as usize;
+        // As the kernel's `iph_totlen` does.
+        let end = if length == 0 && is_gso {
+            frame
+        } else {
+            from + usize::from(u16::from_be(length))
+        };
+        let has_ports = self.is(LATER_FRAGMENT) || transport + UDP_HEADER <= end;
+        self.set(VALID_LENGTH, has_ports && end <= frame);
+    }
+
+    /// `None`: the header is truncated.
+    #[inline(always)]
+    fn read_transport(&mut self, ctx: &TcContext, start: usize) -> Option<()> {
+        if self.is(LATER_FRAGMENT) {
+            return Some(());
+        }
+        self.transport = start as u16;
+        let ports = match self.protocol() {
+            IPPROTO_TCP => {
+                let tcp: Tcp = ctx.load(start).ok()?;
+                self.control = tcp.flags;
+                tcp.ports
+            }
+            IPPROTO_UDP => ctx.load(start).ok()?,
+            IPPROTO_SCTP => {
+                // The first chunk follows the ports, the tag and the checksum.
+                self.control = ctx.load(start + 12).ok()?;
+                ctx.load(start).ok()?
+            }
+            IPPROTO_ICMP if self.is(IPV4) => {
+                return self.icmp(ctx, start, |kind| kind != ECHO && kind != ECHO_REPLY);
+            }
+            IPPROTO_ICMPV6 if self.is_ipv6() => {
+                return self.icmp(ctx, start, |kind| kind < INFORMATIONAL);
+            }
+            _ => return Some(()),
+        };
+        [self.key.source_port, self.key.destination_port] = ports;
+        Some(())
+    }
+
+    #[inline(always)]
+    fn icmp(&mut self, ctx: &TcContext, start: usize, is_error: impl Fn(u8) -> bool) -> Option<()> {
+        self.control = ctx.load(start).ok()?;
+        self.flags |= ICMP;
+        self.set(ICMP_ERROR, is_error(self.control) && !self.is(FRAGMENT));
+        Some(())
+    }
+}
+
+/// Whether the frame is for another host, or for a VLAN interface, which sees it later.
+#[inline(always)]
+pub(crate) fn is_elsewhere(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the whole program.
+    let kind = unsafe { (*ctx.skb.skb).pkt_type };
+    // SAFETY: as above.
+    let vlan = unsafe { (*ctx.skb.skb).vlan_present };
+    kind == PACKET_OTHERHOST || vlan != 0
+}
