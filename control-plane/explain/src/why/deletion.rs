@@ -93,7 +93,7 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
         let cause = Cause::new(Code::Finalizer, severity, summary)
             .fact(format!("the deletion has been due for {}", duration(age)));
         match name {
-            CLAIM_PROTECTION => causes.push(claim_in_use(inquiry, object, cause).await),
+            CLAIM_PROTECTION => causes.extend(claim_in_use(inquiry, object, cause).await),
             VOLUME_PROTECTION => {
                 let claim = &object["spec"]["claimRef"];
                 let link = Link::new(
@@ -152,7 +152,7 @@ fn manager<'a>(object: &'a Document, finalizer: &str) -> Option<&'a str> {
     entry["manager"].as_str()
 }
 
-async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause) -> Cause {
+async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause) -> Vec<Cause> {
     let path = Resource::POD.collection(claim.namespace());
     let pods = inquiry
         .list(&Resource::POD, &path, Need::Detail)
@@ -166,24 +166,29 @@ async fn claim_in_use(inquiry: &mut Inquiry<'_>, claim: &Document, cause: Cause)
                     .iter()
                     .any(|(name, _)| name == claim.name())
         };
-        users.extend(
-            inquiry
-                .decode(&Resource::POD, object)
-                .filter(uses)
-                .map(|pod| pod.link()),
-        );
+        users.extend(inquiry.decode(&Resource::POD, object).filter(uses));
     }
-    let Some(first) = users.first() else {
-        return cause;
-    };
-    let command = kubectl(&["delete", &first.to_string()], claim.namespace(), &[]);
-    cause
-        .at(first.clone())
-        .fact(format!(
+    let cause = cause.facts((!users.is_empty()).then(|| {
+        format!(
             "pods that use the claim: {}",
-            some(users.iter().map(|it| &it.name))
-        ))
-        .step("Delete those pods, or scale their workload down", command)
+            some(users.iter().map(Document::name))
+        )
+    }));
+    if let Some(pod) = users.iter().find(|pod| !pod.is_deleted()) {
+        let advice = "Delete those pods, or scale their workload down";
+        return vec![
+            cause
+                .at(pod.link())
+                .step(advice, pod.kubectl("delete", &[])),
+        ];
+    }
+    // They are being deleted already, so what holds them is the root cause.
+    let mut causes = Vec::new();
+    if let Some(pod) = users.first() {
+        causes = inquiry.follow(pod).await;
+    }
+    causes.push(cause);
+    causes
 }
 
 /// What remains in a terminating namespace, according to its conditions.

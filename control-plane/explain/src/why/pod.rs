@@ -337,14 +337,19 @@ fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
 /// Adds the step of changing a pod's spec, in the object that the pod is made from.
 pub(super) fn fix(cause: Cause, pod: &Document, change: &str) -> Cause {
     let Some(owner) = pod.meta.controller() else {
-        return cause.advise(format!("{change}, and recreate the pod"));
+        return cause.advise(format!("{change} (recreate the pod to change it)"));
     };
     let hash = pod.meta.labels.get("pod-template-hash");
     let deployment = hash.and_then(|hash| owner.name.strip_suffix(hash)?.strip_suffix('-'));
     let object = match (owner.kind.as_str(), deployment) {
         ("ReplicaSet", Some(name)) => format!("deployment/{name}"),
         ("StatefulSet" | "DaemonSet", _) => format!("{}/{}", owner.kind.to_lowercase(), owner.name),
-        ("Job", _) => return cause.advise(format!("{change}, and recreate Job {}", owner.name)),
+        ("Job", _) => {
+            return cause.advise(format!(
+                "{change} (recreate Job {} to change it)",
+                owner.name
+            ));
+        }
         ("Node", _) => {
             return cause.advise(format!(
                 "{change} in the static pod's file on {}",

@@ -55,6 +55,40 @@ fn a_namespace_leads_to_the_finalizer_of_what_remains() {
 }
 
 #[test]
+fn a_claim_in_use_leads_to_what_holds_its_pod() {
+    let deleted = format!("deletionTimestamp: '{A_MINUTE_AGO}',");
+    let claim = format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim,
+          metadata: {{{deleted} name: data, finalizers: [kubernetes.io/pvc-protection]}}}}"
+    );
+    let user = Pod {
+        spec: "volumes: [{name: v, persistentVolumeClaim: {claimName: data}}],",
+        ..POD
+    };
+    let fake = cluster(&[&claim, &user.ready("p")]);
+    problem(
+        &fake,
+        "pvc/data",
+        &[Code::Finalizer],
+        &["kubectl delete pod/p"],
+    );
+    fake.apply(
+        &Pod {
+            metadata: &deleted,
+            ..user
+        }
+        .ready("p"),
+    );
+    fake.apply(&node("n1", "", "Unknown"));
+    problem(
+        &fake,
+        "pvc/data",
+        &[Code::NodeLost, Code::Finalizer],
+        &["data → pod/p → node/n1"],
+    );
+}
+
+#[test]
 fn a_deletion_that_has_just_begun_is_in_progress() {
     let fake = cluster(&[&widget(
         &format!("deletionTimestamp: '{A_MOMENT_AGO}', finalizers: [a/b],"),

@@ -292,7 +292,7 @@ fn the_json_has_the_documented_shape() {
             "pods": 1,
             "evidence": ["ErrImagePull on node n1: not found"],
             "log": [],
-            "next": [{"text": "Correct the image's name or tag, and recreate the pod"}],
+            "next": [{"text": "Correct the image's name or tag (recreate the pod to change it)"}],
         }],
         "notChecked": [{"what": "events", "reason": "/api/v1/namespaces/default/events is forbidden", "required": false}],
     });
