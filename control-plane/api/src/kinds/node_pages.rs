@@ -136,6 +136,9 @@ impl<T: NodePage> NodePages<T> {
                     Err(error) => Err(format!("invalid response: {error}")),
                 }
             }
+            Ok(Err(status)) if status.code == 404 => {
+                Err(format!("the node's agent is too old to serve {}", T::PATH))
+            }
             Ok(Err(status)) => Err(status.message),
             Err(_elapsed) => {
                 let until = Instant::now() + T::SILENT_TTL;

@@ -51,10 +51,16 @@ pub(super) async fn open(node: &str, target: &Target) -> Option<NodeStream> {
         let (channel, data) = (channel.into(), text.into());
         Frame::Data(StreamData { channel, data })
     };
+    let status = match behaviour {
+        "old" => {
+            r#"{"status":"Failure","reason":"NotFound","code":404,"message":"404 page not found"}"#
+        }
+        _ => r#"{"status":"Success"}"#,
+    };
     let frames = [
         data(Channel::Stderr, "application/json".to_owned()),
         data(Channel::Stdout, page.to_string()),
-        Frame::Status(r#"{"status":"Success"}"#.into()),
+        Frame::Status(status.into()),
     ];
     let (sender, frames_in) = tokio::sync::mpsc::channel(8);
     for frame in frames.map(Some) {
@@ -294,6 +300,7 @@ async fn a_nodes_times_are_on_the_servers_clock_or_unknown() {
     assert_eq!(node["phases"][0]["failures"], 1);
     for (node, why) in [
         ("journey-silent", "no response within 2s"),
+        ("journey-old", "too old to serve /journey"),
         ("released", "0.1.0"),
         ("lost", "has no session"),
     ] {
