@@ -569,7 +569,7 @@ impl Hub {
         tokio::select! {
             // First, so that an outage is noticed before its backlog is applied.
             biased;
-            () = clock.track(&store) => {}
+            () = clock.track(&store, self.revision.subscribe()) => {}
             () = self.follow(&store, &clock, &shutdown) => {}
         }
         if !shutdown.is_cancelled() {

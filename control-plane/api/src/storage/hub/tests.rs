@@ -1,14 +1,16 @@
 //! The hub on a store that stands still.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use pintle_datastore::{Datastore, EtcdAddress, EtcdConfig, EtcdStore};
 use pintle_store::{Op, Txn};
 use tokio_util::sync::CancellationToken;
 
 use super::{Hub, Keyring};
-use crate::clock::SystemClock;
+use crate::clock::{Clock, SystemClock};
 use crate::storage::timeline::{CommitClock, Step};
 
 #[path = "../../../../datastore/src/tests/server.rs"]
@@ -52,7 +54,17 @@ async fn a_store_that_lags_behind_is_waited_for() {
     running.await.unwrap();
 }
 
-/// Commits from before the hub followed the store, or from while it was cut off, arrive late.
+/// Seconds that pass only when the test says so.
+#[derive(Debug, Default)]
+struct Stalls(AtomicI64);
+
+impl Clock for Stalls {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_second(self.0.load(Ordering::Relaxed)).unwrap()
+    }
+}
+
+/// Commits from before the hub followed the store, or from while it was stalled or cut off, arrive late.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_has_no_commit_times() {
     let Some(mut etcd) = etcd::Etcd::start() else {
@@ -74,7 +86,8 @@ async fn a_backlog_has_no_commit_times() {
             break written.revision;
         }
     };
-    let clock = CommitClock::new(Arc::new(SystemClock));
+    let stalls = Arc::new(Stalls::default());
+    let clock = CommitClock::new(stalls.clone());
     let is_timed = |revision| clock.now().of(revision) != Step::Unknown;
     let until_timing = async |timing: bool| {
         while is_timed(u64::MAX) != timing {
@@ -86,6 +99,13 @@ async fn a_backlog_has_no_commit_times() {
         until_timing(true).await;
         let live = write().await;
         assert!(!is_timed(before) && is_timed(live));
+        stalls.0.fetch_add(6, Ordering::Relaxed);
+        while is_timed(live) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        until_timing(true).await;
+        let live = write().await;
+        assert!(is_timed(live));
         etcd.kill();
         until_timing(false).await;
         etcd.up();
@@ -93,7 +113,7 @@ async fn a_backlog_has_no_commit_times() {
         assert!(!is_timed(live) && is_timed(write().await));
     };
     tokio::select! {
-        () = clock.track(&store) => unreachable!(),
+        () = clock.track(&store, tokio::sync::watch::channel(0).1) => unreachable!(),
         done = tokio::time::timeout(Duration::from_mins(1), scenario) => done.unwrap(),
     }
 }

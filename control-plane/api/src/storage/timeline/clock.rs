@@ -1,17 +1,20 @@
 //! The time of a commit, as far as this server can tell.
 //!
 //! The store keeps no times, so a commit's time is when it reaches the watch cache. That is wrong for the backlog of
-//! a server that has just started or was cut off, so those commits get no time.
+//! a server that has just started, was cut off or stalled, so those commits get no time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pintle_datastore::Datastore;
+use tokio::sync::watch;
 
 use super::Step;
 use crate::clock::SharedClock;
 
 const RETRY: Duration = Duration::from_secs(1);
+/// The process has stalled if a sleep of this length takes twice as long.
+const TICK: Duration = Duration::from_millis(500);
 
 /// Tells a backlog from commits that arrive as they happen.
 pub(crate) struct CommitClock {
@@ -58,8 +61,9 @@ impl CommitClock {
         self.backlog.fetch_max(revision, Ordering::Relaxed);
     }
 
-    /// Finds the end of the backlog with one linearizable read, at the start and after each outage. Never returns.
-    pub(crate) async fn track(&self, store: &Datastore) {
+    /// Finds the end of the backlog with one linearizable read, at the start and after each outage or stall.
+    /// `commits` changes with each commit. Never returns.
+    pub(crate) async fn track(&self, store: &Datastore, mut commits: watch::Receiver<u64>) {
         loop {
             store.works().await;
             let Ok(revision) = store.linearizable().await else {
@@ -67,8 +71,27 @@ impl CommitClock {
                 continue;
             };
             self.backlog.store(revision, Ordering::Relaxed);
-            store.fails(Duration::ZERO).await;
+            tokio::select! {
+                () = store.fails(Duration::ZERO) => {}
+                () = self.stall(store, &mut commits) => {}
+            }
             self.backlog.store(u64::MAX, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns once this process has been suspended or starved; it may resume without losing its leader.
+    async fn stall(&self, store: &Datastore, commits: &mut watch::Receiver<u64>) {
+        loop {
+            // Nothing commits without the only member, so it needs no timer while it is idle.
+            let is_alone = store.own().is_some_and(|own| own.members().len() <= 1);
+            if is_alone && commits.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            let began = self.clock.now();
+            tokio::time::sleep(TICK).await;
+            if self.clock.now().duration_since(began).unsigned_abs() > 2 * TICK {
+                return;
+            }
         }
     }
 }
