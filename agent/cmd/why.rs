@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use anyhow::Result;
-use pintle_explain::text;
 use pintle_explain::why::{Verdict, why};
+use pintle_explain::{ResolveError, text};
 
 use crate::cli::{Instance, Output};
 use crate::explain::Access;
@@ -33,7 +33,13 @@ pub(crate) struct Why {
 /// Returns the exit status.
 pub(crate) async fn run(instance: &Instance, args: Why) -> Result<i32> {
     let cluster = args.access.connect(instance).await?;
-    let target = cluster.api.target(&args.object, &cluster.namespace).await?;
+    let target = match cluster.api.target(&args.object, &cluster.namespace).await {
+        Err(error @ ResolveError::Usage { .. }) => {
+            eprintln!("pintle: {}", text::line(&error.to_string()));
+            return Ok(2);
+        }
+        target => target?,
+    };
     let answer = why(&*cluster.api, &target, jiff::Timestamp::now()).await?;
     let output = match args.output {
         Output::Text => answer.to_string(),
