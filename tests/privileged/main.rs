@@ -54,6 +54,7 @@ mod shutdown;
 mod starts;
 mod ui;
 mod volumes;
+mod why;
 
 /// What the stories share.
 #[path = "../harness"]

@@ -130,6 +130,11 @@ oom_killed() {
         [ "$(k get pod memory-hog -o 'jsonpath={.status.containerStatuses[0].restartCount}')" -ge 1 ]
 }
 check memory-limit-oom-killed-and-restarted oom_killed
+oom_explained() {
+    answer=$(pintle why pod/memory-hog)
+    [ $? = 3 ] && echo "$answer" | grep '^OutOfMemory: ' && echo "$answer" | grep 'its memory limit is 32Mi'
+}
+check why-explains-the-oom-kill oom_explained
 throttled() {
     dir=$(cgroup_of cpu-hog) && [ -n "$dir" ] &&
         find "$dir" -name cpu.stat -exec grep -h '^nr_throttled' {} + | grep -v ' 0$'

@@ -1,0 +1,220 @@
+//! `pintle why` on broken manifests. All causes share one node; the OOM kill is in `tests/vm/guest.sh`.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Instant;
+
+use base64::Engine as _;
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::{Value, json};
+
+use crate::harness::node::{Node, PATIENCE, run, text};
+
+/// The arguments, the code of the first cause, and parts of the text.
+#[rustfmt::skip]
+const BROKEN: &[(&str, &str, &[&str])] = &[
+    ("deploy/large", "Unschedulable", &["(and 2 more)", "insufficient cpu for a request of 4096: node1", "untolerated taint dedicated=database:NoSchedule: silent"]),
+    ("pod/gated", "SchedulingGated", &["example.org/budget"]),
+    ("job/gang", "WaitingForGang", &["only 1 of 2 pods fit", "→ podgroup/"]),
+    ("job/queued", "WaitingForQueue", &["→ queue/tiny", "capability: cpu=10m"]),
+    ("sts/db", "ClaimUnbound", &["pod/db-0 → persistentvolumeclaim/data-db-0", "StorageClass fast does not exist"]),
+    ("deploy/greedy -n quota", "QuotaExceeded", &["→ resourcequota/small", "requested: requests.cpu=200m"]),
+    ("ds/root -n guarded", "PodSecurity", &["restricted", "runAsNonRoot"]),
+    ("deploy/denied", "WebhookDenied", &["deny.example.org", "not on Fridays"]),
+    ("deploy/unreachable", "WebhookUnreachable", &["down.example.org", "validatingwebhookconfiguration/checks → service/idle → deployment/idle"]),
+    ("deploy/policed", "PolicyDenied", &["→ validatingadmissionpolicy/teams", "every pod needs a team"]),
+    ("job/nobody", "ServiceAccountMissing", &["kubectl create serviceaccount builder -n default"]),
+    ("pod/no-image", "ImagePull", &["127.0.0.1:1/web:1", "can reach the registry"]),
+    ("pod/env-key", "ConfigMapKeyMissing", &["has no key database_url", "its keys: database_uri"]),
+    ("pod/env-secret-key", "SecretKeyMissing", &["Secret login has no key token"]),
+    ("pod/env-map", "ConfigMapMissing", &["ConfigMap absent does not exist"]),
+    ("pod/volume-key", "ConfigMapKeyMissing", &["has no key site", "volume files"]),
+    ("pod/volume-secret", "SecretMissing", &["Secret absent does not exist", "volume files"]),
+    ("pod/volume-secret-key", "SecretKeyMissing", &["Secret login has no key token"]),
+    ("deploy/crash", "CrashLoop", &["code 7", "(and 1 more)", r"| \x1b[2Jcannot open the database"]),
+    ("pod/no-command", "StartFailed", &["/bin/absent"]),
+    ("pod/init", "InitContainerFailed", &["migrate exits with code 2", "| no such table"]),
+    ("pod/readiness", "ReadinessProbe", &["connection refused", "listening TCP sockets in the pod: "]),
+    ("pod/liveness", "LivenessProbe", &["Liveness probe failed", "command false"]),
+    ("pod/startup", "StartupProbe", &["Startup probe failed", "port 80"]),
+    ("deploy/stuck", "ImagePull", &["RolloutStuck: ", "kubectl rollout undo deployment/stuck -n default"]),
+    ("deploy/paused", "RolloutPaused", &["kubectl rollout resume deployment/paused"]),
+    ("job/failed", "ContainerFailed", &["| bad input", "JobFailed: ", "BackoffLimitExceeded"]),
+    ("svc/typo", "SelectorMatchesNothing", &["has app=web instead of app=wbe"]),
+    ("svc/wrong-name", "WrongTargetPort", &["targetPort www", "80/TCP (http)"]),
+    ("ingress/shop", "WrongTargetPort", &["→ service/wrong-number → pod/", "8080, where nothing listens", "127.0.0.1:9000"]),
+    ("svc/loopback", "WrongTargetPort", &["only on loopback"]),
+    ("ns/leaving", "Finalizer", &["namespace/leaving → configmap/held", "example.org/cleanup", "was set by kubectl"]),
+    ("pod/evicted", "Evicted", &["exceeds the limit"]),
+    ("deploy/stranded", "NodeLost", &["→ node/silent"]),
+    ("node/silent", "NodeLost", &["has stopped reporting"]),
+];
+
+const HEALTHY: &[&str] = &[
+    "deploy/web",
+    "deploy/idle",
+    "job/done",
+    "cronjob/yearly",
+    "svc/web",
+    "svc/headless",
+    "svc/alias",
+    "svc/kubernetes",
+    "pvc/unused",
+    "queue/tiny",
+    "node/node1",
+];
+
+/// The exit status, and both outputs.
+fn why(node: &Node, kubeconfig: &str, args: &str) -> (Option<i32>, String) {
+    let mut command = node.pintle(&["why"]);
+    command
+        .args(args.split(' '))
+        .arg("--kubeconfig")
+        .arg(node.path(kubeconfig));
+    let output = command.output().unwrap();
+    let all = text(&output.stdout) + &text(&output.stderr);
+    assert!(
+        !all.contains("never-shown") && !all.contains('\x1b'),
+        "{all:?}"
+    );
+    (output.status.code(), all)
+}
+
+/// Waits for an answer; the error is the last one.
+fn wait_for(
+    node: &Node,
+    deadline: Instant,
+    args: &str,
+    status: i32,
+    holds: impl Fn(&str) -> bool,
+) -> Result<String, String> {
+    loop {
+        let (code, output) = why(node, "kubeconfig", args);
+        if code == Some(status) && holds(&output) {
+            return Ok(output);
+        }
+        if Instant::now() > deadline {
+            return Err(format!("pintle why {args}: {code:?}\n{output}"));
+        }
+        std::thread::park_timeout(std::time::Duration::from_millis(250));
+    }
+}
+
+/// A webhook that denies everything, with the certificate of the node's API. Returns its port.
+fn denying_webhook(node: &Node) -> u16 {
+    let pem = node.path("data/control-plane/pki/serving.pem");
+    let chain = CertificateDer::pem_file_iter(&pem)
+        .unwrap()
+        .map(Result::unwrap)
+        .collect();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(chain, PrivateKeyDer::from_pem_file(&pem).unwrap());
+    let config = Arc::new(config.unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let deny = move |socket| {
+        let connection = rustls::ServerConnection::new(config.clone()).ok()?;
+        let mut stream = BufReader::new(rustls::StreamOwned::new(connection, socket));
+        let head = stream
+            .by_ref()
+            .lines()
+            .map_while(Result::ok)
+            .take_while(|line| !line.is_empty());
+        let length = head.filter_map(|line| {
+            line.to_lowercase()
+                .strip_prefix("content-length: ")?
+                .parse::<u64>()
+                .ok()
+        });
+        let length = length.max()?;
+        let mut review: Value = serde_json::from_reader(stream.by_ref().take(length)).ok()?;
+        let request = review["request"].take();
+        review["response"] = json!({"uid": request["uid"], "allowed": false, "status": {"message": "not on Fridays"}});
+        let body = review.to_string();
+        let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: application/json";
+        let response = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        stream.get_mut().write_all(response.as_bytes()).ok()?;
+        stream.get_mut().flush().ok()
+    };
+    std::thread::spawn(move || listener.incoming().flatten().filter_map(deny).count());
+    port
+}
+
+fn create(node: &Node, manifest: &str) {
+    let output = node.kubectl_stdin("create -f -", manifest);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+}
+
+#[test]
+fn each_broken_manifest_leads_to_its_cause() {
+    let Some(node) = Node::start_with("nodeMonitorGracePeriod: 25s") else {
+        return;
+    };
+    node.import_images();
+    let ca = CertificateDer::from_pem_file(node.path("data/control-plane/pki/ca.pem")).unwrap();
+    let base64 = base64::engine::general_purpose::STANDARD;
+    let ca = format!(
+        "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
+        base64.encode(ca)
+    );
+    let cluster = include_str!("why/cluster.yaml")
+        .replace("WEBHOOK_PORT", &denying_webhook(&node).to_string())
+        .replace("CA_BUNDLE", &base64.encode(ca));
+    create(&node, &cluster);
+    node.kubectl("delete namespace leaving --wait=false");
+    create(&node, include_str!("why/healthy.yaml"));
+    create(&node, include_str!("why/broken.yaml"));
+    let deadline = Instant::now() + 2 * PATIENCE;
+    wait_for(&node, deadline, "deploy/stuck", 0, |_| true).unwrap();
+    node.kubectl("set image deployment/stuck app=127.0.0.1:1/web:2");
+
+    let healthy = HEALTHY
+        .iter()
+        .map(|args| wait_for(&node, deadline, args, 0, |_| true));
+    let broken = BROKEN.iter().map(|(args, code, parts)| {
+        wait_for(&node, deadline, args, 3, |output| {
+            let first = output.lines().nth(2).unwrap_or_default();
+            first.starts_with(&format!("{code}: "))
+                && parts.iter().all(|part| output.contains(part))
+        })
+    });
+    let answers: Vec<_> = healthy.chain(broken).collect();
+    for answer in answers.iter().flatten() {
+        println!("{answer}");
+    }
+    let wrong: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    // The suggested command ends the deletion, and the object is then unknown.
+    let (_, answer) = why(&node, "kubeconfig", "ns leaving -o json");
+    let answer: Value = serde_json::from_str(&answer).unwrap();
+    let command = answer["causes"][0]["next"][1]["command"].as_str().unwrap();
+    let kubectl = node.kubectl_command("");
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", &command.replacen("kubectl", "\"$0\" \"$@\"", 1)]);
+    run(shell.arg(kubectl.get_program()).args(kubectl.get_args()));
+    wait_for(
+        &node,
+        Instant::now() + PATIENCE,
+        "cm/held -n leaving",
+        1,
+        |output| output.contains("not found"),
+    )
+    .unwrap();
+
+    // A user who may not list pods is not told that a Deployment is healthy.
+    let guest = run(&mut node.pintle(&["kubeconfig", "--user", "guest"]));
+    std::fs::write(node.path("guest"), guest).unwrap();
+    assert_eq!(why(&node, "guest", "web").0, Some(2));
+    let (code, output) = why(&node, "guest", "deploy/web");
+    assert!(
+        code == Some(1) && output.contains("Not checked:\n  pods: "),
+        "{output}"
+    );
+}
