@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::PodSpec;
+
 /// The annotation by which a pod chooses: `socket` or `packet`.
 const TRANSLATION: &str = "pintle.io/service-translation";
 
@@ -23,17 +25,46 @@ pub struct TranslationError(String);
 
 pub(super) fn is_per_packet(
     annotations: &BTreeMap<String, String>,
+    spec: Option<&PodSpec>,
 ) -> Result<bool, TranslationError> {
     match annotations.get(TRANSLATION).map(String::as_str) {
-        None => Ok(INJECTED.iter().any(|name| annotations.contains_key(*name))),
+        None => Ok(INJECTED.iter().any(|name| annotations.contains_key(*name))
+            || spec.is_some_and(adds_net_admin)),
         Some("socket") => Ok(false),
         Some("packet") => Ok(true),
         Some(other) => Err(TranslationError(other.to_owned())),
     }
 }
 
+/// Whether a container asks for the capability that installing such rules needs.
+fn adds_net_admin(spec: &PodSpec) -> bool {
+    let containers = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers);
+    containers
+        .filter_map(|it| {
+            it.security_context
+                .as_ref()?
+                .capabilities
+                .as_ref()?
+                .add
+                .as_ref()
+        })
+        .flatten()
+        .any(|name| {
+            ["NET_ADMIN", "CAP_NET_ADMIN"]
+                .iter()
+                .any(|it| name.eq_ignore_ascii_case(it))
+        })
+}
+
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Pod;
+    use pintle_kube_codec::Codec;
+
     use super::*;
 
     #[test]
@@ -54,7 +85,26 @@ mod tests {
             let owned = annotations
                 .iter()
                 .map(|&(name, value)| (name.into(), value.into()));
-            assert_eq!(is_per_packet(&owned.collect()), expected, "{annotations:?}");
+            assert_eq!(
+                is_per_packet(&owned.collect(), None),
+                expected,
+                "{annotations:?}"
+            );
         }
+    }
+
+    #[test]
+    fn net_admin_selects_packets_unless_the_pod_chooses() {
+        let spec = |capability: &str| {
+            let init = serde_json::json!({"name": "a", "securityContext": {"capabilities": {"add": [capability]}}});
+            let spec = serde_json::json!({"containers": [], "initContainers": [init]});
+            let pod = Pod::from_json_value(&serde_json::json!({"spec": spec}));
+            pod.unwrap().spec.unwrap()
+        };
+        let none = BTreeMap::new();
+        let socket = BTreeMap::from([(TRANSLATION.to_owned(), "socket".to_owned())]);
+        assert_eq!(is_per_packet(&none, Some(&spec("NET_ADMIN"))), Ok(true));
+        assert_eq!(is_per_packet(&none, Some(&spec("NET_RAW"))), Ok(false));
+        assert_eq!(is_per_packet(&socket, Some(&spec("NET_ADMIN"))), Ok(false));
     }
 }

@@ -73,7 +73,7 @@ impl PodRequest {
             namespace: meta.namespace.clone().unwrap_or_default(),
             name: meta.name.clone().unwrap_or_default(),
             bandwidth: Bandwidth::of(annotations)?,
-            per_packet: mesh::is_per_packet(annotations)?,
+            per_packet: mesh::is_per_packet(annotations, pod.spec.as_ref())?,
             ports: ports(pod),
             addresses: addresses.map(|text| text.trim().to_owned()).collect(),
             hardware: annotations.get(MAC).cloned(),
