@@ -251,8 +251,7 @@ pub async fn serve(
         ))
     };
     let attempt = if target.previous {
-        let previous = container.attempt.and_then(|attempt| attempt.checked_sub(1));
-        match previous {
+        match container.previous_attempt() {
             Some(attempt) => attempt,
             None => {
                 return Outcome::BadRequest(format!(
@@ -313,6 +312,26 @@ pub async fn serve(
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn the_previous_run_of_a_waiting_container_is_its_newest() {
+        for (attempt, waiting, expected) in [
+            (None, Some("ContainerCreating"), None),
+            (Some(0), None, None),
+            (Some(0), Some("CrashLoopBackOff"), Some(0)),
+            (Some(3), Some("CrashLoopBackOff"), Some(3)),
+            (Some(3), None, Some(2)),
+        ] {
+            let container = ContainerEntry {
+                name: "app".to_owned(),
+                running: None,
+                attempt,
+                waiting: waiting.map(str::to_owned),
+                tty: false,
+            };
+            assert_eq!(container.previous_attempt(), expected, "{container:?}");
+        }
+    }
 
     fn log(dir: &Path) -> PathBuf {
         let log = dir.join("0.log");

@@ -30,6 +30,16 @@ pub struct ContainerEntry {
     pub tty: bool,
 }
 
+impl ContainerEntry {
+    /// The run that its status shows as `lastState`, whose log `kubectl logs --previous` reads.
+    pub(crate) fn previous_attempt(&self) -> Option<u32> {
+        match self.waiting {
+            Some(_) => self.attempt,
+            None => self.attempt?.checked_sub(1),
+        }
+    }
+}
+
 /// One pod.
 #[derive(Clone, Debug, Default)]
 pub struct PodEntry {
