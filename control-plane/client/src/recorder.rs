@@ -239,7 +239,7 @@ impl Correlator {
         });
         seen.count += 1;
         let (count, first, name) = (seen.count, seen.first, seen.name.clone());
-        if !self.allowed(object, time) {
+        if !self.allowed(format!("{object}/{type_}"), time) {
             return None;
         }
         let namespace = regarding
@@ -277,7 +277,7 @@ impl Correlator {
         }
     }
 
-    /// A token bucket per object.
+    /// A token bucket per object and type, so that Normal events cannot crowd out a Warning.
     fn allowed(&mut self, object: String, time: Timestamp) -> bool {
         let bucket = self.buckets.entry(object).or_insert(Bucket {
             tokens: BURST,
@@ -346,6 +346,19 @@ mod tests {
         assert_eq!(second.event.count, Some(2));
         assert_eq!(second.event.metadata.name.as_deref(), Some("web.1"));
         assert_eq!(second.event.first_timestamp, first.event.first_timestamp);
+    }
+
+    #[test]
+    fn a_warning_passes_after_a_flood_of_normal_events() {
+        let mut correlator = Correlator::default();
+        for _ in 0..40 {
+            correlator.correlate(&kubelet(), draft("a", 1));
+        }
+        let warning = Draft {
+            type_: "Warning".to_owned(),
+            ..draft("b", 1)
+        };
+        assert!(correlator.correlate(&kubelet(), warning).is_some());
     }
 
     #[test]
