@@ -52,6 +52,26 @@ await test("a workload shows the state of its worst pod", () => {
   assert.deepEqual(healthOf(recovered), { tone: "ok", text: "Ready" });
 });
 
+await test("a CronJob is as healthy as its last finished Job", () => {
+  const cron = add("CronJob", "report", {});
+  const job = (/** @type {string} */ type) =>
+    add("Job", "report-1", { owner: ["CronJob", "report"], status: { conditions: [{ type, status: "True" }] } });
+  job("Failed");
+  assert.deepEqual(healthOf(cron), { tone: "bad", text: "Job failed" });
+  job("Complete");
+  assert.deepEqual(healthOf(cron), { tone: "ok", text: "Scheduled" });
+});
+
+await test("a rollout of a StatefulSet ends at its partition", () => {
+  const text = (/** @type {object} */ updateStrategy) => {
+    const status = { readyReplicas: 3, updatedReplicas: 1 };
+    return healthOf(add("StatefulSet", "queue", { spec: { replicas: 3, updateStrategy }, status })).text;
+  };
+  assert.equal(text({ type: "RollingUpdate" }), "Progressing");
+  assert.equal(text({ type: "RollingUpdate", rollingUpdate: { partition: 2 } }), "Ready");
+  assert.equal(text({ type: "OnDelete" }), "Ready");
+});
+
 await test("a cycle of owners ends", () => {
   const a = add("Job", "a", { owner: ["Job", "b"] });
   const b = add("Job", "b", { owner: ["Job", "a"] });

@@ -1,7 +1,7 @@
 // The one-word state of an object, for lists. The detail view has the full answer of `why`.
 
 /** @import { ClusterNode, Condition, ContainerStatus, Pod, Resource, Service, Workload } from "./types.js" */
-import { endpointsOf, podsOf } from "./relations.js";
+import { endpointsOf, family, podsOf } from "./relations.js";
 import { collection } from "./store.js";
 
 /**
@@ -92,11 +92,32 @@ export function replicas({ kind, spec, status: it = {} }) {
   return { ready: it.readyReplicas ?? 0, desired: spec.replicas ?? 1 };
 }
 
+/** Whether the newest of its finished Jobs has failed. @param {Workload} cronJob */
+function hasLastJobFailed(cronJob) {
+  const jobs = /** @type {Workload[]} */ (family(cronJob).filter((it) => it.kind === "Job"));
+  const is = (/** @type {Workload} */ job, /** @type {string} */ type) => condition(job, type)?.status === "True";
+  const [last] = jobs
+    .filter((job) => is(job, "Complete") || is(job, "Failed"))
+    .sort((a, b) => Date.parse(b.metadata.creationTimestamp) - Date.parse(a.metadata.creationTimestamp));
+  return last !== undefined && is(last, "Failed");
+}
+
+/**
+ * Whether its controller still has pods of an earlier template to replace.
+ * @param {Workload} workload
+ * @param {number} desired
+ */
+function isRollingOut({ kind, spec: { updateStrategy }, status: it = {} }, desired) {
+  if (kind === "Deployment") return (it.updatedReplicas ?? 0) < (it.replicas ?? 0);
+  if (updateStrategy?.type !== "RollingUpdate") return false;
+  const updated = it.updatedReplicas ?? it.updatedNumberScheduled ?? 0;
+  return updated < desired - (updateStrategy.rollingUpdate?.partition ?? 0);
+}
+
 /** @param {Workload} workload */
 function workloadHealth(workload) {
   const { kind, spec, status: it = {} } = workload;
   if (spec.suspend) return health("idle", "Suspended");
-  if (kind === "CronJob") return health("ok", "Scheduled");
   if (condition(workload, "Complete")?.status === "True") return health("idle", "Completed");
   const failure = condition(workload, kind === "Job" ? "Failed" : "ReplicaFailure");
   if (failure?.status === "True") return health("bad", failure.reason ?? "Failed");
@@ -104,12 +125,12 @@ function workloadHealth(workload) {
   const pods = podsOf(workload).filter((pod) => pod.status?.phase !== "Failed");
   const failing = pods.map(healthOf).find((pod) => pod.tone === "bad");
   if (failing) return failing;
+  if (kind === "CronJob") return hasLastJobFailed(workload) ? health("bad", "Job failed") : health("ok", "Scheduled");
   if (kind === "Job") return health("busy", "Running");
   if (condition(workload, "Progressing")?.status === "False") return health("bad", "Stalled");
   if (spec.paused) return health("idle", "Paused");
   const { ready = 0, desired = 0 } = replicas(workload) ?? {};
   const isObserved = (it.observedGeneration ?? 0) >= (workload.metadata.generation ?? 0);
-  const hasOldPods = kind === "Deployment" && (it.updatedReplicas ?? 0) < (it.replicas ?? 0);
-  if (!isObserved || hasOldPods || ready !== desired) return health("busy", "Progressing");
+  if (!isObserved || isRollingOut(workload, desired) || ready !== desired) return health("busy", "Progressing");
   return desired ? health("ok", "Ready") : health("idle", "Scaled to 0");
 }

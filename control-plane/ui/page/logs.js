@@ -7,7 +7,7 @@ import { queryString, readLines, toFailure } from "./api.js";
 import { h } from "./dom.js";
 import { count } from "./format.js";
 import { redraw, sleep, task } from "./frame.js";
-import { TONES, healthOf } from "./health.js";
+import { TONES, containerHealth, healthOf } from "./health.js";
 import { route, update } from "./route.js";
 import { empty, failed, filter, filterInput, loading, select } from "./widgets.js";
 
@@ -55,7 +55,11 @@ export function logsTab(pods) {
 
   const { containers, initContainers = [], ephemeralContainers = [] } = pod.spec;
   const names = [...containers, ...initContainers, ...ephemeralContainers].map((it) => it.name);
-  const container = names.find((it) => it === query.container) ?? names[0] ?? "";
+  // An init container that has failed keeps the others from starting.
+  const blocking = pod.status?.initContainerStatuses?.find((it) =>
+    it.restartCount ? !it.ready : containerHealth(it).tone === "bad",
+  );
+  const container = names.find((it) => it === query.container) ?? blocking?.name ?? names[0] ?? "";
   const [previous, follow] = [query.previous === "true", query.follow !== "false"];
   const source = { namespace: pod.metadata.namespace, pod: choice.name, container };
   const log = read(

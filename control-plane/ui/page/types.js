@@ -42,6 +42,7 @@
  * @typedef {Resource & {
  *   spec: {
  *     replicas?: number, paused?: boolean, completions?: number, suspend?: boolean, schedule?: string,
+ *     updateStrategy?: { type?: string, rollingUpdate?: { partition?: number } },
  *     template?: Template, jobTemplate?: { spec?: { template?: Template } },
  *   },
  *   status?: {

@@ -74,7 +74,7 @@ const WORKLOAD: &[Field] = &[
     Only(
         "spec",
         &[
-            Whole("replicas paused completions suspend schedule"),
+            Whole("replicas paused completions suspend schedule updateStrategy"),
             TEMPLATE,
             Only("jobTemplate", &[Only("spec", &[TEMPLATE])]),
         ],

@@ -20,7 +20,7 @@ use crate::response::Failure;
 
 /// Flows are read from this many nodes at most, [`PARALLEL_NODES`] at a time.
 const MAX_FLOW_NODES: usize = 100;
-const PARALLEL_NODES: usize = 25;
+const PARALLEL_NODES: usize = 100;
 /// A node stops collecting flows 15 s after the last request, so a round must take less.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
