@@ -32,7 +32,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, ingress: &Document) -> Fi
     for backend in backends {
         let name = text(&backend["name"]);
         if !names.contains(&name) {
-            if !inquiry.spend() {
+            if !inquiry.has_budget() {
                 break;
             }
             names.push(name);

@@ -121,6 +121,11 @@ impl<'a> Inquiry<'a> {
         true
     }
 
+    /// Whether another object may be examined. If not, that is reported.
+    pub(super) fn has_budget(&mut self) -> bool {
+        self.budget > 0 || self.spend()
+    }
+
     /// Begins to explain an object, unless it is on the path already.
     pub(super) fn enter(&mut self, object: &Document) -> bool {
         let enters = !self.path.contains(&object.meta.uid) && self.spend();
