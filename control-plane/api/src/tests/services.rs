@@ -120,6 +120,19 @@ async fn a_load_balancer_that_stays_local_has_a_port_to_ask() {
 }
 
 #[tokio::test]
+async fn the_protocols_of_a_port_share_a_node_port() {
+    let api = Api::start().await;
+    let object = json!({"metadata": {"name": "dns"}, "spec": {"type": "NodePort", "ports": [
+        {"name": "a", "port": 53}, {"name": "b", "port": 53, "protocol": "UDP"},
+        {"name": "c", "port": 54}, {"name": "d", "port": 54, "protocol": "UDP", "nodePort": 30054},
+    ]}});
+    let created = api.create(SERVICES, object).await;
+    let [a, b, c, d] = [0, 1, 2, 3].map(|at| &created["spec"]["ports"][at]["nodePort"]);
+    assert!(a.is_u64() && a == b && a != c, "{created}");
+    assert_eq!([c, d], [&json!(30054); 2]);
+}
+
+#[tokio::test]
 async fn a_load_balancer_without_allocation_owns_the_node_ports_that_it_names() {
     let api = Api::start().await;
     let balancer = |name: &str| {

@@ -428,7 +428,8 @@ pub(crate) fn allocate(
         new.set_path(&["spec", "clusterIPs"], json!(ips));
     }
     if has_node_ports(service_type(new)) {
-        node_ports(store, pools, new, &old_ports, &owner, &mut effects).map_err(
+        let before = old.map(|_| &old_ports);
+        node_ports(store, pools, new, before, &owner, &mut effects).map_err(
             |error| match error {
                 PortError::Field(error) => invalid(new, *error),
                 PortError::Status(status) => status,
@@ -478,16 +479,27 @@ fn node_ports(
     store: &Datastore,
     pools: Pools,
     service: &mut Object,
-    old: &BTreeSet<u16>,
+    old: Option<&BTreeSet<u16>>,
     owner: &str,
     effects: &mut Effects,
 ) -> Result<(), PortError> {
     let mut claimed: BTreeSet<u16> = BTreeSet::new();
     let allocates = wants_node_ports(service_type(service), service);
     let mut list = ports(service);
-    for (index, port) in list.iter_mut().enumerate() {
+    let requested: BTreeSet<u16> = list.iter().filter_map(node_port_of).collect();
+    for index in 0..list.len() {
+        // In a new Service, the protocols of one port share a NodePort.
+        if old.is_none() && allocates && node_port_of(&list[index]).is_none() {
+            let same = list.iter().filter(|it| it["port"] == list[index]["port"]);
+            if let Some(shared) = same.filter_map(node_port_of).min() {
+                list[index]["nodePort"] = json!(shared);
+            }
+        }
+        let port = &mut list[index];
+        let is_owned =
+            |number| old.is_some_and(|old| old.contains(&number)) || claimed.contains(&number);
         let number = match node_port_of(port) {
-            Some(number) if old.contains(&number) || claimed.contains(&number) => continue,
+            Some(number) if is_owned(number) => continue,
             Some(number) => {
                 let why = refusal(store, pools.ports, number).map_err(PortError::Status)?;
                 let Some(why) = why else {
@@ -504,7 +516,10 @@ fn node_ports(
                 ))));
             }
             None if !allocates => continue,
-            None => free_port(store, pools.ports, &claimed).map_err(PortError::Status)?,
+            None => {
+                let taken = &claimed | &requested;
+                free_port(store, pools.ports, &taken).map_err(PortError::Status)?
+            }
         };
         claimed.insert(number);
         claim(effects, key::node_port(number), owner);
