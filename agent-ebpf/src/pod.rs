@@ -21,9 +21,14 @@ use crate::policy::{Subject, Way, is_isolated, permits};
 use crate::{events, maps, uplink};
 
 const ETH_P_ARP: u32 = 0x0806_u16.to_be() as u32;
+const ETHER_TYPE: usize = 12;
 
 #[inline(always)]
 pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {
+    // With netkit, the protocol is what the sender's socket claims, and a redirected frame keeps its own EtherType.
+    if ctx.load::<u16>(ETHER_TYPE).map(u32::from) != Ok(ether_type(ctx)) {
+        return shot_unseen(Reason::Malformed);
+    }
     if !packet.is_ip() {
         if ether_type(ctx) == ETH_P_ARP {
             return TC_ACT_OK;

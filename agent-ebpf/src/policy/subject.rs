@@ -137,7 +137,7 @@ impl Subject {
             // Unreachable, too big, time exceeded and bad parameter.
             1..=4 => {
                 let at = packet.transport() + QUOTED;
-                let quoted = ip6::payload(ctx, at, ctx.load(at + ip6::NEXT).ok()?)?;
+                let quoted = ip6::payload(ctx, at, ip6::header(ctx, at)?.next)?;
                 if remote(ctx, at + ip6::SOURCE)? != self.destination {
                     return None;
                 }
