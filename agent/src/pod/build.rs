@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 use oci_spec::image::ImageConfiguration;
 use pintle_kube_types::sysctl::normalize;
+use pintle_shim::protocol::CallError;
 use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, IdRange, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
     default_masked_paths, default_readonly_paths,
@@ -270,6 +271,16 @@ fn command(
     Ok(words)
 }
 
+/// Makes an exec error name the program as the pod spells it: `$(NAME)` may have expanded to a Secret's value.
+pub(super) fn unexpand(error: &mut CallError, container: &Container, image: &ImageConfiguration) {
+    if let CallError::Exec { program, message } = error {
+        let words = command(container, image.config().as_ref(), &[]).unwrap_or_default();
+        let written = words.into_iter().next().unwrap_or_default();
+        *message = message.replace(&format!("stat {program}:"), &format!("stat {written}:"));
+        *program = written;
+    }
+}
+
 fn user(
     pod: Option<&PodSecurityContext>,
     container: Option<&SecurityContext>,
@@ -356,6 +367,30 @@ mod tests {
             "metadata": {"name": "web", "namespace": "ns", "uid": "u"}, "spec": spec
         }))
         .unwrap()
+    }
+
+    #[test]
+    fn an_exec_error_has_no_expanded_variable() {
+        let environment = [("URL".to_owned(), "db://u:hunter2@h".to_owned())];
+        for (field, config, written) in [
+            ("command", json!({"Entrypoint": ["/init"]}), "psql $(URL)"),
+            ("args", json!({}), "psql $(URL)"),
+            ("args", json!({"Entrypoint": ["/init"]}), "/init"),
+        ] {
+            let container = json!({"name": "app", field: ["psql $(URL)"]});
+            let container: Container = serde_json::from_value(container).unwrap();
+            let image = image(&config);
+            let words = command(&container, image.config().as_ref(), &environment).unwrap();
+            let mut error = CallError::Exec {
+                program: words[0].clone(),
+                message: format!("stat {}: no such file or directory", words[0]),
+            };
+            unexpand(&mut error, &container, &image);
+            assert_eq!(
+                error.to_string(),
+                format!("exec: {written:?}: stat {written}: no such file or directory")
+            );
+        }
     }
 
     fn image(config: &serde_json::Value) -> ImageConfiguration {

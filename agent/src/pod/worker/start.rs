@@ -180,7 +180,10 @@ async fn run(rooms: &Rooms, start: Start) -> Result<i64, (StartFailure, String)>
         Err(RuntimeError::Refused(CallError::Exists { .. })) => {
             started_already(rooms, &uid, &start.id)
         }
-        Err(error) => {
+        Err(mut error) => {
+            if let RuntimeError::Refused(refusal) = &mut error {
+                build::unexpand(refusal, &start.container, &image.config);
+            }
             // A volatile overlay can be mounted only once, so the retry needs new directories.
             if let Err(error) = rooms.images.release(&start.id).await {
                 let error = describe::chain(&error);
