@@ -13,6 +13,7 @@
 
 mod assemble;
 mod follow;
+mod later;
 mod origin;
 mod phases;
 mod pod;
@@ -79,7 +80,13 @@ pub async fn get(api: &dyn Api, target: &Target) -> Result<Journey, JourneyError
     for ((source, _), list) in sources.iter().zip(lists) {
         snapshot.apply(*source, list.map(|list| Change::Reset(list.items)))?;
     }
-    report(api, &snapshot).await
+    match report(api, &snapshot).await {
+        // There is no second attempt, and the objects alone say which steps have happened.
+        Err(JourneyError::Api(error @ ApiError::Status { .. })) => {
+            Ok(assemble::assemble(&snapshot, &Records::unavailable(&error)))
+        }
+        result => result,
+    }
 }
 
 /// The records are read after the objects, so that they cover every step that the objects show.

@@ -35,6 +35,18 @@ pub fn line(text: &str) -> Cow<'_, str> {
     Cow::Owned(safe)
 }
 
+/// The text as one word of a shell command; `None` if it has characters that a terminal must not receive.
+pub(crate) fn quote(word: &str) -> Option<Cow<'_, str>> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c);
+    if word.contains(is_unsafe) {
+        None
+    } else if !word.is_empty() && word.chars().all(is_plain) {
+        Some(word.into())
+    } else {
+        Some(format!("'{}'", word.replace('\'', r"'\''")).into())
+    }
+}
+
 /// Indented JSON that is safe for a terminal and decodes to the same value.
 pub fn json<T: Serialize>(value: &T) -> serde_json::Result<String> {
     serde_json::to_string_pretty(value).map(|json| escape_json(&json))

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::origin::{Origin, first_write, origin};
-use super::phases::{phases, slowest, spread, unknown_phases};
+use super::phases::{phases, slowest, spread, uncertain_clocks, unknown_phases};
 use super::pod::{
     CONTAINERS, Mark, NODE_AGENT, POD_STEPS, Progress, SCHEDULER, Services, exemption,
 };
 use super::record::{Records, ServiceRecord, Time, millis};
 use super::rollout::{Rollout, rollouts};
 use super::snapshot::{Item, Kind, Snapshot};
-use super::{Journey, Next, ObjectRef, State, Step, StepName, StepState, counted};
+use super::{Journey, Next, ObjectRef, State, Step, StepName, StepState, counted, later};
 
 /// How many Services or owners a cause names.
 const NAMED: usize = 2;
@@ -25,7 +25,11 @@ pub(super) fn assemble(snapshot: &Snapshot, records: &Records) -> Journey {
     for rollout in &rollouts {
         let completes = rollout.runs_to_completion;
         let progress = |pod| Progress::new(pod, completes, &services, records, start);
-        pods.extend(rollout.pods.iter().copied().map(progress));
+        let mut own: Vec<_> = rollout.pods.iter().copied().map(progress).collect();
+        if let Some(start) = start {
+            later::mark_pods(rollout, &mut own, start);
+        }
+        pods.extend(own);
     }
     let parts = Parts {
         root,
@@ -63,8 +67,10 @@ pub(super) fn assemble(snapshot: &Snapshot, records: &Records) -> Journey {
     }
     let elapsed_ms = match state {
         State::Complete => total_time(&steps),
-        State::InProgress => start.zip(records.observed()).map(|(a, b)| millis(a, b)),
-        State::Failed => None,
+        State::InProgress if !pods.iter().any(|it| it.is_later) => {
+            start.zip(records.observed()).map(|(a, b)| millis(a, b))
+        }
+        State::InProgress | State::Failed => None,
     };
     Journey {
         object: ObjectRef {
@@ -330,7 +336,9 @@ impl Parts<'_> {
         let describe = |service: &ServiceRecord| {
             let ServiceRecord { name, nodes, .. } = service;
             if service.headless {
-                return format!("headless Service {name} lists the endpoints");
+                return format!(
+                    "Service {name} (headless, or of another proxy) lists the endpoints"
+                );
             }
             let mut parts = vec![format!(
                 "Service {name} is in the maps of {}",
@@ -380,6 +388,7 @@ impl Parts<'_> {
             notes.push(format!("{pods} of an earlier template left"));
         }
         notes.extend(unknown_phases(self.pods));
+        notes.extend(uncertain_clocks(self.pods));
         notes
     }
 }

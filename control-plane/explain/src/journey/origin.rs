@@ -50,8 +50,11 @@ pub(super) fn origin(item: &Item, records: &Records) -> Result<Origin, String> {
         if rolls && changed("template") {
             return Ok(Origin::new(write.time, "template changed", manager));
         }
-        let before = generation(record, number - 1).and_then(|it| it.replicas);
-        if changed("replicas") && write.replicas > before {
+        if !changed("replicas") {
+            continue;
+        }
+        let before = generation(record, number - 1).ok_or_else(|| why_missing(record))?;
+        if write.replicas > before.replicas {
             let what = format!("scaled to {}", write.replicas.unwrap_or(0));
             return Ok(Origin::new(write.time, &what, manager));
         }

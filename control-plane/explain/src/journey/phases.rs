@@ -11,6 +11,8 @@ use super::{Phase, PodJourney, PodPhase, counted};
 
 /// How many pods a journey lists.
 const LISTED_PODS: usize = 20;
+/// A larger error of a node's times gets a note, in microseconds.
+const NOTABLE_CLOCK_ERROR: u64 = 1000;
 
 /// The first, median and last of some values.
 pub(super) fn spread(mut values: Vec<f64>) -> [Option<f64>; 3] {
@@ -21,7 +23,7 @@ pub(super) fn spread(mut values: Vec<f64>) -> [Option<f64>; 3] {
 
 /// What the nodes report of the pods that the rollout created.
 fn node_records<'a>(pods: &[Progress<'a>]) -> impl Iterator<Item = &'a NodeRecord> {
-    let created = pods.iter().filter(|it| !it.is_earlier);
+    let created = pods.iter().filter(|it| it.is_timed());
     created.filter_map(|it| it.record.as_ref().ok().map(|record| &record.node))
 }
 
@@ -69,6 +71,16 @@ pub(super) fn unknown_phases(pods: &[Progress<'_>]) -> Option<String> {
     ))
 }
 
+/// A note on how far the nodes' times may be off. The bound is rounded up to a power of ten, because it
+/// differs with each request.
+pub(super) fn uncertain_clocks(pods: &[Progress<'_>]) -> Option<String> {
+    let micros = node_records(pods).map(|it| it.clock_error_micros).max()?;
+    (micros > NOTABLE_CLOCK_ERROR).then(|| {
+        let bound = 10_u64.pow((micros - 1).ilog10() - 2);
+        format!("the nodes' times are accurate to within {bound} ms")
+    })
+}
+
 /// The pods that are furthest behind, then those that took longest from their creation.
 pub(super) fn slowest(pods: &[Progress<'_>], start: Option<Timestamp>) -> Vec<PodJourney> {
     let times = |pod: &Progress<'_>| -> Vec<_> {
@@ -79,7 +91,7 @@ pub(super) fn slowest(pods: &[Progress<'_>], start: Option<Timestamp>) -> Vec<Po
         known.collect()
     };
     let mut listed: Vec<_> = pods.iter().collect();
-    listed.retain(|it| !it.is_earlier || it.waiting().is_some());
+    listed.retain(|it| it.is_timed() || it.waiting().is_some());
     listed.sort_by_cached_key(|pod| {
         let times = times(pod);
         let ends = times.first().zip(times.last());

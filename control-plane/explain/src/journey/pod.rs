@@ -5,15 +5,20 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use super::record::{Event, Record, Records, Time};
+use super::record::{Event, Record, Records, ServiceRecord, Time};
 use super::snapshot::{Kind, Snapshot};
-use super::{Next, StepName, counted};
+use super::{Next, StepName, counted, later};
 use crate::Meta;
 
 pub(super) const SCHEDULER: &str = "scheduler";
 pub(super) const NODE_AGENT: &str = "node agent";
 pub(super) const CONTAINERS: &str = "containers";
 const ENDPOINTS: &str = "EndpointSlice controller";
+
+/// How long a new endpoint waits for a first node to report its maps. An older agent never does.
+const REPORT_TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
+/// The most nodes that the server asks.
+const SAMPLED_NODES: usize = 32;
 
 /// The few fields of a pod that tell its progress. There may be thousands of pods.
 #[derive(Deserialize)]
@@ -164,6 +169,11 @@ impl<'a> Services<'a> {
         }
     }
 
+    fn named(&self, name: &str) -> Option<&'a Meta> {
+        let mut services = self.selectors.iter().map(|(meta, _)| *meta);
+        services.find(|meta| meta.name == name)
+    }
+
     /// The names of those that select a pod with these labels, or why they are not known.
     pub(super) fn selecting<'l>(
         &self,
@@ -215,6 +225,8 @@ pub(super) struct Progress<'a> {
     pub(super) record: Result<&'a Record, String>,
     /// Whether it was created before the journey's origin.
     pub(super) is_earlier: bool,
+    /// Whether it was created after the rollout's end.
+    pub(super) is_later: bool,
     pub(super) marks: BTreeMap<StepName, Mark>,
 }
 
@@ -230,6 +242,7 @@ impl<'a> Progress<'a> {
             pod,
             record: records.of(&pod.meta),
             is_earlier: false,
+            is_later: false,
             marks: BTreeMap::new(),
         };
         progress.is_earlier = start.is_some_and(|start| progress.was_created_before(start));
@@ -240,7 +253,7 @@ impl<'a> Progress<'a> {
             let mark = match exemption(step, runs_to_completion, &selecting) {
                 Some(reason) => Mark::Skipped(reason),
                 None if is_waiting => Mark::Pending,
-                None => match progress.mark(step, &selecting) {
+                None => match progress.mark(step, services, &selecting) {
                     Mark::Passed(_) if progress.is_earlier => Mark::PassedEarlier,
                     mark => mark,
                 },
@@ -249,6 +262,11 @@ impl<'a> Progress<'a> {
             progress.marks.insert(step, mark);
         }
         progress
+    }
+
+    /// Whether the rollout created it.
+    pub(super) fn is_timed(&self) -> bool {
+        !self.is_earlier && !self.is_later
     }
 
     pub(super) fn waiting(&self) -> Option<&Next> {
@@ -272,7 +290,12 @@ impl<'a> Progress<'a> {
         event(self.record.clone()?).at()
     }
 
-    fn mark(&self, step: StepName, selecting: &Result<Vec<&str>, &str>) -> Mark {
+    fn mark(
+        &self,
+        step: StepName,
+        services: &Services<'_>,
+        selecting: &Result<Vec<&str>, &str>,
+    ) -> Mark {
         let pod = self.pod;
         let waiting = |owner: &str, cause: Option<String>, otherwise: &str| {
             let cause = pod.failure().or(cause);
@@ -316,7 +339,7 @@ impl<'a> Progress<'a> {
                 let cause = pod.container_trouble().or_else(|| message("Ready"));
                 waiting(CONTAINERS, cause, "the pod is not ready")
             }
-            StepName::Reachable => self.reachable(selecting),
+            StepName::Reachable => self.reachable(services, selecting),
             StepName::Completed if pod.has_succeeded() => {
                 Mark::Passed(self.time(|record| &record.finished))
             }
@@ -347,7 +370,7 @@ impl<'a> Progress<'a> {
         }
     }
 
-    fn reachable(&self, selecting: &Result<Vec<&str>, &str>) -> Mark {
+    fn reachable(&self, services: &Services<'_>, selecting: &Result<Vec<&str>, &str>) -> Mark {
         let record = match &self.record {
             Ok(record) => record,
             Err(reason) => return Mark::Undecided(reason.clone()),
@@ -368,21 +391,54 @@ impl<'a> Progress<'a> {
             let event = match &service.reachable {
                 _ if service.headless => &service.endpoint,
                 Some(event) => event,
-                None if service.nodes.pending > 0 => {
-                    let nodes = counted(service.nodes.pending, "node");
-                    let cause = format!("Service {name}: not yet in the maps of {nodes}");
-                    return waiting(NODE_AGENT, cause);
-                }
-                None => {
-                    undecided = Some(format!("no node reported its maps for Service {name}"));
-                    continue;
-                }
+                None => match unreached(service, record.observed) {
+                    mark @ Mark::Waiting(_) => return mark,
+                    mark => {
+                        undecided = Some(mark);
+                        continue;
+                    }
+                },
             };
+            if let Some(reason) = later::endpoint(record, service, services.named(name)) {
+                latest = Err(reason);
+            }
             latest = latest.and_then(|latest: Timestamp| {
                 let reason = "a server or agent has restarted since, or the address was reused";
                 Ok(latest.max(event.time.ok_or_else(|| reason.to_owned())?))
             });
         }
-        undecided.map_or(Mark::Passed(latest), Mark::Undecided)
+        undecided.unwrap_or(Mark::Passed(latest))
     }
+}
+
+/// The mark of an endpoint that the server does not report as reachable.
+fn unreached(service: &ServiceRecord, now: Option<Timestamp>) -> Mark {
+    let ServiceRecord { name, nodes, .. } = service;
+    let waiting = |owner: &str, cause: &str| {
+        let cause = format!("Service {name}: {cause}");
+        Mark::Waiting(Next::new(StepName::Reachable, owner, cause))
+    };
+    if nodes.pending > 0 {
+        let nodes = counted(nodes.pending, "node");
+        return waiting(NODE_AGENT, &format!("not yet in the maps of {nodes}"));
+    }
+    if nodes.skipped > 0 && nodes.unknown == 0 {
+        // With internalTrafficPolicy Local, the one node that uses it may be outside the sample.
+        if nodes.asked >= SAMPLED_NODES && nodes.total > nodes.asked {
+            return Mark::Undecided(format!(
+                "no node of the sample uses the endpoint of Service {name}"
+            ));
+        }
+        return waiting(
+            "user",
+            "no node uses the endpoint; check targetPort and the traffic policy",
+        );
+    }
+    let age = now.zip(service.endpoint.time);
+    let is_new = age.is_some_and(|(now, added)| now.duration_since(added) < REPORT_TIMEOUT);
+    if nodes.unknown > 0 && is_new {
+        let nodes = counted(nodes.unknown, "node");
+        return waiting(NODE_AGENT, &format!("no report yet from {nodes}"));
+    }
+    Mark::Undecided(format!("no node reported its maps for Service {name}"))
 }

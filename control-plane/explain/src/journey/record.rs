@@ -25,13 +25,15 @@ pub(super) struct Records(Result<HashMap<String, Record>, String>);
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Record {
     object: Identity,
-    observed: Option<Timestamp>,
+    pub(super) observed: Option<Timestamp>,
     pub(super) created: Event,
     /// The last writes of a workload's spec, oldest first.
     pub(super) generations: Vec<Generation>,
     pub(super) bound: Event,
     pub(super) running: Option<Event>,
     pub(super) ready: Event,
+    /// The last changes of readiness after `ready`.
+    pub(super) readiness: Vec<Event>,
     pub(super) finished: Event,
     pub(super) node: NodeRecord,
     /// The Services of which the pod is a ready endpoint.
@@ -62,8 +64,9 @@ pub(super) struct Generation {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct NodeRecord {
+    pub(super) clock_error_micros: u64,
     pub(super) unknown: Option<String>,
     pub(super) received: Option<Event>,
     pub(super) phases: Vec<NodePhase>,
@@ -110,7 +113,7 @@ impl Event {
 
 impl Records {
     /// Gets the records of an object and of everything that it controls. A server that refuses them is
-    /// not an error: the times are then unknown.
+    /// not an error, unless another attempt may succeed: the times are then unknown.
     pub(super) async fn get(api: &dyn Api, root: &Meta) -> Result<Self, ApiError> {
         #[derive(Deserialize)]
         struct List {
@@ -126,11 +129,21 @@ impl Records {
             Err(error) if error.is_not_found() => {
                 Err("the server records no journeys: it is an older Pintle, or not Pintle".into())
             }
+            Err(
+                error @ ApiError::Status {
+                    code: 429 | 500.., ..
+                },
+            ) => return Err(error),
             Err(error @ (ApiError::Status { .. } | ApiError::Decode { .. })) => {
                 Err(error.to_string())
             }
             Err(error) => return Err(error),
         }))
+    }
+
+    /// No records, because of this error.
+    pub(super) fn unavailable(error: &ApiError) -> Self {
+        Self(Err(error.to_string()))
     }
 
     /// The record of an object, or why there is none.

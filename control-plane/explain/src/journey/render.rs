@@ -194,13 +194,18 @@ fn remarks(journey: &Journey) -> Vec<String> {
             State::Failed => format!("failed at {step}: {cause}"),
             _ => format!("next: {step} ({owner}): {cause}"),
         });
-        let mut command = format!("pintle why {}", name(journey));
-        if !journey.object.namespace.is_empty() {
-            command = format!("{command} -n {}", journey.object.namespace);
-        }
-        remarks.push(format!("hint: `{command}` looks for the root cause"));
+        let hint = |command| format!("hint: `{command}` looks for the root cause");
+        remarks.extend(why_command(journey).map(hint));
     }
     remarks
+}
+
+fn why_command(journey: &Journey) -> Option<String> {
+    let command = format!("pintle why {}", text::quote(&name(journey))?);
+    Some(match journey.object.namespace.as_str() {
+        "" => command,
+        namespace => format!("{command} -n {}", text::quote(namespace)?),
+    })
 }
 
 /// Aligns rows, the `numeric` columns to the right. Cells are escaped first, which changes their width.

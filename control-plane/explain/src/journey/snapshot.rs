@@ -66,10 +66,17 @@ impl Kind {
     }
 }
 
-/// Whether a group is Kubernetes' own. Deeper ones below `k8s.io`, such as the Gateway API's, are of CRDs.
+/// Whether a group is the API server's own. Deeper ones below `k8s.io`, such as the Gateway API's, are of CRDs.
 fn is_built_in(group: &str) -> bool {
     let name = group.strip_suffix(".k8s.io").unwrap_or(group);
-    !name.contains('.') || matches!(name, "rbac.authorization" | "flowcontrol.apiserver")
+    !name.contains('.')
+        || matches!(
+            name,
+            "rbac.authorization"
+                | "flowcontrol.apiserver"
+                | "internal.apiserver"
+                | "journey.pintle.io"
+        )
 }
 
 /// What a list or a watch delivers.

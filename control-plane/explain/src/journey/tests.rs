@@ -226,6 +226,11 @@ async fn the_origin_is_the_last_write_that_asked_for_new_pods() {
     let gap = journey(&fake, "deploy/web").await;
     assert_eq!(outline(&gap), "Done Done Done Done Done Done Done");
     assert_eq!((gap.started, gap.elapsed_ms), (None, None));
+
+    // Without the write before it, a change of replicas may have been a scale-down.
+    records[0]["generations"] = json!([write(5, "replicas", 2)]);
+    serve(&fake, &records);
+    assert_eq!(journey(&fake, "deploy/web").await.started, None);
 }
 
 #[tokio::test]
@@ -237,7 +242,7 @@ async fn what_was_not_recorded_is_unknown_with_the_reason() {
     assert!(render(&partly).contains("unknown (REACHABLE): for 1 of 2: "));
     assert_eq!((partly.state, partly.elapsed_ms), (State::Complete, None));
 
-    for (code, reason) in [(404, "an older Pintle"), (403, "forbidden")] {
+    for (code, reason) in [(404, "an older Pintle"), (403, "forbidden"), (503, "")] {
         fake.refuse("journeys", code);
         let journey = journey(&fake, "deploy/web").await;
         assert_eq!(outline(&journey), "Done Done Done Done Done Done Unknown");
@@ -425,7 +430,8 @@ async fn a_custom_resource_has_the_journey_of_what_it_controls() {
     let site = journey(&fake, "site/s").await;
     assert_eq!(outline(&site), "Done 2 5 6 35 45 55");
 
-    for object in ["svc/web", "cm/web", "lease/web"] {
+    fake.apply("{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web}}");
+    for object in ["svc/web", "cm/web", "lease/web", "ingress/web"] {
         let refused = get(&fake, &target(&fake, object).await).await;
         assert!(matches!(refused, Err(JourneyError::NotAWorkload { .. })));
     }
@@ -457,4 +463,126 @@ async fn following_sees_watches_and_records_and_survives_an_outage() {
     let deleted = journeys.next().await.unwrap();
     assert!(matches!(deleted, Err(JourneyError::Deleted { .. })));
     assert!(journeys.next().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn following_retries_records_that_are_unavailable() {
+    for code in [429, 503] {
+        let (fake, _) = web(1);
+        let mut journeys = follow(Arc::new(fake.clone()), target(&fake, "deploy/web").await);
+        fake.refuse("journeys", code);
+        assert!(journeys.next().await.unwrap().unwrap_err().is_transient());
+        fake.refuse("journeys", 0);
+        let journey = journeys.next().await.unwrap().unwrap();
+        assert_eq!(journey.elapsed_ms, Some(55.0));
+    }
+}
+
+#[tokio::test]
+async fn an_endpoint_that_no_node_has_is_not_reachable() {
+    let (fake, mut records) = web(1);
+    let mut with = async |nodes: Value, now: i64| {
+        records[2]["observed"] = json!(at(now));
+        records[2]["services"] =
+            json!([{"name": "web", "endpoint": {"time": at(50)}, "nodes": nodes}]);
+        serve(&fake, &records);
+        journey(&fake, "deploy/web").await
+    };
+    let silent = json!({"total": 1, "asked": 1, "unknown": 1});
+    assert_eq!(
+        next(&with(silent.clone(), 12_000).await),
+        "Reachable, node agent: Service web: no report yet from 1 node"
+    );
+    assert!(outline(&with(silent, 31_000).await).ends_with("45 Unknown"));
+    let unused = with(json!({"total": 3, "asked": 2, "skipped": 2}), 31_000).await;
+    assert!(next(&unused).starts_with("Reachable, user: Service web: no node uses the endpoint"));
+    let sampled = with(json!({"total": 40, "asked": 32, "skipped": 32}), 60).await;
+    assert!(outline(&sampled).ends_with("45 Unknown"));
+}
+
+#[tokio::test]
+async fn a_replacement_does_not_count_as_rollout_time() {
+    let (fake, mut records) = web(2);
+    let mut created_at = async |ms: i64| {
+        records[3] = pod_record("web-1-1", ms);
+        serve(&fake, &records);
+        journey(&fake, "deploy/web").await
+    };
+    assert_eq!(created_at(60_000).await.elapsed_ms, Some(60_050.0));
+    let days_later = created_at(259_200_000).await;
+    let available =
+        "conditions: [{reason: NewReplicaSetAvailable, lastUpdateTime: '2026-01-01T00:00:00Z'}]";
+    fake.apply(&workload(
+        "Deployment",
+        "web",
+        "",
+        1,
+        "replicas: 2",
+        available,
+    ));
+    for replaced in [days_later, created_at(60_000).await] {
+        assert_eq!(outline(&replaced), "0 2 5 6 35 45 55");
+        assert_eq!(
+            (replaced.state, replaced.elapsed_ms),
+            (State::Complete, None)
+        );
+        assert_eq!((replaced.pods.len(), replaced.phases[0].count), (1, 1));
+        assert!(render(&replaced).contains("for 1 of 2: the pod was created after the rollout"));
+    }
+}
+
+#[tokio::test]
+async fn a_later_endpoint_does_not_count_as_rollout_time() {
+    let exposed = SERVICE.replace(
+        "name: web",
+        "name: web, creationTimestamp: '2026-01-01T00:00:05Z'",
+    );
+    let flap = json!([{"time": at(4000)}, {"time": at(5000)}]);
+    for (service, readiness, added, reason) in [
+        (SERVICE, flap, 5001, "lost and regained readiness"),
+        (
+            &*exposed,
+            json!([]),
+            5001,
+            "was created after the pod was Ready",
+        ),
+        (SERVICE, json!([]), 70_000, "more than a minute after"),
+    ] {
+        let (fake, mut records) = web(1);
+        fake.delete("Service", "default", "web");
+        fake.apply(service);
+        records[2]["readiness"] = readiness;
+        for step in ["endpoint", "reachable"] {
+            records[2]["services"][0][step]["time"] = json!(at(added));
+        }
+        serve(&fake, &records);
+        let journey = journey(&fake, "deploy/web").await;
+        assert!(outline(&journey).ends_with("45 Done"), "{reason}");
+        assert!(journey.elapsed_ms.is_none() && render(&journey).contains(reason));
+    }
+}
+
+#[tokio::test]
+async fn a_large_clock_error_gets_a_note() {
+    let (fake, mut records) = web(1);
+    for (micros, bound) in [
+        (1000, None),
+        (1001, Some(10)),
+        (10_000, Some(10)),
+        (10_001, Some(100)),
+    ] {
+        records[2]["node"]["clockErrorMicros"] = json!(micros);
+        serve(&fake, &records);
+        let note = bound.map(|ms| format!("the nodes' times are accurate to within {ms} ms"));
+        assert_eq!(journey(&fake, "deploy/web").await.notes.pop(), note);
+    }
+}
+
+#[tokio::test]
+async fn the_suggested_command_is_quoted_for_a_shell() {
+    let mut stuck = journey(&Fake::new(&pod("p", "", "r", PULL_FAILS)), "pod/p").await;
+    stuck.object.name = "a'; b".to_owned();
+    assert!(render(&stuck).contains(r"`pintle why 'pod/a'\''; b' -n default`"));
+    stuck.object.name = "a\nb".to_owned();
+    assert!(!render(&stuck).contains("hint"));
 }
