@@ -10,6 +10,8 @@ mod render;
 mod schema;
 mod subject;
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use pintle_kube_types::{Object, Status};
 
@@ -78,7 +80,15 @@ impl Journeys {
         let requests = own.requests().chain(services.requests()).cloned().collect();
         let config = context.config();
         let (proxy, clock) = (&*config.node_proxy, &*config.clock);
-        let outcomes = self.0.get(proxy, clock, requests).await;
+        let mut outcomes = self.0.get(proxy, clock, requests).await;
+        // A pod can start faster than a page expires, and must not be Ready with unfinished phases.
+        let mut again = BTreeSet::new();
+        for (request, response) in own.stale(subjects, &outcomes) {
+            self.0.evict(request, response);
+            again.insert(request.clone());
+        }
+        let fresh = self.0.get(proxy, clock, again).await;
+        outcomes.extend(fresh);
         let now = clock.now();
         let mut journeys = Vec::new();
         for subject in subjects {

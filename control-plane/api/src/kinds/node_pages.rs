@@ -105,6 +105,15 @@ impl<T: NodePage> NodePages<T> {
         outcomes
     }
 
+    /// Drops a response from the cache, unless a newer fetch has replaced it.
+    pub(super) fn evict(&self, request: &Request, response: &Arc<Response<T>>) {
+        let slots = &mut self.0.lock().slots;
+        let cached = slots.get(request).and_then(|slot| slot.get());
+        if matches!(cached, Some((Ok(it), _)) if Arc::ptr_eq(it, response)) {
+            slots.remove(request);
+        }
+    }
+
     fn slots(&self, requests: BTreeSet<Request>) -> Vec<(Request, Slot<T>)> {
         let mut state = self.0.lock();
         state.expire();

@@ -342,6 +342,32 @@ async fn a_pod_is_reachable_once_every_responding_node_has_it() {
 }
 
 #[tokio::test]
+async fn no_node_is_asked_about_a_service_of_another_proxy() {
+    let api = Api::start().await;
+    let web = api.pod_on("web", "journey-exact").await;
+    api.add_node("journey-pending", "True").await;
+    let mut foreign = service("web");
+    foreign["metadata"]["labels"] = json!({"service.kubernetes.io/service-proxy-name": ""});
+    api.expose(&web, foreign).await;
+    let service = api.journey(&web).await["services"][0].take();
+    assert_eq!(service["headless"], true);
+    assert_eq!(service["nodes"]["asked"], 0);
+}
+
+#[tokio::test]
+async fn a_nodes_page_is_no_older_than_the_last_step_of_its_pods() {
+    let api = Api::start().await;
+    let web = api.pod_on("web", "journey-exact").await;
+    for (ready, step) in [("False", "running"), ("True", "ready")] {
+        api.journey(&web).await;
+        api.set_pod_status("web", "Running", ready).await;
+        let journey = api.journey(&web).await;
+        let fetched = time(&journey["node"]["received"]["time"]);
+        assert!(fetched >= time(&journey[step]["time"]), "{journey}");
+    }
+}
+
+#[tokio::test]
 async fn a_request_asks_a_bounded_number_of_nodes() {
     let api = Api::start().await;
     let names: Vec<_> = (0..260).map(|i| format!("journey-exact.{i:03}")).collect();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
@@ -174,6 +175,21 @@ impl<'a> Plan<'a> {
 
     pub(super) fn requests(&self) -> impl Iterator<Item = &Request> {
         self.0.values()
+    }
+
+    /// The responses that were requested before the newest step of one of their pods.
+    pub(super) fn stale<'b>(
+        &self,
+        subjects: &'a [Subject],
+        outcomes: &'b Outcomes,
+    ) -> BTreeMap<&'b Request, &'b Arc<Response<Page>>> {
+        let stale = subjects.iter().filter_map(|pod| {
+            let request = self.0.get(&(&*pod.metadata.namespace, &*pod.node))?;
+            let (request, outcome) = outcomes.get_key_value(request)?;
+            let response = outcome.as_ref().ok()?;
+            (response.sent.as_microsecond() < pod.newest_step()?).then_some((request, response))
+        });
+        stale.collect()
     }
 
     /// `None` unless the subject is a bound pod.

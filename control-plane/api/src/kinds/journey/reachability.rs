@@ -17,6 +17,8 @@ use crate::storage::timeline::{Conditions, ENDPOINT_SLICES, Slice, Step, Timelin
 
 /// Ready nodes that are asked: the first by name.
 const SAMPLE: usize = 32;
+/// Nodes do not program a Service with this label, whatever its value.
+const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 
 /// A pod as a ready endpoint of one Service.
 struct Endpoint {
@@ -203,13 +205,14 @@ impl Plan {
     }
 }
 
-/// Whether a Service has no ClusterIP; `None` if it does not exist.
+/// Whether a Service has no ClusterIP or is left to another proxy; `None` if it does not exist.
 fn is_headless(hub: &Hub, namespace: &str, name: &str) -> Option<bool> {
     let prefix = key::resource("", "services");
     let key = key::object(&prefix, Some(namespace), name);
     let service = hub.resource(&prefix).get(&key)?.value().object().ok()?;
     let address = service.str_at(&["spec", "clusterIP"]);
-    Some(matches!(address, None | Some("" | "None")))
+    let proxy = service.label(PROXY_NAME);
+    Some(proxy.is_some() || matches!(address, None | Some("" | "None")))
 }
 
 fn state(response: &Response<Page>, service: &str, endpoint: &Endpoint, not_before: i64) -> State {

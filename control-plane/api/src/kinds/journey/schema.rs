@@ -100,7 +100,7 @@ impl JsonSchema for Journey {
             ("nodes", object("The nodes' responses.", nodes)),
             (
                 "headless",
-                flag("The Service has no ClusterIP, so nodes program nothing."),
+                flag("Nodes program nothing: the Service has no ClusterIP, or another proxy."),
             ),
         ];
         let created = [("time", time.clone()), ("manager", manager())];

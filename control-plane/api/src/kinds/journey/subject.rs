@@ -136,6 +136,19 @@ impl Subject {
         stamped.map_or(0, jiff::Timestamp::as_microsecond)
     }
 
+    /// The time of the pod's last step up to Ready or finished, in microseconds since the Unix epoch.
+    pub(super) fn newest_step(&self) -> Option<i64> {
+        let Timeline::Pod(steps) = &*self.timeline else {
+            return None;
+        };
+        let steps = [steps.bound, steps.running, steps.ready, steps.finished];
+        let times = steps.into_iter().filter_map(|step| match step {
+            Step::At(micros) => Some(micros),
+            Step::Unknown | Step::Pending => None,
+        });
+        times.max()
+    }
+
     /// Whether the selectors match this object's Journey, so that nodes are not asked about others.
     pub(super) fn matches(&self, filter: &Filter) -> bool {
         let field = |name: &str| match name {
