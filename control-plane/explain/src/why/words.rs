@@ -1,8 +1,6 @@
 //! Wording: durations, counts, lists, shell commands, and the parts of other components' messages.
 
-use std::borrow::Cow;
-
-use crate::text::line;
+use crate::text::quote;
 
 /// Characters of one fact or log line.
 const MAX_LENGTH: usize = 1000;
@@ -61,17 +59,6 @@ pub(super) fn kubectl(words: &[&str], namespace: &str, more: &[&str]) -> Option<
     let all = ["kubectl"].iter().chain(words).chain(scope).chain(more);
     let quoted: Option<Vec<_>> = all.map(|word| quote(word)).collect();
     Some(quoted?.join(" "))
-}
-
-fn quote(word: &str) -> Option<Cow<'_, str>> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c);
-    if line(word) != word {
-        None
-    } else if !word.is_empty() && word.chars().all(is_plain) {
-        Some(word.into())
-    } else {
-        Some(format!("'{}'", word.replace('\'', r"'\''")).into())
-    }
 }
 
 #[cfg(test)]
