@@ -20,7 +20,7 @@ const INJECTED: [&str; 4] = [
 
 /// An invalid value of [`TRANSLATION`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid annotation {TRANSLATION}: {0:?} is neither \"socket\" nor \"packet\"")]
+#[error("invalid annotation {TRANSLATION}: expected \"socket\" or \"packet\", not {0:?}")]
 pub struct TranslationError(String);
 
 pub(super) fn is_per_packet(
@@ -54,7 +54,7 @@ fn adds_net_admin(spec: &PodSpec) -> bool {
         })
         .flatten()
         .any(|name| {
-            ["NET_ADMIN", "CAP_NET_ADMIN"]
+            ["NET_ADMIN", "CAP_NET_ADMIN", "ALL"]
                 .iter()
                 .any(|it| name.eq_ignore_ascii_case(it))
         })
@@ -104,6 +104,7 @@ mod tests {
         let none = BTreeMap::new();
         let socket = BTreeMap::from([(TRANSLATION.to_owned(), "socket".to_owned())]);
         assert_eq!(is_per_packet(&none, Some(&spec("NET_ADMIN"))), Ok(true));
+        assert_eq!(is_per_packet(&none, Some(&spec("ALL"))), Ok(true));
         assert_eq!(is_per_packet(&none, Some(&spec("NET_RAW"))), Ok(false));
         assert_eq!(is_per_packet(&socket, Some(&spec("NET_ADMIN"))), Ok(false));
     }
