@@ -16,6 +16,7 @@ use crate::{Object, Resource};
 const ADDRESS_TIMEOUT: i64 = 120;
 /// Sets of labels that are shown as near misses.
 const MAX_NEAR_MISSES: usize = 3;
+const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 
 /// The causes in a Service that another object names.
 pub(super) async fn backend(
@@ -47,6 +48,11 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
             format!("a DNS alias of {}", text(&spec["externalName"])),
             None,
         );
+    }
+    if service.meta.labels.contains_key(PROXY_NAME) && spec["clusterIP"] != "None" {
+        let reason =
+            format!("Pintle leaves a Service with the label {PROXY_NAME} to another proxy");
+        inquiry.skip("whether a proxy serves it", &reason, Need::Verdict);
     }
     let ready = ready_endpoints(inquiry, service).await;
     let mut causes = if !service.selector().is_empty() {

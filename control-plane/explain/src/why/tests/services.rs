@@ -180,6 +180,14 @@ fn services_without_a_selector() {
 }
 
 #[test]
+fn a_service_of_another_proxy_is_not_called_healthy() {
+    let foreign = "{apiVersion: v1, kind: Service, spec: {ports: [{port: 80}]},
+        metadata: {name: web, labels: {service.kubernetes.io/service-proxy-name: other}}}";
+    let fake = cluster(&[foreign, SLICE]);
+    expect(&fake, "svc/web", Verdict::Unknown, &[], &["another proxy"]);
+}
+
+#[test]
 fn an_ingress_leads_to_its_backends() {
     let ingress = |port: u16, status: &str| {
         format!(
