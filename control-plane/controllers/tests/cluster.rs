@@ -874,7 +874,12 @@ async fn pods_leave_a_node_they_do_not_tolerate() {
 #[tokio::test]
 async fn a_pod_tolerates_a_taint_for_as_long_as_it_says() {
     const TOLERATED: Duration = Duration::from_mins(5);
-    let cluster = Cluster::start().await;
+    // The clock jumps, and the node must not count as lost before its next heartbeat.
+    let cluster = Cluster::start_with(NodeLife {
+        grace: 10 * TOLERATED,
+        ..NodeLife::default()
+    })
+    .await;
     let add_pod = async |name: &str, tolerations: Value| {
         let spec = json!({
             "containers": [{"name": "c", "image": "nginx:1.27"}], "tolerations": tolerations,
