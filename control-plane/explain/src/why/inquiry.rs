@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::document::{Document, number, time};
 use super::words::{duration, shorten};
-use super::{Cause, NotChecked};
+use super::{Cause, NotChecked, Severity};
 use crate::{Api, ApiError, ApiPath, Object, Resource};
 
 /// Groups of pods and other objects that one question examines.
@@ -100,6 +100,15 @@ impl<'a> Inquiry<'a> {
     /// Seconds since a time; 0 if it is unknown.
     pub(super) fn age(&self, time: Option<Timestamp>) -> i64 {
         time.map_or(0, |time| self.now.as_second() - time.as_second())
+    }
+
+    /// The severity of a wait that began at `since`, and is normal for `timeout` seconds.
+    pub(super) fn overdue(&self, since: Option<Timestamp>, timeout: i64) -> Severity {
+        if since.is_some() && self.age(since) <= timeout {
+            Severity::Progressing
+        } else {
+            Severity::Problem
+        }
     }
 
     /// `3m ago`.

@@ -8,7 +8,7 @@ use super::pod::{Leftovers, demote};
 use super::references::CURRENT_EVENT;
 use super::words::count;
 use super::workload::{below, selected_pods, unexplained};
-use super::{Cause, Code, Finding, is_explained, refusal};
+use super::{Cause, Code, Finding, Severity, is_explained, refusal};
 use crate::Resource;
 
 /// Running Jobs of a CronJob that are examined.
@@ -87,6 +87,19 @@ pub(super) async fn job(inquiry: &mut Inquiry<'_>, job: &Document) -> Finding {
     let pods = selected_pods(inquiry, job).await;
     // While a later attempt runs, the failures before it are history.
     let mut causes = below(inquiry, job, &pods, is_short, Leftovers::of(ready > 0)).await;
+    // A single failed pod says little while the Job has retries left.
+    let retries = spec["backoffLimit"].as_i64().unwrap_or(0);
+    if failed <= 1 && retries > 0 {
+        let is_retried = |cause: &&mut Cause| {
+            cause.severity == Severity::Problem
+                && cause.pods == 1
+                && matches!(cause.code, Code::ContainerFailed | Code::Evicted)
+        };
+        for cause in causes.iter_mut().filter(is_retried) {
+            cause.severity = Severity::Progressing;
+            cause.evidence.push("the Job will retry".to_owned());
+        }
+    }
     if is_short && !is_explained(&causes) {
         causes.push(unexplained(inquiry, job, true).await);
     }

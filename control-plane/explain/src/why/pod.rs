@@ -16,6 +16,8 @@ use crate::{Object, Resource};
 
 /// Seconds for which a failed pod can be why its workload is short of pods. A Job's longest backoff is 6 minutes.
 const RECENT_FAILURE: i64 = 600;
+/// Seconds that a controller, such as a load balancer's, may take to set a readiness gate.
+const GATE_TIMEOUT: i64 = 120;
 /// Beyond this number of nodes, one list replaces their GETs.
 const MAX_NODE_GETS: usize = 3;
 
@@ -255,7 +257,9 @@ fn not_ready(inquiry: &mut Inquiry<'_>, pod: &Document) -> Cause {
     let ready = pod.condition("Ready");
     if !open.is_empty() {
         let summary = format!("the pod waits for its readiness gates: {}", some(&open));
-        return Cause::problem(Code::ReadinessGate, summary)
+        let since = time(&pod.condition("ContainersReady")["lastTransitionTime"]);
+        let severity = inquiry.overdue(since, GATE_TIMEOUT);
+        return Cause::new(Code::ReadinessGate, severity, summary)
             .facts(open.iter().map(|gate| describe(pod.condition(gate))))
             .fact(describe(ready))
             .advise(

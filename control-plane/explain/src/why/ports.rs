@@ -199,7 +199,7 @@ async fn closed(
             .filter(|it| is_doubtful(it))
             .map(|(port, target)| {
                 let summary = format!(
-                    "port {} leads to port {target}, which the pod does not declare",
+                    "port {} targets port {target}, which the pod does not declare",
                     port["port"]
                 );
                 Cause::note(Code::WrongTargetPort, summary)
@@ -237,7 +237,7 @@ async fn closed(
         } else {
             "the pod listens only on loopback"
         };
-        let summary = format!("port {} leads to port {target}, where {what}", port["port"]);
+        let summary = format!("port {} targets port {target}, where {what}", port["port"]);
         let cause = Cause::new(Code::WrongTargetPort, severity, summary)
             .fact(sockets.describe(protocol(port)))
             .fact(describe_declared(pod))

@@ -217,6 +217,11 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
                     fix(cause, pod, "Or correct the volume")
                 }
             },
+            "FailedCreatePodSandBox" if !has_sandbox && event.message.contains(" annotation") => {
+                let summary = "a network annotation of the pod is invalid";
+                let cause = Cause::problem(Code::SandboxFailed, summary);
+                fix(cause, pod, "Correct the annotation")
+            }
             "FailedCreatePodSandBox" if !has_sandbox => Cause::problem(
                 Code::SandboxFailed,
                 "the node cannot create the pod's sandbox",

@@ -21,14 +21,17 @@ const QUEUE: Resource = Resource::new(GROUP, VERSION, "queues", "Queue", false);
 
 /// Seconds after which a scheduler that has not reported on a pod counts as absent.
 const SCHEDULER_TIMEOUT: i64 = 30;
+/// Seconds that a controller may take to remove scheduling gates, or to create all pods of a gang.
+const CONTROLLER_TIMEOUT: i64 = 30;
 
 pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
     let gates = items(&pod["spec"]["schedulingGates"]);
     if !gates.is_empty() {
         let gates = some(gates.iter().map(|gate| text(&gate["name"])));
         let patch = ["--type=merge", "-p", r#"{"spec":{"schedulingGates":null}}"#];
-        let cause = Cause::problem(
+        let cause = Cause::new(
             Code::SchedulingGated,
+            inquiry.overdue(pod.created(), CONTROLLER_TIMEOUT),
             format!("scheduling gates hold the pod: {gates}"),
         )
         .advise("Check the controller that is to remove them")
@@ -155,8 +158,11 @@ async fn waiting(
     };
     let cause = match text(&condition["reason"]) {
         "Preempting" | "Reserving" => cause(Severity::Progressing, "waits for other pods to end"),
-        "WaitingForPods" => cause(Severity::Problem, "is incomplete")
-            .advise("Create the missing pods, or recreate the PodGroup with a lower minCount"),
+        "WaitingForPods" => {
+            let since = member.unwrap_or(group).created();
+            cause(inquiry.overdue(since, CONTROLLER_TIMEOUT), "is incomplete")
+                .advise("Create the missing pods, or recreate the PodGroup with a lower minCount")
+        }
         "Unschedulable" => {
             let cause = cause(Severity::Problem, "does not fit as a whole");
             return Some(match member {

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::document::{Document, has_ended, pairs};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::{self, Leftovers};
+use super::symptom::{Symptom, symptoms};
 use super::words::{count, kubectl, some};
 use super::{Cause, Code, Finding, Link, Severity, is_explained, ports, workload};
 use crate::{Object, Resource};
@@ -132,13 +133,17 @@ async fn selected(
     let Some(objects) = inquiry.list(&Resource::POD, &path, Need::Verdict).await else {
         return Vec::new();
     };
-    let (mut live, mut serving) = (Vec::new(), Vec::new());
+    let (mut live, mut serving, mut has_stable_pod) = (Vec::new(), Vec::new(), false);
     for object in objects.iter() {
         let pod = inquiry.decode(&Resource::POD, object);
         if let Some(pod) = pod.filter(|pod| !has_ended(pod) && !pod.is_deleted()) {
             live.push(object);
             if pod.condition("Ready")["status"] == "True" {
                 serving.push(object);
+                let found = symptoms(&pod, inquiry.now());
+                has_stable_pod |= found
+                    .iter()
+                    .all(|it| matches!(it, Symptom::Restarted { .. }));
             }
         }
     }
@@ -148,12 +153,7 @@ async fn selected(
     let mut causes = ports::check(inquiry, service, &serving).await;
     let mut of_pods = pod::causes(inquiry, &live, Leftovers::Replaced).await;
     // The Service works while it has a pod that stays ready.
-    let looping: usize = of_pods
-        .iter()
-        .filter(|it| it.severity == Severity::Problem)
-        .map(|it| it.pods)
-        .sum();
-    if !serving.is_empty() && looping < live.len() {
+    if has_stable_pod {
         pod::demote(&mut of_pods);
     }
     causes.extend(of_pods);

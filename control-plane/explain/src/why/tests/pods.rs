@@ -298,3 +298,46 @@ fn the_json_has_the_documented_shape() {
     });
     assert_eq!(serde_json::to_value(ask(&fake, "pod/p")).unwrap(), expected);
 }
+
+#[test]
+fn gates_and_incomplete_gangs_are_problems_only_after_a_while() {
+    let pending = |spec: &str, since: &str| {
+        let pod = Pod { spec, ..POD }.with_status("p", "phase: Pending");
+        pod.replace(A_MINUTE_AGO, since)
+    };
+    let gang = "{apiVersion: scheduling.k8s.io/v1alpha2, kind: PodGroup, metadata: {name: g},
+        status: {conditions: [{type: PodGroupScheduled, status: 'False', reason: WaitingForPods}]}}";
+    for (since, verdict) in [
+        (A_MOMENT_AGO, Verdict::Progressing),
+        (YESTERDAY, Verdict::Problem),
+    ] {
+        let gated = pending("schedulingGates: [{name: budget}],", since);
+        let member = pending("schedulingGroup: {podGroupName: g},", since);
+        let status = format!(
+            "phase: Running, conditions: [{{type: ContainersReady, status: 'True', lastTransitionTime: '{since}'}}],
+             containerStatuses: [{{name: app, ready: true, {}}}]",
+            running(since)
+        );
+        let spec = "nodeName: n1, readinessGates: [{conditionType: registered}],";
+        let unregistered = Pod { spec, ..POD }.with_status("p", &status);
+        for (pod, code) in [
+            (gated, Code::SchedulingGated),
+            (member, Code::WaitingForGang),
+            (unregistered, Code::ReadinessGate),
+        ] {
+            expect(&cluster(&[&pod, gang]), "pod/p", verdict, &[code], &[]);
+        }
+    }
+}
+
+#[test]
+fn an_invalid_network_annotation_is_not_blamed_on_the_node() {
+    let message = "Failed to create pod sandbox: invalid annotation pintle.io/a: expected \"b\"";
+    let fake = cluster(&[
+        &POD.waiting("p", "ContainerCreating", ""),
+        &event("pod-p", "FailedCreatePodSandBox", message),
+    ]);
+    let parts = ["Correct the annotation"];
+    let text = problem(&fake, "pod/p", &[Code::SandboxFailed], &parts);
+    assert!(!text.contains("Check the node"), "{text}");
+}

@@ -221,3 +221,17 @@ fn an_ingress_leads_to_its_backends() {
     fake.apply(&ingress(80, "loadBalancer: {ingress: [{ip: 192.0.2.1}]}"));
     healthy(&fake, "ingress/shop", &[]);
 }
+
+#[test]
+fn two_crashing_containers_are_one_bad_pod() {
+    let exit = last_exit(1, "Error", A_MOMENT_AGO);
+    let state =
+        format!("restartCount: 4, state: {{waiting: {{reason: CrashLoopBackOff}}}}, {exit}");
+    let bad = format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: bad, labels: {{app: web}}}},
+          spec: {{nodeName: n1, containers: [{{name: a}}, {{name: b}}]}},
+          status: {{phase: Running, containerStatuses: [{{name: a, {state}}}, {{name: b, {state}}}]}}}}"
+    );
+    let fake = cluster(&[&to_port("80"), &bad, &WEB.ready("good"), SLICE]);
+    healthy(&fake, "svc/web", &[Code::CrashLoop; 2]);
+}

@@ -200,3 +200,23 @@ fn a_cron_job_is_as_healthy_as_its_newest_finished_job() {
     fake.apply(&job("second", A_MINUTE_AGO, "Complete"));
     healthy(&fake, "cronjob/nightly", &[]);
 }
+
+#[test]
+fn a_job_that_will_retry_is_a_problem_from_its_second_failure() {
+    let metadata = member("Job", "once");
+    let pod = Pod {
+        metadata: &metadata,
+        ..POD
+    };
+    let exited =
+        "phase: Failed, containerStatuses: [{name: app, state: {terminated: {exitCode: 2}}}]";
+    let fake = cluster(&[]);
+    for (failed, verdict) in [(1, Verdict::Progressing), (2, Verdict::Problem)] {
+        fake.apply(&format!(
+            "{{apiVersion: batch/v1, kind: Job, metadata: {{name: once}},
+              spec: {{backoffLimit: 6, {SELECTOR}}}, status: {{failed: {failed}}}}}"
+        ));
+        fake.apply(&pod.with_status(&format!("p{failed}"), exited));
+        expect(&fake, "job/once", verdict, &[Code::ContainerFailed], &[]);
+    }
+}
