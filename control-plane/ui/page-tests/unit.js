@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { h } from "../page/dom.js";
 import { duration, quantity } from "../page/format.js";
 import { healthOf } from "../page/health.js";
+import { shouldReopen } from "../page/logs.js";
 import { ancestors, family, podsOf } from "../page/relations.js";
 import { apply, collection, confinedNamespace, outage } from "../page/store.js";
 import { sumFlows } from "../page/traffic.js";
@@ -113,4 +114,11 @@ await test("an outage keeps the last state, and a refusal is no outage", () => {
   assert.deepEqual([outage(), collection("Node").objects.size], [undefined, 0]);
   apply({ ...delta, kind: "Event", namespace: "shop", error: { status: 403, message: "forbidden" } });
   assert.deepEqual([outage(), confinedNamespace()], [undefined, "shop"]);
+});
+
+test("a log is reopened after a transient failure, or if it ends while its container runs", () => {
+  assert.equal(shouldReopen(undefined, true), true);
+  assert.equal(shouldReopen(undefined, false), false);
+  assert.equal(shouldReopen({ status: 503, message: "" }, false), true);
+  assert.equal(shouldReopen({ status: 403, message: "" }, true), false);
 });

@@ -82,7 +82,7 @@ export function logsTab(pods) {
 }
 
 /**
- * Changes when the container starts, so that its log is opened again.
+ * Its `id` changes when the container starts or ends, so that its log is opened again.
  * @param {Pod} pod
  * @param {string} container
  */
@@ -90,16 +90,26 @@ function runOf(pod, container) {
   const { containerStatuses = [], initContainerStatuses = [], ephemeralContainerStatuses = [] } = pod.status ?? {};
   const all = [...containerStatuses, ...initContainerStatuses, ...ephemeralContainerStatuses];
   const it = all.find(({ name }) => name === container);
-  return `${pod.metadata.uid} ${it?.restartCount} ${Boolean(it?.state?.waiting)}`;
+  const isRunning = Boolean(it?.state?.running);
+  return { id: `${pod.metadata.uid} ${it?.restartCount} ${isRunning} ${Boolean(it?.state?.waiting)}`, isRunning };
+}
+
+/**
+ * The followed log of a running container also ends without an error, as when its node's agent restarts.
+ * @param {Failure | undefined} failure
+ * @param {boolean} expectsMore
+ */
+export function shouldReopen(failure, expectsMore) {
+  return failure ? failure.status === 0 || failure.status >= 429 : expectsMore;
 }
 
 /**
  * @param {Query} query
- * @param {string} run
+ * @param {{ id: string, isRunning: boolean }} run
  */
 function read(query, run) {
-  const path = `logs${queryString(query)}`;
-  return task(`${path} ${query.follow === "true" ? run : ""}`, (signal) => {
+  const [path, isFollowed] = [`logs${queryString(query)}`, query.follow === "true"];
+  return task(`${path} ${isFollowed ? run.id : ""}`, (signal) => {
     /** @type {Log} */
     const log = { lines: [], state: "opening" };
     void (async () => {
@@ -108,7 +118,7 @@ function read(query, run) {
         await attempt(path, signal, log);
         redraw();
         await sleep(RETRY_INTERVAL);
-      } while (!signal.aborted && log.failure && (log.failure.status === 0 || log.failure.status >= 429));
+      } while (!signal.aborted && shouldReopen(log.failure, isFollowed && run.isRunning));
     })();
     return log;
   });
