@@ -461,9 +461,9 @@ impl Volumes {
                 .find(|(known, _)| known == name)
                 .map(|(_, value)| value.as_str())
         };
-        let inner = match (&mount.sub_path, &mount.sub_path_expr) {
-            (Some(path), _) if !path.is_empty() => path.clone(),
-            (_, Some(text)) if !text.is_empty() => expand_sub_path(text, look)?,
+        let (inner, written) = match (&mount.sub_path, &mount.sub_path_expr) {
+            (Some(path), _) if !path.is_empty() => (path.clone(), path),
+            (_, Some(text)) if !text.is_empty() => (expand_sub_path(text, look)?, text),
             _ => return Ok(volume),
         };
         let private = self
@@ -473,7 +473,8 @@ impl Volumes {
             .join(SUB_PATHS)
             .join(&container.name)
             .join(index.to_string());
-        subpath::bind(&volume, &inner, &private).map_err(|source| VolumeError::SubPath {
+        let bound = subpath::bind(&volume, &inner, written, &private);
+        bound.map_err(|source| VolumeError::SubPath {
             volume: mount.name.clone(),
             container: container.name.clone(),
             source: Box::new(source),

@@ -185,10 +185,10 @@ async fn command(target: &Target, command: &[String], timeout: Duration) -> Atte
         let variable = variables.rfind(|variable| variable.name == name)?;
         Some(variable.value.as_deref().unwrap_or_default())
     };
-    let command: Vec<String> = command.iter().map(|word| expand(word, literal)).collect();
+    let expanded: Vec<String> = command.iter().map(|word| expand(word, literal)).collect();
     let result = target
         .sandboxes
-        .run_in(&target.pod_uid, &target.container_id, &command, timeout)
+        .run_in(&target.pod_uid, &target.container_id, &expanded, timeout)
         .await;
     match result {
         Err(error) => Attempt::Error(describe::chain(&error)),

@@ -16,10 +16,11 @@ use rustix::io::Errno;
 use super::{VolumeError, make_directory, mounted};
 
 /// Binds `inner` of `volume` to `private`. When nothing is there, a directory is made with the
-/// mode of the volume.
-pub fn bind(volume: &Path, inner: &str, private: &Path) -> Result<(), VolumeError> {
+/// mode of the volume. Errors name `written`, the path as in the pod's spec: an expanded
+/// `subPathExpr` can contain a Secret's value.
+pub fn bind(volume: &Path, inner: &str, written: &str, private: &Path) -> Result<(), VolumeError> {
     let bad = || VolumeError::Path {
-        path: inner.to_owned(),
+        path: written.to_owned(),
     };
     let relative = PathBuf::from(inner);
     if relative
@@ -30,7 +31,7 @@ pub fn bind(volume: &Path, inner: &str, private: &Path) -> Result<(), VolumeErro
     }
     let failed = |error: io::Error| VolumeError::File {
         operation: "open",
-        path: volume.join(&relative),
+        path: volume.join(written),
         source: error,
     };
     let root = mounted::open_root(volume).map_err(failed)?;
@@ -171,13 +172,25 @@ mod tests {
         let real = std::fs::read_link(format!("/proc/self/fd/{}", found.as_raw_fd())).unwrap();
         assert_eq!(real, volume.canonicalize().unwrap().join("etc"));
         for name in ["up", "up/absent", "absolute"] {
-            let error = bind(&volume, name, &dir.path().join("p")).unwrap_err();
+            let error = bind(&volume, name, name, &dir.path().join("p")).unwrap_err();
             assert!(crate::describe::chain(&error).ends_with("leads outside the volume"));
         }
         assert!(matches!(
-            bind(&volume, "../outside", &dir.path().join("p")),
+            bind(&volume, "../outside", "../outside", &dir.path().join("p")),
             Err(VolumeError::Path { .. })
         ));
+    }
+
+    #[test]
+    fn errors_name_the_expression_and_not_its_value() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("file"), "").unwrap();
+        for value in ["/hunter2", "file/hunter2"] {
+            let error = bind(dir.path(), value, "$(TOKEN)", &dir.path().join("p")).unwrap_err();
+            let message = crate::describe::chain(&error);
+            assert!(message.contains("$(TOKEN)"), "{message}");
+            assert!(!message.contains("hunter2"), "{message}");
+        }
     }
 
     #[test]
