@@ -22,7 +22,7 @@ mod query;
 mod rate;
 mod resource;
 mod sampler;
-mod sockets;
+pub(crate) mod sockets;
 mod summary;
 #[cfg(test)]
 mod tests;

@@ -18,17 +18,24 @@ pub(super) fn page(table: &PodTable, query: &str) -> Result<String, PageError> {
     let uid = pairs.find(|(name, _)| name == "pod");
     let pod = uid.and_then(|(_, uid)| table.get(&uid));
     let pod = pod.filter(|pod| pod.is_alive).ok_or(PageError::NotFound)?;
-    let read = |protocol: &str, state: &str| {
-        let path = format!("/proc/{}/net/{protocol}", pod.summary.shim_pid);
-        let mut sockets = parse(&std::fs::read_to_string(&path).ok()?, state);
-        // The kernel may have no IPv6.
-        let ipv6 = std::fs::read_to_string(format!("{path}6")).unwrap_or_default();
-        sockets.extend(parse(&ipv6, state));
-        Some(sockets)
-    };
-    let tcp = read("tcp", LISTENING).ok_or(PageError::NotFound)?;
-    let udp = read("udp", UNCONNECTED).ok_or(PageError::NotFound)?;
+    let pid = pod.summary.shim_pid;
+    let tcp = listening(pid).ok_or(PageError::NotFound)?;
+    let udp = read(pid, "udp", UNCONNECTED).ok_or(PageError::NotFound)?;
     Ok(json!({"tcp": tcp, "udp": udp}).to_string())
+}
+
+/// The listening TCP sockets in a process's network namespace; `None` if the process has ended.
+pub(crate) fn listening(pid: u32) -> Option<BTreeSet<SocketAddr>> {
+    read(pid, "tcp", LISTENING)
+}
+
+fn read(pid: u32, protocol: &str, state: &str) -> Option<BTreeSet<SocketAddr>> {
+    let path = format!("/proc/{pid}/net/{protocol}");
+    let mut sockets = parse(&std::fs::read_to_string(&path).ok()?, state);
+    // The kernel may have no IPv6.
+    let ipv6 = std::fs::read_to_string(format!("{path}6")).unwrap_or_default();
+    sockets.extend(parse(&ipv6, state));
+    Some(sockets)
 }
 
 /// The local addresses of the sockets in this state.

@@ -95,38 +95,14 @@ fn target_port(pod: &Pod, port: &ServicePort) -> Option<u16> {
 
 /// Ports that listen in a process's network namespace; `None` when that has gone.
 fn listening(pid: i32) -> Option<BTreeSet<u16>> {
-    let table = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{name}"));
-    let mut ports = parse(&table("tcp").ok()?);
-    // There may be no IPv6.
-    ports.extend(parse(&table("tcp6").unwrap_or_default()));
-    Some(ports)
-}
-
-/// Local ports of the sockets in state LISTEN (0A) of proc_net_tcp(5).
-fn parse(table: &str) -> BTreeSet<u16> {
-    table
-        .lines()
-        .filter_map(|line| {
-            let mut fields = line.split_whitespace().skip(1);
-            let (local, _remote, state) = (fields.next()?, fields.next()?, fields.next()?);
-            let port = local.rsplit(':').next()?;
-            (state == "0A").then(|| u16::from_str_radix(port, 16).ok())?
-        })
-        .collect()
+    let sockets = crate::stats::sockets::listening(u32::try_from(pid).ok()?)?;
+    Some(sockets.iter().map(std::net::SocketAddr::port).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
-
-    #[test]
-    fn listening_sockets() {
-        let table = "  sl  local_address rem_address   st tx_queue\n\
-             0: 00000000:0050 00000000:0000 0A 00000000:00000000\n\
-             1: 0100007F:1F90 0100007F:C350 01 00000000:00000000\n";
-        assert_eq!(parse(table), [80].into());
-    }
 
     #[test]
     fn ports_of_the_services_that_select_the_pod() {
