@@ -192,6 +192,15 @@ fn a_node_that_was_thought_lost_says_that_it_is_there() {
             .sum::<u32>()
             >= 2
     });
+
+    // As if the last write of a killed agent had landed late.
+    node.set_ready("/api/v1/nodes/node1", "False", "KubeletNotReady");
+    node.wait("a node that corrects a stale status", |node| {
+        node.field(
+            "node/node1",
+            r#"{.status.conditions[?(@.type=="Ready")].status}"#,
+        ) == "True"
+    });
 }
 
 #[test]

@@ -255,9 +255,12 @@ impl Heartbeat {
             .sent
             .as_ref()
             .is_none_or(|sent| !object::same_news(sent, &status));
-        let node = self.state.node();
-        if !news && !due && !node.is_some_and(|node| object::has_stale_allocatable(&node, &status))
-        {
+        let is_stale = self.state.node().is_some_and(|node| {
+            // A write of the previous agent process can land after this one's.
+            let stored = node.status.as_ref().is_some_and(|it| is_true(it, "Ready"));
+            stored != is_true(&status, "Ready") || object::has_stale_allocatable(&node, &status)
+        });
+        if !news && !due && !is_stale {
             // A volume may have left the list and returned since it was sent.
             self.report_volumes(&status);
             return Ok(false);
