@@ -292,8 +292,7 @@ fn open_in(root: BorrowedFd<'_>, path: &Path, flags: OFlags) -> rustix::io::Resu
     } else {
         path
     };
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
+    pintle_shim::resolve::open(root, path, flags, ResolveFlags::IN_ROOT)
 }
 
 /// Whether a name is free, or holds only a whiteout.

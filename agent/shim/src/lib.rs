@@ -33,6 +33,7 @@ mod mount_source;
 mod namespaces;
 mod program;
 pub mod protocol;
+pub mod resolve;
 mod rootfs;
 mod seccomp;
 mod server;

@@ -354,14 +354,7 @@ fn open_in(root: BorrowedFd<'_>, path: &Path, flags: OFlags) -> rustix::io::Resu
     } else {
         relative
     };
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    rustix::fs::openat2(
-        root,
-        relative,
-        flags | OFlags::CLOEXEC,
-        Mode::empty(),
-        resolve,
-    )
+    crate::resolve::open(root, relative, flags, ResolveFlags::IN_ROOT)
 }
 
 /// Opens a directory or file inside `root`, making what is missing.

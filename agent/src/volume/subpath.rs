@@ -73,13 +73,7 @@ pub fn bind(volume: &Path, inner: &str, written: &str, private: &Path) -> Result
 }
 
 fn open_in<Fd: AsFd>(root: Fd, path: &Path) -> Result<OwnedFd, Errno> {
-    openat2(
-        root,
-        path,
-        OFlags::PATH | OFlags::CLOEXEC,
-        Mode::empty(),
-        ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
-    )
+    pintle_shim::resolve::open(root, path, OFlags::PATH, ResolveFlags::BENEATH)
 }
 
 /// Makes a directory or an empty file at `path` of `volume`, unless something is there.
