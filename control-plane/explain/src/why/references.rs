@@ -220,7 +220,12 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
             "FailedCreatePodSandBox" if !has_sandbox && event.message.contains(" annotation") => {
                 let summary = "a network annotation of the pod is invalid";
                 let cause = Cause::problem(Code::SandboxFailed, summary);
-                fix(cause, pod, "Correct the annotation")
+                let change = "Correct the annotation";
+                if pod.meta.controller().is_some() {
+                    fix(cause, pod, change)
+                } else {
+                    cause.step(change, pod.kubectl("edit", &[]))
+                }
             }
             "FailedCreatePodSandBox" if !has_sandbox => Cause::problem(
                 Code::SandboxFailed,

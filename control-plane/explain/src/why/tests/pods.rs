@@ -337,7 +337,7 @@ fn an_invalid_network_annotation_is_not_blamed_on_the_node() {
         &POD.waiting("p", "ContainerCreating", ""),
         &event("pod-p", "FailedCreatePodSandBox", message),
     ]);
-    let parts = ["Correct the annotation"];
+    let parts = ["Correct the annotation", "kubectl edit pod/p"];
     let text = problem(&fake, "pod/p", &[Code::SandboxFailed], &parts);
     assert!(!text.contains("Check the node"), "{text}");
 }
