@@ -171,7 +171,8 @@ function logBox({ lines, state, failure }, isFollowed) {
   };
   const props = { id: "log", role: "log", "aria-label": "Log", "aria-live": "off", tabindex: 0, onscroll };
   const total = `${shown.length < lines.length ? `${shown.length} of ` : ""}${count(lines.length, "line")}`;
-  const footer = `${total} · ${isFollowed && state === "open" ? "following" : "end of the log"}`;
+  const ending = shouldReopen(failure, false) ? "reconnecting" : "end of the log";
+  const footer = `${total} · ${isFollowed && state === "open" ? "following" : ending}`;
   return [problem, h("div", props, shown), h("div.pager", {}, h("span", {}, footer))];
 }
 
