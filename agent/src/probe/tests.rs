@@ -72,7 +72,7 @@ impl Sandboxes for Commands {
             return Err(RuntimeError::ShimGone { pod_uid });
         }
         Ok(CommandResult {
-            code: Some(1),
+            code: command.iter().all(|word| word != "hang").then_some(1),
             output: command.join(" "),
         })
     }
@@ -357,6 +357,14 @@ async fn a_hook_accepts_any_status_and_falls_back_to_plain_http() {
         ))
     );
     assert!(hook(json!({"tcpSocket": {"port": port}})).await.is_err());
+}
+
+#[tokio::test]
+async fn a_command_that_times_out_is_reported_without_its_variables_values() {
+    let probe = json!({"exec": {"command": ["hang", "$(A)"]}});
+    let attempt = probe_within(probe, Duration::from_secs(1)).await;
+    let message = r#"command timed out: "hang $(A)" timed out after 1s"#;
+    assert_eq!(attempt, Attempt::Failure(message.to_owned()));
 }
 
 /// What a prober reports in its first 25 seconds, and when.
