@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::network::ClusterCidr;
@@ -56,6 +57,8 @@ pub use uplink::Uplink;
 /// Changes taken at once; several changes of one Service cost one comparison.
 const BATCH: usize = 1_024;
 const QUEUED_QUERIES: usize = 16;
+/// The interval of retries after an error, which keeps the node from being Ready.
+const RETRY: Duration = Duration::from_secs(10);
 
 /// The keys of Services, and where to send their backends.
 type Query = (Vec<String>, oneshot::Sender<Vec<ServiceBackends>>);
@@ -183,6 +186,8 @@ impl ServiceProxy {
         let mut uplink = self.handle.uplink.subscribe();
         // Known from the start, or node ports would vanish for a moment when an agent is restarted.
         synchroniser.set_uplink(uplink.borrow_and_update().clone());
+        let mut retry = pin!(tokio::time::sleep(RETRY));
+        let mut has_failed = false;
         loop {
             batch.clear();
             let status = tokio::select! {
@@ -191,6 +196,10 @@ impl ServiceProxy {
                 () = &mut health_checks => return,
                 Some(_done) = reconnecting.join_next(), if !reconnecting.is_empty() => {
                     synchroniser.reconnected()
+                }
+                () = &mut retry, if has_failed => {
+                    has_failed = false;
+                    synchroniser.retry()
                 }
                 Some(_done) = ending.join_next(), if !ending.is_empty() => continue,
                 Some((keys, reply)) = self.queries.recv() => {
@@ -209,6 +218,10 @@ impl ServiceProxy {
                     synchroniser.apply(batch.drain(..))
                 }
             };
+            if status.problem.is_some() && !has_failed {
+                retry.as_mut().reset(Instant::now() + RETRY);
+            }
+            has_failed = status.problem.is_some();
             let stranded = synchroniser.take_stranded();
             if !stranded.is_empty() {
                 let data_path = self.data_path.clone();

@@ -2,7 +2,7 @@
 //!
 //! Owns the index of Services and the table of what the maps hold. Looks for the difference
 //! for each Service a change concerns, and writes it. A write that fails is reported and
-//! tried again with the next change, because by then there may be room.
+//! tried again with the next change, because by then there may be room. Other errors are also retried on a timer.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
@@ -228,9 +228,7 @@ impl Synchroniser {
             }
         }
         if synced && self.table.is_none() {
-            self.broken = self.start().err().map(|error| describe::chain(&error));
-            self.arrivals = self.table.is_some().then(Arrivals::default);
-            self.serve_outside(true);
+            self.try_start();
         } else if let Some(table) = &self.table {
             touched.extend(self.failed.keys().cloned());
             touched.extend(table.can_have_places().cloned());
@@ -241,6 +239,21 @@ impl Synchroniser {
         self.tell_addresses(false);
         self.settle_datagrams();
         self.status()
+    }
+
+    /// Repeats whatever failed, and returns the state afterwards.
+    pub(super) fn retry(&mut self) -> ServiceStatus {
+        if self.broken.is_some() {
+            self.try_start();
+        }
+        self.apply([])
+    }
+
+    fn try_start(&mut self) {
+        self.arrivals = None;
+        self.broken = self.start().err().map(|error| describe::chain(&error));
+        self.arrivals = self.table.is_some().then(Arrivals::default);
+        self.serve_outside(true);
     }
 
     /// The node is reached by another interface or address now, and returns the state afterwards.
