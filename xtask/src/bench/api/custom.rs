@@ -4,7 +4,7 @@ use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Map, Value, json};
@@ -105,17 +105,19 @@ pub(super) fn many(
 /// Creates the definitions and lists each kind once. Returns the MiB that the process grew by, and the CPU
 /// milliseconds per definition of each batch.
 fn fill(server: &Server<'_>, process: u32, count: usize) -> Result<(f64, Vec<f64>)> {
-    let mut connection = server.connect()?;
     let before = pss_mib(process)?;
     let mut costs = Vec::new();
     let batch = count / BATCHES;
     for first in (0..count).step_by(batch) {
-        costs.push(server.cost(batch, || {
+        let cost = server.cost(batch, || {
+            // Settling can take longer than a server keeps an idle connection.
+            let mut connection = server.connect()?;
             for i in first..first + batch {
                 connection.call(&Request::post(DEFINITIONS, &large(i)))?;
             }
             (first..first + batch).try_for_each(|i| retry(&mut connection, &list(i)))
-        })?);
+        });
+        costs.push(cost.with_context(|| format!("{}, from definition {first}", server.name))?);
     }
     // Both allocators return freed pages with a delay.
     sleep(Duration::from_secs(15));
