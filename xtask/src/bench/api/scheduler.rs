@@ -27,6 +27,8 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 const PODS_PER_NODE: usize = 5;
 const GANG: usize = 100;
 const IDLE_WINDOW: Duration = Duration::from_millis(1500);
+/// A server that uses more cores than this is still working on its new Nodes.
+const MAX_IDLE_CORES: f64 = 0.1;
 const TIMEOUT: Duration = Duration::from_mins(5);
 /// The limit for CPU per pod at ten times the nodes.
 const MAX_GROWTH: f64 = 2.0;
@@ -257,10 +259,26 @@ fn add_nodes(server: &mut Server<'_>, count: usize) -> Result<()> {
         let list: Value = serde_json::from_slice(&list)?;
         let mut nodes = list["items"].as_array().into_iter().flatten();
         if nodes.all(|node| node["spec"]["taints"][0].is_null()) {
-            return Server::measure_idle(std::slice::from_mut(server), IDLE_WINDOW);
+            return await_idle(server);
         }
         ensure!(Instant::now() < deadline, "the nodes are still tainted");
         sleep(Duration::from_secs(1));
+    }
+}
+
+/// Measures the server's idle CPU once its backlog is done, which would otherwise be subtracted from every load.
+fn await_idle(server: &mut Server<'_>) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        Server::measure_idle(std::slice::from_mut(server), IDLE_WINDOW)?;
+        let (name, cores) = (server.name, server.idle);
+        if cores <= MAX_IDLE_CORES {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "{name} still uses {cores:.2} cores without load"
+        );
     }
 }
 
