@@ -6,10 +6,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use pintle_kube_types::Status;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -25,6 +27,9 @@ const SIMILAR_SECONDS: i64 = 600;
 /// Events one source may write about one object in a burst, and seconds per further one.
 const BURST: f64 = 25.0;
 const REFILL_SECONDS: f64 = 300.0;
+/// A write that fails with a server error is retried this often, a second apart: the Events that explain a full disk
+/// are recorded while the store refuses writes.
+const RETRIES: u32 = 30;
 
 /// Writes Events of one component. Cheap to clone.
 #[derive(Clone)]
@@ -128,7 +133,7 @@ async fn write_one(client: &Client, correlator: &mut Correlator, step: Step) {
             "lastTimestamp": step.event.last_timestamp,
             "message": step.event.message,
         }));
-        match client.patch::<Event>(namespace, &name, &patch, None).await {
+        match retried(|| client.patch::<Event>(namespace, &name, &patch, None)).await {
             Ok(_) => return,
             Err(status) if status.is_not_found() => {}
             Err(status) => {
@@ -141,12 +146,27 @@ async fn write_one(client: &Client, correlator: &mut Correlator, step: Step) {
     let mut event = step.event;
     let time = step.time;
     event.metadata.name = Some(event_name(&event.involved_object, time));
-    if let Err(status) = client.create(&event).await {
+    if let Err(status) = retried(|| client.create(&event)).await
+        && !status.is_already_exists()
+    {
         // The namespace of a deleted object goes before its last events do.
         tracing::debug!(%status, "an event could not be written");
         return;
     }
     correlator.named(&step.key, event.metadata.name.unwrap_or_default());
+}
+
+async fn retried<T, F: Future<Output = Result<T, Status>>>(
+    mut write: impl FnMut() -> F,
+) -> Result<T, Status> {
+    for _ in 0..RETRIES {
+        match write().await {
+            Err(status) if status.code >= 500 => {}
+            result => return result,
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    write().await
 }
 
 fn event_name(regarding: &ObjectReference, time: Timestamp) -> String {
@@ -346,6 +366,27 @@ mod tests {
             message: message.to_owned(),
             annotations: None,
             time: Timestamp::from_second(second).expect("a time"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_server_errors_are_retried_and_not_for_ever() {
+        for (error, failures, expected) in [
+            (Status::service_unavailable("full"), 3, (true, 4)),
+            (
+                Status::service_unavailable("full"),
+                u32::MAX,
+                (false, RETRIES + 1),
+            ),
+            (Status::bad_request("invalid"), 3, (false, 1)),
+        ] {
+            let mut attempts = 0;
+            let write = || {
+                attempts += 1;
+                std::future::ready((attempts > failures).then_some(()).ok_or(error.clone()))
+            };
+            let written = retried(write).await.is_ok();
+            assert_eq!((written, attempts), expected);
         }
     }
 
