@@ -33,7 +33,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status};
 
 use crate::containers::Containers;
-use crate::instance::Running;
+use crate::instance::{Report, Running};
 
 /// Name of the socket in the run directory.
 const SOCKET: &str = "pintle.sock";
@@ -314,9 +314,6 @@ impl Admin for AdminService {
         Ok(Response::new(RemoveMemberResponse {}))
     }
 }
-
-/// What an image job calls with each step: stage, bytes done, bytes in all.
-pub(crate) type Report = Box<dyn Fn(&str, u64, u64) + Send + Sync>;
 
 /// Runs an image job and turns its reports and its result into a response stream.
 fn progress<F, Fut>(job: F) -> ProgressStream<ImageProgress>

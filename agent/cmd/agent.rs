@@ -18,8 +18,9 @@ use pintle_agent::{Agent, AgentConfig};
 use pintle_control_plane::joined::Joined;
 use pintle_proto::token::{JoinToken, TokenFormatError};
 
-use crate::cli::{Agent as Args, Instance};
+use crate::config::flags::Agent as Args;
 use crate::config::{ConfigFile, Settings, check};
+use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::{notify, ranges};
 

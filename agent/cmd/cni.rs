@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
 use pintle_agent::cni::request::{Operation, Refusal, Request, added, versions};
 use pintle_agent::cni::{PluginError, Version, code};
 use pintle_agent::describe;
@@ -24,10 +25,36 @@ use serde_json::{Value, json};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::cli::{self, CniCommand, CniPlaces, Instance};
 use crate::config::instance_id;
+use crate::flags::Instance;
 use crate::node::{RunDir, StartError};
 use crate::{admin, command_runtime, need_root};
+
+/// Where container runtimes look for plugins and networks.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CniPlaces {
+    /// CNI plugin directory
+    #[arg(long, value_name = "DIR", default_value = "/opt/cni/bin")]
+    pub(crate) bin_dir: PathBuf,
+    /// CNI network configuration directory
+    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
+    pub(crate) conf_dir: PathBuf,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CniCommand {
+    /// Install the plugin and the network configuration `pintle`
+    ///
+    /// The plugin is a link to this binary. You can edit the configuration, for example to chain
+    /// `portmap` after `pintle-cni` for host ports. --run-dir and --data-dir select another
+    /// instance. Example:
+    ///
+    ///   podman run --network pintle ...
+    #[command(verbatim_doc_comment)]
+    Install(CniPlaces),
+    /// Remove the plugin and its configuration; running containers stay connected
+    Uninstall(CniPlaces),
+}
 
 /// Name of the plugin, which networks give as their type.
 const PLUGIN: &str = "pintle-cni";
@@ -86,8 +113,12 @@ fn perform(request: Request) -> Result<Option<Value>, PluginError> {
         return Ok(Some(versions(asked)));
     }
     let place = Place {
-        run_dir: request.run_dir.unwrap_or_else(|| cli::RUN_DIR.into()),
-        data_dir: request.data_dir.unwrap_or_else(|| cli::DATA_DIR.into()),
+        run_dir: request
+            .run_dir
+            .unwrap_or_else(|| crate::flags::RUN_DIR.into()),
+        data_dir: request
+            .data_dir
+            .unwrap_or_else(|| crate::flags::DATA_DIR.into()),
     };
     let runtime = command_runtime().map_err(|error| own(&error))?;
     runtime.block_on(async {

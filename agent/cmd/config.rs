@@ -10,6 +10,7 @@ pub(crate) mod check;
 mod cidr_text;
 mod cri;
 mod datastore;
+pub(crate) mod flags;
 mod images;
 mod resources;
 
@@ -32,8 +33,9 @@ use pintle_control_plane::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::cli::{Agent, Instance, RUN_DIR, Up};
+use crate::config::flags::{Agent, Up};
 use crate::duration;
+use crate::flags::{Instance, RUN_DIR};
 use datastore::datastore;
 
 /// The config file; every field may be left out. Unknown fields are refused.

@@ -1,33 +1,17 @@
 //! `pintle cri`: the container runtime and the pod network, without a cluster.
 
-use std::path::PathBuf;
 use std::time::SystemTime;
 
 use anyhow::{Result, bail};
-use clap::Args;
 use pintle_agent::node::NodeAddress;
 use pintle_agent::{Agent, AgentConfig};
-use pintle_control_plane::Cidr;
 use pintle_control_plane::joined::Joined;
 
-use crate::cli::Instance;
+use crate::config::flags::Cri;
 use crate::config::{Role, Settings};
+use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::{notify, ranges};
-
-/// The flags of `pintle cri`.
-#[derive(Debug, Args)]
-pub(crate) struct Cri {
-    /// IPv4 CIDR from which sandboxes get their addresses [default: 10.88.0.0/24]
-    #[arg(long, value_name = "CIDR")]
-    pub(crate) pod_cidr: Option<Cidr>,
-    /// Configuration file (YAML) with registries and the pod network; see docs/runtime.md
-    #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
-    /// Run in the background; return when the network is ready
-    #[arg(long)]
-    pub(crate) detach: bool,
-}
 
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> Result<()> {

@@ -11,8 +11,8 @@ use pintle_agent::volume::local::Store;
 use pintle_proto::admin::StopRequest;
 use tonic::{Code, Status};
 
-use crate::cli::Instance;
 use crate::config::{Role, Settings};
+use crate::flags::Instance;
 use crate::node::{Holder, RunDir};
 use crate::{admin, erase, node};
 

@@ -13,8 +13,8 @@ use pintle_explain::{Api, Client};
 use pintle_proto::admin::StatusRequest;
 
 use crate::admin;
-use crate::cli::{DATA_DIR, Instance, RUN_DIR};
 use crate::config::{Role, Settings};
+use crate::flags::{DATA_DIR, Instance, RUN_DIR};
 
 /// Where `pintle up` writes the administrator's kubeconfig by default.
 const ADMIN_KUBECONFIG: &str = "/etc/pintle/admin.kubeconfig";

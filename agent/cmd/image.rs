@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 use pintle_proto::admin::admin_client::AdminClient;
 use pintle_proto::admin::{
@@ -14,8 +15,37 @@ use pintle_proto::admin::{
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::cli::{ImageCommand, Output};
+use crate::flags::Output;
 use crate::{admin, table};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ImageCommand {
+    /// Import images from OCI layouts or Docker archives
+    Import {
+        /// Directories, .tar, .tar.gz or .tar.zst files; - reads standard input
+        #[arg(required = true, value_name = "PATH")]
+        paths: Vec<PathBuf>,
+    },
+    /// Pull an image from its registry
+    Pull {
+        /// Image reference, such as nginx:1.27
+        reference: String,
+    },
+    /// List the images of this node
+    #[command(alias = "list")]
+    Ls {
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t = Output::Text)]
+        output: Output,
+    },
+    /// Remove images
+    #[command(alias = "remove")]
+    Rm {
+        /// Image references or IDs
+        #[arg(required = true)]
+        references: Vec<String>,
+    },
+}
 
 /// Runs one image command.
 pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {

@@ -26,8 +26,10 @@ use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin::Report;
 use crate::config::Settings;
+
+/// What an image job calls with each step: stage, bytes done, bytes in all.
+pub(crate) type Report = Box<dyn Fn(&str, u64, u64) + Send + Sync>;
 
 /// Handle on the running instance. Cheap to clone.
 #[derive(Clone)]

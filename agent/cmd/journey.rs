@@ -9,9 +9,9 @@ use pintle_explain::journey::{self, Journey, JourneyError, State};
 use pintle_explain::{Target, text};
 use tokio_stream::StreamExt;
 
-use crate::cli::{Instance, Output};
 use crate::duration;
 use crate::explain::{Access, Cluster};
+use crate::flags::{Instance, Output};
 
 /// The shortest time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,13 +2,31 @@
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
+use clap::Args;
 use pintle_proto::admin::CreateKubeconfigRequest;
 
-use crate::admin;
-use crate::cli::Kubeconfig;
+use crate::{admin, duration};
+
+/// `pintle kubeconfig`.
+#[derive(Debug, Args)]
+pub(crate) struct Kubeconfig {
+    /// Name of the user
+    #[arg(long, value_name = "NAME")]
+    pub(crate) user: String,
+    /// A group the user is a member of; may be repeated
+    #[arg(long = "group", value_name = "NAME")]
+    pub(crate) groups: Vec<String>,
+    /// Time until the certificate expires, such as 12h or 30d
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = duration::parse)]
+    pub(crate) ttl: Duration,
+    /// Write it to this file, readable by its owner only, instead of standard output
+    #[arg(long, short, value_name = "FILE")]
+    pub(crate) output: Option<PathBuf>,
+}
 
 /// Has the instance at `run_dir` make a kubeconfig, and prints or writes it.
 pub(crate) async fn run(run_dir: &Path, user: Kubeconfig) -> Result<()> {

@@ -4,38 +4,48 @@
 //! for the next one: those paths leave before any thread exists and never return here. As
 //! `pintle-cni` it is a CNI plugin. Everything else is parsed by [`cli`] and runs on tokio.
 
-mod admin;
-mod agent;
-mod cli;
-mod cni;
-mod config;
-mod containers;
-mod cri;
-mod down;
+// Layer: input and output
 mod duration;
+mod flags;
+mod notify;
+mod table;
+mod telemetry;
+mod version;
+
+// Layer: settings
+mod config;
 mod erase;
-mod explain;
-mod image;
+mod ranges;
+
+// Layer: the running instance
+mod admin;
+mod containers;
 mod instance;
 mod join_server;
+mod node;
+mod shutdown;
+
+// Layer: commands
+mod agent;
+mod cni;
+mod cri;
+mod down;
+mod explain;
+mod image;
 mod journey;
 mod kubeconfig;
 mod member;
 mod net;
-mod node;
-mod notify;
-mod ranges;
 mod secrets;
-mod shutdown;
 mod snapshot;
 mod status;
-mod table;
-mod telemetry;
 mod token;
 mod ui;
 mod up;
-mod version;
 mod why;
+
+// Layer: the command line
+mod cli;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -43,7 +53,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser};
 
-use crate::cli::{Cli, Command, SnapshotCommand};
+use crate::cli::{Cli, Command};
+use crate::snapshot::SnapshotCommand;
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]

@@ -3,10 +3,45 @@
 use std::io::Write;
 
 use anyhow::Result;
+use clap::Subcommand;
 use pintle_proto::admin::{ListMembersRequest, Member, RemoveMemberRequest};
 
-use crate::cli::{Instance, MemberCommand, Output};
+use crate::flags::{Instance, Output};
 use crate::{admin, snapshot, table};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum MemberCommand {
+    /// List the servers and show the leader
+    #[command(alias = "ls")]
+    List {
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t = Output::Text)]
+        output: Output,
+    },
+    /// Remove a server permanently
+    ///
+    /// Use it for a failed server, or before decommissioning one. Requires quorum. The removed
+    /// server is rejected until it runs `pintle reset` and rejoins. Its Node object remains until
+    /// `kubectl delete node`.
+    #[command(alias = "rm")]
+    Remove {
+        /// Member ID from `pintle member list`
+        #[arg(value_name = "ID")]
+        id: u64,
+    },
+    /// Recover from permanent quorum loss by making this server the only member
+    ///
+    /// Stop the server first, and choose the survivor with the highest revision: the command prints
+    /// the revision before it asks for confirmation. Then start the server as usual. It keeps its
+    /// state, and a backup remains in the data directory. Former members are rejected until they
+    /// run `pintle reset` and rejoin. Never recover two servers or restart the lost ones with their
+    /// old data: either causes split brain.
+    Recover {
+        /// Skip the confirmation prompt
+        #[arg(long, short = 'y')]
+        yes: bool,
+    },
+}
 
 /// Runs a command on the running instance, or on its data while it is stopped.
 pub(crate) async fn run(instance: &Instance, command: MemberCommand) -> Result<()> {

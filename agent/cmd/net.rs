@@ -9,6 +9,7 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use pintle_agent::observe::view::{Isolation, PolicyRow};
@@ -17,9 +18,88 @@ use pintle_proto::admin::{Drop, FlowEnd, ListDropsRequest};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::{Instance, NetCommand, NetList, Output};
 use crate::config::{Settings, instance_id};
+use crate::flags::{Instance, Output};
 use crate::{admin, table};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NetCommand {
+    /// List the Services programmed on this node, with connection counts
+    #[command(alias = "service")]
+    Services(NetList),
+    /// List Service backends
+    #[command(alias = "endpoints")]
+    Backends(NetList),
+    /// List tracked connections
+    ///
+    /// The data path tracks sockets that use a Service (TCP sockets while they are open),
+    /// connections from external clients and from VMs in pods, and connections of pods isolated by
+    /// NetworkPolicies. Other connections are not listed, and the oldest entries are evicted.
+    ///
+    /// --follow prints a line when a connection is opened, refused or closed, with its client,
+    /// destination and selected backend. It covers connections from and to pods, via a Service or
+    /// not. Connections from other nodes and external clients appear only if they target a Service
+    /// or an isolated pod. A connection denied by policy appears as opened, then as refused at each
+    /// retry. Closes are reported only for TCP via a Service. A connecting socket has no source
+    /// port yet. Events are recorded only while a client follows them.
+    #[command(after_help = "Examples:\n  \
+            pintle net flows                             tracked connections\n  \
+            pintle net flows --follow                    each new connection, until Ctrl-C\n  \
+            pintle net flows --follow default/web        filter by pod or Service\n  \
+            pintle net flows --follow refused            refused connections, with the reason\n  \
+            pintle net flows --follow -o json | jq .     one JSON object per line")]
+    Flows {
+        /// Stream connection events until Ctrl-C
+        #[arg(long, short)]
+        follow: bool,
+        #[command(flatten)]
+        list: NetList,
+    },
+    /// List the NetworkPolicy state of local pods; with NAMESPACE/NAME, show one pod's rules
+    Policy(NetList),
+    /// Show drop and rejection counts by reason, and the most recent drops
+    Drops {
+        /// Stream new drops until Ctrl-C
+        #[arg(long, short)]
+        follow: bool,
+        /// Filter by reason, such as policy-ingress
+        #[arg(long, value_name = "REASON")]
+        reason: Option<String>,
+        /// Output format; json prints one object per line
+        #[arg(long, short, value_enum, default_value_t = Output::Text)]
+        output: Output,
+    },
+    /// Trace a connection through Service translation, policies and routing
+    ///
+    /// Sends no packets. Exits non-zero if the connection would fail.
+    #[command(after_help = "Examples:\n  \
+            pintle net trace client web                     pod and Service in the default namespace\n  \
+            pintle net trace shop/cart bank/ledger:https    a named port\n  \
+            pintle net trace client 10.96.0.10:53/UDP       an address\n  \
+            pintle net trace 198.51.100.7 192.0.2.1:30080   from an external client to a NodePort\n  \
+            pintle net trace node1 pod/web:80               from a node to a pod")]
+    Trace {
+        /// Source pod, node or address
+        #[arg(value_name = "SRC")]
+        source: String,
+        /// Destination Service, pod or address: DST[:PORT][/PROTOCOL]
+        #[arg(value_name = "DST")]
+        destination: String,
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t = Output::Text)]
+        output: Output,
+    },
+}
+
+/// What the lists of `pintle net` have in common.
+#[derive(Debug, Args)]
+pub(crate) struct NetList {
+    /// Show only lines that contain this text, such as a name or an address
+    pub(crate) filter: Option<String>,
+    /// Output format
+    #[arg(long, short, value_enum, default_value_t = Output::Text)]
+    pub(crate) output: Output,
+}
 
 /// Runs a command on the node of `instance`.
 pub(crate) async fn run(instance: &Instance, command: NetCommand) -> Result<()> {

@@ -8,7 +8,7 @@ use clap::Subcommand;
 use pintle_proto::admin::{SecretsAction, SecretsRequest, SecretsResponse};
 
 use crate::admin;
-use crate::cli::Output;
+use crate::flags::Output;
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum SecretsCommand {

@@ -14,14 +14,49 @@ use std::thread::{self, JoinHandle};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, anyhow, bail};
+use clap::Subcommand;
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::snapshot::{self, Recovered, SnapshotError, SnapshotInfo};
 use pintle_proto::admin::SaveSnapshotRequest;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::{Instance, Output, SnapshotCommand};
+use crate::flags::{Instance, Output};
 use crate::{admin, table};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Save the running cluster to a file, consistent at one revision
+    ///
+    /// Runs online, on any server. The file is verified, synced and renamed into place atomically,
+    /// replacing any existing file. Only its owner can read it.
+    Save {
+        /// The file to write
+        file: PathBuf,
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t = Output::Text)]
+        output: Output,
+    },
+    /// Verify a snapshot's checksums and summarise its contents
+    Status {
+        /// Snapshot file
+        file: PathBuf,
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t = Output::Text)]
+        output: Output,
+    },
+    /// Restore a snapshot, with this machine as the cluster's only server
+    ///
+    /// Stop all servers first. --data-dir must contain no cluster state; images and pods may
+    /// remain. Then run `pintle up` with the previous settings, at an address that the agents know
+    /// (or restart them with `--join` and the new address). Existing tokens, certificates and
+    /// kubeconfigs stay valid. All changes since the snapshot are undone, including deletions and
+    /// revocations. Run `pintle reset` on the other servers and rejoin them.
+    Restore {
+        /// Snapshot file
+        file: PathBuf,
+    },
+}
 
 /// Runs a command.
 pub(crate) async fn run(instance: &Instance, command: SnapshotCommand) -> Result<()> {

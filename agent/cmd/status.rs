@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use anyhow::Result;
 use pintle_proto::admin::{Check, Health, StatusRequest, StatusResponse};
 
-use crate::cli::{Instance, Output};
 use crate::config::{Role, Settings};
+use crate::flags::{Instance, Output};
 use crate::{admin, net, table};
 
 /// Prints the status of the instance; an error (and so a non-zero exit) when it

@@ -7,12 +7,50 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
+use clap::{Subcommand, ValueEnum};
 use pintle_proto::admin::{
     CreateTokenRequest, CreateTokenResponse, ListTokensRequest, RevokeTokenRequest, Token,
 };
 
-use crate::cli::{Output, TokenCommand, TokenRole};
+use crate::flags::Output;
 use crate::{admin, duration, table};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Create a join token; its secret is printed only once
+    Create {
+        /// Role of the joining machine: a worker node (agent) or an additional server
+        #[arg(long, value_enum, default_value_t = TokenRole::Agent)]
+        role: TokenRole,
+        /// Time until the token expires, such as 30m, 24h or 7d
+        #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration::parse)]
+        ttl: Duration,
+        /// Description shown by `pintle token list`
+        #[arg(long, value_name = "TEXT", default_value = "")]
+        description: String,
+    },
+    /// List the tokens, without their secrets
+    #[command(alias = "ls")]
+    List {
+        /// Output format
+        #[arg(long, short, value_enum, default_value_t = Output::Text)]
+        output: Output,
+    },
+    /// Revoke tokens; machines that have already joined are unaffected
+    #[command(alias = "rm")]
+    Revoke {
+        /// Token IDs or full tokens
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<String>,
+    },
+}
+
+/// What a join token is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TokenRole {
+    Agent,
+    Server,
+}
 
 /// Runs a command on the instance at `run_dir`.
 pub(crate) async fn run(run_dir: &Path, command: TokenCommand) -> Result<()> {

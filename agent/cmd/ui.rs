@@ -8,8 +8,8 @@ use pintle_explain::text;
 use pintle_ui::{Config, Server};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::Instance;
 use crate::explain::Access;
+use crate::flags::Instance;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Ui {

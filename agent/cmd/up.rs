@@ -18,8 +18,9 @@ use pintle_control_plane::snapshot;
 use pintle_control_plane::{ControlPlane, ControlPlaneConfig};
 use pintle_proto::token::JoinToken;
 
-use crate::cli::{Instance, Up};
+use crate::config::flags::Up;
 use crate::config::{self, Settings};
+use crate::flags::Instance;
 use crate::node::{self, RunDir};
 use crate::{join_server, notify, ranges};
 

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use pintle_control_plane::run::KUBERNETES_VERSION;
 
-use crate::cli::Output;
+use crate::flags::Output;
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 

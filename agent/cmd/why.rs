@@ -6,8 +6,8 @@ use anyhow::Result;
 use pintle_explain::why::{Verdict, why};
 use pintle_explain::{ResolveError, text};
 
-use crate::cli::{Instance, Output};
 use crate::explain::Access;
+use crate::flags::{Instance, Output};
 
 /// Explain why an object is not healthy, and what to do about it
 ///

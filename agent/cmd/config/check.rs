@@ -7,7 +7,8 @@ use pintle_agent::session::membership::Membership;
 use pintle_control_plane::{Cidr, ControlPlaneConfig};
 
 use super::{ConfigError, ConfigFile, Role, Settings};
-use crate::cli::{Agent, Instance};
+use crate::config::flags::Agent;
+use crate::flags::Instance;
 
 /// `PID_MAX_LIMIT`, above which the kernel refuses to write `pids.max`.
 const MAX_PIDS: u64 = 1 << 22;

@@ -8,8 +8,8 @@ use pintle_control_plane::ControlPlaneConfig;
 use serde::de::IgnoredAny;
 
 use super::{ConfigError, ConfigFile, Role, Settings, read_file};
-use crate::cli::{Agent, Instance};
-use crate::cri::Cri;
+use crate::config::flags::{Agent, Cri};
+use crate::flags::Instance;
 
 /// The keys of the configuration file that apply.
 const KEYS: [&str; 9] = [

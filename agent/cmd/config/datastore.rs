@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use pintle_control_plane::{DatastoreConfig, EtcdTls};
 
 use super::{ConfigError, ConfigFile, absolute, check_join};
-use crate::cli::Up;
+use crate::config::flags::Up;
 
 /// The etcd that the state is to lie in, and the files it is reached with.
 pub(super) fn datastore(

@@ -9,7 +9,8 @@ use serde_json::json;
 
 use super::{end, end_json, time};
 use crate::admin;
-use crate::cli::{NetList, Output};
+use crate::flags::Output;
+use crate::net::NetList;
 
 /// Columns as wide as connections usually need them: they are printed as they come. Who has read this misses none.
 const LINE_HEAD: &str = "TIME       EVENT     PROTOCOL   FROM → TO → ENDPOINT";

@@ -1,0 +1,146 @@
+//! The flags of the commands that run a node. [`Settings`](super::Settings) merges them with the configuration file.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use pintle_control_plane::{Cidr, ClusterCidr, EtcdAddress, EtcdListen};
+
+/// `pintle up`. A flag wins over the config file, which wins over the default.
+#[derive(Debug, Args)]
+pub(crate) struct Up {
+    /// Join an existing cluster as an additional server, via this server
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) join: Option<String>,
+    /// Join token from `pintle token create --role server`; use the environment variable to keep it
+    /// out of the process list
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "PINTLE_TOKEN",
+        hide_env_values = true
+    )]
+    pub(crate) token: Option<String>,
+    /// Port for Raft traffic between servers; closed on a single server [default: 2380]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) raft_port: Option<u16>,
+    /// Raft address advertised to other servers [default: the API's advertised address]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) raft_advertise: Option<IpAddr>,
+    /// Store cluster state in an external etcd v3 instead of the built-in store [default key
+    /// prefix: /pintle]
+    ///
+    /// Use etcds:// for TLS. All machines started with the same URL are servers of one cluster,
+    /// without --join. The cluster's private keys are stored under PREFIX, so read access to it
+    /// grants full control of the cluster. Use etcd's tools for backups and membership:
+    /// `etcdctl snapshot save`, `etcdctl member list`.
+    #[arg(long, value_name = "etcd://HOST:PORT[,HOST:PORT...][/PREFIX]")]
+    pub(crate) datastore: Option<EtcdAddress>,
+    /// CA bundle (PEM) used to verify the servers of an etcds:// datastore
+    #[arg(long, value_name = "FILE")]
+    pub(crate) datastore_ca: Option<PathBuf>,
+    /// Client certificate (PEM) for the datastore; requires --datastore-key
+    #[arg(long, value_name = "FILE")]
+    pub(crate) datastore_cert: Option<PathBuf>,
+    /// Private key (PEM) for --datastore-cert
+    #[arg(long, value_name = "FILE")]
+    pub(crate) datastore_key: Option<PathBuf>,
+    /// Where to write the administrator's kubeconfig [default: /etc/pintle/admin.kubeconfig]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: Option<PathBuf>,
+    /// Address the API listens on [default: 127.0.0.1]
+    ///
+    /// For a multi-node cluster, use an address that the other machines can reach, or 0.0.0.0 for
+    /// all addresses.
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) bind: Option<IpAddr>,
+    /// API address advertised to nodes and pods [default: --bind, or the node IP if that is
+    /// 0.0.0.0]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) advertise: Option<IpAddr>,
+    /// Additional subject alternative name (DNS or IP) for the API certificate; may be repeated
+    #[arg(long = "tls-san", value_name = "NAME")]
+    pub(crate) tls_sans: Vec<String>,
+    /// Port the API listens on [default: 6443]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) port: Option<u16>,
+    /// Name of this node [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) node_name: Option<String>,
+    /// IP address of this node [default: the source address of the default route]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) node_ip: Option<IpAddr>,
+    /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) kubelet_port: Option<u16>,
+    /// Pod CIDR; each node is allocated a /24 [default: 10.244.0.0/16]
+    ///
+    /// For dual stack, append an IPv6 CIDR (a /64 per node): 10.244.0.0/16,fd00:244::/48
+    #[arg(long, value_name = "CIDR[,CIDR]")]
+    pub(crate) pod_cidr: Option<ClusterCidr>,
+    /// Service CIDR [default: 10.96.0.0/16]
+    ///
+    /// For dual stack, append an IPv6 CIDR: 10.96.0.0/16,fd00:96::/108
+    #[arg(long, value_name = "CIDR[,CIDR]")]
+    pub(crate) service_cidr: Option<ClusterCidr>,
+    /// Cluster DNS domain [default: cluster.local]
+    #[arg(long, value_name = "DOMAIN")]
+    pub(crate) cluster_domain: Option<String>,
+    /// Serve the etcd v3 API on this address [default: disabled]
+    ///
+    /// Clients need a certificate in the group system:masters. http://127.0.0.1:PORT serves all
+    /// local users without TLS or authentication.
+    #[arg(long, value_name = "[https://]ADDR:PORT")]
+    pub(crate) etcd_listen: Option<EtcdListen>,
+    /// Configuration file (YAML); see docs/configuration.md
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Run in the background; return when the node is Ready
+    #[arg(long)]
+    pub(crate) detach: bool,
+}
+
+/// `pintle agent`.
+#[derive(Debug, Args)]
+pub(crate) struct Agent {
+    /// Server to join; on a node that has already joined, the server's new address
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) join: Option<String>,
+    /// Join token; use the environment variable to keep it out of the process list
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "PINTLE_TOKEN",
+        hide_env_values = true
+    )]
+    pub(crate) token: Option<String>,
+    /// Name of this node [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) node_name: Option<String>,
+    /// IP address of this node [default: the source address of the route to the server]
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) node_ip: Option<IpAddr>,
+    /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
+    #[arg(long, value_name = "PORT")]
+    pub(crate) kubelet_port: Option<u16>,
+    /// Configuration file (YAML); see docs/configuration.md
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Run in the background; return when the node is Ready
+    #[arg(long)]
+    pub(crate) detach: bool,
+}
+
+/// The flags of `pintle cri`.
+#[derive(Debug, Args)]
+pub(crate) struct Cri {
+    /// IPv4 CIDR from which sandboxes get their addresses [default: 10.88.0.0/24]
+    #[arg(long, value_name = "CIDR")]
+    pub(crate) pod_cidr: Option<Cidr>,
+    /// Configuration file (YAML) with registries and the pod network; see docs/runtime.md
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Run in the background; return when the network is ready
+    #[arg(long)]
+    pub(crate) detach: bool,
+}
