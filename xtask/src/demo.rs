@@ -2,12 +2,13 @@
 //!
 //! Installs what is missing, builds, starts a node on the embedded defaults (or uses the one
 //! that runs), gets the images, applies tests/manifests/web.yaml and shows it reachable: from
-//! the host through the ClusterIP, and from a pod by its DNS name.
+//! the host through the ClusterIP, and from a pod by its DNS name. In a cluster that
+//! existed before, it works in a new namespace and changes no other object.
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 
@@ -33,26 +34,38 @@ pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
     }
     setup::require(&setup::BUILD_NEEDS)?;
     let pintle = build::run_build(workspace)?;
-    start(&pintle)?;
+    let data_dir = std::env::var_os("PINTLE_DATA_DIR").unwrap_or("/var/lib/pintle".into());
+    let data_dir = Path::new(&data_dir);
+    let existed = data_dir.exists() && data_dir.read_dir()?.next().is_some();
+    let started = start(&pintle)?;
     let kubectl = Kubectl {
         program: kubectl_program(workspace)?,
         kubeconfig: KUBECONFIG.into(),
     };
     bring_images(workspace, &pintle)?;
 
-    println!("demo: kubectl delete -f tests/manifests/web.yaml (leftovers of an earlier run)");
-    let manifest = workspace.join("tests/manifests/web.yaml");
-    let mut delete = kubectl.command("delete --ignore-not-found --wait -f");
-    output(delete.arg(&manifest))?;
-    output(&mut kubectl.command("delete pod web-client --ignore-not-found --wait"))?;
+    let namespace = if started && !existed {
+        "default".to_owned()
+    } else {
+        let name = format!("pintle-demo-{}", UNIX_EPOCH.elapsed()?.as_secs());
+        kubectl.output(&format!("create namespace {name}"))?;
+        println!(
+            "demo: the cluster is not new; using the namespace {name}, which you may delete afterwards"
+        );
+        name
+    };
+    let namespaced = |line: &str| kubectl.command(&format!("-n {namespace} {line}"));
 
+    let manifest = workspace.join("tests/manifests/web.yaml");
     println!("demo: kubectl apply -f tests/manifests/web.yaml");
-    output(kubectl.command("apply -f").arg(&manifest))?;
+    output(namespaced("apply -f").arg(&manifest))?;
     println!("demo: pintle journey deploy/web-api --follow\n");
     run(Command::new(&pintle)
         .args(["journey", "deploy/web-api", "--follow", "--timeout=2m"])
-        .args(["--kubeconfig", KUBECONFIG]))?;
-    let ip = kubectl.output("get service web-api -o jsonpath={.spec.clusterIP}")?;
+        .args(["--kubeconfig", KUBECONFIG, "-n", &namespace]))?;
+    let ip = output(&mut namespaced(
+        "get service web-api -o jsonpath={.spec.clusterIP}",
+    ))?;
     let address = SocketAddr::new(ip.parse().context("failed to parse the ClusterIP")?, 80);
     let page = fetch_until(address, Duration::from_secs(5))?;
     println!(
@@ -61,15 +74,17 @@ pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
     );
     println!(
         "demo: from a pod, http://web-api/ answers:\n{}",
-        indent(&from_pod(&kubectl)?)
+        indent(&from_pod(namespaced)?)
     );
     println!(
         "{}",
-        kubectl.output("get deploy,rs,pods,svc,endpointslices -o wide")?
+        output(&mut namespaced(
+            "get deploy,rs,pods,svc,endpointslices -o wide"
+        ))?
     );
     println!(
         "demo: done. The node keeps running; look around with\n  \
-         export KUBECONFIG={KUBECONFIG}\n  {} get pods -o wide\n  {} status\n\
+         export KUBECONFIG={KUBECONFIG}\n  {} -n {namespace} get pods -o wide\n  {} status\n\
          and stop it with `{} down`.",
         kubectl.program.display(),
         pintle.display(),
@@ -78,8 +93,8 @@ pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Starts the node, or restarts one of an older build on the same data.
-fn start(pintle: &Path) -> Result<()> {
+/// Starts the node, or restarts one of an older build on the same data. Returns false if one runs already.
+fn start(pintle: &Path) -> Result<bool> {
     let running = Command::new(pintle)
         .arg("status")
         .stdout(Stdio::null())
@@ -87,13 +102,13 @@ fn start(pintle: &Path) -> Result<()> {
         .status();
     if running.is_ok_and(|status| status.success()) {
         println!("demo: a node is running already; using it");
-        return Ok(());
+        return Ok(false);
     }
     println!("demo: pintle up --detach");
     let started = Instant::now();
     run(Command::new(pintle).args(["up", "--detach"]))?;
     println!("demo: node Ready after {:.0?}", started.elapsed());
-    Ok(())
+    Ok(true)
 }
 
 fn kubectl_program(workspace: &Path) -> Result<std::path::PathBuf> {
@@ -149,30 +164,31 @@ fn pulls(pintle: &Path, reference: &str) -> bool {
 }
 
 /// Fetches the page inside the cluster, by the Service's short name.
-fn from_pod(kubectl: &Kubectl) -> Result<String> {
-    let mut client =
-        kubectl.command("run web-client --image=busybox:1.36 --restart=Never --command --");
+fn from_pod(namespaced: impl Fn(&str) -> Command) -> Result<String> {
+    let mut client = namespaced("run web-client --image=busybox:1.36 --restart=Never --command --");
     output(client.args(["wget", "-q", "-O-", "http://web-api/"]))?;
     let started = Instant::now();
     loop {
-        let phase = kubectl.output("get pod web-client -o jsonpath={.status.phase}")?;
+        let phase = output(&mut namespaced(
+            "get pod web-client -o jsonpath={.status.phase}",
+        ))?;
         match phase.as_str() {
             "Succeeded" => break,
             "Failed" => bail!(
                 "the client pod failed:\n{}",
-                kubectl.output("logs web-client")?
+                output(&mut namespaced("logs web-client"))?
             ),
             _ if started.elapsed() > Duration::from_mins(1) => {
                 bail!(
                     "the client pod is {phase}:\n{}",
-                    kubectl.output("describe pod web-client")?
+                    output(&mut namespaced("describe pod web-client"))?
                 );
             }
             _ => std::thread::park_timeout(Duration::from_millis(50)),
         }
     }
-    let page = kubectl.output("logs web-client")?;
-    kubectl.output("delete pod web-client --wait=false")?;
+    let page = output(&mut namespaced("logs web-client"))?;
+    output(&mut namespaced("delete pod web-client --wait=false"))?;
     Ok(page)
 }
 
