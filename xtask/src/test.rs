@@ -6,6 +6,7 @@
 
 mod lint;
 mod page;
+mod parts;
 mod report;
 
 use std::path::{Path, PathBuf};
@@ -14,8 +15,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use cargo_metadata::Message;
+use clap::ValueEnum;
 
 use crate::{build, build_ebpf, images, operators, released, setup, target_dir, tidy, vm};
+use parts::Part;
 use report::Report;
 
 /// The product's crates. xtask is built apart, since it would turn on other features of their dependencies.
@@ -30,6 +33,9 @@ pub(crate) struct Options {
     /// Also soaks, kill loops, the upgrade from the last release and every VM, with the release binary
     #[arg(long)]
     full: bool,
+    /// Only this part of --full
+    #[arg(long, requires = "full", conflicts_with_all = ["package", "test", "filters"])]
+    part: Option<Part>,
     /// Only the unit tests of this crate, such as pintle-controllers
     #[arg(long, short, value_name = "CRATE", conflicts_with = "test")]
     package: Option<String>,
@@ -52,6 +58,11 @@ impl Options {
         }
     }
 
+    /// Whether `--part` leaves this part in.
+    fn includes(&self, part: Part) -> bool {
+        self.part.is_none_or(|only| only == part)
+    }
+
     /// The profile in `.config/nextest.toml`.
     fn profile(&self) -> &'static str {
         match (self.quick, self.full) {
@@ -72,7 +83,7 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         })?;
     }
     build_ebpf::check(workspace)?;
-    if selection.is_none() {
+    if selection.is_none() && options.includes(Part::Default) {
         step("house rules", || tidy::run(workspace))?;
         step("rustfmt", || lint::rustfmt(workspace))?;
         step("licences and bans", || lint::deny(workspace))?;
@@ -90,28 +101,33 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
     if options.full {
         pintle = step("release build", || build::run_build(workspace))?;
         build::check_size(&pintle)?;
+        env.push(("PINTLE_BIN", pintle.clone()));
+    }
+    if options.full && options.includes(Part::Programs) {
         step("operators", || operators::prepare(workspace))?;
         step("browser", || page::install_browser(workspace))?;
         step("PostgreSQL image", || {
             images::build_if_missing(workspace, &images::postgres::RECIPE)
         })?;
+    }
+    if options.full && options.includes(Part::Upgrade) {
         for release in [released::LAST, released::FIRST] {
             let binary = step("earlier release", || released::binary(workspace, &release))?;
             env.push((release.variable, binary));
         }
+    }
+    if options.full && options.includes(Part::Long) {
         let logging = step("BPF programs with logging", || {
             build_ebpf::logging_object(workspace)
         })?;
-        env.extend([
-            ("PINTLE_BPF_LOG_OBJECT", logging),
-            ("PINTLE_BIN", pintle.clone()),
-        ]);
+        env.push(("PINTLE_BPF_LOG_OBJECT", logging));
     }
 
     let mut report = Report::default();
     let mut run = |targets: &[&str]| nextest(workspace, options, targets, &env, &mut report);
     let outcome = step("tests", || match &selection {
         Some(targets) => run(targets),
+        None if !options.includes(Part::Default) => run(&PRODUCT),
         None => run(&XTASK).and_then(|()| run(&PRODUCT)),
     })
     .and_then(|()| {
@@ -123,10 +139,14 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         } else {
             (Some(vm::Kernel::Stable), vm::Checks::Default)
         };
-        step("VM", || vm::run_vm(workspace, &pintle, only, checks))?;
-        if options.full {
+        if options.includes(Part::Kernels) {
+            step("VM", || vm::run_vm(workspace, &pintle, only, checks))?;
+        }
+        let mut scripts = vm::Part::value_variants().to_vec();
+        scripts.retain(|it| options.full && options.includes(Part::of(*it)));
+        if !scripts.is_empty() {
             step("VM with systemd", || {
-                vm::run_systemd(workspace, &pintle, &[])
+                vm::run_systemd(workspace, &pintle, &scripts)
             })?;
         }
         Ok(())
@@ -171,6 +191,10 @@ fn nextest(
     env: &[(&str, PathBuf)],
     report: &mut Report,
 ) -> Result<()> {
+    let all = Vec::from_iter(options.full.then(|| "--run-ignored=all".to_owned()));
+    let Some(tests) = options.part.map_or(Some(all), Part::tests) else {
+        return Ok(());
+    };
     // nextest keeps its files in the workspace, wherever Cargo's target directory is.
     let junit = workspace.join(format!("target/nextest/{}/junit.xml", options.profile()));
     if junit.exists() {
@@ -179,7 +203,7 @@ fn nextest(
     let mut command = Command::new(setup::cargo_tool(workspace, &setup::NEXTEST)?);
     command
         .args(["nextest", "run", "--profile", options.profile()])
-        .args(options.full.then_some("--run-ignored=all"))
+        .args(tests)
         .args(targets)
         .args(&options.filters)
         .envs(env.iter().cloned())

@@ -1,0 +1,52 @@
+//! The parts of `cargo xtask test --full`. Each runs alone, and together they run everything.
+
+use crate::vm;
+
+const PROGRAMS: &str = "test(/^(operators|ui|metrics|local_volumes)::|::differential::/)";
+const UPGRADE: &str = "test(/^upgrade::/)";
+
+/// A part of `--full`.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Part {
+    /// The lints and the tests of the default run
+    Default,
+    /// Soaks, kill loops and the other long tests
+    Long,
+    /// Operators, Prometheus, PostgreSQL, Chromium and the comparison with kube-apiserver
+    Programs,
+    /// Upgrades from the last and the first release
+    Upgrade,
+    /// The data path, isolation and limits on both kernels
+    Kernels,
+    /// cgroups, workloads and the upgrade under systemd
+    Systemd,
+    /// The tests of pods, memory figures and the package's life cycle under systemd
+    Package,
+}
+
+impl Part {
+    /// The arguments with which nextest selects this part's tests, if it has any.
+    pub(super) fn tests(self) -> Option<Vec<String>> {
+        let ignored = |filter: &str| {
+            Some(vec![
+                "--run-ignored=only".to_owned(),
+                format!("--filterset={filter}"),
+            ])
+        };
+        match self {
+            Self::Default => Some(Vec::new()),
+            Self::Long => ignored(&format!("not ({PROGRAMS} | {UPGRADE})")),
+            Self::Programs => ignored(PROGRAMS),
+            Self::Upgrade => ignored(UPGRADE),
+            Self::Kernels | Self::Systemd | Self::Package => None,
+        }
+    }
+
+    /// The part that runs a script of the VM with systemd.
+    pub(super) fn of(script: vm::Part) -> Self {
+        match script {
+            vm::Part::Cgroups | vm::Part::Workloads | vm::Part::Upgrade => Self::Systemd,
+            vm::Part::Pods | vm::Part::Memory | vm::Part::Package => Self::Package,
+        }
+    }
+}
