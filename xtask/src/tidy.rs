@@ -1,6 +1,7 @@
 //! `cargo xtask tidy`: the house rules that a program can check.
 //!
 //! - **Arrows**: which crate may depend on which (ARCHITECTURE.md), from `cargo metadata`.
+//! - **Layers**: imports between the top-level modules of a crate run one way.
 //! - **Length**: no source file has more than 1,000 lines before its tests.
 //! - **Module docs**: every source file starts with `//!`.
 //! - **Unsafe rooms**: only the crates and folders that may hold `unsafe` do.
@@ -8,15 +9,20 @@
 //! - **Advisories**: the lists in `tests/advisories` are valid and name tests that exist.
 
 mod advisories;
+mod layers;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use cargo_metadata::MetadataCommand;
+use cargo_metadata::{Metadata, MetadataCommand};
 
-/// Crate → the workspace crates it may depend on. No other edge may exist.
+/// Every crate may depend on this one.
+const UTIL: &str = "pintle-util";
+
+/// Crate → the workspace crates it may depend on, besides [`UTIL`]. No other edge may exist.
 const ARROWS: &[(&str, &[&str])] = &[
+    (UTIL, &[]),
     ("pintle-ebpf-abi", &[]),
     ("pintle-proto", &[]),
     ("pintle-kube-codec", &[]),
@@ -116,6 +122,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 
 /// Crates that no build of the named crate may contain.
 const BANNED: &[(&str, &[&str])] = &[
+    (UTIL, &["tokio"]),
     ("pintle-shim", &["tokio"]),
     ("pintle-kube-types", &["tokio"]),
     ("pintle-structural", &["tokio"]),
@@ -134,7 +141,21 @@ const UNSAFE_ROOMS: &[&str] = &[
 /// Checks everything and reports all that is wrong at once.
 pub(crate) fn run(workspace: &Path) -> Result<()> {
     let mut faults = Vec::new();
-    arrows(workspace, &mut faults)?;
+    let metadata = MetadataCommand::new()
+        .manifest_path(workspace.join("Cargo.toml"))
+        .no_deps()
+        .exec()
+        .context("asking cargo for the workspace's crates")?;
+    arrows(&metadata, &mut faults);
+    let crates = metadata.packages.iter().filter(|it| it.name != "xtask");
+    for target in crates.flat_map(|it| &it.targets) {
+        if target.is_lib() || target.is_bin() {
+            let root = target.src_path.strip_prefix(&metadata.workspace_root)?;
+            if let Err(error) = layers::check(workspace, root.as_std_path(), &mut faults) {
+                faults.push(format!("{error:#}"));
+            }
+        }
+    }
     for file in sources(workspace)? {
         let text = std::fs::read_to_string(workspace.join(&file))
             .with_context(|| format!("reading {}", file.display()))?;
@@ -152,12 +173,7 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
     );
 }
 
-fn arrows(workspace: &Path, faults: &mut Vec<String>) -> Result<()> {
-    let metadata = MetadataCommand::new()
-        .manifest_path(workspace.join("Cargo.toml"))
-        .no_deps()
-        .exec()
-        .context("asking cargo for the workspace's crates")?;
+fn arrows(metadata: &Metadata, faults: &mut Vec<String>) {
     let allowed: BTreeMap<&str, &[&str]> = ARROWS.iter().copied().collect();
     for package in &metadata.packages {
         let name = package.name.as_str();
@@ -172,7 +188,11 @@ fn arrows(workspace: &Path, faults: &mut Vec<String>) -> Result<()> {
         for dependency in &package.dependencies {
             let is_ours = allowed.contains_key(dependency.name.as_str());
             let is_test = dependency.kind == cargo_metadata::DependencyKind::Development;
-            if is_ours && !is_test && !may.contains(&dependency.name.as_str()) {
+            if is_ours
+                && !is_test
+                && dependency.name != UTIL
+                && !may.contains(&dependency.name.as_str())
+            {
                 faults.push(format!("{name} may not depend on {}", dependency.name));
             }
             if banned.contains(&dependency.name.as_str()) && !is_test {
@@ -180,7 +200,6 @@ fn arrows(workspace: &Path, faults: &mut Vec<String>) -> Result<()> {
             }
         }
     }
-    Ok(())
 }
 
 fn source(file: &Path, text: &str, faults: &mut Vec<String>) {
