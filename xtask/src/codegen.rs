@@ -1,10 +1,12 @@
 //! `cargo xtask codegen`: compiles `proto/proto/*.proto` into `proto/src/generated/` (CRI into
-//! `agent/cri/src/generated/`), and collects the field numbers of Kubernetes' protobuf messages for the API ([`wire`]).
+//! `agent/cri/src/generated/`), and collects the field numbers of Kubernetes' protobuf messages ([`wire`])
+//! and the OpenAPI definitions of its kinds ([`schemas`]).
 //!
 //! protox parses in Rust, so neither `protoc` nor a build script is needed, and the
 //! result is committed. `check` is what the freshness test calls.
 
 mod pointers;
+mod schemas;
 mod wire;
 
 use std::path::Path;
@@ -48,8 +50,10 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
     for target in &TARGETS {
         generate(workspace, target, &workspace.join(target.directory))?;
     }
-    let (file, text) = wire::generate(workspace)?;
-    std::fs::write(&file, text).with_context(|| format!("writing {}", file.display()))
+    for (file, text) in wire::generate(workspace)? {
+        std::fs::write(&file, text).with_context(|| format!("writing {}", file.display()))?;
+    }
+    Ok(())
 }
 
 /// Fails when the committed code is not what its sources give.
@@ -65,8 +69,10 @@ pub(crate) fn check(workspace: &Path) -> Result<()> {
             is_fresh(&committed, &want)?;
         }
     }
-    let (committed, want) = wire::generate(workspace)?;
-    is_fresh(&committed, want.as_bytes())
+    for (committed, want) in wire::generate(workspace)? {
+        is_fresh(&committed, want.as_bytes())?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Schemas of the built-in kinds: what may be in an object and how its lists merge.
 //!
-//! Built lazily per kind from `k8s-openapi`'s generated schemas and our own table of merge keys
+//! Built lazily per kind from generated OpenAPI definitions and our own table of merge keys
 //! (`schema/keys.rs`), kept without descriptions. The API checks every body against them; patches
 //! read the merge keys.
 
@@ -14,17 +14,19 @@ use crate::gvk::{GroupVersion, GroupVersionKind};
 mod build;
 mod check;
 mod custom;
+mod definition;
 mod keys;
 mod kind;
 mod normal;
 mod openapi;
 mod presence;
+mod types;
 
 pub use custom::Custom;
 pub(crate) use custom::deduced;
+pub use definition::Defined;
 pub use kind::KindSchema;
 pub use presence::Presence;
-pub use schemars::JsonSchema;
 
 /// The protobuf messages of the built-in types, one a line: `MESSAGE NUMBER:FIELD …`. `?FIELD` is a
 /// pointer to a scalar, and `=MESSAGE` is inlined in JSON.
@@ -182,8 +184,8 @@ impl SchemaReport {
 }
 
 /// The schema of a `k8s-openapi` type, built on first use.
-pub fn of<T: JsonSchema>() -> Arc<Schema> {
-    build::from_type(&T::schema_name(), kind::generate::<T>)
+pub fn of<T: Defined>() -> Arc<Schema> {
+    build::from_type(T::NAME, T::definition)
 }
 
 /// Compares a value with its schema.
@@ -502,6 +504,7 @@ mod tests {
         assert!(deployment["description"].is_string());
         assert!(deployment.get("required").is_none());
         let containers = &definitions["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
+        assert!(containers["description"].is_string());
         assert_eq!(containers["x-kubernetes-patch-merge-key"], "name");
         assert_eq!(containers["x-kubernetes-patch-strategy"], "merge");
         assert_eq!(containers["x-kubernetes-list-type"], "map");
@@ -512,7 +515,7 @@ mod tests {
         let text = definitions.to_string();
         for part in text.split("#/components/schemas/").skip(1) {
             let name = part.split('"').next().unwrap_or("");
-            assert!(definitions.get(name).is_some(), "{name}");
+            assert!(definitions[name].is_object(), "{name}");
         }
     }
 }

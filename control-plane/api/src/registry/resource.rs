@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pintle_kube_types::schema::{JsonSchema, KindSchema};
+use pintle_kube_types::schema::{Defined, KindSchema};
 use pintle_kube_types::validation::{meta, ratchet, sysctl};
 use pintle_kube_types::{
     ErrorList, GroupKind, GroupResource, GroupVersionKind, GroupVersionResource, Object,
@@ -90,7 +90,7 @@ impl Resource {
     /// A stored resource with the standard verbs, named and scoped as its `k8s-openapi` type is.
     pub fn of<K>(strategy: impl Strategy + 'static, table: &'static Printer) -> Self
     where
-        K: k8s_openapi::Resource<Scope: 'static> + JsonSchema,
+        K: k8s_openapi::Resource<Scope: 'static> + Defined,
     {
         let namespaced =
             TypeId::of::<K::Scope>() != TypeId::of::<k8s_openapi::ClusterResourceScope>();

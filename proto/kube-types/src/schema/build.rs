@@ -5,13 +5,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
-use schemars::generate::{SchemaGenerator, SchemaSettings};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
+use super::definition::{generated, referenced};
 use super::{Field, ListType, PatchStrategy, Schema, Shape, keys, presence};
-
-/// Where references to definitions point.
-pub(super) const REFERENCE: &str = "#/components/schemas/";
 
 static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 
@@ -20,26 +17,14 @@ struct Cache {
     definitions: HashMap<String, Arc<Schema>>,
 }
 
-/// A generator whose references point to `#/components/schemas/`.
-pub(super) fn generator() -> SchemaGenerator {
-    SchemaSettings::openapi3().into_generator()
-}
-
 /// The schema of a built-in kind.
-pub(super) fn from_type(name: &str, generate: fn(&mut SchemaGenerator)) -> Arc<Schema> {
+pub(super) fn from_type(name: &str, load: fn() -> Value) -> Arc<Schema> {
     let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(schema) = cache.definitions.get(name) {
-        return Arc::clone(schema);
-    }
-    let mut generator = generator();
-    generate(&mut generator);
-    let definitions = generator.take_definitions(true);
     let mut builder = Builder {
-        source: &definitions,
         built: &mut cache.definitions,
         open: Vec::new(),
     };
-    builder.definition(name)
+    builder.definition(name, load)
 }
 
 /// `core.v1.PodSpec` of `io.k8s.api.core.v1.PodSpec`: how `keys` names a definition.
@@ -79,33 +64,26 @@ fn parse_list(text: &str) -> ListType {
 }
 
 struct Builder<'a> {
-    source: &'a Map<String, Value>,
     built: &'a mut HashMap<String, Arc<Schema>>,
     /// Definitions being built, to stop at recursive ones.
     open: Vec<String>,
 }
 
 impl Builder<'_> {
-    fn definition(&mut self, name: &str) -> Arc<Schema> {
+    fn definition(&mut self, name: &str, load: impl FnOnce() -> Value) -> Arc<Schema> {
         if let Some(schema) = self.built.get(name) {
             return Arc::clone(schema);
         }
-        let any = |name: &str| {
-            Arc::new(Schema {
+        if self.open.iter().any(|n| n == name) {
+            return Arc::new(Schema {
                 name: name.into(),
                 shape: Shape::Any,
                 atomic: true,
                 custom: None,
-            })
-        };
-        if self.open.iter().any(|n| n == name) {
-            return any(name);
+            });
         }
-        let Some(source) = self.source.get(name) else {
-            return any(name);
-        };
         self.open.push(name.to_owned());
-        let shape = self.shape(name, source);
+        let shape = self.shape(name, &load());
         self.open.pop();
         let schema = Arc::new(Schema {
             name: name.into(),
@@ -118,13 +96,8 @@ impl Builder<'_> {
     }
 
     fn anonymous(&mut self, source: &Value) -> Arc<Schema> {
-        let reference = source
-            .get("$ref")
-            .or_else(|| source.pointer("/allOf/0/$ref"))
-            .and_then(Value::as_str)
-            .and_then(|r| r.strip_prefix(REFERENCE));
-        if let Some(name) = reference {
-            return self.definition(name);
+        if let Some(name) = referenced(source) {
+            return self.definition(name, || generated(name));
         }
         Arc::new(Schema {
             name: Box::default(),
@@ -150,16 +123,7 @@ impl Builder<'_> {
             return Shape::IntOrString;
         }
         let format = source.get("format").and_then(Value::as_str).unwrap_or("");
-        let kind = match source.get("type") {
-            Some(Value::String(kind)) => kind.as_str(),
-            // `["string", "null"]`
-            Some(Value::Array(kinds)) => kinds
-                .iter()
-                .filter_map(Value::as_str)
-                .find(|k| *k != "null")
-                .unwrap_or(""),
-            _ => "",
-        };
+        let kind = source.get("type").and_then(Value::as_str).unwrap_or("");
         match (kind, format) {
             ("string", "byte") => Shape::Bytes,
             ("string", "date-time") => Shape::Time,

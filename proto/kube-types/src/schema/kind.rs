@@ -3,10 +3,9 @@
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
-use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::Value;
 
-use super::{Schema, build, custom};
+use super::{Defined, Schema, build, custom};
 use crate::gvk::GroupVersionKind;
 
 /// A kind and its schema, which is built at first use.
@@ -22,7 +21,7 @@ pub struct KindSchema {
 
 #[derive(Debug, Clone)]
 pub(super) enum Source {
-    Type(fn(&mut SchemaGenerator)),
+    Type(fn() -> Value),
     Document(Arc<Document>),
 }
 
@@ -38,17 +37,13 @@ impl std::fmt::Debug for Document {
     }
 }
 
-pub(super) fn generate<T: JsonSchema>(generator: &mut SchemaGenerator) {
-    drop(generator.subschema_for::<T>());
-}
-
 impl KindSchema {
     /// The schema of a built-in kind.
-    pub fn of<T: k8s_openapi::Resource + JsonSchema>() -> Self {
+    pub fn of<T: k8s_openapi::Resource + Defined>() -> Self {
         Self {
             gvk: GroupVersionKind::of(T::GROUP, T::VERSION, T::KIND),
-            name: T::schema_name(),
-            source: Source::Type(generate::<T>),
+            name: T::NAME.into(),
+            source: Source::Type(T::definition),
             built: OnceLock::new(),
         }
     }
@@ -107,9 +102,9 @@ impl KindSchema {
     /// The schema.
     pub fn get(&self) -> &Arc<Schema> {
         match &self.source {
-            Source::Type(generate) => self
+            Source::Type(load) => self
                 .built
-                .get_or_init(|| build::from_type(&self.name, *generate)),
+                .get_or_init(|| build::from_type(&self.name, *load)),
             Source::Document(document) => document
                 .built
                 .get_or_init(|| custom::from_openapi(&(document.load)())),

@@ -3,11 +3,15 @@
 //! Made on demand with all descriptions and kept by nobody here; the API's OpenAPI handler caches the
 //! bytes it serves.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, Status};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
+    APIResourceList, DeleteOptions, ListMeta, ObjectMeta, Status,
+};
+use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::{Map, Value, json};
 
-use super::build::{REFERENCE, generator, merge_row};
-use super::kind::{KindSchema, Source, generate};
+use super::build::merge_row;
+use super::definition::{Defined, REFERENCE, add_referenced, describe};
+use super::kind::{KindSchema, Source};
 use crate::gvk::GroupVersion;
 
 pub(super) const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
@@ -17,22 +21,28 @@ pub(super) fn definitions(
     gv: &GroupVersion,
     kinds: &[(&KindSchema, Option<&str>)],
 ) -> Map<String, Value> {
-    let mut generator = generator();
+    let mut definitions = Map::new();
     for (kind, _) in kinds {
         match kind.source {
-            Source::Type(generate) => generate(&mut generator),
-            Source::Document(_) => generate::<ObjectMeta>(&mut generator),
+            Source::Type(load) => {
+                let definition = load();
+                add_referenced(&definition, &mut definitions);
+                definitions.insert(kind.name.to_string(), definition);
+            }
+            Source::Document(_) => add_referenced(&ObjectMeta::reference(), &mut definitions),
         }
     }
     // Every group version can be deleted from, listed and watched.
-    generate::<Status>(&mut generator);
-    generate::<DeleteOptions>(&mut generator);
-    let _ = generator.subschema_for::<k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta>();
-    let _ = generator
-        .subschema_for::<k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList>();
-    let _ = generator.subschema_for::<k8s_openapi::apimachinery::pkg::runtime::RawExtension>();
-
-    let mut definitions: Map<String, Value> = generator.take_definitions(true);
+    for common in [
+        Status::reference(),
+        DeleteOptions::reference(),
+        ListMeta::reference(),
+        APIResourceList::reference(),
+        RawExtension::reference(),
+    ] {
+        add_referenced(&common, &mut definitions);
+    }
+    describe(&mut definitions);
     for (name, definition) in &mut definitions {
         tidy(name, definition);
     }
@@ -43,8 +53,7 @@ pub(super) fn definitions(
             for name in ["apiVersion", "kind"] {
                 properties.insert(name.to_owned(), json!({"type": "string"}));
             }
-            let metadata = json!({"$ref": format!("{REFERENCE}{META}.ObjectMeta")});
-            properties.insert("metadata".to_owned(), metadata);
+            properties.insert("metadata".to_owned(), ObjectMeta::reference());
             definitions.insert(name.to_string(), document.into());
         }
         if let Some(list_kind) = list_kind {
@@ -143,8 +152,6 @@ fn tidy(name: &str, definition: &mut Value) {
     let Value::Object(map) = definition else {
         return;
     };
-    map.remove("$schema");
-    map.remove("title");
     match name {
         "io.k8s.apimachinery.pkg.api.resource.Quantity" => {
             map.remove("x-kubernetes-int-or-string");

@@ -1,10 +1,8 @@
 //! The names and the OpenAPI schema of Journey.
 
-use std::borrow::Cow;
-
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
-use k8s_openapi::schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use pintle_kube_types::schema::Defined;
 use serde_json::{Value, json};
 
 pub(super) const API_VERSION: &str = "journey.pintle.io/v1alpha1";
@@ -20,13 +18,11 @@ impl k8s_openapi::Resource for Journey {
     type Scope = NamespaceResourceScope;
 }
 
-impl JsonSchema for Journey {
-    fn schema_name() -> Cow<'static, str> {
-        "io.pintle.journey.v1alpha1.Journey".into()
-    }
+impl Defined for Journey {
+    const NAME: &'static str = "io.pintle.journey.v1alpha1.Journey";
 
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let time = json!(generator.subschema_for::<MicroTime>());
+    fn definition() -> Value {
+        let time = MicroTime::reference();
         let step = |about: &str| object(about, [("time", time.clone())]);
         let manager = || text("The field manager of the write, if managedFields shows it.");
         let generation = [
@@ -110,7 +106,7 @@ impl JsonSchema for Journey {
                 "kind",
                 text("The REST resource that this object represents."),
             ),
-            ("metadata", json!(generator.subschema_for::<ObjectMeta>())),
+            ("metadata", ObjectMeta::reference()),
             ("object", reference("The workload or pod.")),
             ("owner", reference("Its controller.")),
             (
@@ -153,7 +149,7 @@ impl JsonSchema for Journey {
                 ),
             ),
         ]);
-        json_schema!({
+        json!({
             "description": "Journey says when each step of a workload or pod happened, on the clock of the server that responds. It is named after the object's UID. An absent step has not happened; a step without a time happened at an unknown time.",
             "type": "object",
             "properties": properties,

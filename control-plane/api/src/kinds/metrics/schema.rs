@@ -1,11 +1,9 @@
 //! The names and OpenAPI schemas of NodeMetrics and PodMetrics, which `k8s-openapi` lacks.
 
-use std::borrow::Cow;
-
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use k8s_openapi::schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use k8s_openapi::{ClusterResourceScope, NamespaceResourceScope};
+use pintle_kube_types::schema::Defined;
 use serde_json::{Value, json};
 
 pub(super) struct NodeMetrics;
@@ -29,34 +27,30 @@ impl k8s_openapi::Resource for PodMetrics {
     type Scope = NamespaceResourceScope;
 }
 
-impl JsonSchema for NodeMetrics {
-    fn schema_name() -> Cow<'static, str> {
-        "io.k8s.metrics.pkg.apis.metrics.v1beta1.NodeMetrics".into()
-    }
+impl Defined for NodeMetrics {
+    const NAME: &'static str = "io.k8s.metrics.pkg.apis.metrics.v1beta1.NodeMetrics";
 
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let (about, usage) = ("NodeMetrics is the usage of a node.", usage(generator));
-        kind(generator, about, "usage", &usage)
+    fn definition() -> Value {
+        let (about, usage) = ("NodeMetrics is the usage of a node.", usage());
+        kind(about, "usage", &usage)
     }
 }
 
-impl JsonSchema for PodMetrics {
-    fn schema_name() -> Cow<'static, str> {
-        "io.k8s.metrics.pkg.apis.metrics.v1beta1.PodMetrics".into()
-    }
+impl Defined for PodMetrics {
+    const NAME: &'static str = "io.k8s.metrics.pkg.apis.metrics.v1beta1.PodMetrics";
 
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+    fn definition() -> Value {
         let containers = json!({
             "description": "The running containers.",
             "type": "array",
             "items": {
                 "type": "object",
                 "required": ["name", "usage"],
-                "properties": {"name": text("The container's name."), "usage": usage(generator)},
+                "properties": {"name": text("The container's name."), "usage": usage()},
             },
         });
         let about = "PodMetrics is the usage of a pod's containers.";
-        kind(generator, about, "containers", &containers)
+        kind(about, "containers", &containers)
     }
 }
 
@@ -64,24 +58,24 @@ fn text(about: &str) -> Value {
     json!({"type": "string", "description": about})
 }
 
-fn usage(generator: &mut SchemaGenerator) -> Value {
+fn usage() -> Value {
     json!({
         "description": "cpu is the average number of cores used in the window; memory is the working set.",
         "type": "object",
-        "additionalProperties": generator.subschema_for::<Quantity>(),
+        "additionalProperties": Quantity::reference(),
     })
 }
 
-fn kind(generator: &mut SchemaGenerator, about: &str, field: &str, schema: &Value) -> Schema {
-    json_schema!({
+fn kind(about: &str, field: &str, schema: &Value) -> Value {
+    json!({
         "description": about,
         "type": "object",
         "required": ["timestamp", "window", field],
         "properties": {
             "apiVersion": text("The versioned schema of this object."),
             "kind": text("The REST resource that this object represents."),
-            "metadata": generator.subschema_for::<ObjectMeta>(),
-            "timestamp": generator.subschema_for::<Time>(),
+            "metadata": ObjectMeta::reference(),
+            "timestamp": Time::reference(),
             "window": text("The time before timestamp over which CPU usage is averaged, such as 15s."),
             field: schema,
         },

@@ -1,15 +1,13 @@
 //! The Queue kind of `scheduling.pintle.io`, which has no protobuf encoding. The scheduler maintains its status.
 
-use std::borrow::Cow;
-
 use jiff::Timestamp;
 use k8s_openapi::ClusterResourceScope;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use pintle_kube_types::defaults::default_absent;
 use pintle_kube_types::lookup::{at, entries, text};
 use pintle_kube_types::object::object_entry;
+use pintle_kube_types::schema::Defined;
 use pintle_kube_types::validation::{meta, not_negative, one_of, resource_names};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, resource_list, scheduling};
 use serde_json::{Map, Value, json};
@@ -36,13 +34,11 @@ impl k8s_openapi::Resource for Queue {
     type Scope = ClusterResourceScope;
 }
 
-impl JsonSchema for Queue {
-    fn schema_name() -> Cow<'static, str> {
-        "io.pintle.scheduling.v1alpha1.Queue".into()
-    }
+impl Defined for Queue {
+    const NAME: &'static str = "io.pintle.scheduling.v1alpha1.Queue";
 
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let quantity = generator.subschema_for::<Quantity>();
+    fn definition() -> Value {
+        let quantity = Quantity::reference();
         let field = |type_: &str, about: &str| json!({"type": type_, "description": about});
         let count =
             |about: &str| json!({"type": "integer", "format": "int32", "description": about});
@@ -60,13 +56,13 @@ impl JsonSchema for Queue {
             "running": count("The number of its scheduled pods."),
             "pending": count("The number of its pods that wait to be scheduled."),
         });
-        json_schema!({
+        json!({
             "description": "Queue is a weighted share of the cluster. Pods, Jobs and PodGroups join it with the label scheduling.pintle.io/queue.",
             "type": "object",
             "properties": {
                 "apiVersion": field("string", "The versioned schema of this object."),
                 "kind": field("string", "The REST resource that this object represents."),
-                "metadata": generator.subschema_for::<ObjectMeta>(),
+                "metadata": ObjectMeta::reference(),
                 "spec": object("The queue's share and limits.", spec),
                 "status": object("What the queue holds. Set by the scheduler.", status),
             },
