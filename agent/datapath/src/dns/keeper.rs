@@ -1,0 +1,95 @@
+//! The server's sockets from one agent to the next.
+//!
+//! A small process has them too ([`pintle_shim::keep`]). While no agent runs, questions gather in the
+//! kernel's buffers, and the next agent answers them: a restart costs a client a moment, not an error.
+//! Watches nothing. Changes that process and the file that names it.
+
+use std::ffi::OsString;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::{fs, io};
+
+use pintle_shim::SMALL_HEAP;
+use rustix::process::{
+    Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal,
+};
+use tokio::process::Command;
+
+/// How the sockets outlive an agent.
+#[derive(Clone, Debug)]
+pub struct KeeperConfig {
+    /// Command line that becomes the process, normally `[/proc/self/exe, "keep-sockets"]`.
+    pub command: Vec<OsString>,
+    /// The file that names the process.
+    pub file: PathBuf,
+}
+
+/// A process that keeps an agent's sockets.
+#[derive(Debug)]
+pub(super) struct Keeper(OwnedFd);
+
+impl Keeper {
+    /// The one that a file names, if it is there.
+    pub(super) fn find(file: &Path) -> Option<Self> {
+        let number = fs::read_to_string(file).ok()?.trim().parse().ok()?;
+        let process = pidfd_open(Pid::from_raw(number)?, PidfdFlags::empty()).ok()?;
+        // Read when it cannot become another's any more: a number is used again.
+        let line = fs::read(format!("/proc/{number}/cmdline")).ok()?;
+        let mut words = line.split(|byte| *byte == 0);
+        let is_ours = words.any(|word| word == file.as_os_str().as_bytes());
+        is_ours.then_some(Self(process))
+    }
+
+    /// What it keeps, if that is at this address.
+    pub(super) fn sockets(&self, at: SocketAddr) -> Option<(UdpSocket, TcpListener)> {
+        let take = |descriptor| pidfd_getfd(&self.0, descriptor, PidfdGetfdFlags::empty());
+        let (udp, tcp) = (take(0).ok()?, take(1).ok()?);
+        let (udp, tcp) = (UdpSocket::from(udp), TcpListener::from(tcp));
+        let addresses = [udp.local_addr().ok()?, tcp.local_addr().ok()?];
+        (addresses == [at; 2]).then_some((udp, tcp))
+    }
+
+    pub(super) fn end(self) {
+        if let Err(error) = pidfd_send_signal(&self.0, Signal::KILL) {
+            tracing::debug!(%error, "the keeper of the DNS sockets had ended");
+        }
+    }
+}
+
+impl KeeperConfig {
+    /// Starts one, which lives a while longer than what this returns.
+    pub(super) fn start(&self, udp: impl AsFd, tcp: impl AsFd) -> io::Result<io::PipeWriter> {
+        let (until, agent) = io::pipe()?;
+        let mut words = self.command.iter();
+        let program = words.next().ok_or(io::ErrorKind::InvalidInput)?;
+        let process = Command::new(program)
+            .args(words)
+            .arg(&self.file)
+            .env_clear()
+            .env(SMALL_HEAP.0, SMALL_HEAP.1)
+            .current_dir("/")
+            .stdin(Stdio::from(udp.as_fd().try_clone_to_owned()?))
+            .stdout(Stdio::from(tcp.as_fd().try_clone_to_owned()?))
+            .stderr(Stdio::from(until))
+            // What ends the agent from a terminal is not for it.
+            .process_group(0)
+            .spawn()?;
+        // It names itself too, but a moment later, and this agent may be taken off the host before.
+        if let Some(number) = process.id() {
+            fs::write(&self.file, number.to_string())?;
+        }
+        // The runtime looks after its end.
+        drop(process);
+        Ok(agent)
+    }
+}
+
+/// Lets go of the sockets that are kept for the next agent: there is to be none.
+pub fn release(file: &Path) {
+    if let Some(keeper) = Keeper::find(file) {
+        keeper.end();
+    }
+}

@@ -1,0 +1,543 @@
+//! Pod networking: one pair of interfaces per pod, addresses from the node's PodCIDR; or what CNI plugins of
+//! others do in its place ([`plugins`]).
+//!
+//! Watches the pods the pod manager attaches and detaches, the other nodes, and the links the
+//! kernel has with this instance's mark. Changes interfaces, addresses, routes and neighbours in the host's
+//! and the pods' network namespaces, the masquerade table, the pod map of the BPF data path,
+//! what it enforces of NetworkPolicies ([`policy`]), and one lease file per pod under the state directory. Who reacts next: the pod's status,
+//! which carries the address; from there EndpointSlices and the service data path.
+
+mod arp;
+mod bandwidth;
+mod big_tcp;
+mod cidr;
+mod drift;
+mod driver;
+mod exchange;
+mod ipam;
+mod local;
+mod mesh;
+mod monitor;
+mod ndp;
+mod netlink;
+mod netns;
+mod nft;
+mod node;
+mod overlay;
+mod peers;
+mod plugins;
+mod pod;
+mod pod_cidrs;
+pub(crate) mod policy;
+mod raw;
+mod request;
+mod reserved;
+mod way;
+
+use std::collections::{BTreeSet, HashSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use bandwidth::{Bandwidth, BandwidthError};
+pub use cidr::{Address, Cidr, Cidr6, CidrError, ClusterCidr, IpRange};
+pub use drift::{Drift, DriftMonitor};
+pub(crate) use driver::Driver;
+pub(crate) use exchange::Exchange;
+pub use ipam::IpamError;
+pub(crate) use local::node_addresses;
+pub use mesh::TranslationError;
+pub use monitor::LinkMonitor;
+pub use netlink::NetlinkError;
+pub(crate) use netns::within;
+pub use overlay::overlay_name;
+pub use plugins::{PluginsConfig, PluginsError};
+pub use pod::is_own_link;
+pub(crate) use pod::link_name;
+pub use pod_cidrs::PodCidrs;
+pub(crate) use policy::isolating;
+pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
+pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};
+pub use way::{Way, way_to};
+
+pub(crate) use node::gateway_name;
+pub use node::{Release, Repair};
+
+use netlink::Netlink;
+use node::Node;
+use plugins::Plugins;
+
+use crate::service::{DataPath, DataPathError, Uplink};
+
+/// How long a detached pod's interface may take to go with its namespace before it is removed.
+const LINK_GRACE: Duration = Duration::from_secs(1);
+
+/// What the network of one node is built from.
+#[derive(Clone, Debug)]
+pub struct NetworkConfig {
+    /// The mark on everything made here: first eight hex digits of the hash of the run directory.
+    pub instance_id: String,
+    /// This node's share of the pod addresses; its first address is the gateway.
+    pub pod_cidr: Cidr,
+    /// Addresses of all pods of the cluster; traffic to them is not masqueraded.
+    pub cluster_cidr: Cidr,
+    /// Addresses of all Services; what no Service has is unreachable instead of leaving the node.
+    pub service_cidr: Option<Cidr>,
+    /// Made a local address of this node, for the DNS server.
+    pub cluster_dns: Option<Ipv4Addr>,
+    /// Where pods have IPv6 addresses too.
+    pub ipv6: Option<Ipv6Ranges>,
+    /// Directory of the leases.
+    pub state_dir: PathBuf,
+    /// MTU of the pods' interfaces; `None`: that of the interface of the default route.
+    pub mtu: Option<u32>,
+    /// Where pods have been, or are to be, connected by plugins of others.
+    pub plugins: Option<PluginsConfig>,
+}
+
+/// Ranges of a cluster with both families. A pod's address has the place in the node's range that its IPv4
+/// address has in the other one, so one lease is for both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ipv6Ranges {
+    /// This node's share; its first address is the gateway.
+    pub pod_cidr: Cidr6,
+    /// Addresses of all pods of the cluster.
+    pub cluster_cidr: Cidr6,
+    /// Addresses of all Services.
+    pub service_cidr: Cidr6,
+}
+
+/// A pod that is connected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodNetwork {
+    /// Its addresses, the primary one first.
+    pub ips: Vec<IpAddr>,
+    /// What its user should know, for an Event.
+    pub warning: Option<String>,
+}
+
+/// What joins a container of another runtime to the pod network, as CNI names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Attachment {
+    /// Name of the network, by which runtimes tell several apart.
+    pub network: String,
+    /// The runtime's id of the container.
+    pub container: String,
+    /// Name of the interface in the container.
+    pub interface: String,
+}
+
+/// How a container of another runtime is connected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// Its address.
+    pub address: Ipv4Addr,
+    /// Its way to everybody else.
+    pub gateway: Ipv4Addr,
+    /// The same of IPv6, where the cluster has that.
+    pub ipv6: Option<(Ipv6Addr, Ipv6Addr)>,
+    /// MTU of its interface.
+    pub mtu: u32,
+    /// Hardware address of its interface.
+    pub hardware: [u8; 6],
+    /// The other end, on the node.
+    pub host_interface: String,
+    /// Hardware address of that.
+    pub host_hardware: [u8; 6],
+    /// What it reaches by way of the gateways.
+    pub routes: Vec<IpRange>,
+    /// Where it can ask for the cluster's names.
+    pub resolver: Option<Ipv4Addr>,
+}
+
+/// The way to the pods of another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerRoute {
+    /// Name of the node.
+    pub name: String,
+    /// A share of its pods' addresses.
+    pub pods: Cidr,
+    /// Its address.
+    pub address: Ipv4Addr,
+    /// The same of IPv6.
+    pub ipv6: Option<PeerRoute6>,
+}
+
+/// The way to the IPv6 addresses of another node's pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerRoute6 {
+    /// A share of them.
+    pub pods: Cidr6,
+    /// The node's own, if it has one.
+    pub address: Option<Ipv6Addr>,
+}
+
+/// Why the network of this node or of a pod cannot be made.
+#[derive(Debug, thiserror::Error)]
+pub enum NetworkError {
+    /// The PodCIDR has no room for a gateway and pods.
+    #[error("the pod address range {0} is too small; hint: a node needs at least a /29")]
+    TooSmall(Cidr),
+    /// The kernel did not list the addresses of the node's interfaces.
+    #[error("failed to list the node's addresses")]
+    ListAddresses(#[source] io::Error),
+    /// The agent is stopping, so a new pod would not be isolated.
+    #[error("NetworkPolicy enforcement has stopped")]
+    PoliciesStopped,
+    /// A pod cannot have an address.
+    #[error(transparent)]
+    Ipam(#[from] IpamError),
+    /// The kernel refused a change of interfaces, addresses, routes or neighbours.
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+    /// The data path refused a pod.
+    #[error(transparent)]
+    DataPath(#[from] DataPathError),
+    /// A pod's network namespace cannot be entered.
+    #[error("cannot enter the network namespace {path}")]
+    Namespace {
+        /// The namespace.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// A pod cannot be connected by the plugins of others.
+    #[error(transparent)]
+    Plugins(#[from] PluginsError),
+    /// A pod asks for an address.
+    #[error(
+        "the pod asks for an address of its own choice ({IPS}, {MAC}), which only CNI plugins give; hint: `podNetwork: cni`"
+    )]
+    FixedAddress,
+    /// A kernel setting cannot be read or written.
+    #[error("cannot set {path}")]
+    Sysctl {
+        /// Its file.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// There is no network of Pintle's for containers of other runtimes.
+    #[error(
+        "`podNetwork: cni`: this node's pods are connected by plugins of others, and Pintle has no network for containers"
+    )]
+    NoOwnNetwork,
+    /// A container of another runtime is to be connected in the node's place.
+    #[error("this is the node's own network namespace")]
+    OwnNamespace,
+    /// A container of another runtime has an interface of the name it is to get.
+    #[error("the container has an interface {0} already")]
+    InterfaceExists(String),
+    /// A container of another runtime is not connected as it was.
+    #[error("the container is not connected as it was: {0}")]
+    Differs(String),
+    /// An interface vanished while it was being set up.
+    #[error("the interface {0} has gone while it was being set up")]
+    LinkGone(String),
+    /// The link cannot be told of a load balancer's address.
+    #[error(
+        "cannot announce {address} on {interface}: machines that know another way may not find this one"
+    )]
+    Announce {
+        /// The address.
+        address: IpAddr,
+        /// The interface to the link.
+        interface: String,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// The thread that did the work died.
+    #[error("the network task was ended")]
+    Stopped(#[source] tokio::task::JoinError),
+}
+
+/// Addresses of load balancers that this network namespace answers for although they are not the node's.
+/// None where the kernel cannot tell.
+pub fn balanced_addresses() -> BTreeSet<Ipv6Addr> {
+    let listed = Netlink::open().and_then(|mut netlink| netlink.balanced_addresses());
+    let listed = listed.unwrap_or_else(|error| {
+        tracing::debug!(%error, "addresses of load balancers are not known");
+        Vec::new()
+    });
+    listed.iter().map(|balanced| balanced.address).collect()
+}
+
+/// The pod network of one node. Cheap to clone; clones are the same network.
+#[derive(Clone, Debug)]
+pub struct Network {
+    node: Arc<Node>,
+    plugins: Option<Arc<Plugins>>,
+    policies: Option<PolicyHandle>,
+}
+
+impl Network {
+    /// Prepares the node: gateway and DNS address, routes, forwarding, masquerade. With a
+    /// data path, pods of this node reach each other past the kernel's routing. Pods that
+    /// are connected already stay so.
+    pub async fn build(
+        config: NetworkConfig,
+        data_path: Option<DataPath>,
+    ) -> Result<Self, NetworkError> {
+        let plugins = match config.plugins.clone() {
+            Some(plugins) => Some(Arc::new(Plugins::open(plugins, config.pod_cidr)?)),
+            None => None,
+        };
+        let node = blocking(move || Node::build(config, data_path)).await?;
+        let network = Self {
+            node: Arc::new(node),
+            plugins,
+            policies: None,
+        };
+        if let Some(plugins) = network.plugins_in_use() {
+            plugins.check_ready().await?;
+        }
+        Ok(network)
+    }
+
+    /// Those that connect new pods.
+    fn plugins_in_use(&self) -> Option<&Arc<Plugins>> {
+        self.plugins.as_ref().filter(|plugins| plugins.are_wanted())
+    }
+
+    /// Those that connect a pod, or have. A pod stays where it is, whatever new ones are connected by.
+    fn plugins_of(&self, uid: &str) -> Option<&Arc<Plugins>> {
+        let plugins = self.plugins.as_ref()?;
+        let is_theirs = plugins.know(uid) || (plugins.are_wanted() && !self.node.knows(uid));
+        is_theirs.then_some(plugins)
+    }
+
+    /// The same network, whose pods are connected only when their policies are enforced.
+    #[must_use]
+    pub fn with_policies(self, policies: PolicyHandle) -> Self {
+        Self {
+            policies: Some(policies),
+            ..self
+        }
+    }
+
+    /// Connects the network namespace at `netns` for the pod; the same pod gets the same
+    /// address again, and what exists already is kept.
+    pub async fn attach(&self, pod: PodRequest, netns: &Path) -> Result<PodNetwork, NetworkError> {
+        if let Some(plugins) = self.plugins_of(&pod.uid) {
+            let (ips, warning) = Box::pin(plugins.attach(&pod, netns)).await?;
+            let (node, netns, known) = (self.node.clone(), netns.to_owned(), ips.clone());
+            blocking(move || node.welcome(&pod, &known, &netns)).await?;
+            return Ok(PodNetwork { ips, warning });
+        }
+        if !pod.addresses.is_empty() || pod.hardware.is_some() {
+            return Err(NetworkError::FixedAddress);
+        }
+        if let Some(policies) = &self.policies {
+            policies.enforced().await?;
+        }
+        let node = self.node.clone();
+        let netns = netns.to_owned();
+        blocking(move || node.attach(&pod, &netns)).await
+    }
+
+    /// Gives the pod's address back. Its interface goes with its network namespace; what is left
+    /// of it after a moment is removed behind.
+    pub async fn detach(&self, pod_uid: &str) -> Result<(), NetworkError> {
+        if let Some(plugins) = self.plugins.as_ref().filter(|it| it.know(pod_uid)) {
+            let ips = Box::pin(plugins.detach(pod_uid)).await?;
+            let (node, uid) = (self.node.clone(), pod_uid.to_owned());
+            return blocking(move || node.dismiss(&uid, &ips)).await;
+        }
+        let node = self.node.clone();
+        let uid = pod_uid.to_owned();
+        let link = blocking(move || node.detach(&uid)).await?;
+        if let Some(link) = link {
+            let node = self.node.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(LINK_GRACE).await;
+                let removed = blocking(move || node.remove_link(&link)).await;
+                if let Err(error) = removed {
+                    tracing::warn!(%error, "an interface is left until the next reconciliation");
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Connects a container of another runtime, whose network namespace is at `netns`.
+    pub async fn connect_container(
+        &self,
+        attachment: Attachment,
+        netns: PathBuf,
+        bandwidth: Bandwidth,
+    ) -> Result<Connection, NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.connect_container(&attachment, &netns, bandwidth)).await
+    }
+
+    /// Disconnects a container of another runtime. One that is not connected stays so.
+    pub async fn disconnect_container(&self, attachment: Attachment) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.disconnect_container(&attachment)).await
+    }
+
+    /// Whether a container of another runtime is connected as it was when it got these addresses;
+    /// [`NetworkError::Differs`] says how it is not.
+    pub async fn check_container(
+        &self,
+        attachment: Attachment,
+        netns: PathBuf,
+        addresses: Vec<IpAddr>,
+    ) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.check_container(&attachment, &netns, &addresses)).await
+    }
+
+    /// Disconnects the containers of a network other than `valid`, as many as can be.
+    pub async fn retain_containers(
+        &self,
+        network: String,
+        valid: Vec<Attachment>,
+    ) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.retain_containers(&network, &valid)).await
+    }
+
+    /// Why no container can be connected, if none can.
+    pub async fn check_room(&self) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.check_room()).await
+    }
+
+    /// How many containers of other runtimes are connected.
+    pub fn containers(&self) -> usize {
+        self.node.containers()
+    }
+
+    /// Brings the routes to other nodes' pods to `peers`; those that are right already are not
+    /// touched. [`problem`](Self::problem) speaks of those that cannot be made.
+    pub async fn set_peers(&self, mut peers: Vec<PeerRoute>) -> Result<(), NetworkError> {
+        if self.plugins_in_use().is_some() {
+            // Nobody else knows where their pods are.
+            peers.clear();
+        }
+        let node = self.node.clone();
+        blocking(move || node.set_peers(&peers)).await
+    }
+
+    /// Updates the addresses that NetworkPolicy treats as this node's.
+    pub async fn sync_addresses(&self) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.sync_addresses()).await
+    }
+
+    /// Has the machines on the uplink's link send what is for these addresses to this node, and no
+    /// more what is for others: those of load balancers, which one node each answers for. After an
+    /// error all that can be done is done; repeating it is harmless.
+    pub async fn announce(
+        &self,
+        addresses: BTreeSet<IpAddr>,
+        uplink: Option<Uplink>,
+    ) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.announce(&addresses, uplink.as_ref())).await
+    }
+
+    /// Whether the uplink still answers for them, as far as somebody else can have ended that.
+    pub async fn answers(
+        &self,
+        addresses: BTreeSet<IpAddr>,
+        uplink: Option<Uplink>,
+    ) -> Result<bool, NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.answers(&addresses, uplink.as_ref())).await
+    }
+
+    /// Restores what is missing of this node's state in the kernel.
+    pub async fn repair(&self, drift: Drift) -> Repair {
+        let node = self.node.clone();
+        let repair = blocking(move || Ok(node.repair(&drift))).await;
+        repair.unwrap_or_else(|error| Repair {
+            errors: vec![error],
+            ..Repair::default()
+        })
+    }
+
+    /// Removes whatever belongs to pods other than `live`.
+    pub async fn reconcile(&self, live: &[String]) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        let live: HashSet<String> = live.iter().cloned().collect();
+        let by_plugins = match &self.plugins {
+            Some(plugins) => Box::pin(plugins.reconcile(|uid| live.contains(uid))).await,
+            None => Vec::new(),
+        };
+        blocking(move || node.reconcile(&live, &by_plugins)).await
+    }
+
+    /// Removes everything this instance made on the host, leases included.
+    pub async fn teardown_all(&self) -> Result<(), NetworkError> {
+        let config = self.node.config();
+        cleanup(&config.instance_id, &config.state_dir).await
+    }
+
+    /// Who connects new pods, if that is not Pintle, in one line for people.
+    pub fn plugins(&self) -> Option<String> {
+        self.plugins_in_use()?.words()
+    }
+
+    /// Whether new pods are connected by netkit; `None`: plugins of others connect them.
+    pub fn has_netkit(&self) -> Option<bool> {
+        let is_own = self.plugins_in_use().is_none();
+        is_own.then(|| self.node.has_netkit())
+    }
+
+    /// The same of IPv6.
+    pub fn gateway_6(&self) -> Option<Ipv6Addr> {
+        self.node.gateway_6()
+    }
+
+    /// First address of the PodCIDR, a local address of the node.
+    pub fn gateway(&self) -> Ipv4Addr {
+        self.node.gateway()
+    }
+
+    /// What does not work although the network does, in one line for people.
+    pub fn problem(&self) -> Option<String> {
+        let policies = self.policies.as_ref().and_then(PolicyHandle::problem);
+        let problems: Vec<String> = self.node.problem().into_iter().chain(policies).collect();
+        (!problems.is_empty()).then(|| problems.join("; "))
+    }
+}
+
+/// What [`Network::teardown_all`] does, when no network is built: finds links, routes and
+/// tables by the instance's mark.
+pub async fn cleanup(instance_id: &str, state_dir: &Path) -> Result<(), NetworkError> {
+    let (instance, state_dir) = (instance_id.to_owned(), state_dir.to_owned());
+    blocking(move || node::cleanup(&instance, &state_dir)).await
+}
+
+/// Takes all pods off the networks that plugins have connected them to, while no agent runs.
+pub async fn cleanup_plugins(config: &PluginsConfig) -> Result<(), NetworkError> {
+    Ok(Box::pin(plugins::cleanup(config)).await?)
+}
+
+/// Whether there may be containers for [`release_containers`].
+pub fn has_leases(state_dir: &Path) -> bool {
+    ipam::has_any(state_dir)
+}
+
+/// Disconnects containers of other runtimes while no agent runs, which the caller sees to. What
+/// the data path knows of them goes when the next one starts.
+pub async fn release_containers(
+    instance_id: &str,
+    state_dir: &Path,
+    which: Release,
+) -> Result<(), NetworkError> {
+    let (instance, state_dir) = (instance_id.to_owned(), state_dir.to_owned());
+    blocking(move || node::release(&instance, &state_dir, &which)).await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, NetworkError> + Send + 'static,
+) -> Result<T, NetworkError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(NetworkError::Stopped)?
+}

@@ -1,0 +1,921 @@
+//! The node's side of the pod network.
+//!
+//! Owns the leases and the netlink socket of the host's namespace, and makes what all pods
+//! share:
+//!
+//! ```text
+//! pt<instance>gw   bridge without ports; carries the gateway's and the DNS server's address, and
+//!                  those of load balancers that this node answers for
+//! <pod_cidr>       unreachable, unless a pod's own /32 route says otherwise
+//! <service_cidr>   unreachable: what is not a Service never leaves the node
+//! <podCIDR of a peer>  pods of other nodes: by way of that node's address, see `peers`
+//! pt<instance>vx   the overlay, where a node shares no link with this one
+//! ip_forward       on (and as it was before, after teardown), and that of IPv6 where pods have it
+//! ip_local_reserved_ports  with those of pods, see `reserved`
+//! pintle-<instance>  nf_tables table that masquerades
+//! ```
+
+mod containers;
+mod repair;
+
+pub use containers::Release;
+pub(super) use containers::release;
+pub use repair::Repair;
+
+use std::collections::{BTreeSet, HashSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+
+use netlink_packet_route::link::InfoKind;
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
+use parking_lot::Mutex;
+use pintle_host::describe;
+
+use super::big_tcp::GsoSize;
+use super::cidr::{Address, Cidr};
+use super::ipam::{self, Ipam};
+use super::netlink::{BalancedAddress, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
+use super::overlay::overlay_name;
+use super::peers::Peers;
+use super::pod::{
+    Connected, INSIDE, Inside, PodPlan, host_mac, host_route, link_alias, link_name, link_prefix,
+    pod_mac, remove_link, set_ipv6,
+};
+use super::reserved::ReservedPorts;
+use super::{
+    Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, arp, ndp, nft,
+};
+use crate::service::{DataPath, PodLink, Uplink};
+use repair::{Desired, Sandbox};
+
+/// MTU where no default route tells one.
+const USUAL_MTU: u32 = 1_500;
+
+/// A kernel setting by which the node passes packets on.
+#[derive(Clone, Copy)]
+struct Forwarding {
+    name: &'static str,
+    /// File under the state directory that holds what it was.
+    before: &'static str,
+}
+
+/// Folder of the settings of IPv4, some of which are for both families.
+const IPV4: &str = "net/ipv4";
+
+const FORWARDING: Forwarding = Forwarding {
+    name: "net/ipv4/ip_forward",
+    before: "ip_forward.before",
+};
+const FORWARDING_6: Forwarding = Forwarding {
+    name: "net/ipv6/conf/all/forwarding",
+    before: "ipv6_forwarding.before",
+};
+
+/// The network of one node, for threads that may block.
+#[derive(Debug)]
+pub(super) struct Node {
+    config: NetworkConfig,
+    data_path: Option<DataPath>,
+    gateway: Ipv4Addr,
+    gateway_6: Option<Ipv6Addr>,
+    mtu: u32,
+    /// Of the uplink.
+    gso_size: GsoSize,
+    has_netkit: bool,
+    /// False if CNI plugins have connected every pod.
+    has_pods: bool,
+    problem: Option<String>,
+    /// Of routes to other nodes.
+    peer_problems: Mutex<Vec<String>>,
+    reserved: ReservedPorts,
+    state: Mutex<State>,
+    /// Locked after `state`.
+    desired: Mutex<Desired>,
+}
+
+#[derive(Debug)]
+struct State {
+    netlink: Netlink,
+    ipam: Ipam,
+}
+
+impl Node {
+    pub(super) fn build(
+        config: NetworkConfig,
+        data_path: Option<DataPath>,
+    ) -> Result<Self, NetworkError> {
+        let gateway = config
+            .pod_cidr
+            .nth(1)
+            .filter(|_| config.pod_cidr.size() >= 4)
+            .ok_or(NetworkError::TooSmall(config.pod_cidr))?;
+        let gateway_6 = config.ipv6.and_then(|ipv6| ipv6.pod_cidr.nth(1));
+        let ipam = Ipam::open(&config.state_dir, config.pod_cidr)?;
+        let mut netlink = Netlink::open()?;
+        let uplink = default_link(&mut netlink)?;
+        let uplink_mtu = uplink.as_ref().map_or(USUAL_MTU, |link| link.mtu);
+        let mtu = config.mtu.unwrap_or(uplink_mtu);
+        // A pair of netkit is nothing without its programs, and clsact has none for it.
+        let has_netkit = data_path.as_ref().is_some_and(DataPath::has_tcx) && netlink.has_netkit();
+        set_forwarding(&config.state_dir, FORWARDING)?;
+        if config.ipv6.is_some() {
+            listen_to_routers();
+            set_forwarding(&config.state_dir, FORWARDING_6)?;
+        }
+        let by_plugins = config
+            .plugins
+            .as_ref()
+            .is_some_and(|it| it.networks.is_some());
+        // Pods from before the plugins stay where they are.
+        let has_pods = !by_plugins || ipam.leases().next().is_some();
+        let gateways = has_pods.then_some((gateway, gateway_6));
+        make_gateway(&mut netlink, &config, gateways)?;
+        make_routes(&mut netlink, &config, has_pods)?;
+        let problem = if has_pods {
+            masquerade(&config)
+        } else {
+            remove_masquerade(&config.instance_id);
+            None
+        };
+        let desired = Desired {
+            tables: repair::tables(&config),
+            ..Desired::default()
+        };
+        let node = Self {
+            reserved: ReservedPorts::open(&config.state_dir, sysctl_path(IPV4)),
+            config,
+            data_path,
+            gateway,
+            gateway_6,
+            mtu,
+            gso_size: uplink.map(|link| link.gso_size).unwrap_or_default(),
+            has_netkit,
+            has_pods,
+            problem,
+            peer_problems: Mutex::default(),
+            state: Mutex::new(State { netlink, ipam }),
+            desired: Mutex::new(desired),
+        };
+        // First, because the programs that adopted pods get need them to pass probes and DNS.
+        node.sync_addresses()?;
+        node.adopt_pods()?;
+        Ok(node)
+    }
+
+    pub(super) fn config(&self) -> &NetworkConfig {
+        &self.config
+    }
+
+    /// Whether new pods are connected by netkit.
+    pub(super) fn has_netkit(&self) -> bool {
+        self.has_netkit
+    }
+
+    pub(super) fn gateway(&self) -> Ipv4Addr {
+        self.gateway
+    }
+
+    pub(super) fn gateway_6(&self) -> Option<Ipv6Addr> {
+        self.gateway_6
+    }
+
+    /// The IPv6 address that goes with a pod's other one, and the gateway.
+    fn ipv6_of(&self, address: Ipv4Addr) -> Option<(Ipv6Addr, Ipv6Addr)> {
+        let ranges = self.config.ipv6?;
+        let place = self.config.pod_cidr.index_of(address)?;
+        Some((ranges.pod_cidr.nth(place)?, self.gateway_6?))
+    }
+
+    pub(super) fn problem(&self) -> Option<String> {
+        let mut problems = self.peer_problems.lock().clone();
+        problems.extend(self.problem.clone());
+        (!problems.is_empty()).then(|| problems.join("; "))
+    }
+
+    pub(super) fn sync_addresses(&self) -> Result<(), NetworkError> {
+        if let Some(data_path) = &self.data_path {
+            let addresses = super::node_addresses().map_err(NetworkError::ListAddresses)?;
+            data_path.set_local_addresses(&addresses)?;
+        }
+        Ok(())
+    }
+
+    /// Tells the data path of the pods that are connected already.
+    fn adopt_pods(&self) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        let State { netlink, ipam } = &mut *state;
+        for (uid, address) in ipam.leases() {
+            let name = link_name(&self.config.instance_id, uid);
+            if let Some(link) = netlink.link(&name)? {
+                netlink.add_route(&host_route(*address, self.gateway, link.index))?;
+                if let Some((second, gateway)) = self.ipv6_of(*address) {
+                    netlink.add_route(&host_route(second, gateway, link.index))?;
+                }
+                // Pods say where they are when their workers take them up again.
+                let connected = Connected {
+                    namespace: containers::namespace(uid, &link),
+                    is_limited: link.is_limited,
+                    link,
+                    routes: Vec::new(),
+                };
+                self.attach_data_path(uid, &connected, *address, None)?;
+            }
+        }
+        if let Some(data_path) = &self.data_path {
+            data_path.set_has_pods();
+        }
+        Ok(())
+    }
+
+    pub(super) fn attach(
+        &self,
+        pod: &PodRequest,
+        netns: &Path,
+    ) -> Result<PodNetwork, NetworkError> {
+        let uid = &pod.uid;
+        self.reserve_ports(pod);
+        let mut state = self.state.lock();
+        let State { netlink, ipam } = &mut *state;
+        let is_new = ipam.get(uid).is_none();
+        let address = ipam.lease(uid)?;
+        let connected = Inside::open(netns).and_then(|mut inside| {
+            self.connect_pod(
+                netlink,
+                &mut inside,
+                uid,
+                address,
+                pod.bandwidth,
+                Some(pod.per_packet),
+            )
+        });
+        if connected.is_err() && is_new {
+            if let Some(data_path) = &self.data_path {
+                data_path.detach_pod(&link_name(&self.config.instance_id, uid), address)?;
+            }
+            ipam.release(uid)?;
+        }
+        let sandbox = Sandbox {
+            netns: netns.to_owned(),
+            cookie: connected?.namespace,
+            bandwidth: pod.bandwidth,
+        };
+        self.desired.lock().sandboxes.insert(uid.clone(), sandbox);
+        let second = self.ipv6_of(address).map(|(second, _)| second.into());
+        Ok(PodNetwork {
+            ips: [address.into()].into_iter().chain(second).collect(),
+            warning: None,
+        })
+    }
+
+    fn connect_pod(
+        &self,
+        netlink: &mut Netlink,
+        inside: &mut Inside,
+        uid: &str,
+        address: Ipv4Addr,
+        bandwidth: Bandwidth,
+        per_packet: Option<bool>,
+    ) -> Result<Connected, NetworkError> {
+        let plan = PodPlan {
+            by_netkit: self.has_netkit,
+            name: &link_name(&self.config.instance_id, uid),
+            inside: INSIDE,
+            alias: &link_alias(&self.config.instance_id, uid),
+            address,
+            gateway: self.gateway,
+            ipv6: self.ipv6_of(address),
+            mtu: self.mtu,
+            gso_size: self.pod_gso_size(netlink)?,
+            bandwidth,
+            near: &[],
+        };
+        plan.connect(netlink, inside, |connected| {
+            self.attach_data_path(uid, connected, address, per_packet)
+        })
+    }
+
+    /// The uplink's GSO size, unless the overlay supports less.
+    fn pod_gso_size(&self, netlink: &mut Netlink) -> Result<GsoSize, NetworkError> {
+        let size = self.gso_size;
+        if size == GsoSize::default() {
+            return Ok(size);
+        }
+        let overlay = netlink.link(&overlay_name(&self.config.instance_id))?;
+        Ok(overlay.map_or(size, |link| size.min(link.gso_size)))
+    }
+
+    /// Keeps the pod's ports of the node from the node's own sockets.
+    fn reserve_ports(&self, pod: &PodRequest) {
+        if let Err(error) = self.reserved.reserve(&pod.uid, &pod.ports) {
+            let error = describe::chain(&error);
+            tracing::warn!(
+                pod = pod.name,
+                error,
+                "the pod may get answers to datagrams of the node"
+            );
+        }
+    }
+
+    /// The end of that, for pods that are gone.
+    fn release_ports(&self, is_gone: impl Fn(&str) -> bool) {
+        if let Err(error) = self.reserved.release(is_gone) {
+            let error = describe::chain(&error);
+            tracing::warn!(error, "ports of pods that are gone stay reserved");
+        }
+    }
+
+    /// Whether a pod has an address from here.
+    pub(super) fn knows(&self, uid: &str) -> bool {
+        self.state.lock().ipam.get(uid).is_some()
+    }
+
+    /// Makes Services exist for a pod that plugins have connected, and the pod for Services.
+    pub(super) fn welcome(
+        &self,
+        pod: &PodRequest,
+        ips: &[IpAddr],
+        netns: &Path,
+    ) -> Result<(), NetworkError> {
+        self.reserve_ports(pod);
+        let mut inside = Inside::open(netns)?;
+        if let Some(loopback) = inside.socket.link("lo")? {
+            inside.socket.set_up(loopback.index)?;
+        }
+        let namespace = inside.socket.namespace()?;
+        if let (Some(data_path), Some(address)) = (&self.data_path, ipv4(ips).next()) {
+            let second = ips.iter().find_map(|ip| match ip {
+                IpAddr::V6(address) => Some(*address),
+                IpAddr::V4(_) => None,
+            });
+            data_path.know_pod(address, second, namespace)?;
+        }
+        Ok(())
+    }
+
+    /// The end of that.
+    pub(super) fn dismiss(&self, uid: &str, ips: &[IpAddr]) -> Result<(), NetworkError> {
+        self.release_ports(|other| other == uid);
+        if let Some(data_path) = &self.data_path {
+            for address in ipv4(ips) {
+                data_path.forget_pod(address)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn attach_data_path(
+        &self,
+        uid: &str,
+        connected: &Connected,
+        address: Ipv4Addr,
+        per_packet: Option<bool>,
+    ) -> Result<(), NetworkError> {
+        let link = &connected.link;
+        if let Some(data_path) = &self.data_path {
+            data_path.attach_pod(&PodLink {
+                uid: uid.to_owned(),
+                interface: link.name.clone(),
+                ifindex: link.index,
+                is_netkit: link.kind == Some(InfoKind::Netkit),
+                address,
+                address_6: self.ipv6_of(address).map(|(second, _)| second),
+                is_limited: connected.is_limited,
+                per_packet,
+                namespace: connected.namespace,
+                namespace_id: link.peer_namespace,
+                pod_mac: pod_mac(address),
+                host_mac: host_mac(address),
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Takes the pod off the network and returns the name of a link that is still there.
+    pub(super) fn detach(&self, uid: &str) -> Result<Option<String>, NetworkError> {
+        self.release_ports(|other| other == uid);
+        let mut state = self.state.lock();
+        let State { netlink, ipam } = &mut *state;
+        let name = link_name(&self.config.instance_id, uid);
+        self.desired.lock().sandboxes.remove(uid);
+        let link = netlink.link(&name)?;
+        if let Some(address) = ipam.get(uid) {
+            // The routes go first: without the programs nothing enforces NetworkPolicy.
+            if let Some(link) = &link {
+                netlink.delete_route(&host_route(address, self.gateway, link.index))?;
+                if let Some((second, gateway)) = self.ipv6_of(address) {
+                    netlink.delete_route(&host_route(second, gateway, link.index))?;
+                }
+            }
+            if let Some(data_path) = &self.data_path {
+                data_path.detach_pod(&name, address)?;
+            }
+        }
+        ipam.release(uid)?;
+        Ok(link.map(|link| link.name))
+    }
+
+    /// Removes a detached pod's link, unless the pod came back meanwhile.
+    pub(super) fn remove_link(&self, name: &str) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        let State { netlink, ipam } = &mut *state;
+        let is_back = ipam
+            .leases()
+            .any(|(uid, _)| link_name(&self.config.instance_id, uid) == name);
+        if is_back {
+            return Ok(());
+        }
+        Ok(remove_link(netlink, name)?)
+    }
+
+    /// Brings the routes to other nodes' pods to `peers`.
+    pub(super) fn set_peers(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        self.desired.lock().peers = Some(peers.to_vec());
+        self.route_peers(&mut state.netlink, peers)
+    }
+
+    fn route_peers(&self, netlink: &mut Netlink, peers: &[PeerRoute]) -> Result<(), NetworkError> {
+        let problems = Peers {
+            config: &self.config,
+            gateway: self.gateway,
+            gateway_6: self.gateway_6,
+            mtu: self.mtu,
+            gso_size: self.gso_size,
+        }
+        .set(netlink, peers)?;
+        let mut known = self.peer_problems.lock();
+        for problem in problems.iter().filter(|problem| !known.contains(problem)) {
+            tracing::warn!("{problem}");
+        }
+        *known = problems;
+        Ok(())
+    }
+
+    /// Answers for these addresses, and for no others that are not the node's. Who knows another machine
+    /// as theirs is told.
+    pub(super) fn announce(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        uplink: Option<&Uplink>,
+    ) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        let netlink = &mut state.netlink;
+        self.answer_4(netlink, &ipv4(addresses).collect())?;
+        self.answer_6(netlink, &self.balanced_6(addresses, uplink))?;
+        let Some(uplink) = uplink else {
+            return Ok(());
+        };
+        let interface = &uplink.interface;
+        let link = netlink.link(interface)?;
+        let link = link.ok_or_else(|| NetworkError::LinkGone(interface.clone()))?;
+        // On an interface without one nobody asks for addresses.
+        let Some(hardware) = link.address else {
+            return Ok(());
+        };
+        drop(state);
+        let mut result = Ok(());
+        for address in addresses {
+            let announced = match address {
+                IpAddr::V4(address) => arp::announce(uplink.ifindex, hardware, *address),
+                IpAddr::V6(address) => ndp::announce(uplink.ifindex, hardware, *address),
+            };
+            if let Err(source) = announced {
+                result = Err(NetworkError::Announce {
+                    address: *address,
+                    interface: interface.clone(),
+                    source,
+                });
+            }
+        }
+        result
+    }
+
+    /// Whether the interfaces still have what [`announce`](Self::announce) gave them. The kernel takes addresses
+    /// of IPv6 from a link that goes down, and others may do so when they set one up.
+    pub(super) fn answers(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        uplink: Option<&Uplink>,
+    ) -> Result<bool, NetworkError> {
+        let mut state = self.state.lock();
+        let Some(gateway) = state
+            .netlink
+            .link(&gateway_name(&self.config.instance_id))?
+        else {
+            return Ok(false);
+        };
+        let present = state.netlink.addresses::<Ipv4Addr>(gateway.index)?;
+        if !ipv4(addresses).all(|address| present.contains(&address)) {
+            return Ok(false);
+        }
+        let wanted = self.balanced_6(addresses, uplink);
+        if wanted.is_empty() {
+            return Ok(true);
+        }
+        let present = state.netlink.balanced_addresses()?;
+        Ok(wanted.iter().all(|address| present.contains(address)))
+    }
+
+    /// The kernel answers on every link for IPv4 addresses that the node has on any.
+    fn answer_4(
+        &self,
+        netlink: &mut Netlink,
+        addresses: &BTreeSet<Ipv4Addr>,
+    ) -> Result<(), NetworkError> {
+        let name = gateway_name(&self.config.instance_id);
+        let link = netlink.link(&name)?.ok_or(NetworkError::LinkGone(name))?;
+        let own = [Some(self.gateway), self.config.cluster_dns];
+        let present = netlink.addresses(link.index)?;
+        for address in &present {
+            if !own.contains(&Some(*address)) && !addresses.contains(address) {
+                tracing::info!(%address, "this node does not answer for a load balancer's address any more");
+                netlink.delete_address(link.index, *address)?;
+            }
+        }
+        for address in addresses {
+            if !present.contains(address) {
+                tracing::info!(%address, "this node answers for a load balancer's address");
+                netlink.add_address(link.index, *address)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// For those of IPv6 it answers only on the link that has them.
+    fn answer_6(
+        &self,
+        netlink: &mut Netlink,
+        wanted: &[BalancedAddress],
+    ) -> Result<(), NetworkError> {
+        let metric = route_metric(&self.config.instance_id);
+        let mut present = netlink.balanced_addresses()?;
+        present.retain(|balanced| balanced.metric == metric);
+        for balanced in present.iter().filter(|it| !wanted.contains(it)) {
+            tracing::info!(address = %balanced.address, "this node does not answer for a load balancer's address any more");
+            netlink.delete_address(balanced.index, balanced.address)?;
+        }
+        for balanced in wanted.iter().filter(|it| !present.contains(it)) {
+            tracing::info!(address = %balanced.address, "this node answers for a load balancer's address");
+            netlink.add_balanced_address(balanced)?;
+        }
+        Ok(())
+    }
+
+    /// Where those of IPv6 are to be.
+    fn balanced_6(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        uplink: Option<&Uplink>,
+    ) -> Vec<BalancedAddress> {
+        let on = |uplink: &Uplink| {
+            let second = addresses.iter().filter_map(|it| Ipv6Addr::try_from_ip(*it));
+            let balanced = second.map(|address| BalancedAddress {
+                index: uplink.ifindex,
+                address,
+                metric: route_metric(&self.config.instance_id),
+            });
+            balanced.collect()
+        };
+        uplink.map(on).unwrap_or_default()
+    }
+
+    /// Removes what is of pods other than `live`, and of those that plugins have connected.
+    pub(super) fn reconcile(
+        &self,
+        live: &HashSet<String>,
+        by_plugins: &[IpAddr],
+    ) -> Result<(), NetworkError> {
+        self.release_ports(|uid| !live.contains(uid));
+        let mut state = self.state.lock();
+        let State { netlink, ipam } = &mut *state;
+        let instance = &self.config.instance_id;
+        let mut gone: Vec<String> = ipam.leases().map(|(uid, _)| uid.clone()).collect();
+        gone.retain(|uid| !live.contains(uid));
+        for uid in gone {
+            // Their runtime says when they end; without an interface they have already.
+            if containers::is_container(&uid) && netlink.link(&link_name(instance, &uid))?.is_some()
+            {
+                continue;
+            }
+            tracing::info!(uid, "giving back the address of a pod that is gone");
+            self.desired.lock().sandboxes.remove(&uid);
+            ipam.release(&uid)?;
+        }
+        let kept: Vec<(String, Ipv4Addr)> = ipam
+            .leases()
+            .map(|(uid, address)| (link_name(instance, uid), *address))
+            .collect();
+        if let Some(data_path) = &self.data_path {
+            // Those of plugins have no interface that the data path knows.
+            let others = ipv4(by_plugins).map(|address| (String::new(), address));
+            data_path.retain_pods(&kept.iter().cloned().chain(others).collect::<Vec<_>>())?;
+        }
+        let shared = [gateway_name(instance), overlay_name(instance)];
+        let prefix = link_prefix(instance);
+        for link in netlink.links()? {
+            let is_pod = link.name.starts_with(&prefix) && !shared.contains(&link.name);
+            if is_pod
+                && is_marked(link.alias.as_deref(), instance)
+                && !kept.iter().any(|(name, _)| *name == link.name)
+            {
+                tracing::info!(
+                    link = link.name,
+                    "removing the interface of a pod that is gone"
+                );
+                netlink.delete_link(link.index)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Removes everything of an instance from this network namespace, and its leases.
+pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkError> {
+    let mut netlink = Netlink::open()?;
+    let prefix = link_prefix(instance);
+    for link in netlink.links()? {
+        if link.name.starts_with(&prefix) && is_marked(link.alias.as_deref(), instance) {
+            netlink.delete_link(link.index)?;
+        }
+    }
+    let routes = netlink.routes()?;
+    // A kernel without IPv6 has none.
+    let routes_6 = netlink.routes_of::<Ipv6Addr>().unwrap_or_default();
+    for route in routes.into_iter().chain(routes_6) {
+        if is_own_route(&route, instance) {
+            netlink.delete_listed_route(route)?;
+        }
+    }
+    for balanced in netlink.balanced_addresses()? {
+        if balanced.metric == route_metric(instance) {
+            netlink.delete_address(balanced.index, balanced.address)?;
+        }
+    }
+    remove_masquerade(instance);
+    restore_forwarding(state_dir, FORWARDING)?;
+    restore_forwarding(state_dir, FORWARDING_6)?;
+    ReservedPorts::open(state_dir, sysctl_path(IPV4)).release(|_| true)?;
+    Ok(ipam::remove_all(state_dir)?)
+}
+
+fn ipv4<'a>(ips: impl IntoIterator<Item = &'a IpAddr>) -> impl Iterator<Item = Ipv4Addr> {
+    ips.into_iter().filter_map(|ip| Ipv4Addr::try_from_ip(*ip))
+}
+
+/// A link without a mark is one whose making was interrupted: its name alone tells.
+fn is_marked(alias: Option<&str>, instance: &str) -> bool {
+    alias.is_none_or(|alias| alias.starts_with(&format!("pintle:{instance}:")))
+}
+
+pub(crate) fn gateway_name(instance: &str) -> String {
+    format!("{}gw", link_prefix(instance))
+}
+
+pub(super) fn table_name(instance: &str) -> String {
+    format!("pintle-{instance}")
+}
+
+/// Metric of the instance's unreachable routes, by which they are found again.
+pub(super) fn route_metric(instance: &str) -> u32 {
+    u32::from_str_radix(instance, 16).unwrap_or_default() | 0x8000_0000
+}
+
+pub(super) fn is_own_route(route: &RouteMessage, instance: &str) -> bool {
+    let metric = route_metric(instance);
+    route.header.protocol == ROUTE_PROTOCOL
+        && route.attributes.iter().any(
+            |attribute| matches!(attribute, RouteAttribute::Priority(value) if *value == metric),
+        )
+}
+
+fn make_gateway(
+    netlink: &mut Netlink,
+    config: &NetworkConfig,
+    gateways: Option<(Ipv4Addr, Option<Ipv6Addr>)>,
+) -> Result<(), NetworkError> {
+    let name = gateway_name(&config.instance_id);
+    let link = if let Some(link) = netlink.link(&name)? {
+        link
+    } else {
+        netlink.add_bridge(&name)?;
+        netlink
+            .link(&name)?
+            .ok_or_else(|| NetworkError::LinkGone(name.clone()))?
+    };
+    let alias = link_alias(&config.instance_id, "gateway");
+    if link.alias.as_deref() != Some(&alias) {
+        netlink.set_alias(link.index, &alias)?;
+    }
+    let gateway = gateways.map(|(gateway, _)| gateway);
+    let gateway_6 = gateways.and_then(|(_, gateway)| gateway);
+    let wanted = [gateway, config.cluster_dns].into_iter().flatten();
+    set_addresses::<Ipv4Addr>(netlink, link.index, wanted.collect())?;
+    set_ipv6(&name, gateway_6.is_some());
+    netlink.set_up(link.index)?;
+    if gateway_6.is_some() {
+        set_addresses::<Ipv6Addr>(netlink, link.index, gateway_6.into_iter().collect())?;
+    }
+    Ok(())
+}
+
+/// Brings the addresses of one family that a link has to those wanted.
+fn set_addresses<A: Address>(
+    netlink: &mut Netlink,
+    link: u32,
+    wanted: Vec<A>,
+) -> Result<(), NetworkError> {
+    for address in netlink.addresses::<A>(link)? {
+        if !wanted.contains(&address) {
+            netlink.delete_address(link, address)?;
+        }
+    }
+    for address in wanted {
+        netlink.add_address(link, address)?;
+    }
+    Ok(())
+}
+
+fn make_routes(
+    netlink: &mut Netlink,
+    config: &NetworkConfig,
+    has_pods: bool,
+) -> Result<(), NetworkError> {
+    let own = [has_pods.then_some(config.pod_cidr), config.service_cidr];
+    make_unreachable(netlink, config, &own)?;
+    let Some(ipv6) = config.ipv6 else {
+        return Ok(());
+    };
+    let own = [has_pods.then_some(ipv6.pod_cidr), Some(ipv6.service_cidr)];
+    make_unreachable(netlink, config, &own)
+}
+
+/// Has the kernel say of what nobody has that nobody has it, and of nothing else any more.
+fn make_unreachable<A: Address>(
+    netlink: &mut Netlink,
+    config: &NetworkConfig,
+    wanted: &[Option<Cidr<A>>],
+) -> Result<(), NetworkError> {
+    let metric = route_metric(&config.instance_id);
+    for route in netlink.routes_of::<A>()? {
+        // Routes to peers stay until the peers are known: a restart breaks no connection.
+        if is_own_route(&route, &config.instance_id)
+            && route.header.kind == RouteType::Unreachable
+            && !wanted.contains(&Some(destination_of(&route)))
+        {
+            netlink.delete_listed_route(route)?;
+        }
+    }
+    for destination in wanted.iter().flatten() {
+        netlink.add_route(&Route {
+            destination: *destination,
+            via: Via::Unreachable { metric },
+            source: None,
+        })?;
+    }
+    Ok(())
+}
+
+pub(super) fn destination(route: &RouteMessage) -> Cidr {
+    destination_of(route)
+}
+
+/// Where a route of that family leads.
+pub(super) fn destination_of<A: Address>(route: &RouteMessage) -> Cidr<A> {
+    let network = route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Destination(address) => of_family(address),
+            _ => None,
+        });
+    let network = network.unwrap_or_else(|| A::of(0));
+    Cidr::around(network, route.header.destination_prefix_length)
+}
+
+fn of_family<A: Address>(address: &RouteAddress) -> Option<A> {
+    match address {
+        RouteAddress::Inet(address) => A::try_from_ip((*address).into()),
+        RouteAddress::Inet6(address) => A::try_from_ip((*address).into()),
+        _ => None,
+    }
+}
+
+pub(super) fn gateway_of<A: Address>(route: &RouteMessage) -> Option<A> {
+    route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Gateway(address) => of_family(address),
+            _ => None,
+        })
+}
+
+/// Returns what is wrong when the kernel has no nf_tables; pods then reach only what has a
+/// route back to them.
+fn masquerade(config: &NetworkConfig) -> Option<String> {
+    let error = install_masquerade(config).err()?;
+    let problem = format!(
+        "pods cannot reach addresses outside the cluster: the kernel refused the nf_tables masquerade rule ({error}); hint: it needs nf_tables and nft_masq"
+    );
+    tracing::warn!("{problem}");
+    Some(problem)
+}
+
+fn install_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
+    let name = table_name(&config.instance_id);
+    nft::install(&name, config.pod_cidr, config.cluster_cidr)?;
+    match config.ipv6 {
+        Some(ipv6) => nft::install(&name, ipv6.pod_cidr, ipv6.cluster_cidr),
+        None => Ok(()),
+    }
+}
+
+/// The interface of the best default route.
+fn default_link(netlink: &mut Netlink) -> Result<Option<Link>, NetworkError> {
+    let default = netlink
+        .routes()?
+        .into_iter()
+        .filter(|route| route.header.destination_prefix_length == 0)
+        .filter_map(|route| {
+            let mut index = None;
+            let mut metric = 0;
+            for attribute in &route.attributes {
+                match attribute {
+                    RouteAttribute::Oif(value) => index = Some(*value),
+                    RouteAttribute::Priority(value) => metric = *value,
+                    _ => {}
+                }
+            }
+            Some((metric, index?))
+        })
+        .min();
+    let Some((_, index)) = default else {
+        return Ok(None);
+    };
+    Ok(netlink
+        .links()?
+        .into_iter()
+        .find(|link| link.index == index))
+}
+
+fn remove_masquerade(instance: &str) {
+    let name = table_name(instance);
+    for removed in [
+        nft::remove::<Ipv4Addr>(&name),
+        nft::remove::<Ipv6Addr>(&name),
+    ] {
+        if let Err(error) = removed {
+            tracing::debug!(%error, "no masquerade table removed");
+        }
+    }
+}
+
+/// A kernel that forwards IPv6 takes no more routes from routers, and so would lose its own way out after
+/// some time, unless it is told to go on (`accept_ra`, Documentation/networking/ip-sysctl.rst).
+fn listen_to_routers() {
+    let interfaces = std::fs::read_dir(sysctl_path("net/ipv6/conf"));
+    for interface in interfaces.into_iter().flatten().flatten() {
+        let setting = interface.path().join("accept_ra");
+        let listens = std::fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1");
+        if listens && let Err(error) = std::fs::write(&setting, "2") {
+            tracing::warn!(%error, setting = %setting.display(), "routes of IPv6 may be lost");
+        }
+    }
+}
+
+fn set_forwarding(state_dir: &Path, setting: Forwarding) -> Result<(), NetworkError> {
+    let path = sysctl_path(setting.name);
+    let error = |source| NetworkError::Sysctl {
+        path: path.clone(),
+        source,
+    };
+    let before = std::fs::read_to_string(&path).map_err(error)?;
+    if before.trim() == "1" {
+        return Ok(());
+    }
+    let note = state_dir.join(setting.before);
+    std::fs::write(&note, &before).map_err(|source| NetworkError::Sysctl { path: note, source })?;
+    set_sysctl(setting.name, "1")
+}
+
+fn restore_forwarding(state_dir: &Path, setting: Forwarding) -> Result<(), NetworkError> {
+    let note = state_dir.join(setting.before);
+    let Ok(before) = std::fs::read_to_string(&note) else {
+        return Ok(());
+    };
+    set_sysctl(setting.name, before.trim())?;
+    std::fs::remove_file(&note).map_err(|source| NetworkError::Sysctl { path: note, source })
+}
+
+fn sysctl_path(name: &str) -> PathBuf {
+    Path::new("/proc/sys").join(name)
+}
+
+/// Sets a kernel setting of the calling thread's network namespace.
+pub(super) fn set_sysctl(name: &str, value: &str) -> Result<(), NetworkError> {
+    let path = sysctl_path(name);
+    std::fs::write(&path, value).map_err(|source| NetworkError::Sysctl { path, source })
+}
+
+#[cfg(test)]
+mod tests;

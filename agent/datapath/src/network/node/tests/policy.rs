@@ -1,0 +1,413 @@
+//! NetworkPolicies on real packets: between pods, from the node and from a machine outside.
+
+mod capacity;
+mod own_node;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, sendto, socket,
+};
+use parking_lot::Mutex;
+use pintle_view::PolicyChange;
+use serde_json::{Value, json};
+
+use super::uplink::{FAR, NEAR, ip, link};
+use super::*;
+use crate::network::policy::sync::Synchroniser;
+
+/// Longest wait for what is not to come. Were it on its way, it would be there in no time.
+pub(super) const MOMENT: Duration = Duration::from_millis(300);
+
+/// A node with pods, each in a namespace of its own and labelled with its name.
+struct Bench {
+    test: TestNode,
+    open: fn(&ServiceConfig) -> Result<DataPath, DataPathError>,
+    state: tempfile::TempDir,
+    host: Namespace,
+    data_path: DataPath,
+    node: Arc<Node>,
+    policies: Arc<Mutex<Synchroniser>>,
+    /// By name.
+    told: Vec<(&'static str, Ipv4Addr)>,
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "as a change has it")]
+fn typed<T: serde::de::DeserializeOwned>(value: Value) -> Option<Arc<T>> {
+    Some(Arc::new(serde_json::from_value(value).unwrap()))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "callers write it in place")]
+fn policy(spec: Value) -> PolicyChange {
+    let object = json!({"metadata": {"name": "p", "namespace": "d"}, "spec": spec});
+    PolicyChange::Policy("d/p".to_owned(), typed(object))
+}
+
+fn pod(name: &str, address: Ipv4Addr) -> Value {
+    json!({
+        "metadata": {"name": name, "namespace": "d", "uid": name, "labels": {"name": name}},
+        "spec": {"containers": [{"name": "c", "ports": [
+            {"name": "http", "containerPort": 80, "protocol": "TCP"}]}]},
+        "status": {"podIPs": [{"ip": address.to_string()}]},
+    })
+}
+
+/// Lets the pod with this uid answer at port 80, and no more.
+pub(super) fn isolate(host: &Namespace, data_path: &DataPath, uid: &'static str) {
+    let spec = json!({
+        "podSelector": {}, "policyTypes": ["Ingress", "Egress"],
+        "ingress": [{"ports": [{"port": 80}]}],
+    });
+    enforce(host, data_path, &[uid], spec);
+}
+
+/// Has one policy, in the place of all before, for the pods with these uids.
+pub(super) fn enforce(host: &Namespace, data_path: &DataPath, uids: &[&'static str], spec: Value) {
+    let mut policies = Synchroniser::new(data_path.clone(), Vec::new());
+    let own = |uid: &&str| {
+        let own = typed(pod(uid, Ipv4Addr::UNSPECIFIED));
+        PolicyChange::Pod(format!("d/{uid}"), own)
+    };
+    let mut changes: Vec<_> = uids.iter().map(own).collect();
+    changes.extend([policy(spec), PolicyChange::Synced]);
+    assert_eq!(host.run(move || policies.apply(changes)), None);
+}
+
+impl Bench {
+    fn new(
+        name: &str,
+        open: fn(&ServiceConfig) -> Result<DataPath, DataPathError>,
+    ) -> Option<Self> {
+        if !is_root() {
+            return None;
+        }
+        let test = TestNode::new(name)?;
+        let state = tempfile::tempdir().unwrap();
+        let host = Namespace::new();
+        let config = test.config();
+        let data_path = host.run(move || open(&config).unwrap());
+        let node = build(&host, state.path(), Some(data_path.clone()));
+        let bench = Self {
+            policies: Arc::new(Mutex::new(Synchroniser::new(data_path.clone(), Vec::new()))),
+            test,
+            open,
+            state,
+            host,
+            data_path,
+            node,
+            told: Vec::new(),
+        };
+        bench.apply(vec![PolicyChange::Synced]);
+        Some(bench)
+    }
+
+    /// A pod that answers connections and datagrams at 80 and 81, and is known to all nodes.
+    fn start(&mut self, name: &'static str) -> (Namespace, Ipv4Addr) {
+        let namespace = Namespace::new();
+        let before = pod(name, Ipv4Addr::UNSPECIFIED);
+        self.apply(vec![PolicyChange::Pod(format!("d/{name}"), typed(before))]);
+        let address = attach(&self.host, &self.node, name, &namespace);
+        for port in [80, 81] {
+            namespace.serve(port);
+            namespace.serve_datagrams(port);
+        }
+        self.told.push((name, address));
+        let peer = typed(pod(name, address));
+        self.apply(vec![PolicyChange::Peer(format!("d/{name}"), peer)]);
+        (namespace, address)
+    }
+
+    fn apply(&self, changes: Vec<PolicyChange>) {
+        let policies = self.policies.clone();
+        let problem = self.host.run(move || policies.lock().apply(changes));
+        assert_eq!(problem, None);
+    }
+
+    /// As a new agent process, which is told everything again.
+    fn restart(&mut self, last: PolicyChange) {
+        let (config, open) = (self.test.config(), self.open);
+        self.data_path = self.host.run(move || open(&config).unwrap());
+        self.node = build(&self.host, self.state.path(), Some(self.data_path.clone()));
+        *self.policies.lock() = Synchroniser::new(self.data_path.clone(), Vec::new());
+        let mut changes = vec![last];
+        for (name, address) in &self.told {
+            let key = format!("d/{name}");
+            changes.push(PolicyChange::Peer(key.clone(), typed(pod(name, *address))));
+            changes.push(PolicyChange::Pod(key, typed(pod(name, *address))));
+        }
+        changes.push(PolicyChange::Synced);
+        self.apply(changes);
+    }
+
+    /// Asserts that the connection is dropped on behalf of the pod at `whose`.
+    fn check_dropped(&self, from: &Namespace, to: (Ipv4Addr, u16), whose: Ipv4Addr) {
+        let before = self.data_path.drops(whose);
+        let error = from
+            .run(move || TcpStream::connect_timeout(&SocketAddr::from(to), MOMENT))
+            .unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::TimedOut, "{to:?}");
+        assert!(self.data_path.drops(whose) > before, "{to:?}");
+    }
+}
+
+/// A connection that says back what it is told.
+pub(super) struct Echo {
+    stream: Mutex<TcpStream>,
+    said: AtomicU8,
+}
+
+impl Echo {
+    pub(super) fn open(from: &Namespace, to: &Namespace, address: Ipv4Addr, port: u16) -> Self {
+        to.run(move || {
+            let listener = TcpListener::bind(("0.0.0.0", port)).unwrap();
+            thread::spawn(move || {
+                while let Ok((stream, _)) = listener.accept() {
+                    let mut back = stream.try_clone().unwrap();
+                    thread::spawn(move || drop(io::copy(&mut &stream, &mut back)));
+                }
+            });
+        });
+        let stream = from.run(move || TcpStream::connect((address, port)).unwrap());
+        let echo = Self {
+            stream: Mutex::new(stream),
+            said: AtomicU8::new(0),
+        };
+        assert!(echo.answers(WAIT));
+        echo
+    }
+
+    pub(super) fn answers(&self, wait: Duration) -> bool {
+        let mut stream = self.stream.lock();
+        stream.set_read_timeout(Some(wait)).unwrap();
+        let word = self.said.fetch_add(1, Ordering::Relaxed);
+        stream.write_all(&[word]).unwrap();
+        // What was dropped before is sent again, and answered late.
+        let mut heard = [0; 64];
+        while let Ok(length @ 1..) = stream.read(&mut heard) {
+            if heard[..length].contains(&word) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Sends the first packet of an SCTP association, which this kernel need not know.
+fn associate(from: &Namespace, (address, port): (Ipv4Addr, u16)) {
+    let mut packet = vec![0; 20 + 12 + 20];
+    packet[0] = 0x45;
+    packet[8] = 64;
+    packet[9] = 132;
+    packet[16..20].copy_from_slice(&address.octets());
+    packet[20..22].copy_from_slice(&9_999_u16.to_be_bytes());
+    packet[22..24].copy_from_slice(&port.to_be_bytes());
+    packet[32] = 1;
+    from.run(move || {
+        let (family, kind) = (AddressFamily::Inet, SockType::Raw);
+        let socket = socket(family, kind, SockFlag::empty(), SockProtocol::Raw).unwrap();
+        let to = SockaddrIn::from(std::net::SocketAddrV4::new(address, 0));
+        sendto(socket.as_raw_fd(), &packet, &to, MsgFlags::empty()).unwrap();
+    });
+}
+
+fn datagram(from: &Namespace, to: (Ipv4Addr, u16)) -> io::Result<usize> {
+    from.run(move || {
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        socket.set_read_timeout(Some(MOMENT))?;
+        socket.send_to(b"hi", to)?;
+        socket.recv(&mut [0; 32])
+    })
+}
+
+fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPathError>) {
+    let Some(mut bench) = Bench::new(name, open) else {
+        return;
+    };
+    let outside = Namespace::new();
+    link(&bench.host, &outside);
+    ip(&outside, "route add 10.244.7.0/24 via 192.0.2.1");
+    let (a, a_ip) = bench.start("a");
+    let (b, b_ip) = bench.start("b");
+    let (c, c_ip) = bench.start("c");
+    let to_a = Echo::open(&b, &a, a_ip, 90);
+    let from_a = Echo::open(&a, &b, b_ip, 90);
+    assert_eq!(outside.ask((a_ip, 80)).unwrap(), FAR.to_string());
+
+    // Nobody may reach a.
+    let deny = json!({"podSelector": {"matchLabels": {"name": "a"}}, "policyTypes": ["Ingress"]});
+    bench.apply(vec![policy(deny.clone())]);
+    for from in [&b, &outside] {
+        bench.check_dropped(from, (a_ip, 80), a_ip);
+        assert!(datagram(from, (a_ip, 80)).is_err());
+    }
+    assert!(!to_a.answers(MOMENT), "a connection from before");
+    assert!(from_a.answers(WAIT), "one that the pod opened itself");
+    assert_eq!(bench.host.ask((a_ip, 80)).unwrap(), "10.244.7.1", "a probe");
+    assert_eq!(a.ask((a_ip, 80)).unwrap(), a_ip.to_string(), "itself");
+    assert_eq!(a.ask((b_ip, 80)).unwrap(), a_ip.to_string(), "answers pass");
+    assert_eq!(
+        a.ask((FAR, 22)).unwrap_err().kind(),
+        ErrorKind::ConnectionRefused
+    );
+    while datagram(&a, (b_ip, 80)).is_err() {
+        // Until what may be an answer from before has settled.
+    }
+    assert_eq!(
+        c.ask((b_ip, 80)).unwrap(),
+        c_ip.to_string(),
+        "b is not isolated"
+    );
+
+    // b may, at one port, and a range of addresses but for one.
+    let mut allow = deny.clone();
+    allow["ingress"] = json!([
+        {"from": [{"podSelector": {"matchLabels": {"name": "b"}}}],
+            "ports": [{"protocol": "TCP", "port": "http"}, {"protocol": "TCP", "port": 90}]},
+        {"from": [{"ipBlock": {"cidr": "192.0.2.0/24", "except": ["192.0.2.2/32"]}}]},
+    ]);
+    bench.apply(vec![policy(allow.clone())]);
+    assert_eq!(b.ask((a_ip, 80)).unwrap(), b_ip.to_string());
+    assert!(to_a.answers(WAIT), "it goes on");
+    bench.check_dropped(&b, (a_ip, 81), a_ip);
+    assert!(datagram(&b, (a_ip, 80)).is_err(), "another protocol");
+    bench.check_dropped(&c, (a_ip, 80), a_ip);
+    bench.check_dropped(&outside, (a_ip, 80), a_ip);
+    allow["ingress"][1]["from"][0]["ipBlock"] = json!({"cidr": "192.0.2.0/24"});
+    bench.apply(vec![policy(allow.clone())]);
+    assert_eq!(outside.ask((a_ip, 80)).unwrap(), FAR.to_string());
+    assert!(datagram(&outside, (a_ip, 81)).is_ok());
+
+    // It is enforced without an agent, and adopted by the next one.
+    let rules = bench.data_path.isolations().unwrap();
+    bench.restart(policy(allow));
+    assert_eq!(bench.data_path.isolations().unwrap(), rules);
+    assert!(to_a.answers(WAIT) && from_a.answers(WAIT));
+    bench.check_dropped(&c, (a_ip, 80), a_ip);
+
+    // b is not who it was any more.
+    bench.apply(vec![PolicyChange::Peer("d/b".to_owned(), None)]);
+    assert!(!to_a.answers(MOMENT));
+    bench.apply(vec![PolicyChange::Policy("d/p".to_owned(), None)]);
+    assert!(to_a.answers(WAIT));
+    assert_eq!(c.ask((a_ip, 81)).unwrap(), c_ip.to_string());
+    assert!(bench.data_path.remotes().unwrap().is_empty());
+    assert!(bench.data_path.ports().unwrap().is_empty());
+}
+
+#[test]
+fn ingress_by_tcx() {
+    check_ingress("policy-tcx", DataPath::open);
+}
+
+#[test]
+fn ingress_by_clsact() {
+    check_ingress("policy-clsact", DataPath::open_without_tcx);
+}
+
+#[test]
+fn egress_and_the_first_packet_of_a_new_pod() {
+    let Some(mut bench) = Bench::new("policy-egress", DataPath::open) else {
+        return;
+    };
+    let outside = Namespace::new();
+    link(&bench.host, &outside);
+    ip(&outside, "route add 10.244.7.0/24 via 192.0.2.1");
+    outside.serve(80);
+    outside.serve(81);
+    bench.host.serve(5300);
+    bench.sync_addresses();
+    let (b, b_ip) = bench.start("b");
+    let (_, c_ip) = bench.start("c");
+    let mut spec = json!({
+        "podSelector": {"matchLabels": {"name": "a"}},
+        "policyTypes": ["Egress"],
+        "egress": [
+            {"to": [{"podSelector": {"matchLabels": {"name": "b"}}}],
+                "ports": [{"protocol": "TCP", "port": "http"}]},
+            {"to": [{"ipBlock": {"cidr": "192.0.2.0/24"}}],
+                "ports": [{"protocol": "TCP", "port": 80, "endPort": 80},
+                    {"protocol": "SCTP", "port": 36}]},
+        ],
+    });
+    bench.apply(vec![policy(spec.clone())]);
+    // Only now is there such a pod.
+    let (a, a_ip) = bench.start("a");
+    bench.check_dropped(&a, (c_ip, 80), a_ip);
+    bench.check_dropped(&a, (b_ip, 81), a_ip);
+    bench.check_dropped(&a, (FAR, 81), a_ip);
+    assert!(datagram(&a, (b_ip, 80)).is_err());
+    assert_eq!(a.ask((b_ip, 80)).unwrap(), a_ip.to_string());
+    assert_eq!(a.ask((FAR, 80)).unwrap(), NEAR.to_string());
+    let gateway = Ipv4Addr::new(10, 244, 7, 1);
+    for own in [gateway, Ipv4Addr::new(10, 96, 0, 10), NEAR] {
+        assert_eq!(a.ask((own, 5300)).unwrap(), a_ip.to_string(), "its node");
+    }
+    // Answers to those who may reach it.
+    assert_eq!(b.ask((a_ip, 81)).unwrap(), b_ip.to_string());
+    assert_eq!(outside.ask((a_ip, 81)).unwrap(), FAR.to_string());
+    assert!(datagram(&outside, (a_ip, 81)).is_ok());
+
+    // One of these passes.
+    let before = bench.data_path.drops(a_ip);
+    associate(&a, (FAR, 36));
+    associate(&a, (FAR, 37));
+    while bench.data_path.drops(a_ip) == before {
+        thread::yield_now();
+    }
+    assert_eq!(bench.data_path.drops(a_ip), before + 1);
+
+    // Two of them add up: b may send, and a may get nothing.
+    spec["egress"] = json!([{}]);
+    bench.apply(vec![policy(spec)]);
+    assert_eq!(a.ask((c_ip, 81)).unwrap(), a_ip.to_string());
+    let object = json!({"metadata": {"namespace": "d"}, "spec": {"podSelector": {}}});
+    let deny = PolicyChange::Policy("d/deny".to_owned(), typed(object));
+    bench.apply(vec![deny]);
+    bench.check_dropped(&b, (a_ip, 81), a_ip);
+    bench.check_dropped(&a, (c_ip, 81), c_ip);
+    assert_eq!(a.ask((FAR, 81)).unwrap(), NEAR.to_string());
+}
+
+#[test]
+fn no_packet_passes_while_an_isolated_pod_is_connected() {
+    let Some(mut bench) = Bench::new("policy-gap", DataPath::open) else {
+        return;
+    };
+    let (caller, first) = bench.start("caller");
+    bench.apply(vec![policy(json!({
+        "podSelector": {"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["caller"]}]},
+        "policyTypes": ["Ingress", "Egress"],
+    }))]);
+    let bind = |port: u16| move || UdpSocket::bind(("0.0.0.0", port)).unwrap();
+    for (name, offset) in [("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5)] {
+        let address = Ipv4Addr::from_bits(first.to_bits() + offset);
+        let late = Namespace::new();
+        let (outer, inner) = (caller.run(bind(90)), late.run(bind(90)));
+        let own = typed(pod(name, Ipv4Addr::UNSPECIFIED));
+        bench.apply(vec![PolicyChange::Pod(format!("d/{name}"), own)]);
+        let is_connected = AtomicBool::new(false);
+        let leased = thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_connected.load(Ordering::Relaxed) {
+                    // Both fail until there is a route.
+                    drop(outer.send_to(b"in", (address, 90)));
+                    drop(inner.send_to(b"out", (first, 90)));
+                }
+            });
+            let leased = attach(&bench.host, &bench.node, name, &late);
+            is_connected.store(true, Ordering::Relaxed);
+            leased
+        });
+        assert_eq!(leased, address);
+        for (socket, direction) in [(inner, "ingress"), (outer, "egress")] {
+            socket.set_nonblocking(true).unwrap();
+            let received = socket.recv(&mut [0; 8]).map_err(|error| error.kind());
+            assert_eq!(
+                received,
+                Err(ErrorKind::WouldBlock),
+                "{direction} of {name}"
+            );
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! NetworkPolicies, enforced on this node.
+//!
+//! Watches NetworkPolicies, the pods of this node and, by labels, those of all nodes. Looks for the
+//! difference between what the policies of each pod here allow and what the kernel enforces, and
+//! writes that into the maps of the BPF data path. Who reacts next: the BPF programs on the pods'
+//! veths, which go on while no agent runs.
+//!
+//! - [`rules`]: a policy's selectors, ranges and ports.
+//! - [`cluster`]: who they speak of.
+//! - [`compile`]: both become rule sets (pure).
+//! - [`capacity`]: which of them fit into the maps (pure).
+//! - [`table`]: what the maps hold, and the writes to what they should hold (pure).
+//! - [`sync`]: does them.
+//! - [`explain`]: what each policy says of a connection, for people (pure).
+
+mod blocks;
+mod capacity;
+mod cluster;
+mod compile;
+mod explain;
+mod ports;
+mod rules;
+pub(crate) mod sync;
+mod table;
+
+use std::time::Duration;
+
+use pintle_view::PolicyChange;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{IpRange, NetworkError};
+use crate::service::DataPath;
+use sync::Synchroniser;
+
+pub use compile::Direction;
+pub(crate) use explain::isolating;
+pub use explain::{Explainer, Opinion};
+
+/// When writes that failed are tried again, if nothing changes before. Nobody tells when a map has
+/// room.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// The task that enforces policies; [`run`](Self::run) it.
+#[derive(Debug)]
+pub struct Policies {
+    synchroniser: Synchroniser,
+    asked: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
+    problem: watch::Sender<Option<String>>,
+}
+
+/// Tells whether policies are enforced. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct PolicyHandle {
+    ask: mpsc::UnboundedSender<oneshot::Sender<()>>,
+    problem: watch::Receiver<Option<String>>,
+}
+
+impl Policies {
+    /// For the pods of a data path that are connected already, and those to come.
+    pub fn new(data_path: DataPath, cluster_cidrs: Vec<IpRange>) -> (Self, PolicyHandle) {
+        let (ask, asked) = mpsc::unbounded_channel();
+        let (sender, problem) = watch::channel(None);
+        let policies = Self {
+            synchroniser: Synchroniser::new(data_path, cluster_cidrs),
+            asked,
+            problem: sender,
+        };
+        (policies, PolicyHandle { ask, problem })
+    }
+
+    /// Applies changes until `shutdown`; what is enforced stays so.
+    pub async fn run(
+        mut self,
+        mut changes: mpsc::UnboundedReceiver<Vec<PolicyChange>>,
+        shutdown: CancellationToken,
+    ) {
+        let mut waiting = Vec::new();
+        loop {
+            let has_failed = self.problem.borrow().is_some();
+            let mut batch = tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(RETRY), if has_failed => Vec::new(),
+                Some(asker) = self.asked.recv() => {
+                    waiting.push(asker);
+                    Vec::new()
+                }
+                Some(batch) = changes.recv() => batch,
+            };
+            // Who asks means everything that was told before.
+            while let Ok(more) = changes.try_recv() {
+                batch.extend(more);
+            }
+            if has_failed || !batch.is_empty() {
+                self.apply(batch);
+            }
+            if self.synchroniser.is_synced() {
+                for asker in waiting.drain(..) {
+                    if asker.send(()).is_err() {
+                        tracing::debug!("a pod is not connected any more");
+                    }
+                }
+            }
+        }
+    }
+
+    fn apply(&mut self, batch: Vec<PolicyChange>) {
+        let problem = self.synchroniser.apply(batch);
+        self.problem.send_if_modified(|known| {
+            if *known == problem {
+                return false;
+            }
+            if let Some(problem) = &problem {
+                tracing::error!(problem, "network policies are not enforced in full");
+            }
+            *known = problem;
+            true
+        });
+    }
+}
+
+impl PolicyHandle {
+    /// Waits until the policies are enforced as far as they are known, so that a pod that is
+    /// connected then is isolated from its first packet. While nothing is known, that is for ever.
+    pub(crate) async fn enforced(&self) -> Result<(), NetworkError> {
+        let (done, wait) = oneshot::channel();
+        if self.ask.send(done).is_err() || wait.await.is_err() {
+            return Err(NetworkError::PoliciesStopped);
+        }
+        Ok(())
+    }
+
+    /// Follows what is wrong.
+    pub fn problems(&self) -> watch::Receiver<Option<String>> {
+        self.problem.clone()
+    }
+
+    /// What is wrong, in one line for people.
+    pub(super) fn problem(&self) -> Option<String> {
+        let problem = self.problem.borrow().clone()?;
+        Some(format!(
+            "network policies are not enforced in full: {problem}"
+        ))
+    }
+}

@@ -1,0 +1,281 @@
+//! The cluster as NetworkPolicies see it.
+//!
+//! Takes [`PolicyChange`]s and tells what they concern: pods of this node, whose policies may be
+//! others now, and addresses, whose pods may be. No I/O. Who reacts next: the
+//! [`synchroniser`](super::sync).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Pod;
+use pintle_kube_types::cluster_dns;
+use pintle_view::PolicyChange;
+
+use super::rules::{NamedPort, Policy, container_port};
+use crate::network::{IpRange, PodCidrs};
+
+type Labels = BTreeMap<String, String>;
+
+/// What a pod is for policies.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Member {
+    pub(super) uid: String,
+    pub(super) namespace: String,
+    pub(super) labels: Labels,
+    pub(super) ports: BTreeMap<NamedPort, u16>,
+    addresses: Vec<IpAddr>,
+    /// Servers of 0.2.0 do not send it for peers.
+    node: Option<String>,
+}
+
+impl Member {
+    /// A node reports its pods' addresses itself, so one in another node's `podCIDR` gives no identity.
+    fn may_have(&self, address: IpAddr, cidrs: &PodCidrs) -> bool {
+        self.node.iter().all(|node| cidrs.admits(node, address))
+    }
+}
+
+/// See the module's description.
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    policies: BTreeMap<String, Policy>,
+    namespaces: BTreeMap<String, Labels>,
+    peers: BTreeMap<String, Member>,
+    /// Keys of `peers`. A pod that ends and the one that gets its address next may both be known.
+    by_address: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// Pods of this node with a network of their own.
+    pods: BTreeMap<String, Member>,
+    /// The cluster's pod CIDRs; empty if they are unknown.
+    cidrs: Vec<IpRange>,
+    owners: PodCidrs,
+}
+
+/// What changes concern.
+#[derive(Debug, Default)]
+pub(super) struct Touched {
+    /// Keys of pods of this node.
+    pub(super) pods: BTreeSet<String>,
+    /// Uids of those that are no more.
+    pub(super) gone: Vec<String>,
+    pub(super) addresses: BTreeSet<IpAddr>,
+}
+
+impl Cluster {
+    pub(super) fn new(cidrs: Vec<IpRange>) -> Self {
+        Self {
+            cidrs,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn apply(&mut self, change: PolicyChange, touched: &mut Touched) {
+        match change {
+            PolicyChange::Policy(key, object) => {
+                let namespace = key.split('/').next().unwrap_or_default();
+                let pods = self.pods.iter();
+                touched.pods.extend(
+                    pods.filter(|(_, pod)| pod.namespace == namespace)
+                        .map(|(key, _)| key.clone()),
+                );
+                match object {
+                    Some(object) => self.policies.insert(key, Policy::read(&object)),
+                    None => self.policies.remove(&key),
+                };
+            }
+            PolicyChange::Namespace(name, object) => {
+                let labels =
+                    object.map(|object| object.metadata.labels.clone().unwrap_or_default());
+                if self.namespaces.get(&name) == labels.as_ref() {
+                    return;
+                }
+                if name == cluster_dns::NAMESPACE {
+                    touched.pods.extend(self.pods.keys().cloned());
+                }
+                let peers = self.peers.values().filter(|peer| peer.namespace == name);
+                touched
+                    .addresses
+                    .extend(peers.flat_map(|peer| &peer.addresses));
+                match labels {
+                    Some(labels) => self.namespaces.insert(name, labels),
+                    None => self.namespaces.remove(&name),
+                };
+            }
+            PolicyChange::Peer(key, object) => {
+                self.peer(key, object.map(|object| member(&object)), touched);
+            }
+            PolicyChange::Pod(key, object) => {
+                let object = object.filter(|pod| !has_nodes_network(pod));
+                self.pod(key, object.map(|object| member(&object)), touched);
+            }
+            PolicyChange::Nodes(own, others) if !self.cidrs.is_empty() => {
+                let owners = PodCidrs::resolve(&self.cidrs, own.as_deref(), &others);
+                for peer in self.peers.values() {
+                    let differs = |at: &IpAddr| {
+                        peer.may_have(*at, &owners) != peer.may_have(*at, &self.owners)
+                    };
+                    touched
+                        .addresses
+                        .extend(peer.addresses.iter().copied().filter(differs));
+                }
+                self.owners = owners;
+            }
+            PolicyChange::Nodes(..) | PolicyChange::Synced => {}
+        }
+    }
+
+    fn peer(&mut self, key: String, new: Option<Member>, touched: &mut Touched) {
+        let old = self.peers.remove(&key);
+        for address in old.iter().flat_map(|peer| &peer.addresses) {
+            touched.addresses.insert(*address);
+            if let Some(keys) = self.by_address.get_mut(address) {
+                keys.remove(&key);
+                if keys.is_empty() {
+                    self.by_address.remove(address);
+                }
+            }
+        }
+        if let Some(new) = new {
+            for address in &new.addresses {
+                touched.addresses.insert(*address);
+                let keys = self.by_address.entry(*address).or_default();
+                keys.insert(key.clone());
+            }
+            self.peers.insert(key, new);
+        }
+    }
+
+    fn pod(&mut self, key: String, new: Option<Member>, touched: &mut Touched) {
+        let old = self.pods.get(&key);
+        if old == new.as_ref() {
+            return;
+        }
+        if let Some(old) = old
+            && new.as_ref().is_none_or(|new| new.uid != old.uid)
+        {
+            touched.gone.push(old.uid.clone());
+        }
+        if let Some(new) = new {
+            touched.pods.insert(key.clone());
+            self.pods.insert(key, new);
+        } else {
+            touched.pods.remove(&key);
+            self.pods.remove(&key);
+        }
+    }
+
+    /// Keys of the pods of this node.
+    pub(super) fn own_keys(&self) -> impl Iterator<Item = &String> {
+        self.pods.keys()
+    }
+
+    /// A pod of this node.
+    pub(super) fn own(&self, key: &str) -> Option<&Member> {
+        self.pods.get(key)
+    }
+
+    /// A pod of any node.
+    pub(super) fn member(&self, key: &str) -> Option<&Member> {
+        self.pods.get(key).or_else(|| self.peers.get(key))
+    }
+
+    /// The policies that select a pod, with their keys, in the order of names.
+    pub(super) fn policies(&self, pod: &Member) -> impl Iterator<Item = (&String, &Policy)> {
+        let prefix = format!("{}/", pod.namespace);
+        self.policies
+            .range(prefix.clone()..)
+            .take_while(move |(key, _)| key.starts_with(&prefix))
+            .filter(move |(_, policy)| policy.pods.matches_labels(Some(&pod.labels)))
+    }
+
+    /// Keys of the policies that select no pod of any node.
+    pub(super) fn idle_policies(&self) -> impl Iterator<Item = &String> {
+        let idle = self.policies.iter().filter(|(key, policy)| {
+            let namespace = key.split('/').next();
+            let mut pods = self.pods.values().chain(self.peers.values());
+            !pods.any(|pod| {
+                Some(&*pod.namespace) == namespace && policy.pods.matches_labels(Some(&pod.labels))
+            })
+        });
+        idle.map(|(key, _)| key)
+    }
+
+    /// The labels of a namespace.
+    pub(super) fn namespace(&self, name: &str) -> Option<&Labels> {
+        self.namespaces.get(name)
+    }
+
+    /// The pods at an address: one, or for a moment two.
+    pub(super) fn at(&self, address: IpAddr) -> impl Iterator<Item = &Member> {
+        let keys = self.by_address.get(&address).into_iter().flatten();
+        keys.filter_map(|key| self.peers.get(key))
+            .filter(move |pod| pod.may_have(address, &self.owners))
+    }
+
+    /// Every address that pods have.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.by_address.keys().copied()
+    }
+}
+
+fn has_nodes_network(pod: &Pod) -> bool {
+    pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true)
+}
+
+fn member(pod: &Pod) -> Member {
+    let metadata = &pod.metadata;
+    let containers = pod.spec.iter().flat_map(|spec| {
+        let init = spec.init_containers.iter().flatten();
+        let sidecars = init.filter(|it| it.restart_policy.as_deref() == Some("Always"));
+        spec.containers.iter().chain(sidecars)
+    });
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    // The first port of a name counts, as for a Service's `targetPort`.
+    let mut named = BTreeMap::new();
+    for (name, port) in ports.filter_map(container_port) {
+        named.entry(name).or_insert(port);
+    }
+    let addresses = pod.status.iter().flat_map(|status| status.pod_ips.iter());
+    Member {
+        uid: metadata.uid.clone().unwrap_or_default(),
+        namespace: metadata.namespace.clone().unwrap_or_default(),
+        labels: metadata.labels.clone().unwrap_or_default(),
+        ports: named,
+        node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
+        addresses: addresses
+            .flatten()
+            .filter_map(|address| address.ip.parse().ok())
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_policy_is_idle_while_its_namespace_has_no_pod_for_it() {
+        let mut cluster = Cluster::default();
+        let policy = |app: &str| {
+            let object = json!({"spec": {"podSelector": {"matchLabels": {"app": app}}}});
+            Some(Arc::new(serde_json::from_value(object).unwrap()))
+        };
+        let pod = |namespace: &str| {
+            let metadata = json!({"namespace": namespace, "labels": {"app": "web"}});
+            let object: Value = json!({"metadata": metadata, "status": {"podIP": "10.244.1.2"}});
+            Some(Arc::new(serde_json::from_value(object).unwrap()))
+        };
+        for change in [
+            PolicyChange::Policy("a/web".to_owned(), policy("web")),
+            PolicyChange::Policy("a/wbe".to_owned(), policy("wbe")),
+            PolicyChange::Policy("b/web".to_owned(), policy("web")),
+            PolicyChange::Peer("a/one".to_owned(), pod("a")),
+        ] {
+            cluster.apply(change, &mut Touched::default());
+        }
+        assert!(cluster.idle_policies().eq(["a/wbe", "b/web"]));
+    }
+}

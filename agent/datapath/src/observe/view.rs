@@ -1,0 +1,402 @@
+//! The data path of this node as tables: what `pintle net` lists.
+//!
+//! Watches and changes nothing: reads the pinned maps, and names what is in them by the node's own copy of
+//! the cluster, so that it works while no agent and no server runs.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use pintle_ebpf_abi::{
+    Backend, BackendKey, Connection, Flow, FlowKey, Frontend, FrontendKey, INSIDE, OF_POD, OUTSIDE,
+    POD, Peer, PeerKey, Pod, RESTRICTED, ServiceCount, Verdict, map,
+};
+use pintle_view::ClusterState;
+use pintle_view::checkpoint::{self, CheckpointError};
+use pintle_view::formats::{self, FormatError};
+use serde::Serialize;
+
+use super::firewall::Firewall;
+use super::maps::{LiveMaps, MapsError};
+use super::names::{Names, PortOwner, protocol_name};
+use super::rules::{Rule, RuleSets};
+use crate::network::{Direction, Explainer, isolating};
+use crate::sys;
+
+const TCP: u16 = 6;
+
+/// Why there is nothing to see.
+#[derive(Debug, thiserror::Error)]
+pub enum ViewError {
+    /// The maps cannot be read.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// The node's copy of the cluster cannot be read.
+    #[error(transparent)]
+    Names(#[from] CheckpointError),
+    /// The state on this node is in an unsupported format.
+    #[error(transparent)]
+    Format(#[from] FormatError),
+}
+
+/// See the module's description.
+#[derive(Debug)]
+pub struct View {
+    pub(super) maps: LiveMaps,
+    pub(super) state: ClusterState,
+    pub(super) names: Names,
+    pub(super) firewall: Option<Firewall>,
+    pub(super) cluster_dns: Option<IpAddr>,
+}
+
+/// One port of a Service, or a host port of a pod.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceRow {
+    /// `default/web`; empty: the cluster that is known has none like it.
+    pub service: String,
+    /// Its port, such as `80/TCP`.
+    pub port: String,
+    /// Where it is reached. What is marked `outside` is that only for clients outside.
+    pub addresses: Vec<String>,
+    /// Number of its endpoints for clients there.
+    pub endpoints: u32,
+    /// For how long a client keeps its endpoint; 0: it need not.
+    pub affinity_seconds: u32,
+    /// Whether it is for some clients only.
+    pub restricted: bool,
+    /// Connections that this node gave an endpoint.
+    pub connections: u64,
+    /// Those that it refused.
+    pub refused: u64,
+}
+
+/// One endpoint of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BackendRow {
+    /// As in [`ServiceRow`].
+    pub service: String,
+    /// As in [`ServiceRow`].
+    pub port: String,
+    /// Address and port of the endpoint.
+    pub endpoint: String,
+    /// The pod at that address.
+    pub pod: String,
+}
+
+/// Something that the data path remembers of who talks with whom.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FlowRow {
+    /// `socket`: a socket here and the Service it asked for; `packets`: a connection of a pod to a ClusterIP by a
+    /// socket that is not seen here, as that of a virtual machine; `outside`: one from outside; `policy`: one
+    /// of a pod with NetworkPolicies that they let pass.
+    pub kind: &'static str,
+    /// `TCP`, ….
+    pub protocol: String,
+    /// Who opened it.
+    pub from: String,
+    /// What he asked for.
+    pub to: String,
+    /// The endpoint that it goes to, where that is another address.
+    pub endpoint: String,
+    /// Seconds since the last packet, where that is known.
+    pub idle_seconds: Option<u32>,
+}
+
+/// A pod of this node and what NetworkPolicies make of it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PolicyRow {
+    /// `default/web`.
+    pub pod: String,
+    /// Its address.
+    pub address: String,
+    /// For connections to it; nothing: all are allowed.
+    pub ingress: Option<Isolation>,
+    /// For connections that it opens.
+    pub egress: Option<Isolation>,
+}
+
+/// What is allowed in one direction: only this, and what the pod's own node sends.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Isolation {
+    /// The policies that select the pod.
+    pub policies: Vec<String>,
+    /// Number of the rule set in the maps; pods that are treated alike share one.
+    pub rule_set: u32,
+    /// What it says.
+    pub rules: Vec<Rule>,
+}
+
+impl View {
+    /// Of the instance with that directory on bpffs, whose agent keeps its copy of the cluster below
+    /// `agent_dir`.
+    pub fn open(bpffs_dir: &Path, agent_dir: &Path) -> Result<Self, ViewError> {
+        let maps = LiveMaps::open(bpffs_dir)?;
+        formats::check_data(agent_dir)?;
+        let state = checkpoint::read(&agent_dir.join(checkpoint::FILE))?;
+        Ok(Self::new(maps, state))
+    }
+
+    pub(super) fn new(maps: LiveMaps, state: ClusterState) -> Self {
+        let names = Names::of(&state);
+        Self {
+            maps,
+            state,
+            names,
+            firewall: None,
+            cluster_dns: None,
+        }
+    }
+
+    /// The same view, whose traces also pass the host's firewall.
+    #[must_use]
+    pub fn with_firewall(self, firewall: Firewall) -> Self {
+        Self {
+            firewall: Some(firewall),
+            ..self
+        }
+    }
+
+    /// The same view, whose traces know that every node has this address.
+    #[must_use]
+    pub fn with_cluster_dns(self, address: IpAddr) -> Self {
+        Self {
+            cluster_dns: Some(address),
+            ..self
+        }
+    }
+
+    /// The maps behind it.
+    pub fn maps(&self) -> &LiveMaps {
+        &self.maps
+    }
+
+    fn at(&self, address: u32, port: u16) -> String {
+        SocketAddr::new(self.maps.address(address), u16::from_be(port)).to_string()
+    }
+
+    pub(super) fn frontends(&self) -> Result<Vec<(FrontendKey, Frontend)>, MapsError> {
+        self.maps.entries(map::FRONTENDS)
+    }
+
+    pub(super) fn pods(&self) -> Result<HashMap<IpAddr, Pod>, MapsError> {
+        let pods = self.maps.entries::<u32, Pod>(map::PODS)?;
+        let pods = pods
+            .into_iter()
+            .map(|(address, pod)| (self.maps.address(address), pod));
+        Ok(pods.collect())
+    }
+
+    fn owner(&self, key: FrontendKey) -> Option<&PortOwner> {
+        let port = u16::from_be(key.port);
+        self.names
+            .port(self.maps.address(key.address), port, key.protocol)
+    }
+
+    /// What the frontends of each service number are of.
+    fn numbers(&self) -> Result<BTreeMap<u32, Vec<(FrontendKey, Frontend)>>, MapsError> {
+        let mut numbers: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+        for (key, frontend) in self.frontends()? {
+            let same = numbers.entry(frontend.service).or_default();
+            same.push((key, frontend));
+        }
+        Ok(numbers)
+    }
+
+    /// Name and port of the Service that frontends are of.
+    fn name(&self, frontends: &[(FrontendKey, Frontend)]) -> (String, String) {
+        let owner = frontends.iter().find_map(|(key, _)| self.owner(*key));
+        let Some(owner) = owner else {
+            let port = frontends.first().map(|(key, _)| {
+                format!("{}/{}", u16::from_be(key.port), protocol_name(key.protocol))
+            });
+            return (String::new(), port.unwrap_or_default());
+        };
+        let name = match owner.kind {
+            "Service" => format!("{}/{}", owner.namespace, owner.name),
+            _ => owner.to_string(),
+        };
+        let port = format!("{}/{}", owner.port, protocol_name(owner.protocol));
+        (name, port)
+    }
+
+    /// The ports of Services that this node translates.
+    pub fn services(&self) -> Result<Vec<ServiceRow>, MapsError> {
+        let counts: HashMap<u32, ServiceCount> = self.maps.service_counts()?.into_iter().collect();
+        let mut rows = Vec::new();
+        for (number, frontends) in self.numbers()? {
+            let (service, port) = self.name(&frontends);
+            let (outside, inside): (Vec<_>, Vec<_>) =
+                frontends.iter().partition(|(key, _)| key.scope == OUTSIDE);
+            let named = |keys: &[&(FrontendKey, Frontend)]| -> BTreeSet<String> {
+                let named = keys.iter().map(|(key, _)| self.at(key.address, key.port));
+                named.collect()
+            };
+            let (inside, outside) = (named(&inside), named(&outside));
+            let only = outside.difference(&inside);
+            let only = only.map(|address| format!("{address} outside"));
+            let frontend = frontends.first().map(|(_, frontend)| *frontend);
+            let frontend = frontend.unwrap_or_default();
+            let count = counts.get(&number).copied().unwrap_or_default();
+            rows.push(ServiceRow {
+                service,
+                port,
+                addresses: inside.iter().cloned().chain(only).collect(),
+                endpoints: frontend.count,
+                affinity_seconds: frontend.affinity,
+                restricted: frontend.flags & RESTRICTED != 0,
+                connections: count.connections,
+                refused: count.refused,
+            });
+        }
+        rows.sort();
+        Ok(rows)
+    }
+
+    /// The endpoints that connections go to.
+    pub fn backends(&self) -> Result<Vec<BackendRow>, MapsError> {
+        let numbers = self.numbers()?;
+        let mut rows = BTreeSet::new();
+        for (key, backend) in self.maps.entries::<BackendKey, Backend>(map::BACKENDS)? {
+            let frontends = numbers.get(&key.service).map_or(&[][..], Vec::as_slice);
+            let (service, port) = self.name(frontends);
+            let pod = self
+                .names
+                .pod(self.maps.address(backend.address))
+                .unwrap_or_default();
+            rows.insert(BackendRow {
+                service,
+                port,
+                endpoint: self.at(backend.address, backend.port),
+                pod: pod.to_owned(),
+            });
+        }
+        Ok(rows.into_iter().collect())
+    }
+
+    /// What is remembered of sockets and connections, the oldest of which are forgotten.
+    pub fn flows(&self) -> Result<Vec<FlowRow>, MapsError> {
+        let mut rows = Vec::new();
+        let mut sockets = self.maps.entries::<PeerKey, Peer>(map::PEERS)?;
+        for (cookie, connection) in self.maps.entries::<u64, Connection>(map::OPEN)? {
+            // Other protocols are in the first map.
+            if connection.protocol == TCP {
+                sockets.push(connection.sides(cookie));
+            }
+        }
+        for (key, peer) in sockets {
+            rows.push(FlowRow {
+                kind: "socket",
+                protocol: protocol_name(u8::try_from(key.protocol).unwrap_or_default()),
+                from: format!("socket {}", key.cookie),
+                to: self.named(peer.address, peer.port, key.protocol),
+                endpoint: self.named(key.address, key.port, key.protocol),
+                idle_seconds: None,
+            });
+        }
+        let frontends: BTreeSet<FrontendKey> =
+            self.frontends()?.into_iter().map(|(key, _)| key).collect();
+        let mut flows = self.maps.entries::<FlowKey, Flow>(map::FLOWS)?;
+        flows.extend(self.maps.entries::<FlowKey, Flow>(map::POD_FLOWS)?);
+        for (key, flow) in flows {
+            let protocol = u8::try_from(key.protocol).unwrap_or_default();
+            let asked_for = [INSIDE, OUTSIDE].map(|scope| FrontendKey {
+                address: key.destination,
+                port: key.destination_port,
+                protocol,
+                scope,
+            });
+            // The other entry of a connection is the way back.
+            if asked_for.iter().any(|key| frontends.contains(key)) {
+                let is_pods = flow.flags & OF_POD != 0;
+                let name = protocol_name(protocol);
+                let protocol = u16::from(protocol);
+                rows.push(FlowRow {
+                    kind: if is_pods { "packets" } else { "outside" },
+                    protocol: name,
+                    from: self.named(key.source, key.source_port, protocol),
+                    to: self.named(key.destination, key.destination_port, protocol),
+                    endpoint: self.named(flow.destination, flow.destination_port, protocol),
+                    idle_seconds: None,
+                });
+            }
+        }
+        let now = sys::clock::monotonic_seconds().unwrap_or_default();
+        for (key, verdict) in self.maps.entries::<FlowKey, Verdict>(map::VERDICTS)? {
+            let protocol = u16::try_from(key.protocol).unwrap_or_default();
+            let pod = self.named(key.source, key.source_port, protocol);
+            let remote = self.named(key.destination, key.destination_port, protocol);
+            let (from, to) = if verdict.opener == POD {
+                (pod, remote)
+            } else {
+                (remote, pod)
+            };
+            rows.push(FlowRow {
+                kind: "policy",
+                protocol: protocol_name(u8::try_from(protocol).unwrap_or_default()),
+                from,
+                to,
+                endpoint: String::new(),
+                idle_seconds: Some(now.saturating_sub(verdict.seen)),
+            });
+        }
+        rows.sort();
+        Ok(rows)
+    }
+
+    /// Address and port, with the name of who is there.
+    fn named(&self, address: u32, port: u16, protocol: u16) -> String {
+        let (address, port) = (self.maps.address(address), u16::from_be(port));
+        let protocol = u8::try_from(protocol).unwrap_or_default();
+        let service = self.names.port(address, port, protocol);
+        let name = match (service, self.names.pod(address), self.names.node(address)) {
+            (Some(service), ..) => format!(" ({service})"),
+            (None, Some(pod), _) => format!(" (Pod {pod})"),
+            (None, None, Some(node)) => format!(" (Node {node})"),
+            (None, None, None) => String::new(),
+        };
+        format!("{}{name}", SocketAddr::new(address, port))
+    }
+
+    /// What NetworkPolicies make of the pods here.
+    pub fn policies(&self) -> Result<Vec<PolicyRow>, MapsError> {
+        let sets = RuleSets::read(&self.maps)?;
+        let mut rows = Vec::new();
+        for (address, pod) in self.pods()? {
+            let key = self.names.pod(address).unwrap_or_default();
+            let isolation = |set: u32, direction| {
+                (set != 0).then(|| Isolation {
+                    policies: self.isolating(key, direction),
+                    rule_set: set,
+                    rules: sets.rules(set),
+                })
+            };
+            rows.push(PolicyRow {
+                pod: key.to_owned(),
+                address: address.to_string(),
+                ingress: isolation(pod.ingress, Direction::Ingress),
+                egress: isolation(pod.egress, Direction::Egress),
+            });
+        }
+        rows.sort();
+        Ok(rows)
+    }
+
+    /// The NetworkPolicies that select no pod, on whichever node.
+    pub fn idle_policies(&self) -> Vec<String> {
+        Explainer::of(&self.state, Vec::new()).idle_policies()
+    }
+
+    fn isolating(&self, pod: &str, direction: Direction) -> Vec<String> {
+        let Some(object) = self.state.pod(pod) else {
+            return Vec::new();
+        };
+        let namespace = pod.split('/').next().unwrap_or_default();
+        let policies = self.state.network_policies(namespace);
+        isolating(&policies, &object, direction)
+    }
+}

@@ -1,0 +1,338 @@
+//! The service data path: Services and EndpointSlices become entries of BPF maps.
+//!
+//! Watches Services and EndpointSlices, as [`ClusterChange`]s. Looks for the difference
+//! between what they ask for and what the maps hold, and writes only that, in an order that
+//! never exposes half a service. Changes the pinned maps, programs and links of this instance
+//! on bpffs; they work on while no agent runs. Who reacts next: the BPF programs, at the next
+//! `connect` or `sendmsg` of a process.
+
+mod aliases;
+mod arrivals;
+mod bpffs;
+pub(crate) mod cluster;
+mod datapath;
+mod desired;
+mod health_check;
+mod hook;
+mod host_ports;
+mod log;
+mod orphans;
+pub(crate) mod pins;
+mod places;
+pub mod reserved;
+mod shares;
+mod sizes;
+mod sock_diag;
+mod sources;
+mod stranded;
+mod sync;
+mod table;
+#[cfg(test)]
+pub(crate) mod testing;
+mod topology;
+mod uplink;
+mod warnings;
+mod xdp;
+
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use pintle_kube_types::external::Reserved;
+use pintle_view::{ClusterChange, EventSink};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::network::ClusterCidr;
+use health_check::HealthChecks;
+use shares::Shares;
+use sync::Synchroniser;
+
+pub use arrivals::ServiceBackends;
+pub use datapath::{DataPath, DataPathError, PodLink};
+pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
+pub use hook::has_tcx;
+pub use reserved::release_endpoints;
+pub use sizes::{default_memory, parse_memory};
+pub use sock_diag::probe as probe_ending;
+pub use uplink::Uplink;
+
+/// Changes taken at once; several changes of one Service cost one comparison.
+const BATCH: usize = 1_024;
+const QUEUED_QUERIES: usize = 16;
+/// The interval of retries after an error, which keeps the node from being Ready.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// The keys of Services, and where to send their backends.
+type Query = (Vec<String>, oneshot::Sender<Vec<ServiceBackends>>);
+
+/// How long Services wait after an upgrade for the pods to be in the new maps. Without a pod network
+/// there may be none for long.
+const PODS_PATIENCE: Duration = Duration::from_secs(10);
+
+/// What the service data path of one node is built from.
+#[derive(Clone, Debug)]
+pub struct ServiceConfig {
+    /// Processes below this cgroup v2 reach Services; normally the root of the hierarchy.
+    pub attach_cgroup: PathBuf,
+    /// Directory on bpffs for this instance's pins.
+    pub bpffs_dir: PathBuf,
+    /// Name of the node, as endpoints on it have it.
+    pub node_name: String,
+    /// Bytes that the maps may take when they are full.
+    pub map_memory: u64,
+    /// Whether pods and Services have IPv6 addresses too.
+    pub dual_stack: bool,
+    /// Where ClusterIPs are.
+    pub cluster_ips: ClusterCidr,
+    /// Where the pods of all nodes are.
+    pub pod_ips: ClusterCidr,
+}
+
+/// State of the data path, for conditions, Events and `pintle status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceStatus {
+    /// The maps hold what the control plane asked for.
+    pub synced: bool,
+    /// Addresses and ports that are translated.
+    pub frontends: usize,
+    /// Endpoints behind them.
+    pub backends: usize,
+    /// How clients outside the cluster are served, in one line for people; `None`: nobody is.
+    pub outside: Option<String>,
+    /// What is wrong, in one line for people.
+    pub problem: Option<String>,
+    /// What a full map keeps out, likewise. Everything else works.
+    pub shortage: Option<String>,
+}
+
+/// The room as a whole; [`run`](Self::run) it.
+#[derive(Debug)]
+pub struct ServiceProxy {
+    data_path: DataPath,
+    node_name: String,
+    sizes: sizes::Sizes,
+    events: Option<EventSink>,
+    handle: ServiceHandle,
+    changes: mpsc::UnboundedReceiver<ClusterChange>,
+    queries: mpsc::Receiver<Query>,
+}
+
+/// Feeds the data path and tells its state. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct ServiceHandle {
+    changes: mpsc::UnboundedSender<ClusterChange>,
+    queries: mpsc::Sender<Query>,
+    uplink: watch::Sender<Option<Uplink>>,
+    reserved: watch::Sender<Reserved>,
+    status: watch::Sender<ServiceStatus>,
+}
+
+impl ServiceProxy {
+    /// Loads the programs, adopting maps and links that are pinned already.
+    pub fn build(config: &ServiceConfig) -> Result<Self, DataPathError> {
+        Ok(Self::of(DataPath::open(config)?, config))
+    }
+
+    fn of(data_path: DataPath, config: &ServiceConfig) -> Self {
+        let (sender, changes) = mpsc::unbounded_channel();
+        let (query_sender, queries) = mpsc::channel(QUEUED_QUERIES);
+        Self {
+            data_path,
+            node_name: config.node_name.clone(),
+            sizes: sizes::within(config.map_memory, config.dual_stack),
+            events: None,
+            handle: ServiceHandle {
+                changes: sender,
+                queries: query_sender,
+                uplink: watch::Sender::default(),
+                reserved: watch::Sender::default(),
+                status: watch::Sender::default(),
+            },
+            changes,
+            queries,
+        }
+    }
+
+    /// Records Events about Services and pods that are not served in full.
+    #[must_use]
+    pub fn with_events(mut self, events: EventSink) -> Self {
+        self.events = Some(events);
+        self
+    }
+
+    /// The feeding end.
+    pub fn handle(&self) -> ServiceHandle {
+        self.handle.clone()
+    }
+
+    /// The loaded programs, for the pod network.
+    pub fn data_path(&self) -> DataPath {
+        self.data_path.clone()
+    }
+
+    /// Applies changes until `shutdown`; the data path stays in the kernel.
+    ///
+    /// Nothing is written before the first [`ClusterChange::Synced`], so that what an earlier
+    /// process left in the maps serves until the whole new state is known. After an upgrade to other
+    /// maps that takes the pods too, whom the programs have to know as well.
+    pub async fn run(mut self, shutdown: CancellationToken) {
+        let mut has_pods = self.data_path.has_pods();
+        let pods = tokio::time::timeout(PODS_PATIENCE, has_pods.wait_for(|has| *has));
+        match shutdown.run_until_cancelled(pods).await {
+            None => return,
+            Some(Ok(_)) => {}
+            Some(Err(_elapsed)) => {
+                tracing::warn!("Services go on without the pods, which have no network yet");
+            }
+        }
+        let mut synchroniser = Synchroniser::new(self.data_path.clone(), self.node_name.clone())
+            .with_shares(Shares::new(&self.sizes));
+        let program_log = async {
+            if let Some(log) = self.data_path.take_log() {
+                log.run().await;
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::pin!(program_log);
+        let (checks, checked) = watch::channel(HealthChecks::new());
+        let mut health_checks = pin!(health_check::run(checked, shutdown.clone()));
+        let mut reconnecting = JoinSet::new();
+        let mut ending = JoinSet::new();
+        let mut batch = Vec::new();
+        let mut uplink = self.handle.uplink.subscribe();
+        // Known from the start, or node ports would vanish for a moment when an agent is restarted.
+        synchroniser.set_uplink(uplink.borrow_and_update().clone());
+        let mut reserved = self.handle.reserved();
+        synchroniser.reserve(reserved.borrow_and_update().clone());
+        let mut retry = pin!(tokio::time::sleep(RETRY));
+        let mut has_failed = false;
+        loop {
+            batch.clear();
+            let status = tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = &mut program_log => continue,
+                () = &mut health_checks => return,
+                Some(_done) = reconnecting.join_next(), if !reconnecting.is_empty() => {
+                    synchroniser.reconnected()
+                }
+                () = &mut retry, if has_failed => {
+                    has_failed = false;
+                    synchroniser.retry()
+                }
+                Some(_done) = ending.join_next(), if !ending.is_empty() => continue,
+                Some((keys, reply)) = self.queries.recv() => {
+                    // The client may have left.
+                    drop(reply.send(synchroniser.backends(keys)));
+                    continue;
+                }
+                Ok(()) = uplink.changed() => {
+                    let uplink = uplink.borrow_and_update().clone();
+                    synchroniser.set_uplink(uplink)
+                }
+                Ok(()) = reserved.changed() => {
+                    let reserved = reserved.borrow_and_update().clone();
+                    synchroniser.reserve(reserved)
+                }
+                taken = self.changes.recv_many(&mut batch, BATCH) => {
+                    if taken == 0 {
+                        return;
+                    }
+                    let _barriers: Vec<_> = batch.extract_if(.., |it| matches!(it, ClusterChange::Barrier(_))).collect();
+                    synchroniser.apply(batch.drain(..))
+                }
+            };
+            if let Some(events) = &self.events {
+                synchroniser.record(events);
+            }
+            if status.problem.is_some() && !has_failed {
+                retry.as_mut().reset(Instant::now() + RETRY);
+            }
+            has_failed = status.problem.is_some();
+            let stranded = synchroniser.take_stranded();
+            if !stranded.is_empty() {
+                let data_path = self.data_path.clone();
+                reconnecting.spawn_blocking(move || stranded::reconnect(&data_path, &stranded));
+            }
+            let now = synchroniser.health_checks();
+            checks.send_if_modified(|known| {
+                let changed = *known != now;
+                *known = now;
+                changed
+            });
+            self.handle.status.send_if_modified(|current| {
+                if *current == status {
+                    return false;
+                }
+                for (new, old) in [
+                    (&status.problem, &current.problem),
+                    (&status.shortage, &current.shortage),
+                ] {
+                    if let Some(problem) = new.as_ref().filter(|_| new != old) {
+                        tracing::error!(problem, "the service data path is not complete");
+                    }
+                }
+                *current = status;
+                true
+            });
+            let orphans = synchroniser.take_orphans();
+            if !orphans.is_empty() {
+                ending.spawn(orphans::end(orphans));
+            }
+        }
+    }
+}
+
+impl ServiceHandle {
+    /// Takes one change; never blocks.
+    pub fn apply(&self, change: ClusterChange) {
+        if self.changes.send(change).is_err() {
+            tracing::debug!("the service data path has stopped");
+        }
+    }
+
+    /// The ready backends that the maps have of these Services. `None`: the data path has stopped.
+    pub async fn backends(&self, keys: Vec<String>) -> Option<Vec<ServiceBackends>> {
+        let (reply, backends) = oneshot::channel();
+        self.queries.send((keys, reply)).await.ok()?;
+        backends.await.ok()
+    }
+
+    /// Tells by which interface the world reaches the node now.
+    pub fn set_uplink(&self, uplink: Option<Uplink>) {
+        self.uplink.send_if_modified(|known| {
+            let changed = *known != uplink;
+            *known = uplink;
+            changed
+        });
+    }
+
+    /// Follows the interface by which the world reaches the node.
+    pub fn uplink(&self) -> watch::Receiver<Option<Uplink>> {
+        self.uplink.subscribe()
+    }
+
+    /// Replaces the addresses that this node depends on.
+    pub fn set_reserved(&self, reserved: Reserved) {
+        if *self.reserved.borrow() != reserved {
+            self.reserved.send_replace(reserved);
+        }
+    }
+
+    /// Follows them.
+    pub fn reserved(&self) -> watch::Receiver<Reserved> {
+        self.reserved.subscribe()
+    }
+
+    /// Follows the state of the data path.
+    pub fn status(&self) -> watch::Receiver<ServiceStatus> {
+        self.status.subscribe()
+    }
+}
+
+/// Removes the pins below `bpffs_dir`, which ends the data path of that instance.
+pub fn teardown(bpffs_dir: &std::path::Path) -> Result<(), DataPathError> {
+    datapath::remove_pins(bpffs_dir)
+}

@@ -1,0 +1,460 @@
+//! The node's own index of Services, their EndpointSlices, and pods with ports on the node.
+//!
+//! Watches [`ClusterChange`]s and changes only itself; pure, without I/O. The service data
+//! path and DNS each keep one and ask it what a changed Service means.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
+use pintle_kube_types::external::{
+    API_SERVICE, Claim, Claims, ExternalPort, Field, Refusal, Reserved, SERVER_ENDPOINTS,
+    server_endpoints,
+};
+use pintle_view::ClusterChange;
+
+use super::host_ports;
+
+/// Label by which an EndpointSlice names its Service.
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// Label that leaves a Service to another proxy, whatever its value.
+pub(crate) const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
+/// Label that leaves an EndpointSlice to DNS, whatever its value.
+const HEADLESS: &str = "service.kubernetes.io/headless";
+
+/// Services and EndpointSlices by key `namespace/name`.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterServices {
+    services: HashMap<String, Arc<Service>>,
+    slices: HashMap<String, Arc<EndpointSlice>>,
+    slices_of: HashMap<String, BTreeSet<String>>,
+    /// Those that have host ports.
+    pods: HashMap<String, Arc<Pod>>,
+    /// Who wants to be reached, and where.
+    claims: Claims<Owner>,
+    /// What this node reserves by its own settings.
+    reserved: Reserved,
+    /// The servers' listeners, as last published.
+    published: Vec<ExternalPort>,
+    zone: Option<String>,
+    usual_forwarding: Forwarding,
+}
+
+/// What has addresses of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum Owner {
+    /// A Service, by its key.
+    Service(String),
+    /// A pod of this node with host ports, by its key.
+    Pod(String),
+}
+
+impl AsRef<str> for Owner {
+    fn as_ref(&self) -> &str {
+        let (Self::Service(key) | Self::Pod(key)) = self;
+        key
+    }
+}
+
+impl std::fmt::Display for Owner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Service(key) => write!(f, "Service {key}"),
+            Self::Pod(key) => write!(f, "Pod {key}"),
+        }
+    }
+}
+
+impl ClusterServices {
+    /// Takes one change and returns whom it concerns.
+    pub(crate) fn apply(&mut self, change: ClusterChange) -> Vec<Owner> {
+        match change {
+            ClusterChange::Service(key, service) => {
+                let is_other = key == API_SERVICE && self.follow_usual(service.as_deref());
+                let api = service.as_deref().filter(|_| key == API_SERVICE);
+                let displaced = api.and_then(|api| self.follow_servers(api));
+                let after = service.as_deref().map(Claim::of);
+                let before = match service {
+                    Some(service) => self.services.insert(key.clone(), service),
+                    None => self.services.remove(&key),
+                };
+                let before = before.as_deref().map(Claim::of);
+                let mut concerned =
+                    self.reclaim(Owner::Service(key), before.as_ref(), after.as_ref());
+                concerned.extend(displaced.into_iter().flatten());
+                if is_other { self.owners() } else { concerned }
+            }
+            ClusterChange::EndpointSlice(key, slice) => {
+                let services = self.set_slice(key, slice);
+                services.into_iter().map(Owner::Service).collect()
+            }
+            ClusterChange::Pod(key, pod) => {
+                let pod = pod.filter(|pod| has_host_ports(pod));
+                let after = pod.as_deref().map(host_ports::claim);
+                let before = match pod {
+                    Some(pod) => self.pods.insert(key.clone(), pod),
+                    None => self.pods.remove(&key),
+                };
+                let before = before.as_deref().map(host_ports::claim);
+                if before.is_none() && after.is_none() {
+                    return Vec::new();
+                }
+                self.reclaim(Owner::Pod(key), before.as_ref(), after.as_ref())
+            }
+            ClusterChange::Zone(zone) => {
+                self.zone = zone;
+                let hinted = |slices: &BTreeSet<String>| {
+                    let slices = slices.iter().filter_map(|slice| self.slices.get(slice));
+                    let mut endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
+                    endpoints.any(|endpoint| endpoint.hints.is_some())
+                };
+                let services = self.slices_of.iter();
+                services
+                    .filter(|(_, slices)| hinted(slices))
+                    .map(|(service, _)| Owner::Service(service.clone()))
+                    .collect()
+            }
+            ClusterChange::Synced | ClusterChange::Barrier(_) => Vec::new(),
+        }
+    }
+
+    /// Replaces what this node reserves, and returns the owners that may have gained or lost a port.
+    pub(super) fn reserve(&mut self, mut reserved: Reserved) -> BTreeSet<Owner> {
+        self.reserved.clone_from(&reserved);
+        reserved.endpoints.extend(&self.published);
+        self.claims.reserve(reserved)
+    }
+
+    /// Reads the servers' listeners. The last list stays in force while the Service or its annotation is missing.
+    fn follow_servers(&mut self, api: &Service) -> Option<BTreeSet<Owner>> {
+        let listed = server_endpoints(api.metadata.annotations.as_ref()?.get(SERVER_ENDPOINTS)?);
+        // These mean the server's own machine, whose agent knows them from its settings.
+        let is_local = |at: &ExternalPort| at.address.is_unspecified() || at.address.is_loopback();
+        self.published = listed.filter(|at| !is_local(at)).collect();
+        Some(self.reserve(self.reserved.clone()))
+    }
+
+    /// Whether an owner may use a port, whoever else claims it.
+    pub(super) fn check(
+        &self,
+        owner: &Owner,
+        field: Field,
+        at: &ExternalPort,
+    ) -> Result<(), Refusal> {
+        self.claims
+            .check(self.claims.reserved(), owner.as_ref(), field, at)
+    }
+
+    /// Reads what is usual for Services; whether that is news. Somebody who deletes that Service gets it back.
+    fn follow_usual(&mut self, kubernetes: Option<&Service>) -> bool {
+        let Some(kubernetes) = kubernetes else {
+            return false;
+        };
+        let annotations = kubernetes.metadata.annotations.as_ref();
+        let usual = annotations.and_then(|all| all.get(USUAL_FORWARDING)?.parse().ok());
+        let usual = usual.unwrap_or_default();
+        std::mem::replace(&mut self.usual_forwarding, usual) != usual
+    }
+
+    /// Takes note of what somebody claims, and returns him and the others whom that concerns.
+    fn reclaim(
+        &mut self,
+        owner: Owner,
+        before: Option<&Claim>,
+        after: Option<&Claim>,
+    ) -> Vec<Owner> {
+        let others = self.claims.change(&owner, before, after);
+        std::iter::once(owner).chain(others).collect()
+    }
+
+    fn set_slice(&mut self, key: String, slice: Option<Arc<EndpointSlice>>) -> Vec<String> {
+        let mut touched = Vec::new();
+        let owner = slice.as_deref().and_then(service_of);
+        if let Some(old) = self.slices.remove(&key).as_deref().and_then(service_of) {
+            if let Some(keys) = self.slices_of.get_mut(&old) {
+                keys.remove(&key);
+                if keys.is_empty() {
+                    self.slices_of.remove(&old);
+                }
+            }
+            touched.push(old);
+        }
+        if let (Some(owner), Some(slice)) = (owner, slice) {
+            self.slices.insert(key.clone(), slice);
+            self.slices_of.entry(owner.clone()).or_default().insert(key);
+            if !touched.contains(&owner) {
+                touched.push(owner);
+            }
+        }
+        touched
+    }
+
+    /// One Service.
+    pub(crate) fn service(&self, key: &str) -> Option<&Arc<Service>> {
+        self.services.get(key)
+    }
+
+    /// The slices of a Service, whether or not the Service exists, in the order of their names.
+    pub(crate) fn slices<'a>(
+        &'a self,
+        key: &str,
+    ) -> impl Iterator<Item = &'a Arc<EndpointSlice>> + use<'a> {
+        self.slices_of
+            .get(key)
+            .into_iter()
+            .flatten()
+            .filter_map(|slice| self.slices.get(slice))
+    }
+
+    /// The Service, unless another proxy serves it. kube-proxy's informers select Services and slices
+    /// in the same way (`cmd/kube-proxy/app/server.go`); DNS sees all of them.
+    pub(super) fn proxied_service(&self, key: &str) -> Option<&Arc<Service>> {
+        self.service(key).filter(|service| is_proxied(service))
+    }
+
+    /// The slices of a Service that supply its backends.
+    pub(super) fn proxied_slices<'a>(
+        &'a self,
+        key: &str,
+    ) -> impl Iterator<Item = &'a Arc<EndpointSlice>> + use<'a> {
+        self.slices(key)
+            .filter(|slice| !has_label(&slice.metadata, HEADLESS))
+    }
+
+    /// A slice, with the key of its Service.
+    pub(crate) fn slice(&self, key: &str) -> Option<(String, &EndpointSlice)> {
+        let slice = self.slices.get(key)?;
+        Some((service_of(slice)?, slice))
+    }
+
+    /// Whether clients outside who ask there are for this one. Others may claim the port as well.
+    pub(super) fn has(&self, owner: &Owner, port: &ExternalPort) -> bool {
+        self.claims.claimants(port).next() == Some(owner)
+    }
+
+    /// How clients outside reach endpoints on other nodes, where a Service does not say.
+    pub(crate) fn usual_forwarding(&self) -> Forwarding {
+        self.usual_forwarding
+    }
+
+    /// The zone this node is in.
+    pub(crate) fn zone(&self) -> Option<&str> {
+        self.zone.as_deref()
+    }
+
+    /// A pod of this node with host ports.
+    pub(crate) fn pod(&self, key: &str) -> Option<&Arc<Pod>> {
+        self.pods.get(key)
+    }
+
+    /// Keys of all Services.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &String> {
+        self.services.keys()
+    }
+
+    /// All that have addresses of their own, in a fixed order.
+    pub(crate) fn owners(&self) -> Vec<Owner> {
+        let services = self.services.keys().cloned().map(Owner::Service);
+        let pods = self.pods.keys().cloned().map(Owner::Pod);
+        let mut owners: Vec<Owner> = services.chain(pods).collect();
+        owners.sort_unstable();
+        owners
+    }
+}
+
+/// Whether the Service is for this data path and not for another proxy.
+pub(crate) fn is_proxied(service: &Service) -> bool {
+    !has_label(&service.metadata, PROXY_NAME)
+}
+
+fn has_label(metadata: &ObjectMeta, name: &str) -> bool {
+    let labels = metadata.labels.as_ref();
+    labels.is_some_and(|labels| labels.contains_key(name))
+}
+
+fn has_host_ports(pod: &Pod) -> bool {
+    let spec = pod.spec.as_ref();
+    // The ports of a pod in the node's own network are the node's without any help.
+    let spec = spec.filter(|spec| spec.host_network != Some(true));
+    let containers = spec.into_iter().flat_map(|spec| {
+        let init = spec.init_containers.iter().flatten();
+        init.chain(&spec.containers)
+    });
+    let mut ports = containers.flat_map(|container| container.ports.iter().flatten());
+    ports.any(|port| port.host_port.is_some_and(|port| port > 0))
+}
+
+fn service_of(slice: &EndpointSlice) -> Option<String> {
+    let name = slice.metadata.labels.as_ref()?.get(SERVICE_NAME)?;
+    let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
+    Some(format!("{namespace}/{name}"))
+}
+
+#[cfg(test)]
+pub(crate) mod fixtures {
+    //! Services and slices as the control plane writes them.
+
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use k8s_openapi::api::core::v1::{
+        LoadBalancerIngress, LoadBalancerStatus, Service, ServicePort, ServiceSpec, ServiceStatus,
+    };
+    use k8s_openapi::api::discovery::v1::{
+        Endpoint, EndpointConditions, EndpointPort, EndpointSlice,
+    };
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+    use k8s_openapi::jiff::Timestamp;
+
+    use pintle_view::ClusterChange;
+
+    /// A ClusterIP Service in namespace `default`; ports are (name, number, protocol).
+    pub(crate) fn service(name: &str, ip: &str, ports: &[(&str, i32, &str)]) -> ClusterChange {
+        let service = Service {
+            metadata: meta(name),
+            spec: Some(ServiceSpec {
+                cluster_ip: Some(ip.to_owned()),
+                cluster_ips: Some(vec![ip.to_owned()]),
+                type_: Some("ClusterIP".to_owned()),
+                ports: Some(
+                    ports
+                        .iter()
+                        .map(|(name, port, protocol)| ServicePort {
+                            name: (!name.is_empty()).then(|| (*name).to_owned()),
+                            port: *port,
+                            protocol: Some((*protocol).to_owned()),
+                            ..ServicePort::default()
+                        })
+                        .collect(),
+                ),
+                ..ServiceSpec::default()
+            }),
+            status: None,
+        };
+        ClusterChange::Service(format!("default/{name}"), Some(Arc::new(service)))
+    }
+
+    /// The Service with its specification changed.
+    pub(crate) fn adjusted(
+        change: ClusterChange,
+        adjust: impl FnOnce(&mut ServiceSpec),
+    ) -> ClusterChange {
+        let ClusterChange::Service(key, Some(service)) = change else {
+            panic!("{change:?} is no Service");
+        };
+        let mut service = Arc::unwrap_or_clone(service);
+        adjust(service.spec.get_or_insert_default());
+        ClusterChange::Service(key, Some(Arc::new(service)))
+    }
+
+    /// The Service with an annotation.
+    pub(crate) fn annotated(change: ClusterChange, name: &str, value: &str) -> ClusterChange {
+        let ClusterChange::Service(key, Some(service)) = change else {
+            panic!("{change:?} is no Service");
+        };
+        let mut service = Arc::unwrap_or_clone(service);
+        let annotations = service.metadata.annotations.get_or_insert_default();
+        annotations.insert(name.to_owned(), value.to_owned());
+        ClusterChange::Service(key, Some(Arc::new(service)))
+    }
+
+    /// The Service or slice with a label whose value is empty.
+    pub(crate) fn labelled(mut change: ClusterChange, name: &str) -> ClusterChange {
+        let metadata = match &mut change {
+            ClusterChange::Service(_, Some(service)) => &mut Arc::make_mut(service).metadata,
+            ClusterChange::EndpointSlice(_, Some(slice)) => &mut Arc::make_mut(slice).metadata,
+            other => panic!("{other:?} has no labels"),
+        };
+        let labels = metadata.labels.get_or_insert_default();
+        labels.insert(name.to_owned(), String::new());
+        change
+    }
+
+    /// The Service with an address of a load balancer.
+    pub(crate) fn balanced(change: ClusterChange, ip: &str) -> ClusterChange {
+        let ClusterChange::Service(key, Some(service)) = change else {
+            panic!("{change:?} is no Service");
+        };
+        let mut service = Arc::unwrap_or_clone(service);
+        let ingress = LoadBalancerIngress {
+            ip: Some(ip.to_owned()),
+            ip_mode: Some("VIP".to_owned()),
+            ..LoadBalancerIngress::default()
+        };
+        service.status = Some(ServiceStatus {
+            load_balancer: Some(LoadBalancerStatus {
+                ingress: Some(vec![ingress]),
+            }),
+            ..ServiceStatus::default()
+        });
+        ClusterChange::Service(key, Some(Arc::new(service)))
+    }
+
+    /// One endpoint.
+    pub(crate) fn endpoint(ip: &str, ready: bool, serving: bool, terminating: bool) -> Endpoint {
+        Endpoint {
+            addresses: vec![ip.to_owned()],
+            conditions: Some(EndpointConditions {
+                ready: Some(ready),
+                serving: Some(serving),
+                terminating: Some(terminating),
+            }),
+            ..Endpoint::default()
+        }
+    }
+
+    /// The Service as one that was made at that second.
+    pub(crate) fn created(change: ClusterChange, second: i64) -> ClusterChange {
+        let ClusterChange::Service(key, Some(service)) = change else {
+            panic!("{change:?} is no Service");
+        };
+        let mut service = Arc::unwrap_or_clone(service);
+        let time = Timestamp::from_second(second).unwrap();
+        service.metadata.creation_timestamp = Some(Time(time));
+        ClusterChange::Service(key, Some(Arc::new(service)))
+    }
+
+    /// The slice `<service>-1` in namespace `default`.
+    pub(crate) fn slice(
+        service: &str,
+        ports: &[(&str, i32, &str)],
+        endpoints: Vec<Endpoint>,
+    ) -> ClusterChange {
+        let mut metadata = meta(&format!("{service}-1"));
+        metadata.labels = Some(BTreeMap::from([(
+            super::SERVICE_NAME.to_owned(),
+            service.to_owned(),
+        )]));
+        let mut addresses = endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+        let is_ipv6 = addresses.any(|address| address.contains(':'));
+        let slice = EndpointSlice {
+            address_type: if is_ipv6 { "IPv6" } else { "IPv4" }.to_owned(),
+            endpoints: Some(endpoints),
+            metadata,
+            ports: Some(
+                ports
+                    .iter()
+                    .map(|(name, port, protocol)| EndpointPort {
+                        name: Some((*name).to_owned()),
+                        port: Some(*port),
+                        protocol: Some((*protocol).to_owned()),
+                        ..EndpointPort::default()
+                    })
+                    .collect(),
+            ),
+        };
+        ClusterChange::EndpointSlice(format!("default/{service}-1"), Some(Arc::new(slice)))
+    }
+
+    fn meta(name: &str) -> ObjectMeta {
+        ObjectMeta {
+            name: Some(name.to_owned()),
+            namespace: Some("default".to_owned()),
+            ..ObjectMeta::default()
+        }
+    }
+}

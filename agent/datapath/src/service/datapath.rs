@@ -1,0 +1,920 @@
+//! The BPF object in the kernel: programs, maps, links and their pins.
+//!
+//! Watches nothing. Changes the pins of this instance on bpffs:
+//!
+//! ```text
+//! <bpffs_dir>/v<ABI>/… lasting/…                                 maps, see `pins`
+//! <bpffs_dir>/links/connect4 …                                   cgroup links
+//! <bpffs_dir>/links/pod-<interface>                              TCX links (Linux 6.6), or those of netkit
+//! <bpffs_dir>/links/policy-<interface>                           … for what the host sends there: always TCX
+//! <bpffs_dir>/links/uplink-ingress-<ifindex> uplink-egress-…     … where clients outside come
+//! <bpffs_dir>/links/uplink-xdp                                   … in the uplink's driver, if that can
+//! <bpffs_dir>/links/clsact-<ifindex>                             these interfaces, before Linux 6.6
+//! ```
+//!
+//! Links found pinned keep running the programs they have until [`DataPath::activate`] swaps
+//! in the ones of this process, which happens when the maps are known to be right. So neither
+//! a restart nor an upgrade to another map layout leaves a moment without translation. On
+//! kernels before 6.6 the pod program is a clsact filter, which lives as long as the veth; those of
+//! the uplink are removed by what is pinned for it.
+//! Who reacts next: the kernel, which runs the programs.
+
+mod aliases;
+mod cgroup;
+mod counts;
+mod flows;
+mod isolation;
+mod outside;
+mod places;
+mod release;
+mod resize;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aya::maps::lpm_trie::{Key, LpmTrie};
+use aya::maps::{Array, HashMap, MapData, MapError, PerCpuHashMap};
+use aya::programs::links::{FdLink, LinkError};
+use aya::programs::tc::TcAttachType;
+use aya::programs::{ProgramError, SchedClassifier};
+use aya::sys::SyscallError;
+use aya::{Ebpf, EbpfError, Pod as Plain};
+use parking_lot::Mutex;
+use pintle_ebpf_abi::{
+    Backend, BackendKey, Entry, Flow, FlowKey, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer,
+    PeerKey, Pod, Range6, Source, UdpFlowKey, is_alias, map, program,
+};
+use tokio::sync::watch;
+
+use super::aliases::AliasBook;
+use super::hook::{self, Hook, remove_clsact};
+use super::log::ProgramLog;
+use super::table::{Op, Table};
+use super::{ServiceConfig, bpffs, pins, sizes};
+use crate::network::{Cidr, ClusterCidr, IpRange};
+use crate::sys::{self, bpf};
+use aliases::AliasMaps;
+use counts::Counts;
+use isolation::{Isolated, PolicyMaps};
+pub(crate) use isolation::{Isolation, PortPrefix, RemoteRange};
+pub(super) use outside::Reach;
+use places::PlacesMap;
+pub(super) use release::remove_frontends;
+
+/// Owner of the host's network namespace.
+const HOST: u32 = 0;
+
+/// The compiled programs, from `cargo xtask build-ebpf`.
+static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../agent-ebpf/pintle.bpf.o");
+
+/// Why there is no data path, or why a change did not get into it.
+#[derive(Debug, thiserror::Error)]
+pub enum DataPathError {
+    /// bpffs is not mounted and cannot be.
+    #[error("cannot mount bpffs at {path}; hint: `pintle` needs to run as root")]
+    Mount {
+        /// The mount point.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// A directory for pins cannot be made.
+    #[error("cannot create {path} for pinned BPF objects")]
+    CreateDirectory {
+        /// The directory.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// A pin cannot be removed.
+    #[error("cannot remove {path}")]
+    RemovePin {
+        /// The pin.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// The kernel does not take the object.
+    #[error("cannot load the BPF programs; hint: Linux 6.1 with BPF and BTF is needed")]
+    Load(#[source] Box<EbpfError>),
+    /// The object lacks a program or map that this program knows.
+    #[error(
+        "the BPF programs in this `pintle` are older than it: they have no `{0}`; hint: build it with `cargo xtask build`"
+    )]
+    Missing(&'static str),
+    /// The kernel does not take one program.
+    #[error("cannot load the BPF program `{name}`")]
+    LoadProgram {
+        /// Its name.
+        name: &'static str,
+        /// What the kernel said.
+        source: Box<ProgramError>,
+    },
+    /// The cgroup to attach to cannot be opened.
+    #[error("cannot open the cgroup {path}; hint: cgroup v2 must be mounted")]
+    OpenCgroup {
+        /// Its directory.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// A program cannot be attached.
+    #[error("cannot attach the BPF program `{name}` to {target}")]
+    Attach {
+        /// Its name.
+        name: &'static str,
+        /// The cgroup or interface.
+        target: String,
+        /// What the kernel said.
+        source: Box<ProgramError>,
+    },
+    /// A link or map cannot be pinned.
+    #[error("cannot pin a BPF object at {path}")]
+    Pin {
+        /// The pin.
+        path: PathBuf,
+        /// What the kernel said.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// A pinned link cannot be opened or given another program.
+    #[error("cannot replace the program of the BPF link {path}")]
+    ReplaceLink {
+        /// The pin.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// The network namespace cannot be identified.
+    #[error("cannot identify the network namespace")]
+    Namespace(#[source] io::Error),
+    /// The monotonic clock cannot be read.
+    #[error("cannot read the monotonic clock")]
+    Clock(#[source] io::Error),
+    /// A map has no room for another entry.
+    #[error(
+        "the BPF map {map} is full: existing entries keep working, and new entries are refused; hint: raise `dataPathMemory` and restart the agent"
+    )]
+    MapFull {
+        /// Its name.
+        map: &'static str,
+    },
+    /// A map cannot be read or written.
+    #[error("cannot access the BPF map {map}")]
+    Map {
+        /// Its name.
+        map: &'static str,
+        /// What the kernel said.
+        source: Box<MapError>,
+    },
+}
+
+/// One pod's way into the data path.
+#[derive(Clone, Debug)]
+pub struct PodLink {
+    /// The pod's uid.
+    pub uid: String,
+    /// Host side of what connects it, in the network namespace of the caller.
+    pub interface: String,
+    /// Index of that interface.
+    pub ifindex: u32,
+    /// It is one of netkit, else of veth.
+    pub is_netkit: bool,
+    /// The pod's address.
+    pub address: Ipv4Addr,
+    /// The one it has of IPv6.
+    pub address_6: Option<Ipv6Addr>,
+    /// What comes to the pod has a limit, which is at that interface.
+    pub is_limited: bool,
+    /// Its Service traffic is translated per packet and not at the socket; `None`: as before.
+    pub per_packet: Option<bool>,
+    /// Cookie of the pod's network namespace, where Services are to exist; `None`: as before.
+    pub namespace: Option<u64>,
+    /// Number of that namespace as seen from the caller's.
+    pub namespace_id: Option<i32>,
+    /// Hardware address of the interface in the pod.
+    pub pod_mac: [u8; 6],
+    /// Hardware address of the host side.
+    pub host_mac: [u8; 6],
+}
+
+/// The loaded object. Cheap to clone; clones are the same data path.
+#[derive(Clone, Debug)]
+pub struct DataPath {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    bpffs_dir: PathBuf,
+    cgroup: PathBuf,
+    tcx: bool,
+    dual_stack: bool,
+    aliases: AliasBook,
+    /// Whether the maps have the pods that were connected before they were made.
+    has_pods: watch::Sender<bool>,
+    loaded: Mutex<Loaded>,
+}
+
+#[derive(Debug)]
+struct Loaded {
+    log: Option<ProgramLog>,
+    ebpf: Ebpf,
+    maps: Maps,
+    isolated: Isolated,
+}
+
+type TypedMap<K, V> = HashMap<MapData, <K as Entry>::Bytes, <V as Entry>::Bytes>;
+
+struct Maps {
+    frontends: TypedMap<FrontendKey, Frontend>,
+    backends: TypedMap<BackendKey, Backend>,
+    places: PlacesMap,
+    sources: LpmTrie<MapData, <Source as Entry>::Bytes, u32>,
+    sources_6: LpmTrie<MapData, <Range6 as Entry>::Bytes, u32>,
+    peers: TypedMap<PeerKey, Peer>,
+    udp_flows: TypedMap<UdpFlowKey, Backend>,
+    connected: TypedMap<UdpFlowKey, Backend>,
+    flows: TypedMap<FlowKey, Flow>,
+    pod_flows: TypedMap<FlowKey, Flow>,
+    node: Array<MapData, u32>,
+    node_6: Array<MapData, u32>,
+    quiet: Array<MapData, u32>,
+    addresses: HashMap<MapData, u32, u32>,
+    pods: HashMap<MapData, u32, <Pod as Entry>::Bytes>,
+    namespaces: HashMap<MapData, u64, u32>,
+    policy: PolicyMaps,
+    counts: Counts,
+    aliases: AliasMaps,
+}
+
+impl std::fmt::Debug for Maps {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Maps").finish_non_exhaustive()
+    }
+}
+
+impl Maps {
+    /// Makes `namespace` the one of its owner, and no other.
+    fn set_namespace(&mut self, owner: u32, namespace: u64) -> Result<(), DataPathError> {
+        self.namespaces
+            .insert(namespace, owner, 0)
+            .map_err(|source| map_error(map::NAMESPACES, source))?;
+        self.remove_namespaces(owner, Some(namespace))
+    }
+
+    fn remove_namespaces(&mut self, owner: u32, keep: Option<u64>) -> Result<(), DataPathError> {
+        for (namespace, other) in collect(map::NAMESPACES, self.namespaces.iter())? {
+            if other == owner
+                && Some(namespace) != keep
+                && let Err(source) = self.namespaces.remove(&namespace)
+                && !is_not_found(&source)
+            {
+                return Err(map_error(map::NAMESPACES, source));
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts a pod at its address, and at the one it has of IPv6.
+    fn put_pod(
+        &mut self,
+        aliases: &AliasBook,
+        address: u32,
+        entry: &Pod,
+    ) -> Result<(), DataPathError> {
+        let second = self.aliases.second(aliases, address)?;
+        self.aliases.write(aliases, second)?;
+        for at in second.into_iter().chain([address]) {
+            self.pods
+                .insert(at, entry.to_bytes(), 0)
+                .map_err(|source| map_error(map::PODS, source))?;
+        }
+        Ok(())
+    }
+
+    fn remove_pod(&mut self, aliases: &AliasBook, address: u32) -> Result<(), DataPathError> {
+        self.remove_namespaces(address, None)?;
+        let second = self.aliases.second(aliases, address)?;
+        self.aliases.set_second(address, None)?;
+        for at in second.into_iter().chain([address]) {
+            self.policy.remove_pod(at)?;
+            if let Err(source) = self.pods.remove(&at)
+                && !is_not_found(&source)
+            {
+                return Err(map_error(map::PODS, source));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DataPath {
+    /// Loads the object, adopting what is pinned under [`ServiceConfig::bpffs_dir`], and
+    /// attaches what is not attached yet.
+    pub fn open(config: &ServiceConfig) -> Result<Self, DataPathError> {
+        Self::open_with(config, hook::has_tcx(), OBJECT)
+    }
+
+    /// As on a kernel before 6.6.
+    #[cfg(test)]
+    pub(crate) fn open_without_tcx(config: &ServiceConfig) -> Result<Self, DataPathError> {
+        Self::open_with(config, false, OBJECT)
+    }
+
+    fn open_with(config: &ServiceConfig, tcx: bool, object: &[u8]) -> Result<Self, DataPathError> {
+        bpffs::mount_for(&config.bpffs_dir)?;
+        let links_dir = config.bpffs_dir.join("links");
+        std::fs::create_dir_all(&links_dir).map_err(|source| DataPathError::CreateDirectory {
+            path: links_dir,
+            source,
+        })?;
+        let has_pods = !pins::has_others(&config.bpffs_dir);
+        let sizes = sizes::within(config.map_memory, config.dual_stack);
+        resize::resize(&config.bpffs_dir, &sizes)?;
+        let mut loader = pins::loader(&config.bpffs_dir)?;
+        for (map, entries) in &sizes {
+            loader.map_max_entries(map, *entries);
+        }
+        let dual_stack = u32::from(config.dual_stack);
+        loader.override_global(program::DUAL_STACK, &dual_stack, true);
+        let octets = |range: ClusterCidr| {
+            let ClusterCidr { v4, v6 } = range;
+            let v4 = [v4.network(), v4.mask()].map(|address| address.octets());
+            let v6 = v6.map(|v6| [v6.network(), v6.mask()].map(|address| address.octets()));
+            (v4, v6)
+        };
+        let (cluster_ips, cluster_ips_6) = octets(config.cluster_ips);
+        let (pod_ips, pod_ips_6) = octets(config.pod_ips);
+        loader.override_global(program::CLUSTER_IPS, &cluster_ips, true);
+        loader.override_global(program::POD_IPS, &pod_ips, true);
+        for (name, range) in [
+            (program::CLUSTER_IPS_6, &cluster_ips_6),
+            (program::POD_IPS_6, &pod_ips_6),
+        ] {
+            if let Some(range) = range {
+                loader.override_global(name, range, true);
+            }
+        }
+        let mut ebpf = loader
+            .load(object)
+            .map_err(|source| DataPathError::Load(Box::new(source)))?;
+        let log = ProgramLog::of(&mut ebpf);
+        let mut maps = Maps {
+            frontends: take(&mut ebpf, map::FRONTENDS)?,
+            backends: take(&mut ebpf, map::BACKENDS)?,
+            places: take(&mut ebpf, map::PLACES)?,
+            sources: take_trie(&mut ebpf, map::SOURCES)?,
+            sources_6: take_trie(&mut ebpf, map::SOURCES_6)?,
+            peers: take(&mut ebpf, map::PEERS)?,
+            udp_flows: take(&mut ebpf, map::UDP_FLOWS)?,
+            connected: take(&mut ebpf, map::CONNECTED)?,
+            flows: take(&mut ebpf, map::FLOWS)?,
+            pod_flows: take(&mut ebpf, map::POD_FLOWS)?,
+            node: take_array(&mut ebpf, map::NODE)?,
+            node_6: take_array(&mut ebpf, map::NODE_6)?,
+            quiet: take_array(&mut ebpf, map::QUIET)?,
+            addresses: take(&mut ebpf, map::ADDRESSES)?,
+            pods: take(&mut ebpf, map::PODS)?,
+            namespaces: take(&mut ebpf, map::NAMESPACES)?,
+            policy: PolicyMaps::take(&mut ebpf)?,
+            counts: counts::take(&mut ebpf)?,
+            aliases: AliasMaps::take(&mut ebpf)?,
+        };
+        let aliases = AliasBook::default();
+        aliases.adopt(maps.aliases.read()?);
+        maps.set_namespace(HOST, own_namespace()?)?;
+        for name in [
+            program::POD_EGRESS,
+            program::POD_INGRESS,
+            program::POD_ANSWERS,
+            program::UPLINK_INGRESS,
+            program::UPLINK_EGRESS,
+        ] {
+            classifier(&mut ebpf, name)?
+                .load()
+                .map_err(|source| DataPathError::LoadProgram {
+                    name,
+                    source: Box::new(source),
+                })?;
+        }
+        cgroup::load(&mut ebpf)?;
+        let data_path = Self {
+            inner: Arc::new(Inner {
+                bpffs_dir: config.bpffs_dir.clone(),
+                cgroup: config.attach_cgroup.clone(),
+                tcx,
+                dual_stack: config.dual_stack,
+                aliases,
+                has_pods: watch::Sender::new(has_pods),
+                loaded: Mutex::new(Loaded {
+                    log,
+                    ebpf,
+                    maps,
+                    isolated: Isolated::default(),
+                }),
+            }),
+        };
+        data_path.attach_cgroup(false)?;
+        Ok(data_path)
+    }
+
+    /// What the programs write, when they are built to; once.
+    pub(super) fn take_log(&self) -> Option<ProgramLog> {
+        self.inner.loaded.lock().log.take()
+    }
+
+    /// Lets all adopted links run this process's programs, and drops maps of other versions.
+    pub(super) fn activate(&self) -> Result<(), DataPathError> {
+        self.attach_cgroup(true)?;
+        pins::remove_others(&self.inner.bpffs_dir)
+    }
+
+    /// Whether programs are put on interfaces by TCX.
+    pub(crate) fn has_tcx(&self) -> bool {
+        self.inner.tcx
+    }
+
+    /// The pods that are connected have been [attached](Self::attach_pod).
+    pub(crate) fn set_has_pods(&self) {
+        self.inner.has_pods.send_replace(true);
+    }
+
+    /// True once the maps have the pods that are connected: at once, but after an upgrade to others.
+    pub(super) fn has_pods(&self) -> watch::Receiver<bool> {
+        self.inner.has_pods.subscribe()
+    }
+
+    pub(super) fn bpffs_dir(&self) -> &Path {
+        &self.inner.bpffs_dir
+    }
+
+    fn link_pin(&self, name: &str) -> PathBuf {
+        self.inner.bpffs_dir.join("links").join(name)
+    }
+
+    /// Puts a pod on the fast path: other pods of this node reach it directly, and what it
+    /// sends is checked. Repeating it is harmless and renews the program.
+    pub fn attach_pod(&self, pod: &PodLink) -> Result<(), DataPathError> {
+        let mut loaded = self.inner.loaded.lock();
+        let before = loaded.pod(pod.address)?;
+        let translation = match pod.per_packet {
+            Some(true) => PER_PACKET,
+            Some(false) => 0,
+            None => before.map_or(0, |before| before.flags & PER_PACKET),
+        };
+        let entry = Pod {
+            ifindex: pod.ifindex,
+            // None is the caller's own, where no socket of the pod's is found.
+            namespace: pod.namespace_id.unwrap_or(-1).cast_unsigned(),
+            pod_mac: pod.pod_mac,
+            host_mac: pod.host_mac,
+            flags: translation | if pod.is_limited { LIMITED } else { 0 },
+            ..Pod::default()
+        };
+        let entry = loaded.isolated(pod, entry, before)?;
+        loaded.isolated.connect(pod);
+        let aliases = &self.inner.aliases;
+        let second = pod.address_6.filter(|_| self.inner.dual_stack);
+        loaded.maps.aliases.set_second(wire(pod.address), second)?;
+        loaded.maps.put_pod(aliases, wire(pod.address), &entry)?;
+        // After the entry, without which the program drops the traffic of a running pod.
+        self.watch_ingress(&mut loaded, pod, &entry)?;
+        let rules = |entry: Pod| (entry.ifindex, entry.ingress, entry.egress);
+        if before.map(rules) != Some(rules(entry)) {
+            // What is remembered of flows may be of another pod that had the address.
+            loaded.maps.policy.judge_again()?;
+        }
+        if let Some(namespace) = pod.namespace {
+            loaded.maps.set_namespace(wire(pod.address), namespace)?;
+        }
+        let hook = Hook {
+            program: program::POD_EGRESS,
+            interface: &pod.interface,
+            direction: TcAttachType::Ingress,
+        };
+        let pin = self.pod_pin(&pod.interface);
+        if pod.is_netkit {
+            hook.attach_netkit(&mut loaded.ebpf, pod.ifindex, &pin)
+        } else if self.inner.tcx {
+            hook.attach_tcx(&mut loaded.ebpf, pod.ifindex, &pin)
+        } else {
+            hook.attach_clsact(&mut loaded.ebpf)
+        }
+    }
+
+    /// Takes note of a pod that others have connected: Services exist in its network namespace, and
+    /// it is here. Its packets take the host's ordinary way.
+    pub(crate) fn know_pod(
+        &self,
+        address: Ipv4Addr,
+        address_6: Option<Ipv6Addr>,
+        namespace: u64,
+    ) -> Result<(), DataPathError> {
+        let mut loaded = self.inner.loaded.lock();
+        let entry = Pod {
+            // None, as nobody's.
+            namespace: u32::MAX,
+            ..Pod::default()
+        };
+        let second = address_6.filter(|_| self.inner.dual_stack);
+        let maps = &mut loaded.maps;
+        maps.aliases.set_second(wire(address), second)?;
+        maps.put_pod(&self.inner.aliases, wire(address), &entry)?;
+        loaded.maps.set_namespace(wire(address), namespace)
+    }
+
+    /// The end of [`know_pod`](Self::know_pod).
+    pub(crate) fn forget_pod(&self, address: Ipv4Addr) -> Result<(), DataPathError> {
+        let mut loaded = self.inner.loaded.lock();
+        loaded.maps.remove_pod(&self.inner.aliases, wire(address))
+    }
+
+    fn pod_pin(&self, interface: &str) -> PathBuf {
+        self.link_pin(&format!("pod-{interface}"))
+    }
+
+    /// Takes a pod off the fast path. The program of its interface goes with that or here,
+    /// whichever comes first.
+    pub fn detach_pod(&self, interface: &str, address: Ipv4Addr) -> Result<(), DataPathError> {
+        let mut loaded = self.inner.loaded.lock();
+        loaded.isolated.disconnect(|other| other == address);
+        let aliases = &self.inner.aliases;
+        loaded.maps.remove_pod(aliases, wire(address))?;
+        remove_pin(&self.policy_pin(interface))?;
+        remove_pin(&self.pod_pin(interface))
+    }
+
+    /// Removes map entries and link pins of pods other than `live` (interface, address).
+    pub fn retain_pods(&self, live: &[(String, Ipv4Addr)]) -> Result<(), DataPathError> {
+        let mut loaded = self.inner.loaded.lock();
+        let aliases = &self.inner.aliases;
+        let keep: Vec<u32> = live.iter().map(|(_, address)| wire(*address)).collect();
+        let known = collect(map::PODS, loaded.maps.pods.keys())?;
+        let known = known.into_iter().filter(|key| !is_alias(*key));
+        for address in known.filter(|key| !keep.contains(key)) {
+            loaded.maps.remove_pod(aliases, address)?;
+        }
+        let known = collect(map::NAMESPACES, loaded.maps.namespaces.iter())?;
+        for (_, owner) in known {
+            if owner != HOST && !keep.contains(&owner) {
+                loaded.maps.remove_pod(aliases, owner)?;
+            }
+        }
+        loaded
+            .isolated
+            .disconnect(|address| !keep.contains(&wire(address)));
+        let pins = |(name, _): &(String, Ipv4Addr)| [self.pod_pin(name), self.policy_pin(name)];
+        let keep: Vec<PathBuf> = live.iter().flat_map(pins).collect();
+        let links = std::fs::read_dir(self.inner.bpffs_dir.join("links"));
+        for entry in links.into_iter().flatten().flatten() {
+            let path = entry.path();
+            let name = entry.file_name();
+            let name = name.to_string_lossy();
+            let is_pod = name.starts_with("pod-") || name.starts_with("policy-");
+            if is_pod && !keep.contains(&path) {
+                remove_pin(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The pods on the fast path.
+    pub fn pods(&self) -> Result<Vec<(Ipv4Addr, u32)>, DataPathError> {
+        let loaded = self.inner.loaded.lock();
+        let pods = collect(map::PODS, loaded.maps.pods.iter())?;
+        Ok(pods
+            .into_iter()
+            .filter(|(address, _)| !is_alias(*address))
+            .map(|(address, pod)| {
+                (
+                    Ipv4Addr::from(address.to_ne_bytes()),
+                    Pod::from_bytes(pod).ifindex,
+                )
+            })
+            .collect())
+    }
+
+    /// The table of what the maps hold.
+    pub(super) fn read_table(&self) -> Result<Table, DataPathError> {
+        let loaded = self.inner.loaded.lock();
+        let frontends = collect(map::FRONTENDS, loaded.maps.frontends.iter())?;
+        let backends = collect(map::BACKENDS, loaded.maps.backends.iter())?;
+        let sources = collect(map::SOURCES, loaded.maps.sources.iter())?;
+        let sources_6 = collect(map::SOURCES_6, loaded.maps.sources_6.iter())?;
+        let sources = sources.into_iter().map(|(key, is_in)| {
+            let (service, range) = source_range(&key);
+            (service, IpRange::V4(range), is_in != 0)
+        });
+        let sources_6 = sources_6.into_iter().map(|(key, is_in)| {
+            let (service, range) = aliases::range(&key);
+            (service, IpRange::V6(range), is_in != 0)
+        });
+        let places = places::keys(&loaded.maps.places)?;
+        Ok(Table::adopt(
+            frontends
+                .into_iter()
+                .map(|(key, value)| (FrontendKey::from_bytes(key), Frontend::from_bytes(value))),
+            backends
+                .into_iter()
+                .map(|(key, value)| (BackendKey::from_bytes(key), Backend::from_bytes(value))),
+            sources.chain(sources_6),
+            places,
+        ))
+    }
+
+    /// Performs writes in their order. An error comes with the number of those before it, which are done.
+    pub(super) fn write(&self, ops: &[Op]) -> Result<(), (usize, DataPathError)> {
+        let mut loaded = self.inner.loaded.lock();
+        let maps = &mut loaded.maps;
+        let aliases = &self.inner.aliases;
+        // Where there is no room for one's address, those before it are done all the same.
+        let tell = |op: &Op| maps.aliases.write(aliases, op.address());
+        let mut told = ops.iter().map(tell).enumerate();
+        let lack = told.find_map(|(at, told)| Some((at, told.err()?)));
+        let possible = &ops[..lack.as_ref().map_or(ops.len(), |(at, _)| *at)];
+        let mut done = 0;
+        while done < possible.len() {
+            let written = maps.write(aliases, &possible[done..]);
+            done += written.map_err(|(written, error)| (done + written, error))?;
+        }
+        lack.map_or(Ok(()), Err)
+    }
+}
+
+/// Puts those at the beginning of `ops` of which `entry` makes entries into a map, and says how many. An
+/// error comes with the number of those before it, which are there.
+fn put_all<K: Plain, V: Plain>(
+    name: &'static str,
+    map: &mut HashMap<MapData, K, V>,
+    ops: &[Op],
+    entry: impl Fn(&Op) -> Option<(K, V)>,
+) -> Result<usize, (usize, DataPathError)> {
+    let entries: Vec<(K, V)> = ops.iter().map_while(entry).collect();
+    let count = entries.len();
+    let written = match entries[..] {
+        [(key, value)] => map.insert(key, value, 0).map_err(|error| (0, error)),
+        _ => bpf::entries::put(map, entries).map_err(|(written, error)| (written, error.into())),
+    };
+    written.map_err(|(written, source)| (written, map_error(name, source)))?;
+    Ok(count)
+}
+
+impl Maps {
+    /// Performs the first of the writes, with those after it that fit into the same call, and says how many
+    /// these are. An error comes with the number of those that are done.
+    fn write(&mut self, aliases: &AliasBook, ops: &[Op]) -> Result<usize, (usize, DataPathError)> {
+        let Some(op) = ops.first() else { return Ok(0) };
+        let written = match op {
+            // A Service's endpoints cost one call, and so do many new Services.
+            Op::PutBackend(..) => {
+                return put_all(map::BACKENDS, &mut self.backends, ops, |op| match op {
+                    Op::PutBackend(key, value) => Some((key.to_bytes(), value.to_bytes())),
+                    _ => None,
+                });
+            }
+            Op::PutFrontend(..) => {
+                return put_all(map::FRONTENDS, &mut self.frontends, ops, |op| match op {
+                    Op::PutFrontend(key, value) => Some((key.to_bytes(), value.to_bytes())),
+                    _ => None,
+                });
+            }
+            Op::RemoveFrontend(key) => match self.frontends.remove(&key.to_bytes()) {
+                Err(source) if !is_not_found(&source) => Err(map_error(map::FRONTENDS, source)),
+                _ => Ok(()),
+            },
+            Op::RemoveBackend(key) => match self.backends.remove(&key.to_bytes()) {
+                Err(source) if !is_not_found(&source) => Err(map_error(map::BACKENDS, source)),
+                _ => Ok(()),
+            },
+            Op::PutSource(service, range, is_in) => match range {
+                IpRange::V4(range) => {
+                    let key = source_key(*service, *range);
+                    put_range(map::SOURCES, &mut self.sources, &key, u32::from(*is_in))
+                }
+                IpRange::V6(range) => {
+                    let key = aliases::range_key(*service, *range);
+                    put_range(map::SOURCES_6, &mut self.sources_6, &key, u32::from(*is_in))
+                }
+            },
+            Op::RemoveSource(service, range) => match range {
+                IpRange::V4(range) => {
+                    let key = source_key(*service, *range);
+                    remove_range(map::SOURCES, &mut self.sources, &key)
+                }
+                IpRange::V6(range) => {
+                    let key = aliases::range_key(*service, *range);
+                    remove_range(map::SOURCES_6, &mut self.sources_6, &key)
+                }
+            },
+            Op::PutPlaces(service, arrangement) => {
+                places::put(&mut self.places, aliases, *service, arrangement)
+            }
+            Op::RemovePlaces(service, parts) => {
+                places::remove(&mut self.places, *service, parts.clone())
+            }
+        };
+        written.map(|()| 1).map_err(|error| (0, error))
+    }
+}
+
+/// The namespace of the calling thread, which is the host's.
+fn own_namespace() -> Result<u64, DataPathError> {
+    let cookie = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(sys::netns::cookie);
+    cookie.map_err(DataPathError::Namespace)
+}
+
+/// Removes an instance's pins, which ends its data path.
+pub(super) fn remove_pins(bpffs_dir: &Path) -> Result<(), DataPathError> {
+    // Links first, so that no program runs on maps that are going.
+    remove_clsact(&bpffs_dir.join("links"), &BTreeMap::new())?;
+    bpffs::remove(&bpffs_dir.join("links"))?;
+    bpffs::remove(bpffs_dir)?;
+    bpffs::unmount_own(bpffs_dir);
+    Ok(())
+}
+
+fn wire(address: Ipv4Addr) -> u32 {
+    u32::from_ne_bytes(address.octets())
+}
+
+fn put_range<K: Plain>(
+    name: &'static str,
+    trie: &mut LpmTrie<MapData, K, u32>,
+    key: &Key<K>,
+    value: u32,
+) -> Result<(), DataPathError> {
+    trie.insert(key, value, 0)
+        .map_err(|source| map_error(name, source))
+}
+
+fn remove_range<K: Plain>(
+    name: &'static str,
+    trie: &mut LpmTrie<MapData, K, u32>,
+    key: &Key<K>,
+) -> Result<(), DataPathError> {
+    match trie.remove(key) {
+        Err(source) if !is_not_found(&source) => Err(map_error(name, source)),
+        _ => Ok(()),
+    }
+}
+
+fn take<K: Plain, V: Plain>(
+    ebpf: &mut Ebpf,
+    name: &'static str,
+) -> Result<HashMap<MapData, K, V>, DataPathError> {
+    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
+    HashMap::try_from(map).map_err(|source| map_error(name, source))
+}
+
+/// Bits of a [`Source`] before its address, which all count.
+const SERVICE_BITS: u32 = 32;
+
+/// A range as the prefix it is in the map.
+fn source_key(service: u32, range: Cidr) -> Key<<Source as Entry>::Bytes> {
+    let source = Source {
+        service,
+        address: wire(range.network()),
+    };
+    Key::new(SERVICE_BITS + u32::from(range.prefix()), source.to_bytes())
+}
+
+fn source_range(key: &Key<<Source as Entry>::Bytes>) -> (u32, Cidr) {
+    let source = Source::from_bytes(key.data());
+    let length = key.prefix_len().saturating_sub(SERVICE_BITS);
+    let network = Ipv4Addr::from(source.address.to_ne_bytes());
+    let range = Cidr::around(network, u8::try_from(length).unwrap_or(32));
+    (source.service, range)
+}
+
+fn take_trie<K: Plain, V: Plain>(
+    ebpf: &mut Ebpf,
+    name: &'static str,
+) -> Result<LpmTrie<MapData, K, V>, DataPathError> {
+    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
+    LpmTrie::try_from(map).map_err(|source| map_error(name, source))
+}
+
+fn take_array(ebpf: &mut Ebpf, name: &'static str) -> Result<Array<MapData, u32>, DataPathError> {
+    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
+    Array::try_from(map).map_err(|source| map_error(name, source))
+}
+
+fn take_counters(
+    ebpf: &mut Ebpf,
+    name: &'static str,
+) -> Result<PerCpuHashMap<MapData, u32, u64>, DataPathError> {
+    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
+    PerCpuHashMap::try_from(map).map_err(|source| map_error(name, source))
+}
+
+pub(super) fn classifier<'a>(
+    ebpf: &'a mut Ebpf,
+    name: &'static str,
+) -> Result<&'a mut SchedClassifier, DataPathError> {
+    ebpf.program_mut(name)
+        .and_then(|program| program.try_into().ok())
+        .ok_or(DataPathError::Missing(name))
+}
+
+fn collect<T>(
+    map: &'static str,
+    items: impl Iterator<Item = Result<T, MapError>>,
+) -> Result<Vec<T>, DataPathError> {
+    items
+        .collect::<Result<_, _>>()
+        .map_err(|source| map_error(map, source))
+}
+
+fn map_error(map: &'static str, source: MapError) -> DataPathError {
+    match os_error(&source) {
+        Some(libc::E2BIG | libc::ENOSPC) => DataPathError::MapFull { map },
+        _ => DataPathError::Map {
+            map,
+            source: Box::new(source),
+        },
+    }
+}
+
+fn os_error(error: &MapError) -> Option<i32> {
+    match error {
+        MapError::SyscallError(SyscallError { io_error, .. }) | MapError::IoError(io_error) => {
+            io_error.raw_os_error()
+        }
+        _ => None,
+    }
+}
+
+fn is_not_found(error: &MapError) -> bool {
+    matches!(error, MapError::KeyNotFound) || os_error(error) == Some(libc::ENOENT)
+}
+
+pub(super) fn link_error(pin: &Path, source: LinkError) -> DataPathError {
+    pin_error(pin, source)
+}
+
+pub(super) fn pin_error(
+    pin: &Path,
+    source: impl std::error::Error + Send + Sync + 'static,
+) -> DataPathError {
+    DataPathError::Pin {
+        path: pin.to_owned(),
+        source: Box::new(source),
+    }
+}
+
+pub(super) fn pin_link(link: FdLink, pin: &Path) -> Result<(), DataPathError> {
+    link.pin(pin)
+        .map(drop)
+        .map_err(|source| DataPathError::Pin {
+            path: pin.to_owned(),
+            source: Box::new(source),
+        })
+}
+
+pub(super) fn remove_pin(pin: &Path) -> Result<(), DataPathError> {
+    match std::fs::remove_file(pin) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DataPathError::RemovePin {
+            path: pin.to_owned(),
+            source,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// The interface a pinned TCX link is on; `None` when it is on none any more.
+pub(super) fn tcx_ifindex(pin: &Path) -> Option<u32> {
+    let fd = bpf::obj_get(pin).ok()?;
+    bpf::link_ifindex(fd.as_fd())
+        .ok()
+        .filter(|index| *index != 0)
+}
+
+/// Gives the pinned link another program; false, with the pin removed, when what the link was
+/// attached to is gone.
+pub(super) fn replace_program(
+    pin: &Path,
+    program: std::os::fd::BorrowedFd<'_>,
+) -> Result<bool, DataPathError> {
+    let update = || {
+        let link = bpf::obj_get(pin)?;
+        bpf::link_update(link.as_fd(), program)
+    };
+    match update() {
+        Ok(()) => Ok(true),
+        Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {
+            remove_pin(pin)?;
+            Ok(false)
+        }
+        Err(source) => Err(DataPathError::ReplaceLink {
+            path: pin.to_owned(),
+            source,
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+//! Programs on the packets of an interface: TCX links, clsact filters before Linux 6.6, and what netkit has of its
+//! own.
+//!
+//! Watches nothing. Changes what runs on an interface, and the pins by which a later agent finds it.
+//! Who reacts next: the kernel, which runs the programs.
+
+use std::collections::BTreeMap;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use aya::Ebpf;
+use aya::programs::links::FdLink;
+use aya::programs::tc::{
+    NlOptions, SchedClassifierLink, TcAttachOptions, TcAttachType, TcHandle, qdisc_add_clsact,
+};
+use aya::programs::{LinkOrder, ProgramError, SchedClassifier};
+
+use super::datapath::{
+    DataPathError, classifier, link_error, pin_error, pin_link, remove_pin, replace_program,
+    tcx_ifindex,
+};
+use crate::sys::bpf;
+
+/// Beginning of the names of what is pinned for an uplink with clsact filters.
+const CLSACT: &str = "clsact-";
+
+/// A program on the way of an interface's packets.
+pub(super) struct Hook<'a> {
+    pub(super) program: &'static str,
+    pub(super) interface: &'a str,
+    pub(super) direction: TcAttachType,
+}
+
+/// Of the one clsact filter per direction.
+const PRIORITY: u16 = 1;
+const HANDLE: TcHandle = TcHandle::new(0, 1);
+
+/// Whether the kernel has TCX (Linux 6.6, `CONFIG_NET_XGRESS`): only then it says what is on an interface by it.
+pub fn has_tcx() -> bool {
+    SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok()
+}
+
+impl Hook<'_> {
+    fn error(&self, source: ProgramError) -> DataPathError {
+        DataPathError::Attach {
+            name: self.program,
+            target: self.interface.to_owned(),
+            source: Box::new(source),
+        }
+    }
+
+    /// A pinned link, which goes on without an agent and gets the new program in one step.
+    pub(super) fn attach_tcx(
+        &self,
+        ebpf: &mut Ebpf,
+        ifindex: u32,
+        pin: &Path,
+    ) -> Result<(), DataPathError> {
+        let program = classifier(ebpf, self.program)?;
+        if pin.exists() {
+            let fd = program.fd().map_err(|source| self.error(source))?;
+            if tcx_ifindex(pin) == Some(ifindex) && replace_program(pin, fd.as_fd())? {
+                return Ok(());
+            }
+            // The interface it was for is gone, or another one has its name now.
+            remove_pin(pin)?;
+        }
+        let options = TcAttachOptions::TcxOrder(LinkOrder::default());
+        let id = program.attach_with_options(self.interface, self.direction, options);
+        let link = id.and_then(|id| program.take_link(id));
+        let link = link.map_err(|source| self.error(source))?;
+        let link: FdLink = link.try_into().map_err(|source| link_error(pin, source))?;
+        pin_link(link, pin)
+    }
+
+    /// The same for what comes in by netkit from the other end, where the program runs before that is queued.
+    /// A pair that is made anew has nothing of the one before, so a link that is still on one is on this one.
+    pub(super) fn attach_netkit(
+        &self,
+        ebpf: &mut Ebpf,
+        ifindex: u32,
+        pin: &Path,
+    ) -> Result<(), DataPathError> {
+        let program = classifier(ebpf, self.program)?;
+        let fd = program.fd().map_err(|source| self.error(source))?;
+        if pin.exists() && replace_program(pin, fd.as_fd())? {
+            return Ok(());
+        }
+        let link = bpf::link_netkit(fd.as_fd(), ifindex);
+        let link = link.map_err(|source| self.error(source.into()))?;
+        bpf::obj_pin(link.as_fd(), pin).map_err(|source| pin_error(pin, source))
+    }
+
+    /// clsact (before Linux 6.6): one filter of fixed priority and handle, replaced in place. It
+    /// goes with the interface.
+    pub(super) fn attach_clsact(&self, ebpf: &mut Ebpf) -> Result<(), DataPathError> {
+        let program = classifier(ebpf, self.program)?;
+        // Fails when the qdisc is there already; if it is not, attaching says so.
+        if let Err(error) = qdisc_add_clsact(self.interface) {
+            tracing::debug!(interface = self.interface, %error, "clsact not added");
+        }
+        let id = match self.attached() {
+            Some(existing) => program.attach_to_link(existing).ok(),
+            None => None,
+        };
+        let id = match id {
+            Some(id) => Ok(id),
+            None => program.attach_with_options(
+                self.interface,
+                self.direction,
+                TcAttachOptions::Netlink(NlOptions {
+                    priority: PRIORITY,
+                    handle: HANDLE,
+                    classid: None,
+                }),
+            ),
+        };
+        let link = id.and_then(|id| program.take_link(id));
+        // Dropping the link would remove the filter.
+        std::mem::forget(link.map_err(|source| self.error(source))?);
+        Ok(())
+    }
+
+    /// Takes the filter off, if there is one.
+    pub(super) fn detach_clsact(&self) {
+        // Dropped, it is removed.
+        drop(self.attached());
+    }
+
+    /// The filter that is there.
+    fn attached(&self) -> Option<SchedClassifierLink> {
+        let (interface, direction) = (self.interface, self.direction);
+        SchedClassifierLink::attached(interface, direction, PRIORITY, HANDLE, None).ok()
+    }
+}
+
+/// Removes the filters of uplinks other than `keep`, by index, which are known by their pins.
+pub(super) fn remove_clsact(
+    links: &Path,
+    keep: &BTreeMap<u32, String>,
+) -> Result<(), DataPathError> {
+    for entry in std::fs::read_dir(links).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let ifindex = name.to_str().and_then(|name| name.strip_prefix(CLSACT));
+        let Some(ifindex) = ifindex.and_then(|index| index.parse().ok()) else {
+            continue;
+        };
+        if keep.contains_key(&ifindex) {
+            continue;
+        }
+        let interface = nix::net::if_::if_indextoname(ifindex).ok();
+        let interface = interface.and_then(|name| name.into_string().ok());
+        for direction in [TcAttachType::Ingress, TcAttachType::Egress] {
+            let hook = interface.as_deref().map(|interface| Hook {
+                program: "",
+                interface,
+                direction,
+            });
+            if let Some(hook) = hook {
+                hook.detach_clsact();
+            }
+        }
+        remove_pin(&entry.path())?;
+    }
+    Ok(())
+}
+
+/// Where the filters of an uplink are noted, for [`remove_clsact`].
+pub(super) fn clsact_mark(links: &Path, ifindex: u32) -> PathBuf {
+    links.join(format!("{CLSACT}{ifindex}"))
+}

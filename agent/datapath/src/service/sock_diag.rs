@@ -1,0 +1,241 @@
+//! The kernel's list of TCP connections, and how to end one: sock_diag(7) and `linux/inet_diag.h`.
+//!
+//! Watches nothing. Changes the sockets that it is told to end, which takes a kernel with
+//! `CONFIG_INET_DIAG_DESTROY`. Who reacts next: their processes, whose calls fail with ECONNABORTED.
+
+use std::collections::HashSet;
+use std::io;
+use std::mem::offset_of;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable,
+};
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+
+use crate::network::Exchange;
+use crate::sys;
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const SOCK_DESTROY: u16 = 21;
+const IPV4: u8 = 2;
+const IPV6: u8 = 10;
+const TCP: u8 = 6;
+/// A bit for each state in which a process may wait for the other side: `SYN_SENT`, `ESTABLISHED`, and
+/// `FIN_WAIT1` and `FIN_WAIT2`, when it has finished itself (`net/tcp_states.h`).
+const WAITING: u32 = 0b11_0110;
+/// The same without `SYN_SENT`, in which nothing has come yet.
+const OPEN: u32 = 0b11_0010;
+/// Attribute of an answer, `struct tcp_info` (`INET_DIAG_INFO`), and the bit that asks for it.
+const INFO: u16 = 2;
+const WITH_INFO: u8 = 1 << (INFO - 1);
+/// Bytes of an answer between the [`Id`] and the attributes.
+const REST: usize = 20;
+/// By so much the kernel's clock for connections may be behind.
+const TICK: Duration = Duration::from_millis(10);
+
+/// Ports, addresses, interface and cookie: `struct inet_diag_sockid`.
+type Id = [u8; 48];
+/// Of nobody in particular.
+const NOBODY: Id = [0; 48];
+
+/// One connection.
+#[derive(Clone, Debug)]
+pub(super) struct Connected {
+    family: u8,
+    id: Id,
+}
+
+impl Connected {
+    fn bytes<const N: usize>(&self, from: usize) -> [u8; N] {
+        std::array::from_fn(|at| self.id[from + at])
+    }
+
+    /// Cookie of its socket.
+    pub(super) fn cookie(&self) -> u64 {
+        let [low, high] = [40, 44].map(|at| u64::from(u32::from_ne_bytes(self.bytes(at))));
+        low | (high << 32)
+    }
+
+    /// Whom it is to.
+    pub(super) fn peer(&self) -> SocketAddr {
+        let address: IpAddr = if self.family == IPV4 {
+            Ipv4Addr::from(self.bytes::<4>(20)).into()
+        } else {
+            Ipv6Addr::from(self.bytes::<16>(20)).to_canonical()
+        };
+        SocketAddr::new(address, u16::from_be_bytes(self.bytes(2)))
+    }
+}
+
+/// A request (`struct inet_diag_req_v2`) or an answer (`struct inet_diag_msg`).
+#[derive(Debug)]
+struct Message {
+    kind: u16,
+    states: u32,
+    subject: Connected,
+    /// For how long the other side has acknowledged nothing.
+    silence: Option<Duration>,
+}
+
+impl NetlinkSerializable for Message {
+    fn message_type(&self) -> u16 {
+        self.kind
+    }
+
+    fn buffer_len(&self) -> usize {
+        8 + size_of::<Id>()
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        let head = [self.subject.family, TCP, WITH_INFO, 0];
+        let states = self.states.to_ne_bytes();
+        buffer.copy_from_slice(&[&head[..], &states, &self.subject.id].concat());
+    }
+}
+
+impl NetlinkDeserializable for Message {
+    type Error = io::Error;
+
+    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> io::Result<Self> {
+        let read = || {
+            let ([family, _state, _timer, _retransmits], rest) = payload.split_first_chunk()?;
+            let (id, rest) = rest.split_first_chunk()?;
+            let subject = Connected {
+                family: *family,
+                id: *id,
+            };
+            Some((subject, rest.get(REST..).and_then(silence)))
+        };
+        let (subject, silence) = read().ok_or(io::ErrorKind::InvalidData)?;
+        Ok(Self {
+            kind: header.message_type,
+            states: 0,
+            subject,
+            silence,
+        })
+    }
+}
+
+/// What the attributes of an answer say of that.
+fn silence(mut attributes: &[u8]) -> Option<Duration> {
+    loop {
+        let [a, b, c, d] = *attributes.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        if u16::from_ne_bytes([c, d]) == INFO {
+            let at = 4 + offset_of!(libc::tcp_info, tcpi_last_ack_recv);
+            let milliseconds = u32::from_ne_bytes(*attributes.get(at..length)?.first_chunk()?);
+            return Some(Duration::from_millis(milliseconds.into()));
+        }
+        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
+    }
+}
+
+/// The connections of one network namespace: that of the thread that opened it.
+#[derive(Debug)]
+pub(super) struct Connections(Exchange);
+
+impl Connections {
+    pub(super) fn open() -> io::Result<Self> {
+        Exchange::open(NETLINK_SOCK_DIAG).map(Self)
+    }
+
+    /// Cookie of the namespace.
+    pub(super) fn namespace(&self) -> io::Result<u64> {
+        sys::netns::cookie(&self.0)
+    }
+
+    /// All but those of which the other side has told the end.
+    pub(super) fn list(&mut self) -> io::Result<Vec<Connected>> {
+        let answers = self.of_both(WAITING)?;
+        Ok(answers.into_iter().map(|answer| answer.subject).collect())
+    }
+
+    /// Who has acknowledged anything within that time.
+    pub(super) fn heard_of(&mut self, within: Duration) -> io::Result<HashSet<IpAddr>> {
+        let within = within.saturating_sub(TICK);
+        let mut answers = self.of_both(OPEN)?;
+        answers.retain(|answer| answer.silence.is_some_and(|silence| silence < within));
+        let peers = answers.iter().map(|answer| answer.subject.peer().ip());
+        Ok(peers.collect())
+    }
+
+    fn of_both(&mut self, states: u32) -> io::Result<Vec<Message>> {
+        // Those of IPv6 sockets to IPv4 addresses are among the second.
+        let mut all = self.in_states(IPV4, states)?;
+        all.extend(self.in_states(IPV6, states)?);
+        Ok(all)
+    }
+
+    fn in_states(&mut self, family: u8, states: u32) -> io::Result<Vec<Message>> {
+        let request = Message {
+            kind: SOCK_DIAG_BY_FAMILY,
+            states,
+            subject: Connected { family, id: NOBODY },
+            silence: None,
+        };
+        self.0.request(request, NLM_F_DUMP)
+    }
+
+    /// Ends one; it may have ended already.
+    pub(super) fn end(&mut self, subject: Connected) -> io::Result<()> {
+        let request = Message {
+            kind: SOCK_DESTROY,
+            states: 0,
+            subject,
+            silence: None,
+        };
+        match self.0.request(request, NLM_F_ACK) {
+            Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether the kernel ends connections for those who may ask it to.
+pub fn probe() -> io::Result<()> {
+    let mut connections = Connections::open()?;
+    // Fails where it does not even list them.
+    connections.in_states(IPV4, 0)?;
+    connections.end(Connected {
+        family: IPV4,
+        id: NOBODY,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernels_answers_are_read() {
+        let answer = |family: u8, to: &[u8]| {
+            let mut bytes = vec![family, 1, 0, 0, 0x9c, 0x40, 0, 80];
+            bytes.resize(24, 7);
+            bytes.extend(to);
+            bytes.resize(44, 0);
+            bytes.extend([5_u32, 1].map(u32::to_ne_bytes).concat());
+            bytes.resize(72, 0);
+            Message::deserialize(&NetlinkHeader::default(), &bytes)
+        };
+        let one = answer(IPV4, &[10, 1, 2, 3]).unwrap().subject;
+        assert_eq!(one.peer(), "10.1.2.3:80".parse().unwrap());
+        assert_eq!(one.cookie(), 0x1_0000_0005);
+        let mapped = Ipv4Addr::new(10, 1, 2, 3).to_ipv6_mapped().octets();
+        let one = answer(IPV6, &mapped).unwrap().subject;
+        assert_eq!(one.peer(), "10.1.2.3:80".parse().unwrap());
+        let other: Ipv6Addr = "2001:db8::1".parse().unwrap();
+        let one = answer(IPV6, &other.octets()).unwrap().subject;
+        assert_eq!(one.peer(), "[2001:db8::1]:80".parse().unwrap());
+        let mut info = vec![0; 4 + 60];
+        info[..4].copy_from_slice(&[64_u16, INFO].map(u16::to_ne_bytes).concat());
+        info[60..].copy_from_slice(&1_500_u32.to_ne_bytes());
+        let other = [5_u16, 8].map(u16::to_ne_bytes).concat();
+        let attributes = [other, vec![1, 0, 0, 0], info].concat();
+        assert_eq!(silence(&attributes), Some(Duration::from_millis(1_500)));
+        assert_eq!(silence(&attributes[..40]), None);
+        let short = Message::deserialize(&NetlinkHeader::default(), &[IPV4; 50]);
+        assert!(short.is_err());
+    }
+}

@@ -1,0 +1,277 @@
+//! UDP sockets that are connected to a backend their Service does not have any more.
+//!
+//! Watches nothing: the synchroniser names them. Such a socket was translated once, when it connected,
+//! and no program sees what it sends. Behind kube-proxy its next datagram would go to another endpoint.
+//! Here the socket is connected to the Service's address again, by way of a duplicate of its process's
+//! descriptor (`pidfd_getfd`, Linux 5.6); the process notices nothing. While there is no endpoint the
+//! socket is connected to where nobody listens, so what it sends is refused, until there is one again.
+//! Who reacts next: the programs, which choose a backend at that connect.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use pintle_ebpf_abi::{Backend, UdpFlowKey, is_alias};
+use pintle_host::describe;
+use rustix::net::sockopt::socket_cookie;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+use super::aliases::AliasBook;
+use super::datapath::{DataPath, DataPathError};
+
+/// The discard port. Of the socket's own loopback device it leads nowhere: who listens there throws away.
+const DISCARD: u16 = 9;
+
+/// Where a socket is connected to while its Service, which is at that address, has no endpoint.
+fn nowhere(service: u32, aliases: &AliasBook) -> Backend {
+    let loopback = if is_alias(service) {
+        Ipv6Addr::LOCALHOST.into()
+    } else {
+        Ipv4Addr::LOCALHOST.into()
+    };
+    Backend {
+        address: aliases.wire(loopback),
+        port: DISCARD.to_be(),
+        flags: 0,
+    }
+}
+
+/// Whether a socket waits there.
+pub(super) fn is_nowhere(backend: Backend, aliases: &AliasBook) -> bool {
+    backend.port == DISCARD.to_be() && aliases.address(backend.address).is_loopback()
+}
+
+/// One of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stranded {
+    /// The socket, and what it believes it talks to.
+    pub(super) flow: UdpFlowKey,
+    /// What it is connected to.
+    pub(super) backend: Backend,
+    /// Whether there is something else to connect it to.
+    pub(super) has_endpoints: bool,
+}
+
+/// Connects them anew and forgets those that are closed, or connected to something else by now. It looks
+/// through the processes of the machine.
+pub(super) fn reconnect(data_path: &DataPath, stranded: &[Stranded]) {
+    let aliases = data_path.aliases();
+    let peers = stranded.iter().map(|one| {
+        let at = address(&aliases, one.backend.address, one.backend.port);
+        (at, one.backend)
+    });
+    let peers = peers.collect();
+    // A socket is in here once for each Service it was ever connected to.
+    let mut named: HashMap<(u64, Backend), Vec<&Stranded>> = HashMap::new();
+    for one in stranded {
+        let same = named.entry((one.flow.cookie, one.backend));
+        same.or_default().push(one);
+    }
+    for (socket, backend) in find(&peers) {
+        // Others are connected to the same address, but not by way of a Service.
+        let cookie = socket_cookie(&socket).unwrap_or_default();
+        let Some(same) = named.get_mut(&(cookie, backend)) else {
+            continue;
+        };
+        let Some(current) = same
+            .iter()
+            .position(|one| one.is_current(&socket, &aliases))
+        else {
+            continue;
+        };
+        let one = same.swap_remove(current);
+        if let Err(error) = one.connect(data_path, &socket) {
+            let error = describe::chain(&error);
+            tracing::warn!(service = %one.service(&aliases), error, "a UDP socket goes on sending to an endpoint that is gone");
+        }
+    }
+    for closed in named.into_values().flatten() {
+        if let Err(error) = data_path.forget_closed(&closed.flow, closed.backend) {
+            tracing::debug!(%error, "a closed socket stays in the map");
+        }
+    }
+}
+
+/// Why a socket stays where it is.
+#[derive(Debug, thiserror::Error)]
+enum ReconnectError {
+    #[error(transparent)]
+    Map(#[from] DataPathError),
+    #[error("cannot connect it to {to}")]
+    Connect { to: SocketAddr, source: io::Error },
+}
+
+impl Stranded {
+    fn service(&self, aliases: &AliasBook) -> SocketAddr {
+        address(aliases, self.flow.address, self.flow.port)
+    }
+
+    /// Whether the socket's last connection was to this Service, and not to another one with the same
+    /// endpoint.
+    fn is_current(&self, socket: &UdpSocket, aliases: &AliasBook) -> bool {
+        let Ok(peer) = socket.peer_addr() else {
+            return false;
+        };
+        let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+        // The endpoint itself shows where the programs have forgotten which Service it was.
+        let endpoint = address(aliases, self.backend.address, self.backend.port);
+        [self.service(aliases), endpoint].contains(&peer)
+    }
+
+    fn connect(&self, data_path: &DataPath, socket: &UdpSocket) -> Result<(), ReconnectError> {
+        let aliases = data_path.aliases();
+        // Refused if the last endpoint has gone since.
+        if self.has_endpoints && socket.connect(self.service(&aliases)).is_ok() {
+            return Ok(());
+        }
+        let nowhere = nowhere(self.flow.address, &aliases);
+        let to = address(&aliases, nowhere.address, nowhere.port);
+        data_path.set_connected(&self.flow, nowhere)?;
+        let connected = socket.connect(to);
+        connected.map_err(|source| ReconnectError::Connect { to, source })
+    }
+}
+
+fn address(aliases: &AliasBook, address: u32, port: u16) -> SocketAddr {
+    SocketAddr::new(aliases.address(address), u16::from_be(port))
+}
+
+/// One of the machine.
+pub(super) struct Process {
+    pid: Pid,
+    /// Its directory in `/proc`.
+    pub(super) path: PathBuf,
+    /// What its network namespace is called there.
+    pub(super) namespace: PathBuf,
+}
+
+/// The processes of the machine; one that ends meanwhile has no sockets.
+pub(super) fn processes() -> impl Iterator<Item = Process> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let path = entry.path();
+        let namespace = fs::read_link(path.join("ns/net")).ok()?;
+        Some(Process {
+            pid,
+            path,
+            namespace,
+        })
+    })
+}
+
+/// What sockets are connected to, by the address that the kernel shows.
+type Peers = HashMap<SocketAddr, Backend>;
+
+/// The machine's UDP sockets that are connected to one of `peers`, with which one.
+fn find(peers: &Peers) -> Vec<(UdpSocket, Backend)> {
+    let mut namespaces: HashMap<PathBuf, HashMap<u64, Backend>> = HashMap::new();
+    let mut found = Vec::new();
+    for process in processes() {
+        let Process {
+            pid,
+            path,
+            namespace,
+        } = process;
+        let sockets = namespaces
+            .entry(namespace)
+            .or_insert_with(|| connected_to(&path, peers));
+        if sockets.is_empty() {
+            continue;
+        }
+        let descriptors = fs::read_dir(path.join("fd"));
+        for descriptor in descriptors.into_iter().flatten().flatten() {
+            let target = fs::read_link(descriptor.path()).ok();
+            let inode = target.as_deref().and_then(socket_inode);
+            let Some((inode, peer)) = inode.and_then(|inode| sockets.get_key_value(&inode)) else {
+                continue;
+            };
+            let (inode, peer) = (*inode, *peer);
+            let number = descriptor.file_name();
+            let number = number.to_str().and_then(|number| number.parse().ok());
+            match number.map(|number| duplicate(pid, number)) {
+                Some(Ok(socket)) => {
+                    // Other processes may share it.
+                    sockets.remove(&inode);
+                    found.push((socket, peer));
+                }
+                Some(Err(error)) => {
+                    tracing::debug!(?pid, %error, "cannot reach a process's socket");
+                }
+                None => {}
+            }
+        }
+    }
+    found
+}
+
+fn duplicate(pid: Pid, descriptor: i32) -> io::Result<UdpSocket> {
+    let process = pidfd_open(pid, PidfdFlags::empty())?;
+    let socket = pidfd_getfd(process, descriptor, PidfdGetfdFlags::empty())?;
+    Ok(UdpSocket::from(socket))
+}
+
+/// The number in `socket:[123]`.
+fn socket_inode(target: &Path) -> Option<u64> {
+    let number = target.to_str()?.strip_prefix("socket:[")?;
+    number.strip_suffix(']')?.parse().ok()
+}
+
+/// By inode, the sockets in the network namespace of a process that are connected to one of `peers`.
+fn connected_to(process: &Path, peers: &Peers) -> HashMap<u64, Backend> {
+    let tables = ["net/udp", "net/udp6"].map(|table| fs::read_to_string(process.join(table)));
+    let lines = tables.iter().flatten().flat_map(|table| table.lines());
+    let sockets = lines.filter_map(connected);
+    sockets
+        .filter_map(|(inode, peer)| Some((inode, *peers.get(&peer)?)))
+        .collect()
+}
+
+/// Inode and peer of a socket in a line of `/proc/net/udp` or `/proc/net/udp6`.
+fn connected(line: &str) -> Option<(u64, SocketAddr)> {
+    let mut fields = line.split_ascii_whitespace();
+    let (address, port) = fields.nth(2)?.split_once(':')?;
+    let inode = fields.nth(6)?.parse().ok()?;
+    // Each four bytes as the number that they are on this machine.
+    let word = |at: usize| {
+        let word = u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?;
+        Some(word.to_ne_bytes())
+    };
+    let address: IpAddr = match address.len() {
+        8 => Ipv4Addr::from(word(0)?).into(),
+        32 => {
+            let words = [word(0)?, word(8)?, word(16)?, word(24)?];
+            let bytes: [u8; 16] = words.concat().try_into().ok()?;
+            Ipv6Addr::from(bytes).into()
+        }
+        _ => return None,
+    };
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some((inode, SocketAddr::new(address.to_canonical(), port)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernels_tables_of_sockets_are_read() {
+        const HEAD: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops";
+        let line = |peer: &str| {
+            format!(
+                "  315: 0708090A:A740 {peer} 01 00000000:00000000 00:00000000 00000000     0        0 56742 2 0000000000000000 0"
+            )
+        };
+        let peer = |text: &str| Some((56_742, text.parse().unwrap()));
+        let own = format!("{:08X}:0035", u32::from_ne_bytes([10, 1, 2, 3]));
+        assert_eq!(connected(&line(&own)), peer("10.1.2.3:53"));
+        let mapped = format!("0000000000000000FFFF0000{own}");
+        assert_eq!(connected(&line(&mapped)), peer("10.1.2.3:53"));
+        let other = "B80D0120000000000000000001000000:0035";
+        assert_eq!(connected(&line(other)), peer("[2001:db8::1]:53"));
+        assert_eq!(connected(HEAD), None);
+        assert_eq!(socket_inode(Path::new("socket:[56742]")), Some(56_742));
+        assert_eq!(socket_inode(Path::new("/dev/null")), None);
+    }
+}
