@@ -73,7 +73,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
     if token.is_some() {
         // A node whose certificate has expired joins again with its old maps still in force.
         let pins = node::bpffs_dir(&std::path::absolute(&instance.run_dir)?);
-        pintle_agent::service::release_endpoints(&pins, args.join.as_slice()).await;
+        pintle_datapath::service::release_endpoints(&pins, args.join.as_slice()).await;
     }
     let membership = match Box::pin(member(&args, &file, token, &agent_dir)).await {
         Ok(membership) => membership,
@@ -89,7 +89,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
         run_dir.undo();
         return Err(error.into());
     }
-    pintle_agent::formats::check(&agent_dir, &settings.run_dir)?;
+    pintle_view::formats::check(&agent_dir, &settings.run_dir)?;
     settings.save()?;
     let agent = Agent::build(config).await?;
     node::serve(settings, None, agent, started_at, ready).await
@@ -174,7 +174,7 @@ fn has_identity(agent_dir: &Path, membership: &Membership) -> Result<bool> {
         membership.node_name.clone(),
         membership.ca_pem.clone(),
     );
-    let now = pintle_agent::clock::Clock::system().now();
+    let now = pintle_view::Clock::system().now();
     Ok(store
         .load()?
         .is_some_and(|(_, validity)| validity.holds(now)))

@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use pintle_agent::cni::request::{Operation, Refusal, Request, added, versions};
-use pintle_agent::cni::{PluginError, Version, code};
-use pintle_agent::describe;
-use pintle_agent::network::{Attachment, Connection, Release, has_leases, release_containers};
+use pintle_datapath::cni::request::{Operation, Refusal, Request, added, versions};
+use pintle_datapath::cni::{PluginError, Version, code};
+use pintle_datapath::network::{Attachment, Connection, Release, has_leases, release_containers};
 use pintle_proto::cni;
 use pintle_proto::cni::container_network_client::ContainerNetworkClient;
+use pintle_util::atomic::{self, Durability};
+use pintle_util::error::chain;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -255,8 +256,7 @@ impl Place {
                 let id = instance_id(&self.run_dir);
                 let released = release_containers(&id, &self.state_dir(), which).await;
                 drop(lock);
-                return released
-                    .map_err(|error| PluginError::new(code::OWN, describe::chain(&error)));
+                return released.map_err(|error| PluginError::new(code::OWN, chain(&error)));
             }
         };
         let released = match which {
@@ -416,13 +416,8 @@ fn install(instance: &Instance, places: &CniPlaces) -> Result<()> {
 
 /// Puts something new in place of what is there, in one step.
 fn replace(path: &Path, make: impl FnOnce(&Path) -> std::io::Result<()>) -> Result<()> {
-    // Runtimes look at the endings of names.
-    let new = path.with_extension("new");
-    let replaced = match std::fs::remove_file(&new) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        _ => make(&new).and_then(|()| std::fs::rename(&new, path)),
-    };
-    replaced.with_context(|| format!("writing {}", path.display()))
+    atomic::replace(path, Durability::Unsynced, make)
+        .with_context(|| format!("writing {}", path.display()))
 }
 
 fn uninstall(places: &CniPlaces) -> Result<()> {

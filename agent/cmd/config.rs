@@ -15,8 +15,6 @@ mod images;
 mod resources;
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,12 +23,14 @@ use pintle_agent::config::{KubeletDir, LogDir, PodPlugins, ResourceConfig, Sysct
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
+use pintle_control_plane::cidr::{CidrParseError, IpNet};
 use pintle_control_plane::config::Scoring;
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
-    Cidr, ClusterCidr, ControlPlaneConfig, DatastoreConfig, DefaultTolerations, EtcdAddress,
-    EtcdListen, Forwarding, JwtAuthenticators, NodeLife,
+    ClusterCidr, ControlPlaneConfig, DatastoreConfig, DefaultTolerations, EtcdAddress, EtcdListen,
+    Forwarding, JwtAuthenticators, NodeLife,
 };
+use pintle_util::atomic::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use crate::config::flags::{Agent, Up};
@@ -62,7 +62,7 @@ pub(crate) struct ConfigFile {
     #[serde(default, deserialize_with = "cidr_text::option::deserialize")]
     service_cidr: Option<ClusterCidr>,
     #[serde(default, deserialize_with = "cidr_text::list::deserialize")]
-    load_balancer_ranges: Vec<Cidr>,
+    load_balancer_ranges: Vec<IpNet>,
     #[serde(default, deserialize_with = "parsed")]
     forwarding: Option<Forwarding>,
     strict_network_policy: Option<bool>,
@@ -324,7 +324,7 @@ pub(crate) struct Settings {
     pub(crate) data_path_memory: Option<u64>,
     /// Addresses for Services of type LoadBalancer.
     #[serde(skip)]
-    pub(crate) load_balancer_ranges: Vec<Cidr>,
+    pub(crate) load_balancer_ranges: Vec<IpNet>,
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     #[serde(skip)]
     pub(crate) forwarding: Forwarding,
@@ -493,12 +493,10 @@ impl Settings {
         let cluster = |field: &'static str, value: &str| -> Result<ClusterCidr, ConfigError> {
             value
                 .parse()
-                .map_err(
-                    |error: pintle_control_plane::config::CidrParseError| ConfigError::Field {
-                        field,
-                        reason: error.to_string(),
-                    },
-                )
+                .map_err(|error: CidrParseError| ConfigError::Field {
+                    field,
+                    reason: error.to_string(),
+                })
         };
         let defaults = ControlPlaneConfig::default();
         let pod_plugins = file.pod_plugins()?;
@@ -586,7 +584,10 @@ impl Settings {
             default_tolerations: self.default_tolerations,
             etcd_listen: self.etcd_listen,
             write_out: Some(pintle_agent::sys::write_out),
+            #[cfg(feature = "jemalloc")]
             keep_memory: Some(pintle_agent::sys::keep_memory),
+            #[cfg(not(feature = "jemalloc"))]
+            keep_memory: None,
             commit: crate::version::commit(),
             datastore: self.datastore.clone(),
             raft_port: self.raft_port.unwrap_or(defaults.raft_port),
@@ -698,15 +699,7 @@ impl Settings {
             source,
         };
         let text = serde_json::to_vec_pretty(self).map_err(|error| save(error.into()))?;
-        let partial = path.with_extension("json.new");
-        let write = || {
-            let mut file = File::create(&partial)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            std::fs::rename(&partial, &path)?;
-            File::open(&self.data_dir)?.sync_all()
-        };
-        write().map_err(save)
+        atomic::write(&path, &text, 0o666, Durability::Full).map_err(save)
     }
 
     /// Whether an instance has run here, and be it one that `pintle reset` has not quite deleted.
@@ -765,7 +758,7 @@ fn of_cluster<T: PartialEq + ToString>(
 }
 
 fn data_path_memory(given: Option<&str>) -> Result<Option<u64>, ConfigError> {
-    let bytes = given.map(pintle_agent::service::parse_memory);
+    let bytes = given.map(pintle_datapath::service::parse_memory);
     bytes.transpose().map_err(|reason| ConfigError::Field {
         field: "dataPathMemory",
         reason,

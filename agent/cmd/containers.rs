@@ -6,11 +6,11 @@
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
 
-use pintle_agent::describe;
-use pintle_agent::network::{Attachment, Bandwidth, IpamError, NetworkError};
 use pintle_agent::pod::seams::{AttachError, NetworkSlot};
+use pintle_datapath::network::{Attachment, Bandwidth, IpamError, NetworkError};
 use pintle_proto::cni;
 use pintle_proto::cni::container_network_server::ContainerNetwork;
+use pintle_util::error::chain;
 use tonic::{Request, Response, Status};
 
 /// The service.
@@ -126,12 +126,12 @@ fn attachment(asked: Option<cni::Attachment>) -> Result<Attachment, Status> {
 
 #[expect(clippy::needless_pass_by_value, reason = "the shape map_err wants")]
 fn not_ready(error: AttachError) -> Status {
-    Status::unavailable(describe::chain(&error))
+    Status::unavailable(chain(&error))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "the shape map_err wants")]
 fn refused(error: NetworkError) -> Status {
-    let words = describe::chain(&error);
+    let words = chain(&error);
     match error {
         NetworkError::Ipam(IpamError::Exhausted(_)) => Status::resource_exhausted(words),
         NetworkError::InterfaceExists(_) | NetworkError::OwnNamespace => {

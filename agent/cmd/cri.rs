@@ -36,7 +36,7 @@ pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> 
     let run_dir = RunDir::take(&settings.run_dir).await?;
     run_dir.sign(&settings.data_dir);
     node::directory("data-dir", &settings.data_dir)?;
-    pintle_agent::formats::check(&config.agent_dir(), &settings.run_dir)?;
+    pintle_view::formats::check(&config.agent_dir(), &settings.run_dir)?;
     settings.save()?;
     let agent = Agent::build(config).await?;
     node::serve(settings, None, agent, started_at, ready).await

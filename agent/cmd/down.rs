@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
-use pintle_agent::volume::local::Store;
 use pintle_proto::admin::StopRequest;
+use pintle_volumes::local::Store;
 use tonic::{Code, Status};
 
 use crate::config::{Role, Settings};
 use crate::flags::Instance;
-use crate::node::{Holder, RunDir};
-use crate::{admin, erase, node};
+use crate::node::{self, Holder, RunDir};
+use crate::{admin, erase};
 
 /// How long an instance may take for one step of its end: containers have ten seconds, a CNI plugin has a minute.
 const STEP: Duration = Duration::from_mins(2);
@@ -194,7 +194,7 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
         if settings.role == Role::Server {
             erase::remove(&settings.kubeconfig)?;
         }
-        pintle_agent::pod::logs::remove_published(&data_dir.join("agent/logs"))
+        pintle_volumes::logs::remove_published(&data_dir.join("agent/logs"))
             .context("removing container logs")?;
         erase::everything(&data_dir)?;
     } else {

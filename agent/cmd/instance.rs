@@ -14,15 +14,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use pintle_agent::Agent;
 use pintle_agent::image::{ImageRecord, Progress, ProgressFn, PullRequest};
-use pintle_agent::observe::FlowStream;
 use pintle_agent::pod::seams::NetworkSlot;
 use pintle_control_plane::ControlPlane;
 use pintle_control_plane::token::Role;
+use pintle_datapath::observe::FlowStream;
 use pintle_proto::admin::{
     CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop, Image, Member,
     SecretsResponse, SnapshotProgress, SnapshotSummary, StatusResponse, Token,
 };
-use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 

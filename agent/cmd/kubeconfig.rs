@@ -1,13 +1,13 @@
 //! `pintle kubeconfig`: access to the cluster for a person or a program.
 
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
 use pintle_proto::admin::CreateKubeconfigRequest;
+use pintle_util::atomic::{self, Durability};
 
 use crate::{admin, duration};
 
@@ -49,22 +49,7 @@ pub(crate) async fn run(run_dir: &Path, user: Kubeconfig) -> Result<()> {
 
 /// Replaces the file as a whole: it holds a private key.
 fn write(path: &Path, text: &str) -> std::io::Result<()> {
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(format!(".{}.new", std::process::id()));
-    let mut file = std::fs::OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&partial)?;
-    let written = file
-        .write_all(text.as_bytes())
-        .and_then(|()| file.sync_all())
-        .and_then(|()| std::fs::rename(&partial, path));
-    if written.is_err() {
-        // The first error is the one to tell.
-        drop(std::fs::remove_file(&partial));
-    }
-    written
+    atomic::write(path, text.as_bytes(), 0o600, Durability::FileOnly)
 }
 
 #[cfg(test)]

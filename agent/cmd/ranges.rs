@@ -8,7 +8,8 @@
 use std::net::IpAddr;
 
 use pintle_agent::node::LinkAddress;
-use pintle_control_plane::{Cidr, GivenRange};
+use pintle_control_plane::GivenRange;
+use pintle_control_plane::cidr::{self, IpNet};
 
 use crate::config::{Role, Settings};
 
@@ -54,7 +55,7 @@ fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
         .chain(GivenRange::all("--service-cidr", settings.service_cidr))
         .chain(balanced);
     let taken = ranges.find_map(|given| {
-        let own = own.iter().find(|own| given.range.contains(own.address))?;
+        let own = own.iter().find(|own| given.range.contains(&own.address))?;
         Some((given, own.clone()))
     });
     let Some((range, own)) = taken else {
@@ -82,13 +83,13 @@ fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
 }
 
 /// A range that neither the machine's link nor the cluster has.
-fn unused(settings: &Settings, own: &LinkAddress) -> Option<Cidr> {
+fn unused(settings: &Settings, own: &LinkAddress) -> Option<IpNet> {
     let link = format!("{}/{}", own.address, own.prefix).parse().ok();
     let ranges = settings.pod_cidr.iter().chain(settings.service_cidr.iter());
-    let taken: Vec<Cidr> = ranges.chain(link).collect();
+    let taken: Vec<IpNet> = ranges.chain(link).collect();
     let private = PRIVATE.into_iter();
-    let mut private = private.map(|[a, b]| Cidr::v4([a, b, 0, 0], 16));
-    private.find(|range| !taken.iter().any(|taken| taken.overlaps(*range)))
+    let mut private = private.map(|[a, b]| IpNet::new_assert([a, b, 0, 0].into(), 16));
+    private.find(|range| !taken.iter().any(|taken| cidr::overlaps(*taken, *range)))
 }
 
 #[cfg(test)]

@@ -10,12 +10,11 @@ use std::time::SystemTime;
 use anyhow::{Result, bail};
 use nix::ifaddrs::getifaddrs;
 use pintle_agent::node::NodeAddress;
-use pintle_agent::service::release_endpoints;
 use pintle_agent::session::membership::Membership;
 use pintle_agent::{Agent, AgentConfig};
 use pintle_control_plane::joined::Joined;
-use pintle_control_plane::snapshot;
-use pintle_control_plane::{ControlPlane, ControlPlaneConfig};
+use pintle_control_plane::{ControlPlane, ControlPlaneConfig, snapshot};
+use pintle_datapath::service::release_endpoints;
 use pintle_proto::token::JoinToken;
 
 use crate::config::flags::Up;
@@ -76,7 +75,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     }
     node::directory("data-dir", &settings.data_dir)?;
     // Before the store or the settings of a newer release are written to.
-    pintle_agent::formats::check(&settings.data_dir.join("agent"), &settings.run_dir)?;
+    pintle_view::formats::check(&settings.data_dir.join("agent"), &settings.run_dir)?;
 
     let control_plane = Box::pin(build_control_plane(&settings)).await?;
     settings.save()?;
@@ -148,7 +147,7 @@ fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
         let mut balanced = config.load_balancer_ranges.iter();
         config.pod_cidr.contains(address)
             || config.service_cidr.contains(address)
-            || balanced.any(|range| range.contains(address))
+            || balanced.any(|range| range.contains(&address))
     };
     let own = getifaddrs().into_iter().flatten().filter_map(|interface| {
         let address = interface.address?;

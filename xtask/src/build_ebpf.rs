@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use pintle_util::atomic::{self, Durability};
 
 use crate::command::{find, is_root, output};
 use crate::{setup, target_dir};
@@ -209,9 +210,8 @@ fn install(bytes: &[u8], object: &Path) -> Result<()> {
     if let Some(dir) = object.parent() {
         std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     }
-    let partial = object.with_extension("tmp");
-    std::fs::write(&partial, bytes).with_context(|| format!("writing {}", partial.display()))?;
-    std::fs::rename(&partial, object).with_context(|| format!("writing {}", object.display()))
+    atomic::write(object, bytes, 0o666, Durability::Unsynced)
+        .with_context(|| format!("writing {}", object.display()))
 }
 
 /// The first of the two that is there, else Debian's after installing it.

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use pintle_agent::node::object::{label_error, name_error};
 use pintle_agent::session::membership::Membership;
-use pintle_control_plane::{Cidr, ControlPlaneConfig};
+use pintle_control_plane::ControlPlaneConfig;
+use pintle_control_plane::cidr::{self, IpNet};
 
 use super::{ConfigError, ConfigFile, Role, Settings};
 use crate::config::flags::Agent;
@@ -127,7 +128,7 @@ fn addresses(settings: &Settings) -> Result<(), ConfigError> {
 }
 
 fn cluster(settings: &Settings) -> Result<(), ConfigError> {
-    let ranges: [(&'static str, Vec<Cidr>); 3] = [
+    let ranges: [(&'static str, Vec<IpNet>); 3] = [
         ("podCidr (--pod-cidr)", settings.pod_cidr.iter().collect()),
         (
             "serviceCidr (--service-cidr)",
@@ -137,7 +138,7 @@ fn cluster(settings: &Settings) -> Result<(), ConfigError> {
     ];
     for (field, ranges) in ranges {
         for range in ranges {
-            let overlaps = |text: &str| text.parse().is_ok_and(|it: Cidr| it.overlaps(range));
+            let overlaps = |text: &str| text.parse().is_ok_and(|it| cidr::overlaps(it, range));
             if let Some((other, kind)) = UNROUTABLE.iter().find(|(other, _)| overlaps(other)) {
                 let reason = format!("invalid CIDR {range}: it overlaps the {kind} range {other}");
                 return invalid(field, reason);

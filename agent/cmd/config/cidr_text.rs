@@ -1,6 +1,6 @@
 //! Networks as text, in the config file and in `instance.json`.
 
-use pintle_control_plane::{Cidr, ClusterCidr};
+use pintle_control_plane::cidr::{self, ClusterCidr, IpNet};
 use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
 pub(super) fn serialize<S: Serializer>(
@@ -29,15 +29,15 @@ pub(super) mod option {
 }
 
 pub(super) mod list {
-    use super::{Cidr, Deserialize, Deserializer, Error};
+    use super::{Deserialize, Deserializer, Error, IpNet, cidr};
 
     pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
-    ) -> Result<Vec<Cidr>, D::Error> {
+    ) -> Result<Vec<IpNet>, D::Error> {
         let texts = Vec::<String>::deserialize(deserializer)?;
         let ranges = texts
             .iter()
-            .map(|text| text.parse().map_err(D::Error::custom));
+            .map(|text| cidr::parse(text).map_err(D::Error::custom));
         ranges.collect()
     }
 }

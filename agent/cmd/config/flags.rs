@@ -4,7 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use pintle_control_plane::{Cidr, ClusterCidr, EtcdAddress, EtcdListen};
+use pintle_control_plane::cidr::{self, IpNet};
+use pintle_control_plane::{ClusterCidr, EtcdAddress, EtcdListen};
 
 /// `pintle up`. A flag wins over the config file, which wins over the default.
 #[derive(Debug, Args)]
@@ -135,8 +136,8 @@ pub(crate) struct Agent {
 #[derive(Debug, Args)]
 pub(crate) struct Cri {
     /// IPv4 CIDR from which sandboxes get their addresses [default: 10.88.0.0/24]
-    #[arg(long, value_name = "CIDR")]
-    pub(crate) pod_cidr: Option<Cidr>,
+    #[arg(long, value_name = "CIDR", value_parser = cidr::parse)]
+    pub(crate) pod_cidr: Option<IpNet>,
     /// Configuration file (YAML) with registries and the pod network; see docs/runtime.md
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
