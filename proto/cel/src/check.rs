@@ -2,9 +2,9 @@
 
 use crate::estimate::{self, Estimate, LIST_COST, MAP_COST, Path, STRUCT_COST, Size, sum};
 use crate::eval::{Entry, Loop, Node};
-use crate::lexer::{Literal, Token};
+use crate::lexer::{Issue, Literal, Token};
 use crate::library::{self, Function, printf};
-use crate::parser::{self, Expr, Issue, Item, Macro, MacroKind, Selection, Syntax};
+use crate::parser::{self, Expr, Item, Macro, MacroKind, Selection, Syntax};
 use crate::pattern::Pattern;
 use crate::types::{Kind, RESERVED, Type, unescape};
 use crate::unify::{Unifier, most_general};

@@ -1,7 +1,6 @@
 //! Splits an expression into tokens.
 
 use crate::formats::Time;
-use crate::parser::Issue;
 
 /// A constant. Durations and timestamps come from conversions of constants.
 #[derive(Clone, Debug)]
@@ -185,4 +184,21 @@ pub(crate) fn unquote(token: &str) -> Option<Literal> {
     } else {
         Literal::String(String::from_utf8(out).ok()?.into())
     })
+}
+
+/// An error in an expression.
+#[derive(Debug)]
+pub(crate) struct Issue {
+    /// Byte offset in the source.
+    pub(crate) at: Option<usize>,
+    pub(crate) message: String,
+}
+
+impl Issue {
+    pub(crate) fn new(at: impl Into<Option<usize>>, message: impl Into<String>) -> Self {
+        Self {
+            at: at.into(),
+            message: message.into(),
+        }
+    }
 }

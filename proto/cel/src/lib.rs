@@ -25,23 +25,31 @@
 //! evaluator cannot be interrupted. Their parsers are not used either: in 0.15.1 one overflows a 2 MiB stack at 16
 //! nested parentheses (dev profile), and the other does so on long operator chains and drops source positions.
 
-mod check;
+// Layer: types, costs and text formats
 mod estimate;
-mod eval;
 pub mod formats;
-pub mod fuzzing;
-mod lexer;
-mod library;
 mod meter;
-mod parser;
 pub mod pattern;
 pub mod re2;
-#[cfg(test)]
-mod tests;
 mod types;
 mod unify;
 mod url;
+
+// Layer: syntax
+mod lexer;
+mod parser;
+
+// Layer: values and their functions (cyclic)
+mod library;
 mod value;
+
+// Layer: checking and evaluation
+mod check;
+mod eval;
+pub mod fuzzing;
+
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 

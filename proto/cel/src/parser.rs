@@ -1,6 +1,6 @@
 //! Parses tokens into a syntax tree of bounded height, and prints errors as cel-go does.
 
-use crate::lexer::{self, Literal, Token, TokenKind};
+use crate::lexer::{self, Issue, Literal, Token, TokenKind};
 use crate::types::RESERVED;
 
 /// The most code points of an expression, as in cel-go.
@@ -14,23 +14,6 @@ const MAX_ISSUES: usize = 100;
 
 const EXPECTING_OPERAND: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, \
     NUM_UINT, STRING, BYTES, IDENTIFIER}";
-
-/// An error in an expression.
-#[derive(Debug)]
-pub(crate) struct Issue {
-    /// Byte offset in the source.
-    at: Option<usize>,
-    message: String,
-}
-
-impl Issue {
-    pub(crate) fn new(at: impl Into<Option<usize>>, message: impl Into<String>) -> Self {
-        Self {
-            at: at.into(),
-            message: message.into(),
-        }
-    }
-}
 
 /// The issues in order, each with its line and a caret.
 pub(crate) fn report(source: &str, mut issues: Vec<Issue>) -> String {

@@ -3,6 +3,8 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpAdd;
+
 pub use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 /// A CIDR without leading zeros in an IPv4 address. Host bits are kept.
@@ -15,6 +17,35 @@ pub fn parse(text: &str) -> Option<IpNet> {
 /// The same, without leading zeros in the prefix length either.
 pub fn parse_strict(text: &str) -> Option<IpNet> {
     parse(text).filter(|net| text.ends_with(&format!("/{}", net.prefix_len())))
+}
+
+/// The number of addresses, including the first and the last; that of `::/0` saturates.
+pub fn size(net: IpNet) -> u128 {
+    2_u128.saturating_pow((net.max_prefix_len() - net.prefix_len()).into())
+}
+
+/// The address `index` after the network address, if the CIDR has it.
+pub fn nth(net: IpNet, index: u128) -> Option<IpAddr> {
+    let address = match net.network() {
+        IpAddr::V4(first) => IpAddr::V4(first.saturating_add(u32::try_from(index).ok()?)),
+        IpAddr::V6(first) => IpAddr::V6(first.saturating_add(index)),
+    };
+    (index < size(net)).then_some(address)
+}
+
+/// The inverse of [`nth`].
+pub fn index_of(net: IpNet, address: IpAddr) -> Option<u128> {
+    let bits = |address| match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    };
+    net.contains(&address)
+        .then(|| bits(address) - bits(net.network()))
+}
+
+/// Whether two CIDRs have an address in common.
+pub fn overlaps(a: IpNet, b: IpNet) -> bool {
+    a.contains(&b) || b.contains(&a)
 }
 
 #[cfg(test)]
@@ -42,6 +73,18 @@ mod tests {
         }
         assert_eq!(parse("10.0.0.0/08"), parse_strict("10.0.0.0/8"));
         assert_eq!(parse_strict("10.0.0.0/08"), None);
+    }
+
+    #[test]
+    fn addresses_are_counted_from_the_network_address() {
+        let nets = ["255.255.255.253/30", "fd00::5/126"].map(|it| parse(it).unwrap());
+        for (net, other) in [(nets[0], nets[1]), (nets[1], nets[0])] {
+            assert_eq!((nth(net, 3), nth(net, 4)), (Some(net.broadcast()), None));
+            assert_eq!(index_of(net, net.addr()), Some(1));
+            assert_eq!(index_of(net, other.addr()), None);
+            let host = net.addr().into();
+            assert!(overlaps(net, host) && overlaps(host, net) && !overlaps(net, other));
+        }
     }
 
     proptest! {

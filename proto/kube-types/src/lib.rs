@@ -20,35 +20,43 @@
 /// control plane writes it, and the nodes follow it.
 pub const ANNOUNCED_BY: &str = "pintle.io/announced-by";
 
-pub mod balancing;
+// Layer: values and names
 pub mod cidr;
-pub mod cluster_dns;
 pub mod cron;
-pub mod defaults;
-pub mod depth;
-pub mod external;
 pub mod field;
 pub mod gvk;
 pub mod hash;
-pub mod job;
 pub mod json;
-pub mod lookup;
 pub mod names;
-pub mod node_features;
-pub mod object;
-pub mod patch;
-pub mod placement;
 pub mod quantity;
+pub mod sysctl;
+pub mod time;
+
+// Layer: objects, selectors and errors
+pub mod depth;
+pub mod lookup;
+pub mod object;
+pub mod selector;
+pub mod status;
+
+// Layer: rules that components share
+pub mod balancing;
+pub mod cluster_dns;
+pub mod external;
+pub mod job;
+pub mod node_features;
+pub mod placement;
+pub mod qos;
 pub mod quota;
 pub mod resize;
 pub mod resource_list;
 pub mod scheduling;
-pub mod schema;
-pub mod selector;
-pub mod status;
 pub mod storage;
-pub mod sysctl;
-pub mod time;
+
+// Layer: the steps of a write
+pub mod defaults;
+pub mod patch;
+pub mod schema;
 pub mod validation;
 
 pub use field::{ErrorList, FieldError, Path};

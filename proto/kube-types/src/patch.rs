@@ -130,15 +130,3 @@ pub fn go_text(value: &serde_json::Value) -> String {
         other => other.to_string(),
     }
 }
-
-/// How Go's decoder names the type of a JSON value.
-pub(crate) fn json_type(value: &serde_json::Value) -> &'static str {
-    match value {
-        serde_json::Value::Null => "null",
-        serde_json::Value::Bool(_) => "bool",
-        serde_json::Value::Number(_) => "number",
-        serde_json::Value::String(_) => "string",
-        serde_json::Value::Array(_) => "array",
-        serde_json::Value::Object(_) => "object",
-    }
-}

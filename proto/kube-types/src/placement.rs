@@ -1,17 +1,11 @@
 //! Node selectors, node affinity and tolerations, on which the scheduler and the DaemonSet controller
 //! must agree.
 
-use std::collections::BTreeMap;
-
 use k8s_openapi::api::core::v1::{
     NodeAffinity, NodeSelectorRequirement, NodeSelectorTerm, Pod, Taint, Toleration,
 };
 
-type Labels = BTreeMap<String, String>;
-
-fn label<'a>(labels: Option<&'a Labels>, key: &str) -> Option<&'a str> {
-    labels?.get(key).map(String::as_str)
-}
+use crate::selector::{Labels, Operator, contains_all, label};
 
 /// The pod's node affinity.
 pub fn affinity(pod: &Pod) -> Option<&NodeAffinity> {
@@ -20,23 +14,13 @@ pub fn affinity(pod: &Pod) -> Option<&NodeAffinity> {
 
 fn requirement(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     let values = requirement.values.as_deref().unwrap_or_default();
-    let listed = |value: &str| values.iter().any(|wanted| wanted == value);
-    let compare = |test: fn(i64, i64) -> bool| {
-        let wanted = values.first().and_then(|wanted| wanted.parse().ok());
-        value
-            .and_then(|value| value.parse().ok())
-            .zip(wanted)
-            .is_some_and(|(value, wanted)| test(value, wanted))
+    let bound = || values.first()?.parse().ok();
+    let operator = match requirement.operator.as_str() {
+        "Gt" => bound().map(Operator::GreaterThan),
+        "Lt" => bound().map(Operator::LessThan),
+        name => Operator::named(name, values),
     };
-    match requirement.operator.as_str() {
-        "In" => value.is_some_and(listed),
-        "NotIn" => !value.is_some_and(listed),
-        "Exists" => value.is_some(),
-        "DoesNotExist" => value.is_none(),
-        "Gt" => compare(|value, wanted| value > wanted),
-        "Lt" => compare(|value, wanted| value < wanted),
-        _ => false,
-    }
+    operator.is_some_and(|it| it.matches(value))
 }
 
 /// Whether a term matches the node. An empty term matches nothing.
@@ -56,11 +40,8 @@ pub fn term(term: &NodeSelectorTerm, name: &str, labels: Option<&Labels>) -> boo
 
 /// Whether the pod's node selector and required affinity allow the node.
 pub fn allows(pod: &Pod, name: &str, labels: Option<&Labels>) -> bool {
-    let selected = pod
-        .spec
-        .iter()
-        .flat_map(|spec| spec.node_selector.iter().flatten())
-        .all(|(key, value)| label(labels, key) == Some(value));
+    let selector = pod.spec.as_ref().and_then(|it| it.node_selector.as_ref());
+    let selected = selector.is_none_or(|wanted| contains_all(wanted, labels));
     let required = affinity(pod).and_then(|affinity| {
         affinity
             .required_during_scheduling_ignored_during_execution
@@ -75,7 +56,9 @@ pub fn allows(pod: &Pod, name: &str, labels: Option<&Labels>) -> bool {
         })
 }
 
-fn tolerated_by(toleration: &Toleration, taint: &Taint) -> bool {
+/// Whether a toleration covers the taint. `Lt` and `Gt` cover none, as in Kubernetes without the feature gate
+/// `TaintTolerationComparisonOperators`; validation refuses them.
+pub fn tolerated_by(toleration: &Toleration, taint: &Taint) -> bool {
     let empty = |text: Option<&str>| text.is_none_or(str::is_empty);
     if !empty(toleration.effect.as_deref())
         && toleration.effect.as_deref() != Some(taint.effect.as_str())
@@ -87,18 +70,9 @@ fn tolerated_by(toleration: &Toleration, taint: &Taint) -> bool {
     }
     let value = taint.value.as_deref().unwrap_or_default();
     let wanted = toleration.value.as_deref().unwrap_or_default();
-    let compare = |test: fn(i64, i64) -> bool| {
-        value
-            .parse()
-            .ok()
-            .zip(wanted.parse().ok())
-            .is_some_and(|(value, wanted)| test(value, wanted))
-    };
     match toleration.operator.as_deref() {
         Some("Exists") => true,
         None | Some("" | "Equal") => !empty(toleration.key.as_deref()) && value == wanted,
-        Some("Lt") => compare(|value, wanted| value < wanted),
-        Some("Gt") => compare(|value, wanted| value > wanted),
         Some(_) => false,
     }
 }
@@ -166,7 +140,7 @@ mod tests {
         assert!(!covers("gpu", "Equal", "6", ""));
         assert!(!covers("gpu", "Exists", "", "NoExecute"));
         assert!(!covers("cpu", "Exists", "", ""));
-        assert!(covers("gpu", "Gt", "4", ""));
-        assert!(!covers("gpu", "Lt", "4", ""));
+        assert!(!covers("gpu", "Gt", "4", ""));
+        assert!(!covers("gpu", "Lt", "6", ""));
     }
 }

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::Object;
 use crate::lookup::{at, items};
-use crate::resource_list::{self, ResourceList, parse};
+use crate::resource_list::{self, Amount, ResourceList, parse};
 
 /// The condition of a resize that the node has not admitted.
 pub const PENDING: &str = "PodResizePending";
@@ -31,10 +31,10 @@ pub fn held(pod: &Object, field: &str) -> ResourceList {
     let largest = |desired: &Value, status: &Value| {
         let mut list = parse(&status["resources"][field]);
         if !is_infeasible || status["resources"].is_null() {
-            raise(&mut list, parse(&desired["resources"][field]));
+            list.raise(&parse(&desired["resources"][field]));
         }
         if field == "requests" {
-            raise(&mut list, parse(&status["allocatedResources"]));
+            list.raise(&parse(&status["allocatedResources"]));
         }
         list
     };
@@ -48,11 +48,4 @@ pub fn held(pod: &Object, field: &str) -> ResourceList {
     let whole = largest(spec, status).into_iter();
     total.extend(whole.filter(|(name, _)| pod_level.contains_key(name)));
     total
-}
-
-fn raise(list: &mut ResourceList, other: ResourceList) {
-    for (name, amount) in other {
-        let own = list.entry(name).or_insert(amount);
-        *own = amount.max(*own);
-    }
 }

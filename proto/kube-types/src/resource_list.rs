@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::{Container, PodSpec};
 use serde_json::Value;
 
 use crate::Quantity;
@@ -53,27 +54,82 @@ pub fn pod_total(spec: &Value, field: &str) -> ResourceList {
     total
 }
 
-/// The most that a pod's containers need at one time, given what each needs.
-pub fn container_total(spec: &Value, of: impl Fn(&Value) -> ResourceList) -> ResourceList {
-    let mut total = ResourceList::new();
-    // Each init container runs alone with the sidecars that were started before it.
-    let mut phases = Vec::new();
-    for container in items(&spec["initContainers"]) {
-        let mut own = of(container);
-        if container["restartPolicy"] == "Always" {
-            add(&mut total, &own);
-        } else {
-            add(&mut own, &total);
-            phases.push(own);
+/// What a pod spec needs on a node: its effective requests and its overhead.
+pub fn pod_requests(spec: &Value) -> ResourceList {
+    let mut total = pod_total(spec, "requests");
+    add(&mut total, &parse(&spec["overhead"]));
+    total
+}
+
+/// An amount of one or more resources.
+pub trait Amount: Default {
+    /// Adds `other`.
+    fn add(&mut self, other: &Self);
+    /// Raises each resource to at least that of `other`.
+    fn raise(&mut self, other: &Self);
+}
+
+impl Amount for ResourceList {
+    fn add(&mut self, other: &Self) {
+        add(self, other);
+    }
+
+    fn raise(&mut self, other: &Self) {
+        for (name, amount) in other {
+            let own = self.entry(name.clone()).or_insert(*amount);
+            *own = (*amount).max(*own);
         }
     }
-    for container in items(&spec["containers"]) {
-        add(&mut total, &of(container));
+}
+
+impl Amount for u64 {
+    fn add(&mut self, other: &Self) {
+        *self = self.saturating_add(*other);
     }
-    for (name, amount) in phases.into_iter().flatten() {
-        let peak = total.entry(name).or_default();
-        *peak = amount.max(*peak);
+
+    fn raise(&mut self, other: &Self) {
+        *self = (*other).max(*self);
     }
+}
+
+/// The most that a pod's containers need at one time, given what each needs.
+pub fn container_total(spec: &Value, of: impl Fn(&Value) -> ResourceList) -> ResourceList {
+    let [init, main] = ["initContainers", "containers"].map(|list| items(&spec[list]));
+    peak(init, main, |it| it["restartPolicy"] == "Always", of)
+}
+
+/// The same for a typed spec.
+pub fn typed_container_total<A: Amount>(spec: &PodSpec, of: impl Fn(&Container) -> A) -> A {
+    let init = spec.init_containers.as_deref().unwrap_or_default();
+    peak(init, &spec.containers, is_sidecar, of)
+}
+
+/// Whether an init container keeps running beside the later containers.
+pub fn is_sidecar(container: &Container) -> bool {
+    container.restart_policy.as_deref() == Some("Always")
+}
+
+/// Each init container runs alone with the sidecars that were started before it.
+fn peak<C, A: Amount>(
+    init: &[C],
+    main: &[C],
+    is_sidecar: fn(&C) -> bool,
+    of: impl Fn(&C) -> A,
+) -> A {
+    let (mut total, mut init_peak) = (A::default(), A::default());
+    for container in init {
+        let mut own = of(container);
+        if is_sidecar(container) {
+            total.add(&own);
+        } else {
+            own.add(&total);
+            init_peak.raise(&own);
+        }
+    }
+    for container in main {
+        total.add(&of(container));
+    }
+    total.raise(&init_peak);
     total
 }
 

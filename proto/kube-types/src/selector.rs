@@ -2,12 +2,17 @@
 //!
 //! Pure. The API filters lists and watches with them, controllers find their pods.
 
+mod typed;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
 use crate::names;
+
+pub(crate) use typed::label;
+pub use typed::{Labels, contains_all, is_empty, matches};
 
 /// A selector that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,11 +83,11 @@ pub enum SelectorError {
 
 /// How a requirement compares.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Operator {
+pub enum Operator<V = BTreeSet<String>> {
     /// One of these values.
-    In(BTreeSet<String>),
+    In(V),
     /// None of these values, or no such key.
-    NotIn(BTreeSet<String>),
+    NotIn(V),
     /// Any value.
     Exists,
     /// No such key.
@@ -91,6 +96,37 @@ pub enum Operator {
     GreaterThan(i64),
     /// An integer less than this.
     LessThan(i64),
+}
+
+impl<V> Operator<V> {
+    /// The operator of one of a label selector's `matchExpressions`.
+    pub(crate) fn named(name: &str, values: V) -> Option<Self> {
+        match name {
+            "In" => Some(Self::In(values)),
+            "NotIn" => Some(Self::NotIn(values)),
+            "Exists" => Some(Self::Exists),
+            "DoesNotExist" => Some(Self::DoesNotExist),
+            _ => None,
+        }
+    }
+
+    fn matches_by(&self, value: Option<&str>, contains: impl Fn(&V, &str) -> bool) -> bool {
+        let number = || value.and_then(|v| v.parse::<i64>().ok());
+        match self {
+            Self::In(values) => value.is_some_and(|v| contains(values, v)),
+            Self::NotIn(values) => value.is_none_or(|v| !contains(values, v)),
+            Self::Exists => value.is_some(),
+            Self::DoesNotExist => value.is_none(),
+            Self::GreaterThan(bound) => number().is_some_and(|n| n > *bound),
+            Self::LessThan(bound) => number().is_some_and(|n| n < *bound),
+        }
+    }
+}
+
+impl Operator<&[String]> {
+    pub(crate) fn matches(&self, value: Option<&str>) -> bool {
+        self.matches_by(value, |values, value| values.iter().any(|it| it == value))
+    }
 }
 
 /// One requirement on one label.
@@ -105,15 +141,7 @@ pub struct Requirement {
 impl Requirement {
     /// Whether a value (or its absence) meets the requirement.
     pub fn matches(&self, value: Option<&str>) -> bool {
-        let number = || value.and_then(|v| v.parse::<i64>().ok());
-        match &self.operator {
-            Operator::In(values) => value.is_some_and(|v| values.contains(v)),
-            Operator::NotIn(values) => value.is_none_or(|v| !values.contains(v)),
-            Operator::Exists => value.is_some(),
-            Operator::DoesNotExist => value.is_none(),
-            Operator::GreaterThan(bound) => number().is_some_and(|n| n > *bound),
-            Operator::LessThan(bound) => number().is_some_and(|n| n < *bound),
-        }
+        self.operator.matches_by(value, BTreeSet::contains)
     }
 }
 
@@ -168,16 +196,10 @@ impl LabelSelector {
                 "In" | "NotIn" => !values.is_empty(),
                 _ => values.is_empty(),
             };
-            let operator = match expression.operator.as_str() {
-                "In" => Operator::In(values),
-                "NotIn" => Operator::NotIn(values),
-                "Exists" => Operator::Exists,
-                "DoesNotExist" => Operator::DoesNotExist,
-                other => {
-                    return Err(SelectorError::Operator {
-                        operator: other.to_owned(),
-                    });
-                }
+            let Some(operator) = Operator::named(&expression.operator, values) else {
+                return Err(SelectorError::Operator {
+                    operator: expression.operator.clone(),
+                });
             };
             if !fits {
                 return Err(SelectorError::Values {

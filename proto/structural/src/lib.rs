@@ -17,22 +17,28 @@ use crate::node::Node;
 use crate::prune::Pruner;
 use crate::report::{At, Errors};
 
+// Layer: input and errors
+pub mod props;
+mod report;
+
+// Layer: the schema tree, whose nodes hold their defaults, formats and rules (cyclic)
 mod defaults;
-mod definition;
-mod embedded;
 mod field_path;
 mod formats;
-pub mod fuzzing;
 mod json;
 mod lists;
 mod node;
-pub mod props;
-mod prune;
-mod report;
 mod rules;
+
+// Layer: pruning and validation
+mod definition;
+mod embedded;
+pub mod fuzzing;
+mod prune;
+mod values;
+
 #[cfg(test)]
 mod tests;
-mod values;
 
 pub use definition::{DefinitionOptions, unrecognized_formats, validate_definition};
 pub use field_path::FieldPathError;

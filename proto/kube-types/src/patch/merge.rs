@@ -4,7 +4,8 @@
 
 use serde_json::{Map, Value};
 
-use super::{PatchError, json_type};
+use super::PatchError;
+use crate::json::json_type;
 
 /// Applies a merge patch to an object; null removes, objects merge, all else replaces.
 pub fn merge_patch(current: &Value, patch: &Value) -> Result<Value, PatchError> {

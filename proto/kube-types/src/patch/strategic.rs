@@ -8,7 +8,8 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
-use super::{PatchError, json_type};
+use super::PatchError;
+use crate::json::json_type;
 use crate::schema::{Field, Schema};
 
 const DIRECTIVE: &str = "$patch";

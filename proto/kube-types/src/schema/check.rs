@@ -6,8 +6,7 @@
 use serde_json::Value;
 
 use super::{Schema, SchemaReport, Shape, build, keys};
-use crate::json::has_room;
-use crate::patch::json_type;
+use crate::json::{has_room, json_type};
 use crate::quantity::Quantity;
 use crate::time::parse_time;
 
