@@ -7,9 +7,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use pintle_host::describe;
 use pintle_image::{ImageError, ImageRecord};
 use pintle_runtime::{ContainerState, ContainerStatus, Owner, SandboxState, signal_number};
+use pintle_util::error::chain;
 
 use crate::error::{Error, Result, existing, invalid};
 use crate::record::{self, ContainerRecord};
@@ -85,7 +85,7 @@ impl Core {
         let recorded = self.record_container(&id, &sandbox, &config, &image, &record);
         if let Err(error) = Box::pin(recorded).await {
             if let Err(error) = self.release(&id, &record).await {
-                let error = describe::chain(&error);
+                let error = chain(&error);
                 tracing::warn!(id, error, "failed to remove an unfinished container");
             }
             return Err(error);

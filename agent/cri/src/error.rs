@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use pintle_host::describe;
 use pintle_image::ImageError;
 use pintle_runtime::{CallError, RuntimeError};
+use pintle_util::error::chain;
 use tonic::{Code, Status};
 
 use crate::host::HostError;
@@ -91,7 +91,7 @@ impl Error {
 
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
-        Self::new(error.code(), describe::chain(&error))
+        Self::new(error.code(), chain(&error))
     }
 }
 

@@ -4,21 +4,26 @@
 //! serves two kinds of sandboxes: its clients' own, and those of the pod worker, which clients can inspect, enter
 //! and stop but not extend. The agent supplies the network and the security modules as a [`Host`].
 
-mod container;
+// Layer: types and conversions
 mod error;
-mod events;
 mod host;
 mod id;
-mod images;
-mod info;
 mod record;
-mod sandbox;
-mod server;
-mod service;
 mod spec;
+
+// Layer: the server and its state
+mod images;
+mod server;
+pub mod streaming;
+
+// Layer: the calls of the runtime service
+mod container;
+mod events;
+mod info;
+mod sandbox;
+mod service;
 mod stats;
 mod status;
-pub mod streaming;
 
 pub use host::{Confinement, Host, HostError, PodInfo, Profile};
 pub use server::{Config, SOCKET, Server};

@@ -11,40 +11,19 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use pintle_host::describe;
 use pintle_runtime::{Owner, SandboxSpec, SandboxState};
+use pintle_util::atomic::{self, Durability};
+use pintle_util::error::chain;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::error::{Error, Result, existing, invalid};
 use crate::record::{self, ContainerRecord};
-use crate::server::Core;
+use crate::server::{Core, Entry};
 use crate::v1::ContainerEventType as Event;
 use crate::{id, spec, v1};
 
 /// In a sandbox's directory: its IP addresses, one a line.
 const ADDRESSES: &str = "addresses";
-
-/// A client's sandbox.
-pub(crate) struct Entry {
-    /// Name, namespace, UID and attempt.
-    key: (String, String, String, u32),
-    /// `None` until it is created.
-    ips: Mutex<Option<Vec<IpAddr>>>,
-    /// Held while the sandbox or its set of containers changes.
-    lock: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl Entry {
-    fn new(spec: &SandboxSpec, ips: Option<Vec<IpAddr>>) -> Arc<Self> {
-        let [name, namespace, uid] = [&spec.name, &spec.namespace, &spec.pod_uid].map(Clone::clone);
-        Arc::new(Self {
-            key: (name, namespace, uid, spec.attempt),
-            ips: Mutex::new(ips),
-            lock: Arc::default(),
-        })
-    }
-}
 
 fn not_found(id: &str) -> Error {
     let id = id.to_owned();
@@ -177,9 +156,9 @@ impl Core {
         }
         let lines: Vec<String> = ips.iter().map(ToString::to_string).collect();
         let path = self.runtime.sandbox_dir(id).join(ADDRESSES);
-        let unfinished = path.with_extension("new");
-        write(&unfinished, lines.join("\n").as_bytes())?;
-        fs::rename(&unfinished, &path).map_err(file_error("write", &path))?;
+        let text = lines.join("\n");
+        atomic::write(&path, text.as_bytes(), 0o644, Durability::Unsynced)
+            .map_err(file_error("write", &path))?;
         if let Some(entry) = self.entries.lock().get(id) {
             *entry.ips.lock() = Some(ips);
         }
@@ -191,7 +170,7 @@ impl Core {
         let detached = self.detach(id).await;
         let removed = self.runtime.remove_sandbox(id).await;
         if let Err(error) = detached.and(removed.map_err(Error::from)) {
-            let error = describe::chain(&error);
+            let error = chain(&error);
             tracing::warn!(id, error, "failed to remove an unfinished sandbox");
         }
         self.entries.lock().remove(id);
@@ -302,7 +281,7 @@ impl Core {
             };
             let config = record::sandbox_config(&state.spec);
             if let Err(error) = self.attach(&id, &config, &sandbox.netns).await {
-                let error = describe::chain(&error);
+                let error = chain(&error);
                 tracing::warn!(id, error, "failed to reconnect a sandbox");
             }
         }

@@ -3,15 +3,16 @@
 use std::collections::HashMap;
 use std::fs::{self, Permissions};
 use std::io;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pintle_host::describe;
 use pintle_image::ImageStore;
-use pintle_runtime::Runtime;
 use pintle_runtime::cdi::Cdi;
+use pintle_runtime::{Runtime, SandboxSpec};
+use pintle_util::error::chain;
 use tokio::net::UnixListener;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -21,7 +22,6 @@ use tokio_util::task::TaskTracker;
 use crate::error::{Error, Result};
 use crate::host::Host;
 use crate::images::Images;
-use crate::sandbox::Entry;
 use crate::streaming::Streaming;
 use crate::v1;
 use crate::v1::image_service_server::ImageServiceServer;
@@ -120,7 +120,7 @@ impl Server {
         };
         tokio::select! {
             Err(error) = Box::pin(serve) => {
-                tracing::error!(error = describe::chain(&error), "failed to serve CRI");
+                tracing::error!(error = chain(&error), "failed to serve CRI");
             }
             () = Box::pin(reattach) => {}
             () = core.shutdown.cancelled() => {}
@@ -142,5 +142,26 @@ impl Server {
         }
         let change = Box::pin(change(self.0.clone()));
         self.0.changes.spawn(change).await?
+    }
+}
+
+/// A client's sandbox.
+pub(crate) struct Entry {
+    /// Name, namespace, UID and attempt.
+    pub(crate) key: (String, String, String, u32),
+    /// `None` until it is created.
+    pub(crate) ips: Mutex<Option<Vec<IpAddr>>>,
+    /// Held while the sandbox or its set of containers changes.
+    pub(crate) lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Entry {
+    pub(crate) fn new(spec: &SandboxSpec, ips: Option<Vec<IpAddr>>) -> Arc<Self> {
+        let [name, namespace, uid] = [&spec.name, &spec.namespace, &spec.pod_uid].map(Clone::clone);
+        Arc::new(Self {
+            key: (name, namespace, uid, spec.attempt),
+            ips: Mutex::new(ips),
+            lock: Arc::default(),
+        })
     }
 }

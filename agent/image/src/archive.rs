@@ -13,13 +13,13 @@ use pintle_host::budget::Budget;
 use tar::EntryType;
 
 use super::digest::{Digest, HashingReader};
+use super::error::{ImageError, failed, printable};
 use super::inflate;
 use super::lease::Lease;
 use super::manifest::{self, Descriptor, DockerImage, Document, Index, Manifest, Platform};
 use super::member;
 use super::reference::Reference;
-use super::store::{MAX_DOCUMENT_BYTES, Temporary, capacity, failed, open_file, read_document};
-use super::types::{ImageError, printable};
+use super::store::{MAX_DOCUMENT_BYTES, Temporary, capacity, open_file, read_document};
 
 /// The blobs and names of an image.
 #[derive(Debug)]

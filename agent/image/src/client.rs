@@ -11,18 +11,20 @@ use base64::Engine as _;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
+use pintle_util::backoff;
 use reqwest::{Response, Url};
 use serde::Deserialize;
 
+use super::error::printable;
 use super::hosts::{self, Endpoint};
-use super::types::{LoginKind, RegistryLogin, printable};
+use super::types::{LoginKind, RegistryLogin};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Requests for one object, counting redirects and those repeated with a token.
 const MAX_HOPS: usize = 12;
 /// Consecutive failures after which a request is given up.
 const MAX_ATTEMPTS: u32 = 5;
-const FIRST_DELAY: Duration = Duration::from_millis(250);
+const BACKOFF: backoff::Backoff = backoff::Backoff::from_millis(250, 4000);
 /// A longer `Retry-After` fails the pull and leaves the wait to the pod's back-off.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 const MAX_TOKEN_BYTES: usize = 1 << 20;
@@ -97,10 +99,7 @@ impl Failure {
         } else {
             Kind::Transient
         };
-        let mut cause: &dyn std::error::Error = error;
-        while let Some(next) = cause.source() {
-            cause = next;
-        }
+        let cause = pintle_util::error::root_cause(error);
         let action = match kind {
             Kind::Unreachable => "failed to connect",
             _ => "request failed",
@@ -184,7 +183,7 @@ impl Backoff {
             Kind::Unreachable => self.retry == Retry::Unreachable,
             Kind::NotFound | Kind::Denied | Kind::Other => false,
         };
-        let delay = FIRST_DELAY * (1 << self.failures);
+        let delay = BACKOFF.delay(self.failures);
         let delay = failure.retry_after.unwrap_or(delay);
         self.failures += 1;
         if !is_retried || self.failures == MAX_ATTEMPTS || delay > MAX_RETRY_AFTER {

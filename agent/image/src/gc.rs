@@ -12,8 +12,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::store::failed;
-use super::types::ImageError;
+use super::error::{ImageError, failed};
 use super::{ImageStore, blocking};
 
 /// Interval of the threshold check, which also follows each pull.
@@ -241,7 +240,7 @@ fn age(time: Timestamp) -> Duration {
 }
 
 fn log(error: &ImageError) {
-    let error = pintle_host::describe::chain(error);
+    let error = pintle_util::error::chain(error);
     tracing::warn!(error, "failed to garbage collect images");
 }
 

@@ -1,5 +1,7 @@
 //! Per-registry settings, and the endpoints to try for an image: its mirrors, then its registry.
 
+pub(crate) mod tls;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +12,6 @@ use reqwest::Url;
 use serde::Deserialize;
 
 use super::reference::{self, DEFAULT_REGISTRY, Reference};
-use super::tls;
 use super::types::{LoginKind, RegistryLogin};
 
 /// Settings of one host, whether it serves as a registry or as a mirror. Files are read at each

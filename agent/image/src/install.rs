@@ -15,12 +15,13 @@ use tokio::sync::Semaphore;
 use super::access::Access;
 use super::archive::Found;
 use super::digest::{self, Digest};
+use super::error::{ImageError, failed};
 use super::gc::{Origin, Usage};
 use super::layer::{self, Implied};
 use super::lease::Lease;
 use super::reference::Reference;
-use super::store::{Stored, Temporary, failed, make_dir};
-use super::types::{ImageError, ImageRecord, Progress, ProgressFn};
+use super::store::{Stored, Temporary, make_dir};
+use super::types::{ImageRecord, Progress, ProgressFn};
 use super::{blocking, manifest};
 
 /// The most that overlayfs stacks.

@@ -19,10 +19,10 @@ use rustix::io::Errno;
 use tar::EntryType;
 
 use super::digest::Digest;
+use super::error::ImageError;
 use super::inflate::{self, Inflated};
 use super::member::{self, Member, invalid};
 use super::store::capacity;
-use super::types::ImageError;
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";

@@ -15,16 +15,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::digest::Digest;
-use super::store::{Disk, failed};
-use super::types::ImageError;
-
-/// What a lease keeps. The blob of an uncompressed base layer has the digest of its snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Content {
-    Blob(Digest),
-    /// By chain ID.
-    Snapshot(Digest),
-}
+use super::error::{ImageError, failed};
+use super::store::{Content, Disk};
 
 /// Write access to the store's content.
 #[derive(Debug)]

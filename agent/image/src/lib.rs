@@ -10,25 +10,33 @@
 //! archive ──┘                                      (visible)
 //! ```
 
-mod access;
-mod archive;
-mod client;
+// Layer: types and formats
 mod digest;
-mod gc;
-mod hosts;
+mod error;
 mod inflate;
-mod install;
-mod layer;
-mod lease;
-mod login;
 mod manifest;
 mod member;
 pub mod process;
 mod reference;
-mod registry;
-mod store;
-mod tls;
 mod types;
+
+// Layer: settings and policies
+mod access;
+mod config;
+mod gc;
+mod hosts;
+mod login;
+
+// Layer: content on disk
+mod layer;
+mod lease;
+mod store;
+
+// Layer: import and pull
+mod archive;
+mod client;
+mod install;
+mod registry;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -39,14 +47,15 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
 pub use access::VerificationPolicy;
+pub use config::ImageConfig;
 pub use digest::Digest;
+pub use error::ImageError;
 pub use gc::GcPolicy;
 pub use hosts::{Mirror, Registry, RegistryError};
 pub use pintle_shim::spec::RootfsSpec;
 pub use reference::Reference;
 pub use types::{
-    DiskUsage, ImageConfig, ImageError, ImageRecord, LoginKind, Progress, ProgressFn, PullRequest,
-    RegistryLogin,
+    DiskUsage, ImageRecord, LoginKind, Progress, ProgressFn, PullRequest, RegistryLogin,
 };
 
 use access::Access;

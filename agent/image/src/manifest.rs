@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 
 use super::digest::Digest;
-use super::types::ImageError;
+use super::error::ImageError;
 
 /// Media types a registry may answer with.
 pub(super) const ACCEPTED: &str = "application/vnd.oci.image.index.v1+json, \

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use pintle_host::budget::Budget;
 use tar::{Archive, EntryType, Header};
 
-use super::types::printable;
+use super::error::printable;
 
 /// Bytes of a path in an error, which must leave space for the cause.
 const MAX_QUOTED_PATH: usize = 512;

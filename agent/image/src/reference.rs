@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::digest::Digest;
-use super::types::ImageError;
+use super::error::ImageError;
 
 /// Registry of names that have none.
 pub(crate) const DEFAULT_REGISTRY: &str = "docker.io";

@@ -18,16 +18,18 @@ use tokio::sync::Semaphore;
 
 use super::archive::Found;
 use super::client::{self, Backoff, Client, Failure, Kind, Retry};
+use super::config::ImageConfig;
 use super::digest::{Digest, Hasher};
-use super::hosts::{self, Endpoint};
+use super::error::{ImageError, failed};
+use super::hosts::{self, Endpoint, tls};
 use super::install::{Installation, Installer};
 use super::lease::Lease;
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::reference::Reference;
-use super::store::{MAX_DOCUMENT_BYTES, failed};
-use super::types::{ImageConfig, ImageError, Progress, RegistryLogin};
-use super::{blocking, inflate, login, tls};
-use pintle_host::describe;
+use super::store::MAX_DOCUMENT_BYTES;
+use super::types::{Progress, RegistryLogin};
+use super::{blocking, inflate, login};
+use pintle_util::error::chain;
 
 /// Layers that are downloaded at a time.
 const PARALLEL_DOWNLOADS: usize = 3;
@@ -116,7 +118,7 @@ async fn connect(
 fn settings_error(reference: &Reference, host: &str, error: &dyn std::error::Error) -> ImageError {
     ImageError::Registry {
         reference: reference.to_string(),
-        message: format!("{host}: {}", describe::chain(error)),
+        message: format!("{host}: {}", chain(error)),
     }
 }
 
@@ -131,7 +133,7 @@ fn combine(reference: &Reference, mut errors: Vec<ImageError>) -> ImageError {
             ImageError::RegistryNotFound { message, .. }
             | ImageError::Unauthorized { message, .. }
             | ImageError::Registry { message, .. } => message,
-            other => describe::chain(&other),
+            other => chain(&other),
         })
         .collect();
     messages.dedup();

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::ops::Deref;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -23,14 +23,15 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use pintle_host::regular;
 use pintle_shim::spec::RootfsSpec;
+use pintle_util::atomic::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::access::Access;
 use super::digest::Digest;
+use super::error::{ImageError, failed};
 use super::gc::{Origin, Usage};
-use super::lease::Content;
 use super::reference::Reference;
-use super::types::{DiskUsage, ImageError, ImageRecord, RegistryLogin};
+use super::types::{DiskUsage, ImageRecord, RegistryLogin};
 
 /// Size of a blob that is read into memory.
 pub(super) const MAX_DOCUMENT_BYTES: u64 = 16 << 20;
@@ -100,7 +101,7 @@ impl AsRef<Path> for Temporary {
 impl Drop for Temporary {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.0) {
-            let error = pintle_host::describe::chain(&error);
+            let error = pintle_util::error::chain(&error);
             tracing::warn!(error, "failed to remove a temporary file");
         }
     }
@@ -117,15 +118,6 @@ pub(super) struct Disk {
     prepared: Mutex<BTreeSet<String>>,
     /// By directory number. A snapshot never changes, so it is measured once.
     measured: Mutex<BTreeMap<u64, DiskUsage>>,
-}
-
-pub(super) fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ImageError {
-    let path = path.to_owned();
-    move |source| ImageError::Store {
-        operation,
-        path,
-        source,
-    }
 }
 
 /// Opens a regular file. Build tools make the blobs of a layout directory symlinks.
@@ -320,14 +312,7 @@ impl Disk {
 
     fn save(&self, index: &Index) -> Result<(), ImageError> {
         let file = self.root.join("index.json");
-        let fresh = self.root.join("index.json.new");
-        let write = || -> io::Result<()> {
-            let mut out = File::create(&fresh)?;
-            out.write_all(&serde_json::to_vec(index)?)?;
-            out.sync_all()?;
-            fs::rename(&fresh, &file)?;
-            File::open(&self.root)?.sync_all()
-        };
+        let write = || atomic::write(&file, &serde_json::to_vec(index)?, 0o666, Durability::Full);
         write().map_err(failed("write", &file))
     }
 
@@ -683,4 +668,12 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, ImageError> {
 /// Removes a file or tree; what is not there is removed already.
 fn remove(path: &Path) -> Result<(), ImageError> {
     pintle_host::remove::tree(path).map_err(failed("remove", path))
+}
+
+/// What a lease keeps. The blob of an uncompressed base layer has the digest of its snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Content {
+    Blob(Digest),
+    /// By chain ID.
+    Snapshot(Digest),
 }

@@ -90,7 +90,7 @@ impl CgroupTree {
             if all.iter().any(|it| it == "memory")
                 && let Err(error) = files::enable(ancestor, all.iter().map(String::as_str))
             {
-                let error = pintle_host::describe::chain(&error);
+                let error = pintle_util::error::chain(&error);
                 tracing::warn!(error, "failed to enable controllers above cgroupParent");
             }
         }
@@ -316,7 +316,7 @@ impl CgroupTree {
     }
 
     /// The memory that a cgroup uses; all `None` without the controller.
-    pub fn memory(&self, path: &Path) -> crate::stats::Memory {
+    pub fn memory(&self, path: &Path) -> crate::usage::Memory {
         stats::memory(path)
     }
 

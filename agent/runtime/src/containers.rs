@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pintle_host::describe;
 use pintle_shim::protocol::{self, Answer, Call, CallError, Exit};
 use pintle_shim::spec::{ContainerSpec, NamespaceMode, Resources};
+use pintle_util::error::chain;
 use tokio::sync::OwnedMutexGuard;
 
 use super::cgroup::{CgroupTree, Level};
@@ -154,7 +154,7 @@ impl Runtime {
         };
         let started = self.run_container(&handle.spec.id, spec).await;
         if let Err(error) = &started
-            && let Err(error) = self.end_unstarted(handle, id, Some(describe::chain(error)))
+            && let Err(error) = self.end_unstarted(handle, id, Some(chain(error)))
         {
             tracing::warn!(id, %error, "failed to record a failed start");
         }

@@ -11,8 +11,8 @@ use std::path::Path;
 
 use pintle_shim::spec::{IdRange, SandboxSpec};
 
-use super::sandbox;
 use super::types::RuntimeError;
+use super::{files, sandbox};
 
 /// Above the ranges of subuid(5) and systemd-nspawn, and below 2^31
 /// (<https://systemd.io/UIDS-GIDS/>).
@@ -54,9 +54,9 @@ pub(super) fn write_orders(
     };
     let _lock = File::open(pods)
         .and_then(|lock| lock.lock().map(|()| lock))
-        .map_err(sandbox::directory("lock", pods))?;
+        .map_err(files::directory("lock", pods))?;
     let mut taken = BTreeSet::new();
-    for uid in sandbox::list_dirs(pods)? {
+    for uid in files::list_dirs(pods)? {
         match sandbox::read_orders(&pods.join(uid)) {
             Ok(orders) => {
                 taken.extend(orders.spec.user_namespace.into_iter().flat_map(overlapping));
@@ -64,7 +64,7 @@ pub(super) fn write_orders(
             Err(RuntimeError::Directory { source, .. })
                 if source.raw_os_error().is_some_and(|it| it != libc::ENOENT) =>
             {
-                return Err(sandbox::directory("read", pods)(source));
+                return Err(files::directory("read", pods)(source));
             }
             // A sandbox without a complete file has no processes.
             Err(_) => {}
@@ -113,7 +113,7 @@ mod tests {
         let first = allocate("a");
         std::fs::create_dir(pods.path().join("unfinished")).unwrap();
         assert_ne!(allocate("b"), first);
-        sandbox::remove_dir(&pods.path().join("a")).unwrap();
+        files::remove_dir(&pods.path().join("a")).unwrap();
         assert_eq!(allocate("c"), first);
     }
 

@@ -6,17 +6,24 @@
 //!
 //! Every `pod_uid` outside [`SandboxSpec`] is a sandbox's id. The two are equal for the pod worker.
 
+// Layer: the host
 pub mod cdi;
 pub mod cgroup;
+mod link;
+mod signal;
+mod usage;
+
+// Layer: types and stored state
+mod files;
+mod record;
+mod types;
+
+// Layer: sandboxes and containers
 mod containers;
 mod id_ranges;
-mod link;
 mod output;
-mod record;
 mod sandbox;
-mod signal;
 pub mod stats;
-mod types;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,8 +44,6 @@ use crate::cgroup::{CgroupError, CgroupTree, Level};
 use link::Link;
 use pintle_host::sys::Terminal;
 use sandbox::Handle;
-
-pub use sandbox::SMALL_HEAP;
 
 pub use cgroup::Limits;
 pub use output::{CommandResult, ExecOutput, Output, OutputSource};
@@ -111,7 +116,7 @@ impl Runtime {
     /// processes killed; the pod worker reads their last states and removes
     /// them. What has neither is cleaned up here. Returns [`Runtime::list`].
     pub async fn adopt(&self) -> Result<Vec<SandboxState>, RuntimeError> {
-        let dirs = sandbox::list_dirs(&self.inner.config.run_dir.join("pods"))?;
+        let dirs = files::list_dirs(&self.inner.config.run_dir.join("pods"))?;
         for pod_uid in &dirs {
             if self.handle(pod_uid).is_ok() {
                 continue;
@@ -146,7 +151,7 @@ impl Runtime {
                     .adopt_shim(pod_uid, &handle.cgroup, &spec.cgroup.resources)
                     .and_then(|()| cgroups.allow_for_logs(pod_uid, &spec.log_dir, containers));
                 if let Err(error) = moved {
-                    let error = pintle_host::describe::chain(&error);
+                    let error = pintle_util::error::chain(&error);
                     tracing::warn!(
                         pod_uid,
                         error,
@@ -350,7 +355,7 @@ impl Runtime {
             let removed = cgroups.remove(&cgroup).await;
             removed.map_err(cgroup_error(pod_uid))?;
         }
-        sandbox::remove_dir(&dir)?;
+        files::remove_dir(&dir)?;
         self.inner.sandboxes.lock().remove(pod_uid);
         Ok(())
     }
@@ -480,7 +485,7 @@ impl Runtime {
 
     /// Removes every sandbox of this instance and its cgroup tree.
     pub async fn teardown_all(&self) -> Result<(), RuntimeError> {
-        let mut pods = sandbox::list_dirs(&self.inner.config.run_dir.join("pods"))?;
+        let mut pods = files::list_dirs(&self.inner.config.run_dir.join("pods"))?;
         pods.extend(self.inner.config.cgroups.pods());
         pods.extend(self.inner.sandboxes.lock().keys().cloned());
         pods.sort();

@@ -13,7 +13,7 @@ use pintle_shim::protocol::Exit;
 use pintle_shim::spec::ContainerSpec;
 use serde::{Deserialize, Serialize};
 
-use super::sandbox::{self, directory};
+use super::files::{self, directory};
 use super::types::{ContainerState, ContainerStatus, RuntimeError};
 
 const PREFIX: &str = "container-";
@@ -33,7 +33,7 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) fn write(&self, dir: &Path) -> Result<(), RuntimeError> {
-        sandbox::write_json(&path(dir, &self.spec.id), self)
+        files::write_json(&path(dir, &self.spec.id), self)
     }
 
     /// The status while the shim does not know the container.
@@ -82,14 +82,14 @@ pub(super) fn remove(dir: &Path, id: &str) -> Result<(), RuntimeError> {
 /// The records in a sandbox's directory. A damaged one must not cost the sandbox its life.
 pub(super) fn read_all(dir: &Path) -> Result<BTreeMap<String, Record>, RuntimeError> {
     let mut records = BTreeMap::new();
-    for name in sandbox::list_dirs(dir)? {
+    for name in files::list_dirs(dir)? {
         let Some(id) = name
             .strip_prefix(PREFIX)
             .and_then(|it| it.strip_suffix(SUFFIX))
         else {
             continue;
         };
-        match sandbox::read_json(&dir.join(&name)) {
+        match files::read_json(&dir.join(&name)) {
             Ok(record) => drop(records.insert(id.to_owned(), record)),
             Err(error) => tracing::warn!(%error, "ignoring a container's record"),
         }

@@ -1,21 +1,21 @@
 //! One sandbox as the agent holds it: its files, its link and its last state.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
+use std::{fs, io};
 
 use parking_lot::Mutex;
-use pintle_shim::SealedProgram;
 use pintle_shim::protocol::{
     Answer, Call, CallError, Event, Exit, Message, SANDBOX_FILE, STATE_FILE,
     Sandbox as SandboxFile, SandboxState as ShimState,
 };
 use pintle_shim::spec::{Owner, SandboxSpec};
+use pintle_shim::{SMALL_HEAP, SealedProgram};
 use tokio::sync::{OnceCell, oneshot};
 
+use super::files::{directory, read_json, write_json};
 use super::link::{Link, Reply};
 use super::record::Record;
 use super::types::{
@@ -283,18 +283,6 @@ pub(super) fn complete_ids(spec: &mut SandboxSpec) {
     }
 }
 
-pub(super) fn directory(
-    operation: &'static str,
-    path: &Path,
-) -> impl FnOnce(io::Error) -> RuntimeError {
-    let path = path.to_owned();
-    move |source| RuntimeError::Directory {
-        operation,
-        path,
-        source,
-    }
-}
-
 /// Makes a sandbox's directory and leaves the shim its orders there.
 pub(super) fn write_orders(
     dir: &Path,
@@ -323,13 +311,6 @@ pub(super) fn write_orders(
         .map_err(directory("encode", &file))?;
     fs::write(&file, text).map_err(directory("write", &file))
 }
-
-/// Environment of small processes that this program becomes: they allocate little and have one
-/// thread, so one arena and no caches.
-pub const SMALL_HEAP: (&str, &str) = (
-    "_RJEM_MALLOC_CONF",
-    "narenas:1,tcache:false,dirty_decay_ms:0,muzzy_decay_ms:0",
-);
 
 /// Runs the shim's program; returns when the shim serves.
 pub(super) async fn spawn(
@@ -406,40 +387,6 @@ pub(super) fn read_orders(dir: &Path) -> Result<Orders, RuntimeError> {
 /// The state a shim wrote last.
 pub(super) fn read_state(dir: &Path) -> Result<ShimState, RuntimeError> {
     read_json(&dir.join(STATE_FILE))
-}
-
-/// Replaces a file atomically. The run directory does not outlive the kernel, so nothing is synced.
-pub(super) fn write_json(file: &Path, value: &impl serde::Serialize) -> Result<(), RuntimeError> {
-    let temporary = file.with_extension("tmp");
-    serde_json::to_vec(value)
-        .map_err(io::Error::from)
-        .and_then(|text| fs::write(&temporary, text))
-        .and_then(|()| fs::rename(&temporary, file))
-        .map_err(directory("write", file))
-}
-
-pub(super) fn read_json<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, RuntimeError> {
-    let text = fs::read(file).map_err(directory("read", file))?;
-    serde_json::from_slice(&text)
-        .map_err(io::Error::from)
-        .map_err(directory("parse", file))
-}
-
-/// Removes a sandbox's directory.
-pub(super) fn remove_dir(dir: &Path) -> Result<(), RuntimeError> {
-    pintle_host::remove::tree(dir).map_err(directory("remove", dir))
-}
-
-/// Names of the sandboxes' directories.
-pub(super) fn list_dirs(pods: &Path) -> Result<Vec<String>, RuntimeError> {
-    let entries = match fs::read_dir(pods) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other.map_err(directory("read", pods))?,
-    };
-    Ok(entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().into_string().ok())
-        .collect())
 }
 
 /// Refuses what cannot be one component of a path.

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
@@ -16,6 +15,7 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use crate::caps::{self, Caps};
 use crate::channel::{self, Note};
 use crate::device_nodes;
+use crate::error::{SetupError, step};
 use crate::hooks::Hooks;
 use crate::lsm;
 use crate::mount_source;
@@ -24,29 +24,12 @@ use crate::program;
 use crate::protocol::CallError;
 use crate::resolve;
 use crate::rootfs;
-use crate::seccomp::{self, Filter, SeccompError};
+use crate::seccomp::{self, Filter};
 use crate::spec::{ContainerSpec, ExecSpec, SandboxSpec};
 use crate::stdio::{self, Stdio};
 use crate::sys;
-use crate::user::{self, Identity, UserError};
+use crate::user::{self, Identity};
 use crate::userns::UserNamespace;
-
-/// Why a process could not be set up.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SetupError {
-    #[error("{step}: {source}")]
-    Step { step: String, source: io::Error },
-    #[error("{what} is not usable")]
-    Text { what: &'static str },
-    #[error(transparent)]
-    User(#[from] UserError),
-    #[error(transparent)]
-    Capability(#[from] caps::UnknownCapability),
-    #[error(transparent)]
-    Seccomp(#[from] SeccompError),
-    #[error(transparent)]
-    Refused(#[from] CallError),
-}
 
 impl From<SetupError> for CallError {
     fn from(error: SetupError) -> Self {
@@ -68,13 +51,6 @@ impl From<SetupError> for CallError {
             SetupError::Capability(error) => setup("set capabilities", error.to_string()),
             SetupError::Seccomp(error) => setup("set seccomp filter", error.to_string()),
         }
-    }
-}
-
-pub(crate) fn step<E: Into<io::Error>>(what: &str) -> impl FnOnce(E) -> SetupError {
-    move |source| SetupError::Step {
-        step: what.to_owned(),
-        source: source.into(),
     }
 }
 
@@ -267,7 +243,7 @@ fn begin() -> Result<(), SetupError> {
 }
 
 fn identity(spec: &ContainerSpec) -> Result<Identity, SetupError> {
-    let text = |path| user::files::read(path).map_err(step(&format!("read {path}")));
+    let text = |path| user::files::read(path).map_err(step(format!("read {path}")));
     let identity = user::resolve(&spec.user, &text("/etc/passwd")?, &text("/etc/group")?)?;
     let ids = [&identity.groups[..], &[identity.uid, identity.gid]].concat();
     if let Some(range) = spec.user_namespace

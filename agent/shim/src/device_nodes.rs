@@ -9,8 +9,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, Uid};
 use rustix::io::Errno;
 
-use crate::child::{SetupError, step};
 use crate::devices::{ACCESS_READ, ACCESS_WRITE, Rule};
+use crate::error::{SetupError, step};
 use crate::spec::{Device, DeviceKind, DeviceNode};
 
 const PERMISSION_BITS: u32 = 0o777;

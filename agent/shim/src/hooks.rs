@@ -26,7 +26,7 @@ use rustix::net::SendFlags;
 use rustix::process::{Pid, PidfdFlags, Signal};
 use serde_json::json;
 
-use crate::child::{SetupError, step};
+use crate::error::{SetupError, step};
 use crate::namespaces::Namespaces;
 use crate::protocol::CallError;
 use crate::spec::{ContainerSpec, Hook, HookStage, limits};

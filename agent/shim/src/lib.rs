@@ -17,34 +17,42 @@
 //!
 //! One thread, so that clone3 is safe: nobody can hold a lock in the copy.
 
-mod caps;
+// Layer: system calls and the contract with the runtime
 mod cgroup;
-mod channel;
-mod child;
 mod clock;
+pub mod protocol;
+pub mod resolve;
+pub mod spec;
+mod sys;
+
+// Layer: building blocks
+mod caps;
+mod channel;
 mod connection;
-mod device_nodes;
 mod devices;
-mod hooks;
+mod error;
 mod image_volume;
 mod keeper;
 mod log;
+mod program;
+mod sealed;
+mod seccomp;
+mod user;
+
+// Layer: the steps of a container's setup
+mod device_nodes;
+mod hooks;
 mod lsm;
 mod mount_source;
 mod namespaces;
-mod program;
-pub mod protocol;
-pub mod resolve;
 mod rootfs;
-mod sealed;
-mod seccomp;
-mod server;
-pub mod spec;
-mod start;
 mod stdio;
-mod sys;
-mod user;
 mod userns;
+
+// Layer: the processes
+mod child;
+mod server;
+mod start;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -60,7 +68,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter();
     let result = match (args.next(), args.next()) {
         (Some(dir), None) => start::start(&PathBuf::from(dir)),
-        _ => Err(start::StartError::Usage),
+        _ => Err(error::StartError::Usage),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -73,3 +81,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     }
 }
+
+/// Environment of small processes that this program becomes: they allocate little and have one
+/// thread, so one arena and no caches.
+pub const SMALL_HEAP: (&str, &str) = (
+    "_RJEM_MALLOC_CONF",
+    "narenas:1,tcache:false,dirty_decay_ms:0,muzzy_decay_ms:0",
+);

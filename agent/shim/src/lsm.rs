@@ -7,7 +7,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use crate::child::{SetupError, step};
+use crate::error::{SetupError, step};
 use crate::protocol::CallError;
 use crate::spec::ContainerSpec;
 

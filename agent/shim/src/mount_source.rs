@@ -1,14 +1,13 @@
 //! Turns a mount of the spec into a detached mount with its flags and propagation.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
-use rustix::mount::MountAttrFlags;
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, OpenTreeFlags};
 
-use crate::child::{SetupError, step};
-use crate::rootfs;
+use crate::error::{SetupError, step};
 use crate::spec::{Mount, Propagation};
 use crate::sys;
 
@@ -117,12 +116,12 @@ pub(crate) fn detach(mount: &Mount) -> Result<OwnedFd, SetupError> {
         let source = mount.source.to_str().filter(|source| !source.is_empty());
         let mut data = vec![("source", source.unwrap_or(fs_type))];
         data.extend(&options.data);
-        rootfs::file_system(fs_type, &data, MountAttrFlags::empty())?
+        file_system(fs_type, &data, MountAttrFlags::empty())?
     } else if let Some((name, _)) = options.data.first() {
         let message = format!("unsupported option {name:?} for a bind mount");
         return Err(step(&what)(io::Error::other(message)));
     } else {
-        let tree = rootfs::clone_tree(CWD, &mount.source, !options.without_submounts)?;
+        let tree = clone_tree(CWD, &mount.source, !options.without_submounts)?;
         if options.propagation == libc::MS_SHARED {
             require_shared(&mount.source).map_err(step(&what))?;
         }
@@ -144,18 +143,50 @@ pub(crate) fn detach(mount: &Mount) -> Result<OwnedFd, SetupError> {
 /// The clone of a mount that is not shared would propagate nothing to the host.
 fn require_shared(source: &Path) -> io::Result<()> {
     let id = rustix::fs::statx(CWD, source, AtFlags::empty(), StatxFlags::MNT_ID)?.stx_mnt_id;
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let start = format!("{id} ");
-    let is_shared = String::from_utf8_lossy(&table).lines().any(|line| {
-        // White space in paths is escaped, so only an optional field can match.
-        let fields = line.split(" - ").next().unwrap_or_default();
-        fields.starts_with(&start) && fields.contains(" shared:")
-    });
-    if is_shared {
+    let mounts = pintle_util::mountinfo::read()?;
+    if mounts.iter().any(|it| it.id == id && it.is_shared) {
         return Ok(());
     }
     let message = format!("{} is not on a shared mount", source.display());
     Err(io::Error::other(message))
+}
+
+/// Creates a detached file system. An option with an empty value is a flag.
+pub(crate) fn file_system(
+    kind: &str,
+    options: &[(&str, &str)],
+    attributes: MountAttrFlags,
+) -> Result<OwnedFd, SetupError> {
+    let make = || -> rustix::io::Result<OwnedFd> {
+        let context = rustix::mount::fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
+        for (key, value) in options {
+            if value.is_empty() {
+                rustix::mount::fsconfig_set_flag(context.as_fd(), *key)?;
+            } else {
+                rustix::mount::fsconfig_set_string(context.as_fd(), *key, *value)?;
+            }
+        }
+        rustix::mount::fsconfig_create(context.as_fd())?;
+        rustix::mount::fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, attributes)
+    };
+    make().map_err(step(format_args!("make {kind} file system")))
+}
+
+/// Makes a detached copy of the mount at `path`.
+pub(crate) fn clone_tree(
+    dir: BorrowedFd<'_>,
+    path: &Path,
+    recursive: bool,
+) -> Result<OwnedFd, SetupError> {
+    let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    if recursive {
+        flags |= OpenTreeFlags::AT_RECURSIVE;
+    }
+    if path.as_os_str().is_empty() {
+        flags |= OpenTreeFlags::AT_EMPTY_PATH;
+    }
+    rustix::mount::open_tree(dir, path, flags)
+        .map_err(step(format_args!("mount source {}", path.display())))
 }
 
 #[cfg(test)]

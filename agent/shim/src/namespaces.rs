@@ -11,9 +11,9 @@ use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::process::{Signal, pidfd_send_signal};
 
-use crate::child::{SetupError, step};
+use crate::error::{SetupError, step};
 use crate::spec::{NamespaceMode, SandboxSpec, limits};
-use crate::{rootfs, sys};
+use crate::{mount_source, rootfs, sys};
 
 /// User and group of the pod's init, as in the pause image.
 const INIT_ID: u32 = 65_535;
@@ -125,7 +125,9 @@ impl Namespaces {
             (Choice::Pod, None) => Err(missing("the pod's /dev/shm")),
             (Choice::Node, _) => {
                 setns(&self.node_ipc, CloneFlags::CLONE_NEWIPC).map_err(failed)?;
-                let tree = shm.exists().then(|| rootfs::clone_tree(CWD, shm, false));
+                let tree = shm
+                    .exists()
+                    .then(|| mount_source::clone_tree(CWD, shm, false));
                 tree.transpose()
             }
             (Choice::New, _) => {
@@ -145,7 +147,7 @@ impl Namespaces {
         // A symlink to /proc would yield a procfs without its masks.
         let source = crate::resolve::open(CWD, path, OFlags::PATH, ResolveFlags::NO_SYMLINKS)
             .map_err(step("open the pod's /dev/shm"))?;
-        let tree = rootfs::clone_tree(source.as_fd(), Path::new(""), false)?;
+        let tree = mount_source::clone_tree(source.as_fd(), Path::new(""), false)?;
         setns(&self.node_mount, CloneFlags::CLONE_NEWNS)
             .map_err(step("leave the pod's /dev/shm"))?;
         Ok(tree)

@@ -10,19 +10,17 @@ mod masks;
 mod target;
 
 use std::ffi::OsString;
-use std::fmt::Display;
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags,
-    OpenTreeFlags, UnmountFlags,
+    MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags, UnmountFlags,
 };
 
-use crate::child::SetupError;
+use crate::error::{SetupError, step};
+use crate::mount_source::{clone_tree, file_system};
 use crate::spec::{ContainerSpec, Device, Mount, RootfsSpec, SeLinuxLabels};
 use crate::{device_nodes, devices, mount_source, sys};
 use masks::Masks;
@@ -31,13 +29,6 @@ const SET_READONLY: u64 = 0x1;
 const NOSUID_NODEV_NOEXEC: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
     .union(MountAttrFlags::MOUNT_ATTR_NODEV)
     .union(MountAttrFlags::MOUNT_ATTR_NOEXEC);
-
-fn step<E: Into<io::Error>>(what: impl Display) -> impl FnOnce(E) -> SetupError {
-    move |source| SetupError::Step {
-        step: what.to_string(),
-        source: source.into(),
-    }
-}
 
 /// What is taken from the host's mount namespace before leaving it.
 pub(crate) struct Sources {
@@ -82,23 +73,6 @@ fn sorted(mounts: &[Mount]) -> impl Iterator<Item = &Mount> {
     let mut order: Vec<&Mount> = mounts.iter().collect();
     order.sort_by_key(|mount| mount.target.components().count());
     order.into_iter()
-}
-
-/// Makes a detached copy of the mount at `path`.
-pub(crate) fn clone_tree(
-    dir: BorrowedFd<'_>,
-    path: &Path,
-    recursive: bool,
-) -> Result<OwnedFd, SetupError> {
-    let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    if recursive {
-        flags |= OpenTreeFlags::AT_RECURSIVE;
-    }
-    if path.as_os_str().is_empty() {
-        flags |= OpenTreeFlags::AT_EMPTY_PATH;
-    }
-    rustix::mount::open_tree(dir, path, flags)
-        .map_err(step(format_args!("mount source {}", path.display())))
 }
 
 /// Builds the tree, for [`Root::enter`]. The mount namespace must be new.
@@ -237,27 +211,6 @@ fn escape(out: &mut Vec<u8>, path: &Path, special: &[u8]) {
         }
         out.push(*byte);
     }
-}
-
-/// Creates a detached file system. An option with an empty value is a flag.
-pub(crate) fn file_system(
-    kind: &str,
-    options: &[(&str, &str)],
-    attributes: MountAttrFlags,
-) -> Result<OwnedFd, SetupError> {
-    let make = || -> rustix::io::Result<OwnedFd> {
-        let context = rustix::mount::fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
-        for (key, value) in options {
-            if value.is_empty() {
-                rustix::mount::fsconfig_set_flag(context.as_fd(), *key)?;
-            } else {
-                rustix::mount::fsconfig_set_string(context.as_fd(), *key, *value)?;
-            }
-        }
-        rustix::mount::fsconfig_create(context.as_fd())?;
-        rustix::mount::fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, attributes)
-    };
-    make().map_err(step(format_args!("make {kind} file system")))
 }
 
 fn standard_mounts(

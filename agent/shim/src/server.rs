@@ -18,17 +18,18 @@ use std::time::Instant;
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use pintle_util::atomic::{self, Durability};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::clock;
 use crate::connection::{Closed, Connection};
+use crate::error::{StartError, start_step};
 use crate::log::Source;
 use crate::namespaces::{self, Namespaces};
 use crate::protocol::{
     Answer, Call, CallError, Event, FdRole, Message, REVISION, SOCKET, STATE_FILE, Sandbox,
     SandboxState,
 };
-use crate::start::{StartError, step};
 use container::Container;
 
 /// A sandbox's shim.
@@ -109,9 +110,9 @@ impl Server {
         for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM] {
             mask.add(signal);
         }
-        mask.thread_block().map_err(step("block signals"))?;
+        mask.thread_block().map_err(start_step("block signals"))?;
         let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
-        let signals = SignalFd::with_flags(&mask, flags).map_err(step("watch signals"))?;
+        let signals = SignalFd::with_flags(&mask, flags).map_err(start_step("watch signals"))?;
         let own_pid = i32::try_from(std::process::id()).unwrap_or_default();
         let server = Self {
             dir,
@@ -130,7 +131,7 @@ impl Server {
             shutdown: None,
             kill_at: None,
         };
-        server.save().map_err(step("write state.json"))?;
+        server.save().map_err(start_step("write state.json"))?;
         Ok(server)
     }
 
@@ -333,9 +334,13 @@ impl Server {
     /// Leaves the state for whoever comes when this process is dead. The run
     /// directory does not outlive the kernel, so nothing is synced.
     fn save(&self) -> io::Result<()> {
-        let fresh = self.dir.join("state.json.new");
-        fs::write(&fresh, serde_json::to_vec(&self.state())?)?;
-        fs::rename(&fresh, self.dir.join(STATE_FILE))
+        let state = serde_json::to_vec(&self.state())?;
+        atomic::write(
+            &self.dir.join(STATE_FILE),
+            &state,
+            0o666,
+            Durability::Unsynced,
+        )
     }
 
     fn record(&self) {

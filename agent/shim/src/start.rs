@@ -7,39 +7,17 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{Mode, OFlags};
 
+use crate::error::{StartError, start_step};
 use crate::namespaces::Namespaces;
 use crate::protocol::{SANDBOX_FILE, SOCKET, Sandbox};
 use crate::server::Server;
 use crate::spec::SandboxSpec;
 use crate::{sys, userns};
-
-/// Why a shim did not start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
-    #[error("usage: shim SANDBOX-DIRECTORY")]
-    Usage,
-    #[error("read {path}: {source}")]
-    Read { path: PathBuf, source: io::Error },
-    #[error("parse {path}: {source}")]
-    Parse {
-        path: PathBuf,
-        source: serde_json::Error,
-    },
-    #[error("{step}: {source}")]
-    Step { step: String, source: io::Error },
-}
-
-pub(crate) fn step<E: Into<io::Error>>(what: &str) -> impl FnOnce(E) -> StartError {
-    move |source| StartError::Step {
-        step: what.to_owned(),
-        source: source.into(),
-    }
-}
 
 /// Starts the shim for the sandbox in `dir`. In the process that the agent
 /// started this returns at once; the shim proper is its child, and returns
@@ -65,9 +43,9 @@ pub(crate) fn start(dir: &Path) -> Result<(), StartError> {
     // period, which is most of the time a sandbox would take to start.
     let cgroup = &sandbox.shim_cgroup;
     let cgroup = open(cgroup, OFlags::PATH | OFlags::DIRECTORY)
-        .map_err(step(&format!("open cgroup {}", cgroup.display())))?;
+        .map_err(start_step(&format!("open cgroup {}", cgroup.display())))?;
     if let sys::Fork::Parent { .. } =
-        sys::clone3(0, Some(cgroup.as_fd())).map_err(step("fork into the shim's cgroup"))?
+        sys::clone3(0, Some(cgroup.as_fd())).map_err(start_step("fork into the shim's cgroup"))?
     {
         return Ok(());
     }
@@ -99,32 +77,32 @@ fn open(path: impl rustix::path::Arg, flags: OFlags) -> rustix::io::Result<Owned
 fn prepare(dir: &Path, sandbox: Sandbox) -> Result<Server, StartError> {
     leave_agent(dir)?;
     let spec = &sandbox.spec;
-    let namespaces = Namespaces::open(spec).map_err(step("open the node's namespaces"))?;
+    let namespaces = Namespaces::open(spec).map_err(start_step("open the node's namespaces"))?;
     match spec.user_namespace {
         Some(ids) => userns::create(ids, || make_namespaces(spec))?,
         None => make_namespaces(spec)?,
     }
-    std::env::set_current_dir(dir).map_err(step("enter the sandbox's directory"))?;
+    std::env::set_current_dir(dir).map_err(start_step("enter the sandbox's directory"))?;
     let listener = listen()?;
-    std::env::set_current_dir("/").map_err(step("leave the sandbox's directory"))?;
+    std::env::set_current_dir("/").map_err(start_step("leave the sandbox's directory"))?;
     Server::new(dir.to_owned(), sandbox, listener, namespaces)
 }
 
 fn leave_agent(dir: &Path) -> Result<(), StartError> {
-    rustix::process::setsid().map_err(step("start a session"))?;
-    sys::new_session_keyring().map_err(step("create a session keyring"))?;
+    rustix::process::setsid().map_err(start_step("start a session"))?;
+    sys::new_session_keyring().map_err(start_step("create a session keyring"))?;
     sys::set_name(c"pintle-shim");
-    sys::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).map_err(step("become subreaper"))?;
+    sys::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).map_err(start_step("become subreaper"))?;
     // The last to be killed for memory; hosts may refuse.
     let _refused = fs::write("/proc/self/oom_score_adj", "-998");
-    let null = open("/dev/null", OFlags::RDWR).map_err(step("open /dev/null"))?;
-    nix::unistd::dup2_stdin(&null).map_err(step("close standard input"))?;
+    let null = open("/dev/null", OFlags::RDWR).map_err(start_step("open /dev/null"))?;
+    nix::unistd::dup2_stdin(&null).map_err(start_step("close standard input"))?;
     let log = fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(dir.join("shim.log"))
-        .map_err(step("open shim.log"))?;
-    nix::unistd::dup2_stderr(&log).map_err(step("redirect standard error"))?;
+        .map_err(start_step("open shim.log"))?;
+    nix::unistd::dup2_stderr(&log).map_err(start_step("redirect standard error"))?;
     Ok(())
 }
 
@@ -136,12 +114,12 @@ fn make_namespaces(spec: &SandboxSpec) -> Result<(), StartError> {
     if !spec.host_ipc {
         flags |= CloneFlags::CLONE_NEWIPC;
     }
-    unshare(flags).map_err(step("unshare namespaces"))?;
+    unshare(flags).map_err(start_step("unshare namespaces"))?;
     if !spec.host_network {
         if !spec.hostname.is_empty() {
-            nix::unistd::sethostname(&spec.hostname).map_err(step("set the host name"))?;
+            nix::unistd::sethostname(&spec.hostname).map_err(start_step("set the host name"))?;
         }
-        sys::loopback_up().map_err(step("bring the loopback interface up"))?;
+        sys::loopback_up().map_err(start_step("bring the loopback interface up"))?;
     }
     if !spec.host_network {
         // As container runtimes default to: a pod's ports and pings are its
@@ -160,7 +138,7 @@ fn make_namespaces(spec: &SandboxSpec) -> Result<(), StartError> {
         // A slash in a dotted name stands for a literal dot, as in sysctl.d(5).
         let mut path = Path::new("/proc/sys").to_owned();
         path.extend(name.split('.').map(|part| part.replace('/', ".")));
-        fs::write(&path, value).map_err(step(&format!("set sysctl {name}")))?;
+        fs::write(&path, value).map_err(start_step(&format!("set sysctl {name}")))?;
     }
     Ok(())
 }
@@ -169,12 +147,12 @@ fn listen() -> Result<OwnedFd, StartError> {
     use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
-        .map_err(step("make the socket"))?;
+        .map_err(start_step("make the socket"))?;
     // Relative, since the directory may be too deep for a socket address.
-    let address = SocketAddrUnix::new(SOCKET).map_err(step("name the socket"))?;
+    let address = SocketAddrUnix::new(SOCKET).map_err(start_step("name the socket"))?;
     rustix::process::umask(Mode::from_raw_mode(0o077));
-    rustix::net::bind(&socket, &address).map_err(step("bind the socket"))?;
+    rustix::net::bind(&socket, &address).map_err(start_step("bind the socket"))?;
     rustix::process::umask(Mode::from_raw_mode(0o022));
-    rustix::net::listen(socket.as_fd(), 16).map_err(step("listen"))?;
+    rustix::net::listen(socket.as_fd(), 16).map_err(start_step("listen"))?;
     Ok(socket)
 }

@@ -12,9 +12,9 @@ use rustix::io::Errno;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 
 use crate::channel::{self, Note};
-use crate::child::{SetupError, step};
+use crate::error::{SetupError, step};
 use crate::user::Identity;
-use crate::{resolve, rootfs, sys};
+use crate::{mount_source, resolve, rootfs, sys};
 
 /// The pipes that a process starts with; on a terminal there are none.
 #[derive(Debug)]
@@ -86,7 +86,7 @@ pub(crate) fn bind_console() -> Result<(), SetupError> {
     if !FileType::from_raw_mode(stat.st_mode).is_file() {
         return Ok(());
     }
-    let terminal = rootfs::clone_tree(io::stdin().as_fd(), Path::new(""), false)?;
+    let terminal = mount_source::clone_tree(io::stdin().as_fd(), Path::new(""), false)?;
     rootfs::attach(terminal.as_fd(), place.as_fd()).map_err(failed())
 }
 

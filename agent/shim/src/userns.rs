@@ -19,9 +19,8 @@ use nix::unistd::{Gid, Pid, Uid, setfsgid, setfsuid};
 use rustix::fs::{AtFlags, CWD};
 use rustix::mount::{MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
 
-use crate::child::{SetupError, step};
+use crate::error::{SetupError, StartError, start_step, step};
 use crate::spec::{ContainerSpec, IdRange};
-use crate::start::{self, StartError};
 use crate::stdio::Stdio;
 use crate::sys;
 
@@ -34,7 +33,7 @@ pub(crate) fn create(
     ids: IdRange,
     make_namespaces: impl FnOnce() -> Result<(), StartError>,
 ) -> Result<(), StartError> {
-    let failed = || start::step::<io::Error>("create the user namespace");
+    let failed = || start_step::<io::Error>("create the user namespace");
     if ids.first == 0 {
         return Err(failed()(io::Error::other("no ID range was allocated")));
     }
@@ -99,7 +98,7 @@ impl UserNamespace {
                 ),
                 _ => error,
             })
-            .map_err(step(&format!("idmap {}", source.display())))
+            .map_err(step(format!("idmap {}", source.display())))
     }
 
     /// Makes the pod's root the owner of a file, a pipe or a mount's root directory.

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use pintle_host::describe;
 use pintle_host::sys::Terminal;
 use pintle_proto::node::{AttachTarget, Channel, ExecTarget, stream_frame::Frame};
 use pintle_runtime::{ExecSpec, Output, OutputSource, Runtime};
 use pintle_streaming::{Hangup, Outcome, Sender};
+use pintle_util::error::chain;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +53,7 @@ pub async fn exec(
         Err(error) => {
             return Outcome::Internal(format!(
                 "error executing command in container: {}",
-                describe::chain(&error)
+                chain(&error)
             ));
         }
     };
@@ -91,7 +91,7 @@ pub async fn exec(
                 .signal_exec(uid, run, &session.exec_id, HANGUP)
                 .await
         {
-            tracing::debug!(error = describe::chain(&error), "hang up");
+            tracing::debug!(error = chain(&error), "hang up");
         }
         return Outcome::Success;
     }
@@ -114,10 +114,7 @@ pub async fn attach(
     let session = match runtime.attach(uid, run).await {
         Ok(session) => session,
         Err(error) => {
-            return Outcome::Internal(format!(
-                "error attaching to container: {}",
-                describe::chain(&error)
-            ));
+            return Outcome::Internal(format!("error attaching to container: {}", chain(&error)));
         }
     };
     let terminal = session.terminal;

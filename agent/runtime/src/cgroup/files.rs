@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use pintle_util::mountinfo;
 use tokio::io::Interest;
 use tokio::time::Instant;
 
@@ -21,19 +22,15 @@ fn failed(operation: impl Into<String>, path: &Path) -> impl FnOnce(io::Error) -
 }
 
 pub(super) fn find_hierarchy() -> Result<PathBuf, CgroupError> {
-    let path = Path::new("/proc/self/mountinfo");
-    let text = fs::read_to_string(path).map_err(failed("read", path))?;
-    parse_hierarchy(&text).ok_or(CgroupError::NoHierarchy)
+    let path = Path::new(mountinfo::PATH);
+    let mounts = mountinfo::read().map_err(failed("read", path))?;
+    hierarchy(mounts).ok_or(CgroupError::NoHierarchy)
 }
 
 /// First cgroup2 mount of a mountinfo table whose root is the hierarchy's.
-fn parse_hierarchy(mountinfo: &str) -> Option<PathBuf> {
-    mountinfo.lines().find_map(|line| {
-        let (left, right) = line.split_once(" - ")?;
-        let mut fields = left.split(' ').skip(3);
-        let (root, target) = (fields.next()?, fields.next()?);
-        (right.starts_with("cgroup2 ") && root == "/").then(|| PathBuf::from(target))
-    })
+fn hierarchy(mounts: Vec<mountinfo::Mount>) -> Option<PathBuf> {
+    let is_whole = |it: &mountinfo::Mount| it.fs_type == "cgroup2" && it.root == Path::new("/");
+    Some(mounts.into_iter().find(is_whole)?.point)
 }
 
 pub(super) fn controllers(path: &Path) -> Result<Vec<String>, CgroupError> {
@@ -211,6 +208,7 @@ mod tests {
 
     #[test]
     fn hybrid_and_unified_hosts_are_told_apart() {
+        let parse_hierarchy = |table: &str| hierarchy(mountinfo::parse(table.as_bytes()));
         let hybrid = "30 24 0:26 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
                       31 24 0:27 / /sys/fs/cgroup/unified rw shared:3 - cgroup2 cgroup2 rw\n";
         assert_eq!(

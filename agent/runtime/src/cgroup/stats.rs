@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::stats::{BlockIo, Cpu, Io, Memory, Pressure, Stall, Tasks, Usage};
+use crate::usage::{BlockIo, Cpu, Io, Memory, Pressure, Stall, Tasks, Usage};
 
 fn file(cgroup: &Path, name: &str) -> String {
     fs::read_to_string(cgroup.join(name)).unwrap_or_default()

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 
 use super::{SET_READONLY, attach, clone_tree, file_system, is_directory, open_in, step};
-use crate::child::SetupError;
+use crate::error::SetupError;
 use crate::spec::ContainerSpec;
 use crate::{devices, sys};
 

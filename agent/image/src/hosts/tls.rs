@@ -11,10 +11,10 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-use super::hosts::{Registry, RegistryError, read};
+use super::{Registry, RegistryError, read};
 
 /// A client configuration that trusts `trusted` and what the settings add.
-pub(super) fn config(
+pub(crate) fn config(
     settings: &Registry,
     mut trusted: Vec<CertificateDer<'static>>,
 ) -> Result<ClientConfig, RegistryError> {
