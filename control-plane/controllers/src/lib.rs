@@ -24,10 +24,13 @@ use std::time::Duration;
 use pintle_client::Client;
 use tokio_util::sync::CancellationToken;
 
+// Layer: what controllers share
+mod runtime;
+
+// Layer: controllers
 mod access;
 mod meta;
 mod node;
-mod runtime;
 mod service;
 mod storage;
 mod workload;

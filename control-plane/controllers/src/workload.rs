@@ -5,6 +5,7 @@ pub(crate) mod cronjob;
 pub(crate) mod daemonset;
 pub(crate) mod deployment;
 pub(crate) mod disruption;
+mod history;
 pub(crate) mod job;
 mod replica;
 pub(crate) mod replicaset;

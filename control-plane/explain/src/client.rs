@@ -208,11 +208,8 @@ fn reason(error: &kube_client::Error) -> String {
 
 /// The first line of the innermost error. The outer ones name layers of the HTTP stack, and further
 /// lines quote the kubeconfig, with its keys.
-fn root_cause(mut error: &(dyn Error + 'static)) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    let message = error.to_string();
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    let message = pintle_util::error::root_cause(error).to_string();
     message.lines().next().unwrap_or_default().to_owned()
 }
 

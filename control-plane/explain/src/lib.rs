@@ -13,19 +13,27 @@
 //! Whatever the API serves is untrusted. It enters a URL only through [`ApiPath`], and a terminal only
 //! through [`text`].
 
+// Layer: types
+mod error;
+mod object;
+pub mod text;
+
+// Layer: the API client
 mod api;
 mod client;
-#[cfg(any(test, feature = "fake"))]
-pub mod fake;
-pub mod journey;
 mod list;
-mod object;
 mod resource;
-pub mod text;
+
+// Layer: the commands
+pub mod journey;
 pub mod why;
 
-pub use api::{Api, ApiError, ApiPath, ByteStream};
+#[cfg(any(test, feature = "fake"))]
+pub mod fake;
+
+pub use api::{Api, ApiPath, ByteStream};
 pub use client::{Client, ConnectError};
+pub use error::ApiError;
 pub use list::{Change, lines, watch};
 pub use object::{List, Meta, Object, Owner};
 pub use resource::{ResolveError, Resource, Target};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use pintle_util::backoff::Backoff;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -18,8 +19,7 @@ const WATCH_SECONDS: u64 = 120;
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS + 15);
 /// Several times the largest object that a server stores.
 const MAX_EVENT_BYTES: usize = 16 << 20;
-const MIN_BACKOFF: Duration = Duration::from_millis(200);
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::from_millis(200, 5000);
 /// The status of a resourceVersion or continue token that has expired.
 const GONE: u16 = 410;
 
@@ -93,7 +93,7 @@ pub fn watch(
         collection,
         state: State::List,
         resource_version: String::new(),
-        backoff: MIN_BACKOFF,
+        backoff: RETRY.first,
         not_before: Instant::now(),
     };
     let step = |mut watcher: Watcher| async move {
@@ -101,7 +101,7 @@ pub fn watch(
         if change.is_err() {
             watcher.state = State::List;
             watcher.not_before = Instant::now() + watcher.backoff;
-            watcher.backoff = MAX_BACKOFF.min(watcher.backoff * 2);
+            watcher.backoff = RETRY.after(watcher.backoff);
         }
         Some((change, watcher))
     };
@@ -162,7 +162,7 @@ impl Watcher {
                 Ok(Some(Change::Reset(list.items)))
             }
             State::Connect => {
-                self.not_before = Instant::now() + MIN_BACKOFF;
+                self.not_before = Instant::now() + RETRY.first;
                 let path = (self.collection.clone())
                     .query("watch", "true")
                     .query("resourceVersion", &self.resource_version)
@@ -195,7 +195,7 @@ impl Watcher {
         let object = Object::new(json)?;
         self.resource_version
             .clone_from(&object.meta.resource_version);
-        self.backoff = MIN_BACKOFF;
+        self.backoff = RETRY.first;
         Ok(match event.r#type.as_str() {
             "ADDED" | "MODIFIED" => Some(Change::Applied(object)),
             "DELETED" => Some(Change::Deleted(object)),
@@ -282,7 +282,7 @@ mod tests {
         for _ in 0..3 {
             assert_eq!(next(&mut changes).await, "error 503");
         }
-        assert!(start.elapsed() >= MIN_BACKOFF * 3);
+        assert!(start.elapsed() >= RETRY.first * 3);
         fake.refuse("pods", 0);
         assert_eq!(next(&mut changes).await, "reset 1");
         fake.delete("Pod", "default", "b");

@@ -12,22 +12,32 @@
 use pintle_client::Client;
 use tokio_util::sync::CancellationToken;
 
+// Layer: pods and their requests
+mod pod;
+mod resources;
+
+// Layer: the scheduling cycle and its state (cyclic)
 mod cluster;
 mod core;
-mod driver;
 mod framework;
-mod gang;
 mod plugins;
-mod pod;
 mod preemption;
 mod queue;
+
+// Layer: volume binding
+mod volumes;
+
+// Layer: gangs and their queues (cyclic)
+mod gang;
 mod queues;
-mod resources;
+
+// Layer: I/O
+mod driver;
+
 #[cfg(test)]
 mod test_objects;
 #[cfg(test)]
 mod test_random;
-mod volumes;
 
 const DEFAULT_NAME: &str = "default-scheduler";
 

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
     ObjectReference, Pod, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use pintle_kube_types::resource_list::is_sidecar;
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{LabelSelector, placement};
 
@@ -276,7 +277,7 @@ pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
 
 fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let init = spec.init_containers.iter().flatten();
-    let sidecars = init.filter(|container| resources::is_sidecar(container));
+    let sidecars = init.filter(|container| is_sidecar(container));
     (spec.containers.iter().chain(sidecars))
         .flat_map(|container| container.ports.iter().flatten())
         .filter_map(|port| {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
+use pintle_util::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::core::Failure;
@@ -18,19 +19,13 @@ use crate::plugins::Causes;
 use crate::pod::{PodInfo, Template};
 
 /// The first and the longest backoff of a pod that fits nowhere.
-const UNSCHEDULABLE_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_secs(2));
+const UNSCHEDULABLE_BACKOFF: Backoff = Backoff::from_millis(20, 2000);
 /// The same after a failed write.
-const ERROR_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const ERROR_BACKOFF: Backoff = Backoff::from_millis(1000, 10_000);
 /// After this time a waiting pod is tried again even if nothing seems to have changed.
 const LONGEST_WAIT: Duration = Duration::from_mins(5);
 /// For this long a class's failure also stands for pods that have not been tried.
 const EXPLANATION_TTL: Duration = Duration::from_mins(1);
-
-fn backoff((first, longest): (Duration, Duration), failures: u32) -> Duration {
-    let doublings = failures.saturating_sub(1).min(16);
-    first.saturating_mul(1 << doublings).min(longest)
-}
 
 /// How much of a pod its failure depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -344,7 +339,8 @@ impl Queue {
             return;
         };
         entry.failures = entry.failures.saturating_add(1);
-        entry.not_before = Some(now + backoff(UNSCHEDULABLE_BACKOFF, entry.failures));
+        entry.not_before =
+            Some(now + UNSCHEDULABLE_BACKOFF.delay(entry.failures.saturating_sub(1)));
         self.set_state(rank, State::Waiting(Arc::clone(key), now + LONGEST_WAIT));
         self.end_probe(rank, Some(key));
     }
@@ -354,7 +350,7 @@ impl Queue {
         let (rank, _) = self.record(pod);
         if let Some(entry) = self.entries.get_mut(&rank) {
             entry.errors = entry.errors.saturating_add(1);
-            let until = now + backoff(ERROR_BACKOFF, entry.errors);
+            let until = now + ERROR_BACKOFF.delay(entry.errors.saturating_sub(1));
             self.set_state(rank, State::Backoff(until));
             self.end_probe(rank, None);
         }

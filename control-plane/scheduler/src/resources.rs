@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource;
 use pintle_kube_types::Quantity;
+use pintle_kube_types::resource_list::{Amount, typed_container_total};
 
 /// Counted for scoring when a container asks for no CPU, so that such pods spread too.
 const DEFAULT_MILLI_CPU: i64 = 100;
@@ -85,7 +86,19 @@ impl Resources {
         self
     }
 
-    /// Raises each amount to at least that of `other`.
+    pub(crate) fn is_zero(&self) -> bool {
+        self.milli_cpu == 0
+            && self.memory == 0
+            && self.ephemeral == 0
+            && self.scalar.values().all(|amount| *amount == 0)
+    }
+}
+
+impl Amount for Resources {
+    fn add(&mut self, other: &Self) {
+        Resources::add(self, other);
+    }
+
     fn raise(&mut self, other: &Self) {
         self.milli_cpu = self.milli_cpu.max(other.milli_cpu);
         self.memory = self.memory.max(other.memory);
@@ -94,13 +107,6 @@ impl Resources {
             let most = self.scalar.entry(name.clone()).or_default();
             *most = (*most).max(*amount);
         }
-    }
-
-    pub(crate) fn is_zero(&self) -> bool {
-        self.milli_cpu == 0
-            && self.memory == 0
-            && self.ephemeral == 0
-            && self.scalar.values().all(|amount| *amount == 0)
     }
 }
 
@@ -144,35 +150,11 @@ fn requests(container: &Container, status: Option<&PodStatus>, defaults: bool) -
     amounts
 }
 
-pub(crate) fn is_sidecar(container: &Container) -> bool {
-    container.restart_policy.as_deref() == Some("Always")
-}
-
 fn aggregate(pod: &Pod, defaults: bool) -> Resources {
     let Some(spec) = &pod.spec else {
         return Resources::default();
     };
-    let mut total = Resources::default();
-    for container in &spec.containers {
-        total.add(&requests(container, pod.status.as_ref(), defaults));
-    }
-    // Init containers run one after another beside the sidecars started so far; the pod needs
-    // whatever is more: the greatest of these moments, or all that runs in the end.
-    let mut sidecars = Resources::default();
-    let mut peak = Resources::default();
-    for container in spec.init_containers.iter().flatten() {
-        let amounts = requests(container, pod.status.as_ref(), defaults);
-        if is_sidecar(container) {
-            total.add(&amounts);
-            sidecars.add(&amounts);
-            peak.raise(&sidecars);
-        } else {
-            let mut moment = amounts;
-            moment.add(&sidecars);
-            peak.raise(&moment);
-        }
-    }
-    total.raise(&peak);
+    let mut total = typed_container_total(spec, |it| requests(it, pod.status.as_ref(), defaults));
     // Requests of the pod as a whole take the place of its containers'.
     let whole = spec
         .resources

@@ -281,7 +281,7 @@ impl StoreError {
                 cause: cause.clone(),
             },
             other => Self::Failed {
-                cause: crate::failure::chain(other),
+                cause: pintle_util::error::chain(other),
             },
         }
     }

@@ -4,9 +4,10 @@
 //! [`StoreHealth`](crate::StoreHealth) read it. After a failure the Raft engine is stopped for
 //! good: what is on disk is known only after a restart.
 
-use std::error::Error;
 use std::path::PathBuf;
 use std::sync::OnceLock;
+
+use pintle_util::error::chain;
 
 use crate::error::StoreError;
 
@@ -54,16 +55,4 @@ impl Failure {
             },
         }
     }
-}
-
-/// An error and its sources on one line.
-pub(crate) fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        source = error.source();
-    }
-    text
 }

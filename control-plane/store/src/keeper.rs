@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use pintle_util::error::chain;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::config::StoreConfig;
 use crate::error::StoreError;
-use crate::failure::chain;
 use crate::key_value::Revision;
 use crate::raft::Engine;
 use crate::raft::propose::Submitter;

@@ -54,32 +54,40 @@
 //! | `backup` | - | snapshots as streams; a new member's data of one | operators |
 //! | `recovery` | - | a new member's data of one whose group is lost | operators |
 
-mod background;
-mod backup;
+// Layer: types
 mod config;
-mod data_dir;
-mod disk;
 mod error;
 mod failure;
+mod health;
+mod key_value;
+mod lease;
+mod reply;
+mod request;
+
+// Layer: disk and threads
+mod background;
+mod data_dir;
+mod disk;
+mod signal;
+mod space;
+mod wal;
+
+// Layer: the replicated state machine (cyclic)
+mod keeper;
+mod mvcc;
+mod raft;
+mod watch;
+
+// Layer: the store and its maintenance
+mod backup;
+mod recovery;
+mod store;
+
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
-mod health;
-mod keeper;
-mod key_value;
-mod lease;
-mod mvcc;
-mod raft;
-mod recovery;
-mod reply;
-mod request;
-mod signal;
 #[cfg(test)]
 mod simulation;
-mod space;
-mod store;
-mod wal;
-mod watch;
 
 pub use backup::read::{
     Restored, read_snapshot, restore_snapshot, verify_snapshot, verify_snapshot_from,

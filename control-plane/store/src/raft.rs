@@ -56,11 +56,12 @@ use std::time::Duration;
 
 use openraft::metrics::RaftServerMetrics;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
+use pintle_util::error::chain;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::StoreConfig;
 use crate::error::StoreError;
-use crate::failure::{Failure, chain};
+use crate::failure::Failure;
 use crate::keeper::Wake;
 use crate::mvcc::Machine;
 use crate::signal::Listener;

@@ -15,15 +15,14 @@ use std::sync::Arc;
 use openraft::{BasicNode, EntryPayload, Membership};
 
 use crate::config::StoreConfig;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, Identity};
 use crate::disk::{Disk, RealDisk};
-use crate::error::StoreError;
+use crate::error::{REPLACE, REPLACE_OR_SALVAGE, StoreError};
 use crate::key_value::Revision;
 use crate::mvcc::{Machine, RECENT_BYTES};
 use crate::raft::machine::commands;
 use crate::raft::snapshot::raise_revision;
 use crate::raft::types::{RaftEntry, decode_entry, decode_membership, encode_entry, log_id};
-use crate::store::{check_agreement, check_alone};
 use crate::wal::frame::{Position, Vote};
 use crate::wal::{Salvage, Wal, sync_directory};
 use crate::watch::hub::{Hub, HubLimits};
@@ -306,4 +305,83 @@ pub(crate) fn stand_alone(
         member_id,
         revision,
     })
+}
+
+/// The log and the state must belong together: the state on disk never runs ahead of the log,
+/// and the log never starts after it.
+pub(crate) fn check_agreement(
+    data_dir: &DataDir,
+    wal: &Wal,
+    machine: &Machine,
+    salvage: bool,
+) -> Result<(), StoreError> {
+    let applied = machine.applied_next();
+    let log_next = wal.last().map_or(0, |last| last.index + 1);
+    let purged_next = wal.purged().map_or(0, |purged| purged.index + 1);
+    if applied < purged_next {
+        return Err(StoreError::Corrupt {
+            path: machine.path().to_path_buf(),
+            offset: None,
+            detail: format!(
+                "it holds entries up to {applied}, and the log starts only at {purged_next}"
+            ),
+            way_out: REPLACE,
+        });
+    }
+    if salvage {
+        return Ok(());
+    }
+    let lost = |detail| {
+        Err(StoreError::Corrupt {
+            path: data_dir.wal(),
+            offset: None,
+            detail,
+            way_out: REPLACE_OR_SALVAGE,
+        })
+    };
+    // Until the log is purged after a snapshot was installed it ends before the state.
+    if log_next < applied && log_next >= machine.installed_next() {
+        return lost(format!(
+            "the log ends before entry {log_next}, and the state holds entries up to {applied}"
+        ));
+    }
+    // The vote for a leader is saved before anything that it sends, a snapshot too. Without its votes a member
+    // could give another in the same term.
+    let voted = wal.vote().map_or(0, |vote| vote.term);
+    let term = machine.applied_state()?.0.map_or(0, |last| last.term);
+    if voted < term {
+        return lost(format!(
+            "the log knows of no vote after term {voted}, and the state holds entries of term {term}"
+        ));
+    }
+    Ok(())
+}
+
+/// Only a member that is alone may go on without a part of its log: it may have acknowledged to others what is
+/// lost, or promised them its vote. Also one that only follows may have applied that, and would keep it.
+pub(crate) fn check_alone(machine: &Machine, identity: &Identity) -> Result<(), StoreError> {
+    let id = identity.node_id;
+    let (votes_alone, is_followed) = match machine.applied_state()?.1 {
+        Some(stored) => {
+            let membership = decode_membership(&stored.body)?;
+            (
+                membership.voter_ids().all(|voter| voter == id),
+                membership.learner_ids().next().is_some(),
+            )
+        }
+        None => (!identity.joined, false),
+    };
+    let cause = match (votes_alone, is_followed) {
+        (true, false) => return Ok(()),
+        (true, true) => format!(
+            "member {id} is the only one that votes, and others follow it, which may hold what would be lost with \
+             the file `salvage`: leave the file there and run `pintle member recover`, with which this server goes \
+             on without them; then `pintle reset` them and join them again"
+        ),
+        (false, _) => format!(
+            "member {id} is one of several, which may count on what would be lost with the file \
+             `salvage`: {REPLACE}"
+        ),
+    };
+    Err(StoreError::Members { cause })
 }

@@ -35,6 +35,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use pintle_util::error::chain;
 use tokio::runtime;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -42,10 +43,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backup::{self, SnapshotFile, SnapshotInfo};
 use crate::config::{KeepMemory, StoreConfig};
-use crate::data_dir::{DataDir, Identity};
+use crate::data_dir::DataDir;
 use crate::disk::{Disk, RealDisk};
-use crate::error::{REPLACE, REPLACE_OR_SALVAGE, Rejection, StoreError};
-use crate::failure::{Failure, chain};
+use crate::error::{Rejection, StoreError};
+use crate::failure::Failure;
 use crate::health::StoreHealth;
 use crate::keeper::{Keeper, Wake};
 use crate::key_value::{
@@ -61,8 +62,8 @@ use crate::raft::members::Member;
 use crate::raft::message::MemberChange;
 use crate::raft::propose::{self, Proposer, Submitter};
 use crate::raft::transport::{Transport, Unconnected};
-use crate::raft::types::decode_membership;
 use crate::raft::{Engine, Leadership, Start, pulse};
+use crate::recovery::{check_agreement, check_alone};
 use crate::request::{Reply, Request, size_hint};
 use crate::space::{Patience, Space};
 use crate::wal::frame::Vote;
@@ -720,35 +721,6 @@ async fn announce_address(engine: &Engine, address: &str) {
     std::future::pending::<()>().await;
 }
 
-/// Only a member that is alone may go on without a part of its log: it may have acknowledged to others what is
-/// lost, or promised them its vote. Also one that only follows may have applied that, and would keep it.
-pub(crate) fn check_alone(machine: &Machine, identity: &Identity) -> Result<(), StoreError> {
-    let id = identity.node_id;
-    let (votes_alone, is_followed) = match machine.applied_state()?.1 {
-        Some(stored) => {
-            let membership = decode_membership(&stored.body)?;
-            (
-                membership.voter_ids().all(|voter| voter == id),
-                membership.learner_ids().next().is_some(),
-            )
-        }
-        None => (!identity.joined, false),
-    };
-    let cause = match (votes_alone, is_followed) {
-        (true, false) => return Ok(()),
-        (true, true) => format!(
-            "member {id} is the only one that votes, and others follow it, which may hold what would be lost with \
-             the file `salvage`: leave the file there and run `pintle member recover`, with which this server goes \
-             on without them; then `pintle reset` them and join them again"
-        ),
-        (false, _) => format!(
-            "member {id} is one of several, which may count on what would be lost with the file \
-             `salvage`: {REPLACE}"
-        ),
-    };
-    Err(StoreError::Members { cause })
-}
-
 /// Has a member that is alone be elected anew, in a term after all that it knows of. Its newest vote may be lost
 /// with a part of the log, and what it wrote in the term after an older one would sort before what the state
 /// holds, and never be committed.
@@ -764,54 +736,4 @@ fn renew_vote(wal: &mut Wal, node: u64) -> Result<(), StoreError> {
         node,
         committed: false,
     })
-}
-
-/// The log and the state must belong together: the state on disk never runs ahead of the log,
-/// and the log never starts after it.
-pub(crate) fn check_agreement(
-    data_dir: &DataDir,
-    wal: &Wal,
-    machine: &Machine,
-    salvage: bool,
-) -> Result<(), StoreError> {
-    let applied = machine.applied_next();
-    let log_next = wal.last().map_or(0, |last| last.index + 1);
-    let purged_next = wal.purged().map_or(0, |purged| purged.index + 1);
-    if applied < purged_next {
-        return Err(StoreError::Corrupt {
-            path: machine.path().to_path_buf(),
-            offset: None,
-            detail: format!(
-                "it holds entries up to {applied}, and the log starts only at {purged_next}"
-            ),
-            way_out: REPLACE,
-        });
-    }
-    if salvage {
-        return Ok(());
-    }
-    let lost = |detail| {
-        Err(StoreError::Corrupt {
-            path: data_dir.wal(),
-            offset: None,
-            detail,
-            way_out: REPLACE_OR_SALVAGE,
-        })
-    };
-    // Until the log is purged after a snapshot was installed it ends before the state.
-    if log_next < applied && log_next >= machine.installed_next() {
-        return lost(format!(
-            "the log ends before entry {log_next}, and the state holds entries up to {applied}"
-        ));
-    }
-    // The vote for a leader is saved before anything that it sends, a snapshot too. Without its votes a member
-    // could give another in the same term.
-    let voted = wal.vote().map_or(0, |vote| vote.term);
-    let term = machine.applied_state()?.0.map_or(0, |last| last.term);
-    if voted < term {
-        return lost(format!(
-            "the log knows of no vote after term {voted}, and the state holds entries of term {term}"
-        ));
-    }
-    Ok(())
 }

@@ -10,16 +10,24 @@
 //! The server is not a proxy: it builds every API path itself, and objects leave it only through the allow lists of
 //! `projection`. It keeps no cache, so the caller's RBAC decides every request.
 
+// Layer: types
+mod config;
+mod projection;
+mod response;
+
+// Layer: middleware and routes
 mod assets;
 mod guard;
 mod live;
 mod logs;
-mod projection;
 mod queries;
-mod response;
-mod server;
 mod session;
+
+// Layer: the server
+mod server;
+
 #[cfg(test)]
 mod tests;
 
-pub use server::{Config, Error, Server};
+pub use config::{Config, Error};
+pub use server::Server;

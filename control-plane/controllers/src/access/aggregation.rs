@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use pintle_client::{Client, Informer};
+use pintle_kube_types::selector;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, selector};
 
 const AGGREGATED: &str = "aggregated";
 

@@ -1,18 +1,18 @@
 //! Which part of the cluster's pod range each node has. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::Ipv4Addr;
 
-use pintle_kube_types::cidr::{Ipv4Net, Ipv6Net};
+use pintle_kube_types::cidr::{self, Ipv4Net, Ipv6Net};
 
 use crate::ControllersError;
 
 /// The division of a range into equal parts, and who has which.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeRanges {
-    base: u32,
+    cidr: Ipv4Net,
     /// Of the range of IPv6, of which each node has a /64 with the same place as its other one.
-    base_6: Option<u128>,
+    cidr_6: Option<Ipv6Net>,
     mask: u8,
     count: u32,
     by_node: BTreeMap<String, u32>,
@@ -34,8 +34,11 @@ impl NodeRanges {
             mask,
             reason,
         };
-        let (address, prefix) =
-            parse(cidr).ok_or_else(|| wrong("it is no IPv4 range such as 10.244.0.0/16"))?;
+        let cidr: Ipv4Net = cidr
+            .parse()
+            .ok()
+            .ok_or_else(|| wrong("it is no IPv4 range such as 10.244.0.0/16"))?;
+        let prefix = cidr.prefix_len();
         if mask > 30 {
             return Err(wrong("a node needs room for at least two addresses"));
         }
@@ -45,18 +48,19 @@ impl NodeRanges {
         if mask - prefix > 16 {
             return Err(wrong("it would make more than 65536 ranges"));
         }
-        let base_6 = match second.map(|second| parse_6(second, mask - prefix)) {
+        let is_large = |net: &Ipv6Net| net.prefix_len() <= 64 - (mask - prefix);
+        let cidr_6 = match second.map(|second| second.parse().ok().filter(is_large)) {
             Some(None) => {
                 return Err(wrong(
                     "the second one is no IPv6 range that has as many /64s",
                 ));
             }
-            Some(base) => base,
+            Some(net) => net,
             None => None,
         };
         Ok(Self {
-            base: address,
-            base_6,
+            cidr,
+            cidr_6,
             mask,
             count: 1 << (mask - prefix),
             by_node: BTreeMap::new(),
@@ -70,21 +74,21 @@ impl NodeRanges {
     }
 
     fn format(&self, index: u32) -> String {
-        let address = Ipv4Addr::from(self.base + index * self.size());
+        let address = Ipv4Addr::from(self.cidr.network().to_bits() + index * self.size());
         format!("{address}/{}", self.mask)
     }
 
     /// The range of IPv6 that goes with a node's other one, where the cluster has that.
     pub(crate) fn second(&self, cidr: &str) -> Option<String> {
         let index = self.index(cidr)?;
-        let address = Ipv6Addr::from_bits(self.base_6? + (u128::from(index) << 64));
+        let address = cidr::nth(self.cidr_6?.into(), u128::from(index) << 64)?;
         Some(format!("{address}/64"))
     }
 
     fn index(&self, cidr: &str) -> Option<u32> {
-        let (address, _) = parse(cidr)?;
-        let index = address.checked_sub(self.base)? / self.size();
-        (index < self.count).then_some(index)
+        let network = cidr.parse::<Ipv4Net>().ok()?.network();
+        let offset = cidr::index_of(self.cidr.into(), network.into())?;
+        Some(u32::try_from(offset).ok()? / self.size())
     }
 
     /// Notes that a node has a range already.
@@ -124,18 +128,6 @@ impl NodeRanges {
             self.former.insert(node.to_owned(), index);
         }
     }
-}
-
-/// First address and prefix length of an IPv4 range.
-pub(crate) fn parse(cidr: &str) -> Option<(u32, u8)> {
-    let net: Ipv4Net = cidr.parse().ok()?;
-    Some((net.network().to_bits(), net.prefix_len()))
-}
-
-/// First address of an IPv6 range that has 2^`bits` /64s.
-fn parse_6(cidr: &str, bits: u8) -> Option<u128> {
-    let net: Ipv6Net = cidr.parse().ok()?;
-    (net.prefix_len() <= 64 - bits).then(|| net.network().to_bits())
 }
 
 #[cfg(test)]

@@ -10,13 +10,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pintle_client::{
     Client, DeleteParams, EventRecorder, Informer, InformerEvent, Patch, object_key,
 };
 use pintle_kube_types::Status;
+use pintle_kube_types::placement::tolerated_by;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -204,22 +205,6 @@ fn evicting(node: &Node) -> Vec<Taint> {
         .collect()
 }
 
-fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let is = |wanted: Option<&str>, found: &str| {
-        wanted.is_none_or(|wanted| wanted.is_empty() || wanted == found)
-    };
-    let value = toleration.value.as_deref().unwrap_or_default()
-        == taint.value.as_deref().unwrap_or_default();
-    let named = toleration.key.as_deref().is_some_and(|key| !key.is_empty());
-    is(toleration.effect.as_deref(), &taint.effect)
-        && is(toleration.key.as_deref(), &taint.key)
-        && match toleration.operator.as_deref() {
-            Some("Exists") => true,
-            None | Some("" | "Equal") => named && value,
-            Some(_) => false,
-        }
-}
-
 /// Of the tolerations that apply, the shortest decides; to each taint the first that fits applies, as
 /// in Kubernetes.
 fn verdict(pod: &Pod, taints: &[Taint]) -> Verdict {
@@ -232,7 +217,7 @@ fn verdict(pod: &Pod, taints: &[Taint]) -> Verdict {
     for taint in taints {
         let Some(toleration) = tolerations
             .iter()
-            .find(|toleration| tolerates(toleration, taint))
+            .find(|toleration| tolerated_by(toleration, taint))
         else {
             return Verdict::Goes(Duration::ZERO);
         };
@@ -247,6 +232,7 @@ fn verdict(pod: &Pod, taints: &[Taint]) -> Verdict {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::PodSpec;
+    use k8s_openapi::api::core::v1::Toleration;
 
     use super::*;
 

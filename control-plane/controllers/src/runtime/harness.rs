@@ -175,3 +175,14 @@ async fn worker<R: Reconcile>(reconciler: Arc<R>, queue: WorkQueue) {
         queue.done(&key);
     }
 }
+
+/// Whether the API refused a create because the namespace is going away; there is no point in
+/// trying again.
+pub(crate) fn is_namespace_terminating(error: &Status) -> bool {
+    error.details.as_ref().is_some_and(|details| {
+        details
+            .causes
+            .iter()
+            .any(|cause| cause.reason == "NamespaceTerminating")
+    })
+}

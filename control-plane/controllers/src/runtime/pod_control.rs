@@ -10,10 +10,9 @@ use pintle_kube_types::Status;
 
 use super::adoption::{self, Owner};
 use super::expectations::{Expectations, Seen};
-use super::harness::{Host, ReconcileError};
+use super::harness::{Host, ReconcileError, is_namespace_terminating};
 use super::queue::WorkQueue;
 use super::{objects, pods};
-use crate::workload::deployment::is_namespace_terminating;
 
 /// The most pods that one sync creates or deletes.
 pub(crate) const BURST: usize = 500;

@@ -11,18 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pintle_util::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-const BASE_DELAY: Duration = Duration::from_millis(5);
-const MAX_DELAY: Duration = Duration::from_secs(1000);
-
-/// The delay before retry number `failures` (0 = the first retry).
-pub(crate) fn backoff(failures: u32) -> Duration {
-    BASE_DELAY
-        .checked_mul(1_u32.checked_shl(failures).unwrap_or(u32::MAX))
-        .map_or(MAX_DELAY, |delay| delay.min(MAX_DELAY))
-}
+const RETRY: Backoff = Backoff::from_millis(5, 1_000_000);
 
 struct State<K> {
     ready: VecDeque<K>,
@@ -145,7 +138,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
     /// Adds a key that failed, after a delay that doubles with each failure.
     pub(crate) fn add_rate_limited(&self, key: K) {
         let failures = self.state.lock().fail(key.clone());
-        self.add_after(key, backoff(failures));
+        self.add_after(key, RETRY.delay(failures));
     }
 
     /// Forgets the failures of a key, after it succeeded.
@@ -235,11 +228,11 @@ mod tests {
 
     #[test]
     fn backoff_doubles_and_is_bounded() {
-        assert_eq!(backoff(0), Duration::from_millis(5));
-        assert_eq!(backoff(1), Duration::from_millis(10));
-        assert_eq!(backoff(10), Duration::from_millis(5120));
-        assert_eq!(backoff(40), MAX_DELAY);
-        assert_eq!(backoff(u32::MAX), MAX_DELAY);
+        assert_eq!(RETRY.delay(0), Duration::from_millis(5));
+        assert_eq!(RETRY.delay(1), Duration::from_millis(10));
+        assert_eq!(RETRY.delay(10), Duration::from_millis(5120));
+        assert_eq!(RETRY.delay(40), RETRY.max);
+        assert_eq!(RETRY.delay(u32::MAX), RETRY.max);
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use pintle_util::backoff;
 use tokio::time::Instant;
 
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -14,14 +15,17 @@ type Slots = HashMap<String, (Instant, Duration)>;
 
 /// The backoff of one controller, by workload key.
 pub(crate) struct Backoff {
-    max: Duration,
+    delays: backoff::Backoff,
     workloads: Mutex<HashMap<String, Slots>>,
 }
 
 impl Backoff {
     pub(crate) fn new(max: Duration) -> Self {
         Self {
-            max,
+            delays: backoff::Backoff {
+                first: FIRST_DELAY,
+                max,
+            },
             workloads: Mutex::default(),
         }
     }
@@ -30,10 +34,10 @@ impl Backoff {
     pub(crate) fn delay(&self, key: &str, slot: &str, now: Instant) -> Option<Duration> {
         let mut workloads = self.workloads.lock();
         let slots = workloads.entry(key.to_owned()).or_default();
-        let is_recent = |due: Instant| now < due + self.max;
+        let is_recent = |due: Instant| now < due + self.delays.max;
         let delay = match slots.get(slot) {
             Some(&(due, _)) if now < due => return Some(due - now),
-            Some(&(due, delay)) if is_recent(due) => (delay * 2).min(self.max),
+            Some(&(due, delay)) if is_recent(due) => self.delays.after(delay),
             _ => FIRST_DELAY,
         };
         if slots.len() == slots.capacity() {

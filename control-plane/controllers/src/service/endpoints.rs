@@ -11,12 +11,12 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, object_key};
+use pintle_kube_types::selector;
 
 use super::membership;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, pods, selector};
-use crate::workload::deployment::is_namespace_terminating;
+use crate::runtime::{objects, pods};
 
 const NAME: &str = "endpoint-controller";
 const WORKERS: usize = 3;

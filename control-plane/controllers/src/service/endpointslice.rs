@@ -11,15 +11,14 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent, object_key};
-use pintle_kube_types::Status;
+use pintle_kube_types::{Status, selector};
 use tokio::sync::Notify;
 
 use super::membership;
 use crate::runtime::expectations::{Expectations, Seen};
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, pods, selector};
-use crate::workload::deployment::is_namespace_terminating;
+use crate::runtime::{objects, owner, pods};
 
 mod hints;
 pub(super) mod plan;

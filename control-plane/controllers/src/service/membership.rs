@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_client::{Informer, object_key};
+use pintle_kube_types::selector;
 
-use crate::runtime::{objects, pods, selector};
+use crate::runtime::{objects, pods};
 
 /// Set on slices and endpoints of a Service without a cluster address.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";

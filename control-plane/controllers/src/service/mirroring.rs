@@ -15,10 +15,9 @@ use pintle_kube_types::Status;
 
 use super::endpointslice::plan::{self, Frame, Group, Plan};
 use super::endpointslice::{MANAGED_BY, SERVICE_NAME};
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner};
-use crate::workload::deployment::is_namespace_terminating;
 
 const ACCOUNT: &str = "endpointslicemirroring-controller";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";

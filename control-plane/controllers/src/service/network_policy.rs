@@ -13,10 +13,11 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pintle_client::{EventRecorder, Informer, InformerEvent, object_key};
+use pintle_kube_types::selector;
 
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, pods, selector};
+use crate::runtime::{objects, pods};
 
 /// Whom it acts as.
 const ACCOUNT: &str = "service-controller";

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
+
+use pintle_kube_types::cidr::{self, IpNet};
 
 use crate::ControllersError;
 
@@ -40,48 +42,6 @@ impl fmt::Display for Family {
     }
 }
 
-/// A range such as `192.0.2.240/28` or `2001:db8::f0/124`.
-#[derive(Clone, Copy, Debug)]
-struct Range {
-    family: Family,
-    /// As numbers.
-    first: u128,
-    last: u128,
-}
-
-impl Range {
-    fn parse(text: &str) -> Option<Self> {
-        let net = pintle_kube_types::cidr::parse(text)?;
-        Some(Self {
-            family: Family::of(net.addr()),
-            first: number(net.network()),
-            last: number(net.broadcast()),
-        })
-    }
-
-    fn contains(&self, address: IpAddr) -> bool {
-        Family::of(address) == self.family && (self.first..=self.last).contains(&number(address))
-    }
-
-    fn addresses(self) -> impl Iterator<Item = IpAddr> {
-        let all = (self.first..=self.last).filter_map(move |number| match self.family {
-            Family::V4 => u32::try_from(number)
-                .ok()
-                .map(Ipv4Addr::from)
-                .map(IpAddr::V4),
-            Family::V6 => Some(IpAddr::V6(Ipv6Addr::from_bits(number))),
-        });
-        all.filter(|address| !is_anycast(*address))
-    }
-}
-
-fn number(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(address) => address.to_bits().into(),
-        IpAddr::V6(address) => address.to_bits(),
-    }
-}
-
 /// All routers of a link answer for its first address of IPv6 (RFC 4291 section 2.6.1).
 fn is_anycast(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if address.segments()[4..] == [0; 4])
@@ -90,7 +50,7 @@ fn is_anycast(address: IpAddr) -> bool {
 /// The addresses there are, and who has which.
 #[derive(Debug, Default)]
 pub(crate) struct AddressPool {
-    ranges: Vec<Range>,
+    ranges: Vec<IpNet>,
     owners: BTreeMap<IpAddr, String>,
 }
 
@@ -127,7 +87,7 @@ impl AddressPool {
     /// The addresses of these ranges, such as `192.0.2.240/28`.
     pub(crate) fn new(ranges: &[String]) -> Result<Self, ControllersError> {
         let parsed = ranges.iter().map(|range| {
-            Range::parse(range).ok_or_else(|| ControllersError::LoadBalancerRange {
+            cidr::parse(range).ok_or_else(|| ControllersError::LoadBalancerRange {
                 cidr: range.clone(),
             })
         });
@@ -143,7 +103,7 @@ impl AddressPool {
     }
 
     fn contains(&self, address: IpAddr) -> bool {
-        self.ranges.iter().any(|range| range.contains(address))
+        self.ranges.iter().any(|range| range.contains(&address))
     }
 
     fn is_free_for(&self, address: IpAddr, key: &str) -> bool {
@@ -166,7 +126,11 @@ impl AddressPool {
         asked: Option<IpAddr>,
         current: Option<IpAddr>,
     ) -> Result<IpAddr, Refused> {
-        if !self.ranges.iter().any(|range| range.family == family) {
+        if !self
+            .ranges
+            .iter()
+            .any(|range| Family::of(range.addr()) == family)
+        {
             return Err(Refused::NoRange(family));
         }
         let address = match asked {
@@ -195,9 +159,13 @@ impl AddressPool {
     }
 
     fn first_free(&self, family: Family) -> Option<IpAddr> {
-        let ranges = self.ranges.iter().filter(|range| range.family == family);
+        let ranges = self
+            .ranges
+            .iter()
+            .filter(|range| Family::of(range.addr()) == family);
         ranges
-            .flat_map(|range| range.addresses())
+            .flat_map(|range| (0..u128::MAX).map_while(|index| cidr::nth(*range, index)))
+            .filter(|address| !is_anycast(*address))
             .find(|address| !self.owners.contains_key(address))
     }
 
@@ -212,6 +180,8 @@ impl AddressPool {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     fn address(last: u8) -> IpAddr {

@@ -15,10 +15,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, PropagationPolicy, object_key};
 use pintle_kube_types::Status;
 
-use super::deployment::is_namespace_terminating;
 use super::job;
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner};
 

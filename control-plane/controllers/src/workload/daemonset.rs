@@ -12,17 +12,18 @@ use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, object_key};
+use pintle_kube_types::selector;
 use tokio::time::Instant;
 
+use super::history::{self, History, REVISION_LABEL};
 use super::replica::{Replica, count, nonzero, write_status};
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
-use crate::runtime::history::{self, History, REVISION_LABEL};
 use crate::runtime::pod_control::{BURST, PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::replacement::Backoff;
-use crate::runtime::{objects, pods, selector};
+use crate::runtime::{objects, pods};
 
 mod placement;
 mod plan;

@@ -11,13 +11,13 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, Repli
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent, object_key};
-use pintle_kube_types::{Status, hash};
+use pintle_kube_types::{hash, selector};
 
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
-use crate::runtime::harness::{Host, Reconcile, ReconcileError};
+use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, pods, selector};
+use crate::runtime::{objects, owner, pods};
 
 mod revision;
 pub(super) mod rolling;
@@ -669,15 +669,4 @@ fn set_revision(deployment: &mut Deployment, number: i64) -> bool {
         .get_or_insert_default()
         .insert(revision::REVISION.to_owned(), number.to_string());
     true
-}
-
-/// Whether the API refused a create because the namespace is going away; there is no point in
-/// trying again.
-pub(crate) fn is_namespace_terminating(error: &Status) -> bool {
-    error.details.as_ref().is_some_and(|details| {
-        details
-            .causes
-            .iter()
-            .any(|cause| cause.reason == "NamespaceTerminating")
-    })
 }

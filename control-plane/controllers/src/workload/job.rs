@@ -20,7 +20,7 @@ use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams};
-use pintle_kube_types::{LabelSelector, Status};
+use pintle_kube_types::{LabelSelector, Status, selector};
 use tokio::time::Instant;
 
 use crate::runtime::adoption::Owner;
@@ -28,7 +28,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::pod_control::PodControl;
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, selector};
+use crate::runtime::{objects, owner};
 
 mod backoff;
 mod finalizer;

@@ -10,7 +10,8 @@ use pintle_client::{Client, Kind};
 use pintle_kube_types::Status;
 
 use super::deployment::rolling;
-use crate::runtime::{history, pods};
+use super::history;
+use crate::runtime::pods;
 
 /// Where a pod is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,19 +17,19 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, InformerEvent, Patch};
-use pintle_kube_types::Status;
+use pintle_kube_types::{Status, selector};
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::history::{self, History, REVISION_LABEL, Revisions};
 use super::replica::{Replica, count, nonzero, write_status};
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
-use crate::runtime::history::{self, History, REVISION_LABEL, Revisions};
 use crate::runtime::pod_control::{PodControl, new_pod};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::replacement::Backoff;
-use crate::runtime::{objects, pods, selector};
+use crate::runtime::{objects, pods};
 
 mod claims;
 mod plan;

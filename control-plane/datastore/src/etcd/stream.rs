@@ -14,6 +14,7 @@ use pintle_proto::etcd::etcdserverpb as pb;
 use pintle_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use pintle_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use pintle_store::{Revision, WatchBatch};
+use pintle_util::backoff::Backoff;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -23,10 +24,8 @@ use super::client::{Client, MAX_MESSAGE};
 use super::connection::Use;
 use super::keyspace::{Keyspace, from_number, to_number};
 
-/// Pause before a watch that broke is opened again; doubled up to [`LONGEST_PAUSE`].
-const PAUSE: Duration = Duration::from_millis(50);
-/// The longest one.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Pause before a watch that broke is opened again.
+const RETRY: Backoff = Backoff::from_millis(50, 1000);
 
 /// What was to come next is compacted up to this revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +68,7 @@ impl Stream {
             prev_kv,
             seen,
             open: None,
-            pause: PAUSE,
+            pause: RETRY.first,
         }
     }
 
@@ -82,7 +81,7 @@ impl Stream {
                     self.open = None;
                     self.client.failed(format!("etcd's watch ended: {cause}"));
                     tokio::time::sleep(self.pause).await;
-                    self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+                    self.pause = RETRY.after(self.pause);
                     continue;
                 }
             };
@@ -90,7 +89,7 @@ impl Stream {
                 self.open = None;
                 return Err(Compacted(from_number(answer.compact_revision)));
             }
-            self.pause = PAUSE;
+            self.pause = RETRY.first;
             if answer.created {
                 self.client.works();
             }

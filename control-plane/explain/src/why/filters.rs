@@ -76,8 +76,7 @@ fn host_ports(pod: &Document) -> impl Iterator<Item = HostPort> {
 
 /// A pod's requests, with one of the node's `pods`.
 fn requests(pod: &Document) -> ResourceList {
-    let mut total = resource_list::pod_total(&pod["spec"], "requests");
-    resource_list::add(&mut total, &resource_list::parse(&pod["spec"]["overhead"]));
+    let mut total = resource_list::pod_requests(&pod["spec"]);
     total.retain(|_, amount| !amount.is_zero());
     total.insert("pods".to_owned(), Quantity::from_milli(1000));
     total

@@ -12,6 +12,7 @@ use openraft::Snapshot;
 use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteResponse};
 use pintle_proto::MAX_MESSAGE_BYTES;
 use pintle_proto::raft::{Kind, RaftRequest, RaftResponse, Reason, Refusal};
+use pintle_util::error::chain;
 use tokio::time::{sleep, timeout};
 
 use super::Engine;
@@ -24,7 +25,6 @@ use super::snapshot::{Sink, discard};
 use super::transport::displaced;
 use super::types::{SnapshotData, position};
 use crate::error::StoreError;
-use crate::failure::chain;
 use crate::{reply, request};
 
 /// Longest body of an answer; the rest is for what is around it.

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
 use pintle_proto::raft::{Kind, Reason};
+use pintle_util::error::chain;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::group::{BEAT, LEASE, PATIENCE};
@@ -21,7 +22,6 @@ use super::runtime;
 use super::transport::{Peer, TransportError};
 use super::{Engine, peer};
 use crate::error::StoreError;
-use crate::failure::chain;
 use crate::key_value::LeaseId;
 use crate::lease::{Kept, LeaseBook};
 use crate::raft::reads::Unready;

@@ -8,13 +8,13 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{LogId, SnapshotMeta, StoredMembership, Vote};
+use pintle_util::error::chain;
 
 use super::types::{
     self, TypeConfig, decode_entry, decode_membership, encode_entry, encode_membership, log_id,
     position,
 };
 use crate::error::StoreError;
-use crate::failure::chain;
 use crate::request::{DecodeError, put_bytes, put_number, take_byte, take_bytes, take_number};
 use crate::wal::frame::{self, Record, Seal};
 

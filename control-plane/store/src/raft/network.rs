@@ -18,6 +18,7 @@ use openraft::raft::{
 };
 use openraft::{BasicNode, LogId, OptionalSend, Snapshot, Vote};
 use pintle_proto::raft::{Kind, RaftRequest, Reason, Refusal};
+use pintle_util::error::chain;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::appends::{Announcer, Appends};
@@ -28,7 +29,6 @@ use super::snapshot::Source;
 use super::transport::{Peer, Transport, TransportError};
 use super::types::{SnapshotData, TypeConfig};
 use crate::error::StoreError;
-use crate::failure::chain;
 
 /// Pause before a member that was unreachable is tried again.
 const PAUSE: Duration = Duration::from_millis(75);

@@ -21,6 +21,7 @@ use openraft::error::ClientWriteError;
 use openraft::impls::OneshotResponder;
 use openraft::raft::responder::Responder;
 use pintle_proto::raft::{Kind, Reason};
+use pintle_util::error::chain;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -32,7 +33,6 @@ use super::rhythm::Rhythm;
 use super::transport::{Peer, TransportError};
 use super::types::{Appended, Proposal, TypeConfig};
 use crate::error::StoreError;
-use crate::failure::chain;
 use crate::key_value::{KeyValue, Revision};
 use crate::reply;
 use crate::request::{self, Outcome, Request, size_hint};

@@ -11,10 +11,10 @@ use openraft::{
     AnyError, BasicNode, CommittedLeaderId, EntryPayload, LeaderId, LogId, Membership,
     StorageIOError, Vote,
 };
+use pintle_util::error::chain;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::error::StoreError;
-use crate::failure::chain;
 use crate::mvcc::base::Base;
 use crate::request::{self, DecodeError, Outcome, Request};
 use crate::wal::frame::{self, Payload, Position};

@@ -149,7 +149,7 @@ impl World {
     /// Starts a member from its disk, an empty one if it is new.
     pub(super) async fn open(self: &Arc<Self>, id: u64) -> Result<(), String> {
         self.try_open(id).await?.map_err(|error| {
-            let cause = crate::failure::chain(&error);
+            let cause = pintle_util::error::chain(&error);
             format!("member {id} does not open: {cause}")
         })
     }

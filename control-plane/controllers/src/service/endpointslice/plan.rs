@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
-
-use crate::runtime::selector::Labels;
+use pintle_kube_types::selector::Labels;
 
 /// The most endpoints one slice holds.
 pub(crate) const MAX_ENDPOINTS: usize = 100;

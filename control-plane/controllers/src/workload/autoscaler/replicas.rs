@@ -406,8 +406,7 @@ fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, Er
         .flat_map(|it| it.requests.iter().flatten());
     if container.is_none() && own.count() > 0 {
         let spec = spec.to_json_value().unwrap_or_default();
-        let mut total = resource_list::pod_total(&spec, "requests");
-        resource_list::add(&mut total, &resource_list::parse(&spec["overhead"]));
+        let total = resource_list::pod_requests(&spec);
         let request = total.get(resource).map(Quantity::milli_value);
         return request.ok_or_else(|| Error::NoPodRequest {
             resource: resource.to_owned(),
@@ -416,7 +415,7 @@ fn request(pod: &Pod, resource: &str, container: Option<&str>) -> Result<i64, Er
     }
     let of = |it: &ResourceRequirements| milli(it.requests.as_ref()?.get(resource));
     let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|it| it.restart_policy.as_deref() == Some("Always"));
+    let sidecars = sidecars.filter(|it| resource_list::is_sidecar(it));
     let mut total = None;
     for it in spec.containers.iter().chain(sidecars) {
         if container.is_none_or(|name| name == it.name) {

@@ -9,8 +9,9 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_kube_types::selector;
 
-use crate::runtime::{objects, pods, selector};
+use crate::runtime::{objects, pods};
 use crate::workload::deployment::scaled;
 
 /// How long an eviction that was allowed counts before its pod is deleted.

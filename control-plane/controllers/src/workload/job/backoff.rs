@@ -1,8 +1,11 @@
 //! The delay before a failed pod is replaced: 10 seconds, doubling up to 10 minutes. Times are Unix seconds.
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
+use pintle_util::backoff;
 
 use crate::runtime::pods;
+
+const DELAYS: backoff::Backoff = backoff::Backoff::from_millis(10_000, 600_000);
 
 /// The failures since the last success. As in Kubernetes, a new leader starts from none.
 #[derive(Debug, Clone, Copy, Default)]
@@ -27,11 +30,11 @@ impl Backoff {
 
     /// When the next pod may be created.
     pub(super) fn end(self) -> i64 {
-        match self.failures {
-            ..=0 => i64::MIN,
-            1..=6 => self.last.saturating_add(5_i64 << self.failures),
-            _ => self.last.saturating_add(600),
-        }
+        let Ok(retries) = u32::try_from(self.failures.saturating_sub(1)) else {
+            return i64::MIN;
+        };
+        let delay = DELAYS.delay(retries).as_secs();
+        self.last.saturating_add_unsigned(delay)
     }
 }
 

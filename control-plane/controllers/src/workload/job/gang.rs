@@ -15,10 +15,9 @@ use pintle_kube_types::scheduling::{QUEUE_LABEL, gang_size, group_name, is_preem
 use serde_json::json;
 
 use super::tally::count;
-use crate::runtime::harness::Host;
+use crate::runtime::harness::{Host, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner, pods};
-use crate::workload::deployment::is_namespace_terminating;
 
 /// The UID keeps a recreated Job from joining its predecessor's gang.
 fn name(job: &Job) -> String {

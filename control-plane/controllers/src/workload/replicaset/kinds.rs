@@ -11,8 +11,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use pintle_client::Kind;
-
-use crate::runtime::selector;
+use pintle_kube_types::selector;
 
 /// A kind that asks for a number of identical pods.
 pub(crate) trait Replicated: Kind {

@@ -7,8 +7,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pintle_kube_types::selector;
 
-use crate::runtime::{pods, selector};
+use crate::runtime::pods;
 
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 

@@ -9,11 +9,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use pintle_client::{Informer, object_key};
 
 use super::{Observed, StatefulSets, identity};
-use crate::runtime::harness::{Host, ReconcileError};
+use crate::runtime::harness::{Host, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, owner, pods};
 use crate::storage::shared::live;
-use crate::workload::deployment::is_namespace_terminating;
 
 /// Sets by the keys of their claims, less the ordinal.
 const BY_CLAIM_PREFIX: &str = "claim-prefix";

@@ -11,14 +11,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use pintle_client::{Client, DeleteParams, Informer, object_key};
 use pintle_kube_codec::Codec;
-use pintle_kube_types::{Status, hash};
+use pintle_kube_types::{Status, hash, selector};
 use serde_json::json;
 
-use super::adoption::{self, Owner};
-use super::expectations::Expectations;
-use super::harness::ReconcileError;
-use super::{objects, selector};
-use crate::workload::deployment::template::equal;
+use super::deployment::template::equal;
+use crate::runtime::adoption::{self, Owner};
+use crate::runtime::expectations::Expectations;
+use crate::runtime::harness::ReconcileError;
+use crate::runtime::objects;
 
 /// The label by which a pod names its revision.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
