@@ -6,7 +6,7 @@ use aya::maps::{HashMap, Map, MapData};
 use nix::sys::signal::Signal;
 use pintle_ebpf_abi::{Entry, Frontend, FrontendKey, INSIDE, OUTSIDE, Pin, map};
 
-use crate::harness::node::{Lan, Node, text};
+use crate::harness::node::{Node, lan, text};
 use crate::joining::says;
 use crate::servers::{add, prepare, vote};
 
@@ -43,7 +43,7 @@ fn capture(server: &Node) {
 #[test]
 #[ignore = "full: starts two servers, and one of them twice"]
 fn a_service_captures_no_server() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(first) = prepare(&lan, 1, "") else {
         return;
     };

@@ -7,7 +7,7 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::node::{Lan, Node, cni_plugins, run, text};
+use crate::harness::node::{Node, cni_plugins, lan, run, text};
 use crate::joining::page;
 use crate::servers::prepare;
 
@@ -85,7 +85,7 @@ fn files(folder: &Path) -> Vec<String> {
 
 #[test]
 fn pods_are_connected_by_the_plugins_of_a_cni_network() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, "") else {
         return;
     };
@@ -97,7 +97,7 @@ fn pods_are_connected_by_the_plugins_of_a_cni_network() {
     server.configure(&settings);
     write_network(&server, &json!({}));
     server.up();
-    server.import_images();
+    server.import_busybox();
     let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
         return;
     };

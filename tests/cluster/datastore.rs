@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use crate::harness::node::{Lan, Node, etcd};
+use crate::harness::node::{Node, etcd, lan};
 use crate::joining::says;
 use crate::servers::{endpoints, prepare, refused};
 use crate::streams::{reach, start_pod};
@@ -40,7 +40,7 @@ fn two_servers_share_an_etcd() {
         println!("skipped: needs etcd (Debian: etcd-server)");
         return;
     }
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut first) = prepare(&lan, 1, CONFIG) else {
         return;
     };
@@ -74,7 +74,7 @@ fn two_servers_share_an_etcd() {
     let servers = [first, second];
     for server in &servers {
         server.enter();
-        server.import_images();
+        server.import_busybox();
         start_pod(server);
     }
     servers[0].wait("two pods run", |_| {

@@ -7,10 +7,10 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use pintle_lab::Netns;
 
 use crate::harness::node::{Node, PATIENCE, text};
 use crate::service_kinds::socket_for;
-use crate::traffic::Place;
 use crate::virtual_machine::datagram;
 
 /// Has one connected socket, which it keeps: it sends again and again, and prints the answers.
@@ -31,7 +31,7 @@ pub(crate) struct Client {
 impl Client {
     /// Has them ask a Service that has one endpoint, which answers datagrams with its name. The calling thread is on
     /// the node that they are on.
-    pub(crate) fn new(server: &Node, place: &Place, service: IpAddr, endpoint: &str) -> Self {
+    pub(crate) fn new(server: &Node, place: &Netns, service: IpAddr, endpoint: &str) -> Self {
         server.wait(&format!("{endpoint} answers at {service}"), |_| {
             place
                 .run(move || datagram((service, 53).into()))

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 
 use crate::harness::http::{self, Steady};
-use crate::harness::node::{Lan, Node, run, text, workspace};
+use crate::harness::node::{Node, lan, run, text, workspace};
 use crate::harness::writer::{Writer, keeps};
 use crate::joining::token;
 use crate::servers::{add, api, id_of, join_command, members, prepare, vote};
@@ -130,7 +130,7 @@ fn heartbeat(server: &Node, agent: &Node) -> String {
 
 #[test]
 fn a_cluster_outlives_what_it_loses() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers = Vec::new();
     for number in 1..=3 {
         let Some(server) = prepare(&lan, number, "") else {
@@ -183,10 +183,10 @@ fn a_cluster_outlives_what_it_loses() {
     servers[at].enter();
     writer.act("the leader's machine was lost");
     servers[at].lose_power();
-    lan.plug(&name, false);
+    lan.plug(&name, false).unwrap();
     agents[0].enter();
     writer.goes_on(&agents[0]);
-    lan.plug(&name, true);
+    lan.plug(&name, true).unwrap();
     servers[at].enter();
     servers[at].up();
     all_vote(&servers);
@@ -195,7 +195,7 @@ fn a_cluster_outlives_what_it_loses() {
     let at = leader(&servers, None);
     let name = servers[at].name().to_owned();
     writer.act("the leader was cut off");
-    lan.plug(&name, false);
+    lan.plug(&name, false).unwrap();
     let next = leader(&servers, Some(at));
     agents[0].enter();
     writer.goes_on(&agents[0]);
@@ -204,7 +204,7 @@ fn a_cluster_outlives_what_it_loses() {
         !create(&kubeconfig, &api(number(&servers[at])), "behind-the-cut"),
         "a leader that was deposed took a write"
     );
-    lan.plug(&name, true);
+    lan.plug(&name, true).unwrap();
     all_vote(&servers);
 
     // A leader that stands still for a while.

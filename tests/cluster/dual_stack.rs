@@ -6,7 +6,9 @@ use std::net::{Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::harness::node::{Lan, Node, run, text};
+use pintle_lab::Netns;
+
+use crate::harness::node::{Node, lan, run, text};
 use crate::joining::page;
 use crate::network_policy::apply;
 use crate::node_failure::agent;
@@ -14,7 +16,6 @@ use crate::servers::prepare;
 use crate::services::{
     ASKED, BRIEF, answers, names, pages, place_of, set_sources, shares, turns, turns_of_pod,
 };
-use crate::traffic::Place;
 use crate::virtual_machine::datagram;
 
 const CONFIG: &str = "podCidr: 10.244.0.0/16,fd00:244::/48
@@ -202,7 +203,7 @@ fn check_outside(server: &Node) {
 }
 
 /// Has a pod answer datagrams with its name and whom it sees.
-fn tell_clients(pod: &Place, name: &'static str) {
+fn tell_clients(pod: &Netns, name: &'static str) {
     let socket = pod.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 5_353)).unwrap());
     std::thread::spawn(move || {
         while let Ok((_, from)) = socket.recv_from(&mut [0; 8]) {
@@ -297,12 +298,12 @@ fn check_balanced(client: &Node, nodes: [&Node; 2]) {
 
 #[test]
 fn pods_and_services_have_both_families() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, CONFIG) else {
         return;
     };
     server.up();
-    server.import_images();
+    server.import_busybox();
     let Some(other) = agent(&lan, &server, 2) else {
         return;
     };

@@ -2,11 +2,12 @@
 
 use std::fs;
 
+use pintle_lab::Lan;
 use serde_json::Value;
 
 use crate::drama::{all_vote, leader};
 use crate::harness::etcdctl::{credentials, etcdctl, is_there};
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, run, text};
 use crate::servers::{add, id_of, prepare, refused};
 
 /// The third server's disk, in MiB.
@@ -27,7 +28,7 @@ fn start(lan: &Lan) -> Option<Vec<Node>> {
         let config = format!("etcdListen: 198.18.0.{number}:2379");
         let server = prepare(lan, number, &config)?;
         if number == 3 {
-            server.use_small_disk(DISK);
+            server.machine().disk().use_tmpfs(DISK).unwrap();
         }
         add(&mut servers, server);
     }
@@ -40,7 +41,7 @@ fn each_of_three_servers_tells_about_all() {
     if !is_there() {
         return;
     }
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(servers) = start(&lan) else { return };
     servers[0].enter();
     credentials(&servers[0]);

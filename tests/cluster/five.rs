@@ -6,8 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use pintle_lab::Lan;
 
-use crate::harness::node::{Lan, Node, run};
+use crate::harness::node::{Node, lan, run};
 use crate::joining::says;
 use crate::servers::{join_with, members, prepare, refused, vote};
 
@@ -80,7 +81,7 @@ fn serve<'a>(servers: impl IntoIterator<Item = &'a Node>, after: &str) {
 
 #[test]
 fn five_servers_outlive_the_loss_of_two_and_of_their_leader() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers: Vec<Node> = Vec::new();
     for number in 1..=5 {
         let Some(server) = server(&lan, number, servers.first()) else {

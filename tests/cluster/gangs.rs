@@ -1,6 +1,6 @@
 //! Two gangs that each need 60 % of a two-node cluster.
 
-use crate::harness::node::{Lan, Node};
+use crate::harness::node::{Node, lan};
 use crate::joining::says;
 use crate::network_policy::apply;
 use crate::servers::{add, prepare};
@@ -45,7 +45,7 @@ fn finish(server: &Node, job: &str) {
 
 #[test]
 fn two_gangs_of_60_percent_run_one_after_the_other() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers = Vec::new();
     for number in 1..=2 {
         let Some(server) = prepare(&lan, number, "") else {
@@ -54,7 +54,7 @@ fn two_gangs_of_60_percent_run_one_after_the_other() {
         add(&mut servers, server);
     }
     for server in &servers {
-        server.import_images();
+        server.import_busybox();
     }
     let server = &servers[1];
     let memory = || server.fields("nodes", "{.items[*].status.allocatable.memory}");

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sys::signal::Signal;
+use pintle_lab::cgroup;
 
 use crate::harness::http;
-use crate::harness::node::{Node, pintle_binary, run, text, walk, workspace};
+use crate::harness::node::{Node, pintle_binary, run, text, workspace};
 
 const SERVER: &str = "198.18.0.1:6443";
 
@@ -321,7 +322,7 @@ fn works_alone(agent: &mut Node, pod: &str, service: &str) {
     agent.signal(Signal::SIGKILL);
     serves();
     // It is ready once a server knows.
-    let _said = agent.launch(agent.agent_command(&[]));
+    agent.launch(agent.agent_command(&[]));
 
     let crashed = processes(agent, pod);
     for container in containers(agent, pod) {
@@ -343,7 +344,7 @@ fn containers(node: &Node, pod: &str) -> Vec<PathBuf> {
         let parent = path.parent();
         parent.is_some_and(|parent| parent.ends_with(&pod)) && !path.ends_with("shim")
     };
-    let cgroups = walk(node.cgroup()).into_iter();
+    let cgroups = cgroup::walk(node.cgroup()).into_iter();
     cgroups.filter(is_container).collect()
 }
 

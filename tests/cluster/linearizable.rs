@@ -20,12 +20,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
+use pintle_lab::{Lan, Wait};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::drama::{all_vote, leader};
-use crate::harness::node::{Lan, Node};
+use crate::harness::node::{Node, lan};
 use crate::servers::{add, prepare};
 use clients::{GROUPS, LISTEN, SERVERS, Saw, Shared};
 use history::{Operation, Outcome};
@@ -54,7 +55,7 @@ fn answers_and_watches_are_of_one_history() {
     let seconds = number("PINTLE_FAULT_SECONDS").unwrap_or(SECONDS);
     let seed = number("PINTLE_SEED").unwrap_or_else(rand::random);
     println!("PINTLE_SEED={seed}");
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers = Vec::new();
     for at in 1..=3 {
         let Some(server) = prepare(&lan, at, &format!("etcdListen: {LISTEN}")) else {
@@ -135,7 +136,7 @@ fn begin(fault: Fault, lan: &Lan, server: &mut Node) {
     match fault {
         Fault::Kill => server.signal(Signal::SIGKILL),
         Fault::Stop => kill(server.pid(), Signal::SIGSTOP).expect("stopped"),
-        Fault::Cut => lan.plug(server.name(), false),
+        Fault::Cut => lan.plug(server.name(), false).unwrap(),
     }
 }
 
@@ -148,25 +149,18 @@ fn end(fault: Fault, lan: &Lan, server: &mut Node) {
             server.launch(command);
         }
         Fault::Stop => kill(server.pid(), Signal::SIGCONT).expect("continued"),
-        Fault::Cut => lan.plug(server.name(), true),
+        Fault::Cut => lan.plug(server.name(), true).unwrap(),
     }
 }
 
 /// Waits until the clients of every server get answers.
 fn goes_on(shared: &Shared, servers: &[Node], after: &str) {
     let before = shared.done();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let now = shared.done();
-        let silent = (0..SERVERS).find(|at| now[*at] < before[*at] + WELL);
-        let Some(silent) = silent else { return };
-        assert!(
-            Instant::now() < deadline,
-            "{} gives no answers after {after}:\n{}",
-            servers[silent].name(),
-            servers[silent].log()
-        );
-        std::thread::park_timeout(Duration::from_millis(20));
+    for (at, server) in servers.iter().enumerate() {
+        let what = format!("responses of {} after {after}", server.name());
+        Wait::default()
+            .until(&what, || shared.done()[at] >= before[at] + WELL)
+            .unwrap_or_else(|error| panic!("{error}\n{}", server.log()));
     }
 }
 

@@ -52,7 +52,6 @@ mod workloads;
 mod harness {
     pub mod etcdctl;
     pub mod http;
-    pub mod lan;
     pub mod maps;
     pub mod node;
     pub mod rest;

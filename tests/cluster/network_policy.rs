@@ -7,11 +7,13 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use crate::harness::node::{Lan, Node, text};
+use pintle_lab::Netns;
+
+use crate::harness::node::{Node, lan, text};
 use crate::joining::page;
 use crate::node_failure::agent;
 use crate::servers::prepare;
-use crate::traffic::{DATAGRAMS, Place, STREAMS, Traffic, in_vain};
+use crate::traffic::{DATAGRAMS, STREAMS, Traffic, in_vain};
 
 /// Longest wait for an answer that is not to come.
 const MOMENT: Duration = Duration::from_millis(500);
@@ -150,7 +152,7 @@ pub(crate) fn apply(server: &Node, objects: &str) {
 fn reached(server: &Node, pod: &str, targets: &[String]) -> BTreeSet<String> {
     let namespace = PODS.iter().find(|(name, ..)| *name == pod).unwrap().1;
     let asks = format!(
-        "for to in {}; do timeout 1 wget -q -O /dev/null http://$to && echo $to; done; true",
+        "for to in {}; do timeout 1 wget -q -O /dev/null http://$to && echo $to & done; wait",
         targets.join(" ")
     );
     let mut command = server.kubectl_command(&format!("exec -n {namespace} {pod} -- sh -c"));
@@ -173,12 +175,12 @@ fn goes_on(mut connection: &TcpStream, word: &mut u8) -> bool {
 }
 
 /// Whether somebody takes a connection there.
-fn connects(from: &Place, to: SocketAddr) -> bool {
+fn connects(from: &Netns, to: SocketAddr) -> bool {
     from.run(move || TcpStream::connect_timeout(&to, MOMENT).is_ok())
 }
 
 /// Whether a datagram comes back.
-fn comes_back(from: &Place, to: SocketAddr) -> bool {
+fn comes_back(from: &Netns, to: SocketAddr) -> bool {
     let exchange = move || {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.set_read_timeout(Some(MOMENT))?;
@@ -208,7 +210,7 @@ fn start_newcomers(server: &Node, to: &str) -> [&'static str; 2] {
 }
 
 /// Datagrams get from one pod to the other at the port that the rule for what they send names, and at no other one.
-fn check_datagrams(server: &Node, from: &Place, (pod, address): (&Place, IpAddr)) {
+fn check_datagrams(server: &Node, from: &Netns, (pod, address): (&Netns, IpAddr)) {
     let (allowed, denied) = ((address, DATAGRAMS), (address, STREAMS));
     let silent = pod.run(move || UdpSocket::bind(("0.0.0.0", denied.1)).unwrap());
     silent.set_nonblocking(true).unwrap();
@@ -232,7 +234,7 @@ fn next_address(server: &Node, node: &str) -> IpAddr {
 
 /// Starts pods that the policy `closed` is for, each while somebody on the other node tries all the time to get in. He
 /// does when the policy is gone, and not before.
-fn check_closed_from_the_start(server: &Node, pods: [(&str, &str, &Place); 2]) {
+fn check_closed_from_the_start(server: &Node, pods: [(&str, &str, &Netns); 2]) {
     let mut callers = Traffic::default();
     let addresses = pods.map(|(name, node, caller)| {
         let address = SocketAddr::new(next_address(server, node), 80);
@@ -258,19 +260,19 @@ fn check_closed_from_the_start(server: &Node, pods: [(&str, &str, &Place); 2]) {
 
 #[test]
 fn pods_are_reached_by_those_whom_policies_allow() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, "") else {
         return;
     };
     server.up();
-    server.import_images();
+    server.import_busybox();
     let Some(mut other) = agent(&lan, &server, 2) else {
         return;
     };
     let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
         return;
     };
-    let outside = Place::here();
+    let outside = Netns::current();
     server.enter();
     apply(&server, BEFORE);
     server.wait("the namespace has its service account", |server| {
@@ -303,10 +305,7 @@ fn pods_are_reached_by_those_whom_policies_allow() {
     check([&ports; 5]);
     assert!(from_outside());
     let place = |node: &Node, pod: &str| {
-        Place::of_pod(
-            node,
-            &server.field(&format!("pod/{pod}"), "{.metadata.uid}"),
-        )
+        node.pod_netns(&server.field(&format!("pod/{pod}"), "{.metadata.uid}"))
     };
     let mut echo = Traffic::default();
     echo.serve(&place(&server, "web"));

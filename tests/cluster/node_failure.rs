@@ -6,13 +6,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use pintle_lab::{Lan, Netns};
 use serde_json::Value;
 
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, run, text};
 use crate::joining::token;
 use crate::servers::{api, prepare};
 use crate::services::place_of;
-use crate::traffic::Place;
 
 /// Twice what a heartbeat takes, so that a busy machine does not lose the others too.
 const GRACE: &str = "nodeMonitorGracePeriod: 20s";
@@ -51,7 +51,7 @@ const PATIENCE: Duration = Duration::from_mins(1);
 /// The same where the Service may not be known yet.
 const MOMENT: Duration = Duration::from_secs(1);
 
-/// A node that joins the server, with the test images.
+/// A node that joins the server, with the busybox image.
 pub(crate) fn agent(lan: &Lan, server: &Node, number: u8) -> Option<Node> {
     agent_at(lan, server, [0, number])
 }
@@ -68,7 +68,7 @@ pub(crate) fn join(server: &Node, mut agent: Node) -> Node {
     let token = token(server, &[]);
     agent.enter();
     agent.start_command(agent.agent_command(&["--join", &api(1), "--token", &token]));
-    agent.import_images();
+    agent.import_busybox();
     agent
 }
 
@@ -109,10 +109,7 @@ fn hold(server: &Node, [steady, dying]: [&Node; 2]) -> (TcpListener, [TcpStream;
     let to = SocketAddr::new(service.parse().unwrap(), 80);
     let pods = "pods -l app=steady --field-selector spec.nodeName=node2";
     let pod = server.field(pods, "{.items[0].metadata.uid}");
-    let places = [
-        (server, Place::here()),
-        (steady, Place::of_pod(steady, &pod)),
-    ];
+    let places = [(server, Netns::current()), (steady, steady.pod_netns(&pod))];
     let clients = places.map(|(node, place)| {
         node.enter();
         let mut client = None;
@@ -130,7 +127,7 @@ fn hold(server: &Node, [steady, dying]: [&Node; 2]) -> (TcpListener, [TcpStream;
 
 /// The machine's cable is pulled, so the clients would wait for long. They need not once the pod is given up.
 fn let_go(lan: &Lan, server: &Node, clients: [TcpStream; 2]) {
-    lan.plug("node3", false);
+    lan.plug("node3", false).unwrap();
     server.enter();
     server.kubectl("delete pod -l held=here --force --grace-period=0");
     for mut client in clients {
@@ -138,7 +135,7 @@ fn let_go(lan: &Lan, server: &Node, clients: [TcpStream; 2]) {
         let error = client.read(&mut [0]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionAborted);
     }
-    lan.plug("node3", true);
+    lan.plug("node3", true).unwrap();
     server.enter();
 }
 
@@ -164,7 +161,7 @@ fn moves(server: &Node, machine: &Node) {
 
 #[test]
 fn the_pods_of_a_dead_machine_are_replaced_and_it_comes_back_empty() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, GRACE) else {
         return;
     };

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::node::{cgroups, pintle_binary, run, target_dir, traces_of, workspace};
+use pintle_lab::cgroup;
+
+use crate::harness::node::{pintle_binary, run, target_dir, traces_of, workspace};
 
 /// The machines that the test asks for.
 const MACHINES: [&str; 5] = ["agent-1", "agent-2", "server-1", "server-2", "server-3"];
@@ -34,7 +36,11 @@ fn traces(dir: &Path) -> Vec<String> {
     let mut paths = vec![dir.to_path_buf()];
     for name in MACHINES {
         found.extend(traces_of(&dir.join(name)));
-        paths.push(cgroups().join(format!("pintle-cluster-{name}")));
+        paths.push(
+            cgroup::root()
+                .unwrap()
+                .join(format!("pintle-cluster-{name}")),
+        );
     }
     let paths = paths.iter().filter(|path| path.exists());
     found.extend(paths.map(|path| path.display().to_string()));
@@ -50,10 +56,9 @@ fn traces(dir: &Path) -> Vec<String> {
 
 #[test]
 fn a_cluster_to_play_with_comes_and_goes() {
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: needs root");
+    let Some(()) = pintle_lab::root_or_skip() else {
         return;
-    }
+    };
     let dir = target_dir().join("cluster");
     if dir.exists() {
         println!("skipped: there is such a cluster already, and somebody may need it");

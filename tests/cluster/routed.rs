@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::node::{Lan, Node, text};
+use crate::harness::node::{Node, lan, text};
 use crate::joining::page;
 use crate::network_policy::apply;
 use crate::node_failure::agent_at;
@@ -86,12 +86,13 @@ fn seen_from_outside(server: &Node, listener: &TcpListener, pod: &str) -> IpAddr
 
 #[test]
 fn pods_and_services_are_reached_across_a_router() {
-    let Some(lan) = Lan::routed() else { return };
+    let Some(lan) = lan() else { return };
+    lan.route(&[0, 1]).unwrap();
     let Some(mut server) = prepare(&lan, 1, "") else {
         return;
     };
     server.up();
-    server.import_images();
+    server.import_busybox();
     let Some(other) = agent_at(&lan, &server, [1, 2]) else {
         return;
     };
@@ -144,7 +145,9 @@ fn pods_and_services_are_reached_across_a_router() {
         }
     }
     // What the router says of packets that are too long is for the pods, wherever they are.
-    lan.narrow("198.18.1.9", 1_300);
+    lan.netns()
+        .ip("route add 198.18.1.9 dev br1 mtu 1300")
+        .unwrap();
     client.enter();
     for (port, name) in ports {
         server.wait("pods to send shorter packets", |_| {

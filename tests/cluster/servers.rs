@@ -4,9 +4,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use pintle_lab::Lan;
 use serde_json::Value;
 
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, run, text};
 use crate::harness::writer::{Writer, keeps};
 use crate::joining::{says, token, with_other_secret};
 
@@ -93,7 +94,7 @@ pub(crate) fn endpoints(server: &Node) -> Vec<String> {
 
 #[test]
 fn one_server_becomes_three_and_one_again() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut first) = prepare(&lan, 1, "") else {
         return;
     };
@@ -236,7 +237,7 @@ const MOMENTS: std::ops::Range<u64> = 60..360;
 
 #[test]
 fn joining_may_be_interrupted_at_any_moment() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(first) = prepare(&lan, 1, "") else {
         return;
     };

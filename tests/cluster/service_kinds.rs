@@ -7,15 +7,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
+use pintle_lab::Netns;
 use serde_json::{Value, json};
 
 use crate::departures::Client;
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, run, text};
 use crate::network_policy::apply;
 use crate::node_failure::join;
 use crate::servers::prepare;
 use crate::services::{names, place_of};
-use crate::traffic::Place;
 use crate::virtual_machine::{CONFIG, answer_datagrams};
 
 /// Who asks, and the endpoint of `web` that is on the same node.
@@ -244,7 +244,7 @@ fn exchange(service: IpAddr) -> io::Result<String> {
 
 /// What sockets of a pod see of `web`, by both families and by an IPv4 address within an IPv6 one, and of `late`, which
 /// has no endpoint: there the call itself fails.
-fn check_sockets(server: &Node, pod: &Place, web: &[IpAddr], late: &[IpAddr]) {
+fn check_sockets(server: &Node, pod: &Netns, web: &[IpAddr], late: &[IpAddr]) {
     let mapped = web.iter().filter_map(|ip| match ip {
         IpAddr::V4(ip) => Some(IpAddr::from(ip.to_ipv6_mapped())),
         IpAddr::V6(_) => None,
@@ -285,13 +285,13 @@ fn add_address(number: u8) {
 
 #[test]
 fn services_and_endpoints_of_every_kind_are_reached() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, CONFIG) else {
         return;
     };
     add_address(1);
     server.up();
-    server.import_images();
+    server.import_busybox();
     let Some(other) = Node::prepare_on(&lan, "node2", 2, "") else {
         return;
     };
@@ -375,7 +375,7 @@ fn services_and_endpoints_of_every_kind_are_reached() {
 
     // An endpoint that is about to end serves as long as there is no other one, and those who talk with it longer.
     answer_datagrams(&place_of(&server, "leaving", &other), "leaving\n");
-    let host = Place::here();
+    let host = Netns::current();
     let [(_, one), (_, two)] = &places;
     let mut clients = Vec::new();
     for (node, place) in [(&server, &host), (&server, one), (&other, two)] {

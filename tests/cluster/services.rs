@@ -12,12 +12,12 @@ use nix::sys::socket::sockopt::ReuseAddr;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket,
 };
+use pintle_lab::{Lan, Netns};
 
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, run, text};
 use crate::joining::page;
 use crate::node_failure::agent;
 use crate::servers::prepare;
-use crate::traffic::Place;
 use crate::virtual_machine::datagram;
 
 /// Connections per question: with two endpoints left to chance, both answer.
@@ -391,7 +391,7 @@ fn check_sharing_inside(server: &Node, other: &Node) {
 }
 
 /// The endpoints of connections that are opened one after the other, and all kept.
-fn endpoints_of_open(from: &Place, address: &str) -> Vec<String> {
+fn endpoints_of_open(from: &Netns, address: &str) -> Vec<String> {
     let address = SocketAddr::new(address.parse().unwrap(), 80);
     from.run(move || {
         let (mut open, mut endpoints) = (Vec::new(), Vec::new());
@@ -445,7 +445,7 @@ pub(crate) fn names(list: &[&str]) -> BTreeSet<String> {
 fn start(lan: &Lan) -> Option<[Node; 2]> {
     let mut server = prepare(lan, 1, CONFIG)?;
     server.up();
-    server.import_images();
+    server.import_busybox();
     let other = agent(lan, &server, 2)?;
     server.enter();
     for (name, node) in [("a", "server1"), ("b", "server1"), ("c", "node2")] {
@@ -463,11 +463,8 @@ fn apply(server: &Node, services: &str) {
 }
 
 /// The network of a pod that is on that node.
-pub(crate) fn place_of(server: &Node, pod: &str, node: &Node) -> Place {
-    Place::of_pod(
-        node,
-        &server.field(&format!("pod/{pod}"), "{.metadata.uid}"),
-    )
+pub(crate) fn place_of(server: &Node, pod: &str, node: &Node) -> Netns {
+    node.pod_netns(&server.field(&format!("pod/{pod}"), "{.metadata.uid}"))
 }
 
 /// Of two Services with the same external address the older one has it, and then the other one, which has
@@ -540,7 +537,7 @@ fn end(nodes: [Node; 2]) {
 
 #[test]
 fn node_ports_and_external_addresses_are_reached_from_outside() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(nodes) = start(&lan) else { return };
     let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
         return;
@@ -549,7 +546,11 @@ fn node_ports_and_external_addresses_are_reached_from_outside() {
     // Drivers send on only what has its checksum, as it has behind a real network card.
     run(Command::new("ethtool").args(["-K", "up0", "tx", "off"]));
     for node in &nodes {
-        lan.take_frames(node.name());
+        // Without GRO, a veth drops the frames that XDP sends from its peer.
+        run(lan
+            .netns()
+            .command("ethtool")
+            .args(["-K", node.name(), "gro", "on"]));
     }
     server.enter();
     apply(server, OUTSIDE);
@@ -719,7 +720,7 @@ fn check_forwarding(server: &mut Node, client: &Node) {
 
 #[test]
 fn a_service_keeps_clients_and_stays_on_the_node_where_it_is_told_to() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(nodes) = start(&lan) else { return };
     let [server, other] = &nodes;
     apply(server, SERVICES);

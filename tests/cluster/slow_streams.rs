@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use crate::harness::node::{Lan, Node, text};
+use crate::harness::node::{Node, lan, text};
 use crate::servers::{add, prepare};
 
 /// More than the socket buffers hold.
@@ -52,7 +52,7 @@ fn start_cat(server: &Node, name: &str) {
 
 #[test]
 fn streams_drain_or_fail() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers = Vec::new();
     for number in 1..=2 {
         let Some(server) = prepare(&lan, number, "") else {
@@ -61,7 +61,7 @@ fn streams_drain_or_fail() {
         add(&mut servers, server);
     }
     servers[0].enter();
-    servers[0].import_images();
+    servers[0].import_busybox();
     for name in ["idle", "cat-true", "cat-false"] {
         start_cat(&servers[0], name);
     }

@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::harness::http;
-use crate::harness::node::{Lan, Node, pintle_binary, run, text, workspace};
+use crate::harness::node::{Node, lan, pintle_binary, run, text, workspace};
 use crate::joining::{says, token};
 use crate::servers::{add, api, join_command, members, prepare, refused, vote};
 
@@ -177,7 +177,7 @@ fn states(server: &Node) -> Vec<String> {
 
 #[test]
 fn a_cluster_comes_back_from_a_snapshot() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, "podCidr: 10.200.0.0/16") else {
         return;
     };
@@ -263,7 +263,7 @@ fn a_cluster_comes_back_from_a_snapshot() {
 
 #[test]
 fn a_server_goes_on_alone_when_the_others_are_lost() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers: Vec<Node> = Vec::new();
     for number in 1..=3 {
         let Some(server) = prepare(&lan, number, "") else {

@@ -6,18 +6,18 @@ use std::net::SocketAddr;
 use std::process::{Child, Stdio};
 
 use crate::harness::http;
-use crate::harness::node::{Lan, Node, text};
+use crate::harness::node::{Node, lan, text};
 use crate::servers::{add, prepare, vote};
 
 /// More than fits into the buffers on the way.
 const LARGE: usize = 8 << 20;
 
-/// A pod on the server's node that writes a line each second and serves a page.
+/// A pod on the server's node that writes five lines a second and serves a page.
 pub(crate) fn start_pod(server: &Node) {
     let name = server.name();
     let work = format!(
         "echo hello from {name}; mkdir /www; echo page of {name} > /www/index.html; \
-         httpd -p 80 -h /www; while sleep 1; do echo tick; done"
+         httpd -p 80 -h /www; while sleep 0.2; do echo tick; done"
     );
     let pod = serde_json::json!({
         "apiVersion": "v1",
@@ -90,7 +90,7 @@ pub(crate) fn reach(by: &Node, of: &str) {
 
 #[test]
 fn every_server_reaches_every_pod() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers = Vec::new();
     for number in 1..=3 {
         let Some(server) = prepare(&lan, number, "") else {
@@ -100,7 +100,7 @@ fn every_server_reaches_every_pod() {
     }
     for server in &servers {
         server.enter();
-        server.import_images();
+        server.import_busybox();
         start_pod(server);
     }
     servers[0].enter();

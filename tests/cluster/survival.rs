@@ -8,15 +8,18 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 use pintle_ebpf_abi::VERSION;
+use pintle_lab::Netns;
 
 use crate::foreign::{Foreign, Runs};
 use crate::harness::maps;
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, run, text};
 use crate::joining::page;
 use crate::network_policy::apply;
 use crate::node_failure::agent;
 use crate::servers::prepare;
-use crate::traffic::{DATAGRAMS, Place, STREAMS, Traffic, connected, pages, stream, unconnected};
+use crate::traffic::{
+    DATAGRAMS, STREAMS, Traffic, connected, lost_segments, pages, stream, unconnected,
+};
 
 /// What the endpoints send has to be an answer.
 const OBJECTS: &str = r"
@@ -111,14 +114,11 @@ fn interface(uid: &str) -> String {
 }
 
 /// Everything that reaches the endpoints, in every way there is; the thread is on the server.
-fn start_traffic(nodes: [&Node; 2], from: [&Place; 3]) -> Traffic {
+fn start_traffic(nodes: [&Node; 2], from: [&Netns; 3]) -> Traffic {
     let [server, _] = nodes;
     let mut traffic = Traffic::default();
     for (number, node) in nodes.into_iter().enumerate() {
-        traffic.serve(&Place::of_pod(
-            node,
-            &uid(server, &format!("echo-{number}")),
-        ));
+        traffic.serve(&node.pod_netns(&uid(server, &format!("echo-{number}"))));
     }
     let at = |address: &str, port: u16| SocketAddr::new(address.parse().unwrap(), port);
     let service = server.field("service/echo", "{.spec.clusterIP}");
@@ -204,7 +204,7 @@ fn check_names(server: &Node) {
 
 #[test]
 fn what_is_under_way_outlives_the_agents() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, "") else {
         return;
     };
@@ -213,17 +213,18 @@ fn what_is_under_way_outlives_the_agents() {
     let Some(mut other) = agent(&lan, &server, 2) else {
         return;
     };
+    other.import(&["nginx-1.27"]);
     let Some(client) = Node::prepare_on(&lan, "client", 9, "") else {
         return;
     };
-    let outside = Place::here();
+    let outside = Netns::current();
     server.enter();
     start_pods(&server);
     let endpoint = interface(&uid(&server, "echo-0"));
     let foreign = Foreign::attach(server.cgroup(), &endpoint);
-    let pod = Place::of_pod(&server, &uid(&server, "asks-0"));
-    let host = Place::here();
-    let lost = [&pod, &outside].map(Place::lost_segments);
+    let pod = server.pod_netns(&uid(&server, "asks-0"));
+    let host = Netns::current();
+    let lost = [&pod, &outside].map(lost_segments);
     let mut traffic = start_traffic([&server, &other], [&pod, &host, &outside]);
     traffic.goes_on();
     let mut runs = foreign.runs();
@@ -237,15 +238,11 @@ fn what_is_under_way_outlives_the_agents() {
     }
     let (flows, steps) = traffic.end();
     println!("{flows} flows, {steps} exchanges, none lost");
-    assert_eq!(
-        [&pod, &outside].map(Place::lost_segments),
-        lost,
-        "lost segments"
-    );
+    assert_eq!([&pod, &outside].map(lost_segments), lost, "lost segments");
     check_names(&server);
 
     drop((pod, host));
-    other.reboot(&lan);
+    other.reboot();
     other.start_command(other.agent_command(&[]));
     server.enter();
     server.wait("the machine's pods run again", |server| {

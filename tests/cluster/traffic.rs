@@ -1,19 +1,19 @@
 //! Traffic of which every byte and every datagram is counted, for what has to go on whatever happens to
 //! the agents.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use nix::sched::{CloneFlags, setns, unshare};
+use anyhow::ensure;
+use pintle_lab::{Netns, Wait};
 
 use crate::harness::http;
-use crate::harness::node::{Node, PATIENCE};
+use crate::harness::node::PATIENCE;
 
 /// Where streams come back as they are.
 pub(crate) const STREAMS: u16 = 7001;
@@ -29,66 +29,12 @@ const STEPS: u64 = 20;
 /// Longest wait for an answer that is not to come: short, so that hardly a moment passes without an attempt.
 const KNOCK: Duration = Duration::from_millis(50);
 
-/// A network namespace to open sockets in.
-pub(crate) struct Place(File);
-
-impl Place {
-    /// That of the calling thread.
-    pub(crate) fn here() -> Self {
-        Self(File::open("/proc/thread-self/ns/net").unwrap())
-    }
-
-    /// One of its own, with nothing in it.
-    pub(crate) fn new() -> Self {
-        let make = || {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            Self::here()
-        };
-        thread::spawn(make).join().unwrap()
-    }
-
-    /// Where other processes find it.
-    pub(crate) fn path(&self) -> String {
-        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
-    }
-
-    /// That of a pod which runs on the node.
-    pub(crate) fn of_pod(node: &Node, uid: &str) -> Self {
-        let processes = node.processes();
-        let shim = processes
-            .iter()
-            .find(|line| line.contains(&format!("/pods/{uid}")));
-        let pid = shim
-            .and_then(|line| line.split(' ').next())
-            .expect("a shim");
-        Self(File::open(format!("/proc/{pid}/ns/net")).unwrap())
-    }
-
-    /// Does something there.
-    pub(crate) fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        self.spawn(work).join().unwrap()
-    }
-
-    /// Starts a thread there.
-    pub(crate) fn spawn<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> JoinHandle<T> {
-        let netns = self.0.try_clone().unwrap();
-        thread::spawn(move || {
-            setns(netns, CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        })
-    }
-
-    /// Segments that were sent again because they, and not only their acknowledgements, were lost.
-    pub(crate) fn lost_segments(&self) -> u64 {
-        let read = || {
-            let sent_again = counter("snmp", "Tcp:", "RetransSegs");
-            sent_again.saturating_sub(counter("netstat", "TcpExt:", "TCPDSACKRecv"))
-        };
-        self.run(read)
-    }
+/// Segments that were sent again because they, and not only their acknowledgements, were lost.
+pub(crate) fn lost_segments(netns: &Netns) -> u64 {
+    netns.run(|| {
+        let sent_again = counter("snmp", "Tcp:", "RetransSegs");
+        sent_again.saturating_sub(counter("netstat", "TcpExt:", "TCPDSACKRecv"))
+    })
 }
 
 /// One of the kernel's counters: a line of names is followed by one of values.
@@ -138,7 +84,7 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     /// Has streams and datagrams come back from there.
-    pub(crate) fn serve(&mut self, place: &Place) {
+    pub(crate) fn serve(&mut self, place: &Netns) {
         let bind = || {
             let listener = TcpListener::bind(("0.0.0.0", STREAMS)).unwrap();
             listener.set_nonblocking(true).unwrap();
@@ -168,7 +114,7 @@ impl Traffic {
     }
 
     /// Starts a flow.
-    pub(crate) fn add(&mut self, name: &str, from: &Place, work: Work, to: SocketAddr) {
+    pub(crate) fn add(&mut self, name: &str, from: &Netns, work: Work, to: SocketAddr) {
         let progress = Progress::default();
         let own = progress.clone();
         self.flows.push(Flow {
@@ -182,19 +128,17 @@ impl Traffic {
     pub(crate) fn goes_on(&mut self) {
         let count = |flow: &Flow| flow.progress.count.load(Ordering::Relaxed);
         let before: Vec<u64> = self.flows.iter().map(count).collect();
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        let progress = || {
             if let Some(ended) = self.flows.iter().position(|flow| flow.thread.is_finished()) {
                 let flow = self.flows.swap_remove(ended);
                 panic!("{}: {:?}", flow.name, flow.thread.join());
             }
-            let mut pairs = self.flows.iter().zip(&before);
-            let Some((flow, _)) = pairs.find(|(flow, before)| count(flow) < *before + STEPS) else {
-                return;
-            };
-            assert!(Instant::now() < deadline, "{} does not go on", flow.name);
-            thread::park_timeout(PACE);
-        }
+            for (flow, before) in self.flows.iter().zip(&before) {
+                ensure!(count(flow) >= before + STEPS, "{} is stuck", flow.name);
+            }
+            Ok(())
+        };
+        Wait::default().retry("traffic", progress).unwrap();
     }
 
     /// Ends it in order. Every datagram must have come back; answers what there was of it.

@@ -12,13 +12,14 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
+use pintle_lab::{Lan, Netns};
 
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, run, text};
 use crate::joining::{page, says};
 use crate::network_policy::apply;
 use crate::node_failure::join;
 use crate::servers::{prepare, refused};
-use crate::traffic::{Place, Traffic, in_vain, pages};
+use crate::traffic::{Traffic, in_vain, pages};
 use inventory::Inventory;
 
 const MANIFESTS: [&str; 2] = [
@@ -57,7 +58,7 @@ impl Release {
 impl Cluster {
     /// Starts both nodes with the released binary and waits until the workloads run.
     fn released(release: Release) -> Option<Self> {
-        let lan = Lan::new()?;
+        let lan = lan()?;
         let mut server = prepare(&lan, 1, "")?;
         server.install_from(&release.binary());
         server.up();
@@ -66,6 +67,7 @@ impl Cluster {
         let mut agent = Node::prepare_on(&lan, NODES[1], 2, "")?;
         agent.install_from(&release.binary());
         let agent = join(&server, agent);
+        agent.import(&["nginx-1.27", "nginx-1.28"]);
         server.enter();
         let cluster = Self { agent, server, lan };
         cluster.wait_for_upgraded([false, false]);
@@ -145,16 +147,16 @@ impl Cluster {
     }
 
     /// Continuous requests to the ClusterIP and the NodePorts, and to a pod that a policy isolates.
-    fn start_traffic(&self, external: &Place) -> Traffic {
+    fn start_traffic(&self, external: &Netns) -> Traffic {
         let server = &self.server;
         let at = |address: &str, port| SocketAddr::new(address.parse().unwrap(), port);
         let service = at(&server.field("service/web-api", "{.spec.clusterIP}"), 80);
         let isolated = server.field("pods -l app=zero", "{.items[0].status.podIP}");
         let mut traffic = Traffic::default();
-        traffic.add("host", &Place::here(), pages, service);
+        traffic.add("host", &Netns::current(), pages, service);
         for (node, address) in [(server, "198.18.0.1"), (&self.agent, "198.18.0.2")] {
             let name = format!("pod/volumes-{}", node.name());
-            let pod = Place::of_pod(node, &server.field(&name, "{.metadata.uid}"));
+            let pod = node.pod_netns(&server.field(&name, "{.metadata.uid}"));
             traffic.add(&name, &pod, pages, service);
             traffic.add(&name, &pod, in_vain, at(&isolated, 80));
             traffic.add("external client", external, pages, at(address, 30_080));
@@ -250,7 +252,7 @@ fn pods_and_objects_survive_an_upgrade() {
         return;
     };
     let _client = Node::prepare_on(&cluster.lan, "client", 9, "").unwrap();
-    let external = Place::here();
+    let external = Netns::current();
     cluster.server.enter();
     let mut traffic = cluster.start_traffic(&external);
     let before = Inventory::take(&cluster.server, &cluster.agent);

@@ -3,18 +3,17 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
-use std::process::Command;
 use std::time::Duration;
 
+use pintle_lab::Netns;
 use serde_json::json;
 
-use crate::harness::node::{Lan, Node, run, text};
+use crate::harness::node::{Node, lan, text};
 use crate::network_policy::apply;
 use crate::node_failure::agent;
 use crate::servers::prepare;
 use crate::service_kinds::{socket_for, start_pod};
 use crate::services::{names, pages, place_of};
-use crate::traffic::Place;
 
 /// Both families.
 pub(crate) const CONFIG: &str = "podCidr: 10.244.0.0/16,fd00:244::/48
@@ -63,7 +62,7 @@ spec:
 ";
 
 /// Has a pod answer datagrams with its name.
-pub(crate) fn answer_datagrams(pod: &Place, name: &'static str) {
+pub(crate) fn answer_datagrams(pod: &Netns, name: &'static str) {
     let socket = pod.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, DATAGRAMS)).unwrap());
     std::thread::spawn(move || {
         while let Ok((_, from)) = socket.recv_from(&mut [0; 8]) {
@@ -83,11 +82,6 @@ pub(crate) fn datagram(to: SocketAddr) -> io::Result<String> {
     Ok(text(&answer[..length]))
 }
 
-/// Runs `ip` in a network namespace.
-fn ip(place: &Place, words: String) -> String {
-    place.run(move || run(Command::new("ip").args(words.split(' '))))
-}
-
 /// The word behind another one.
 fn after<'a>(words: &'a str, word: &str) -> &'a str {
     let mut words = words.split_whitespace();
@@ -96,12 +90,14 @@ fn after<'a>(words: &'a str, word: &str) -> &'a str {
 }
 
 /// Gives a pod's interface to a machine within it, which has the pod's addresses and a network stack of its own.
-fn machine_in(pod: &Place) -> Place {
-    let machine = Place::new();
+fn machine_in(pod: &Netns) -> Netns {
+    let machine = Netns::new().unwrap();
     let families = ["-4", "-6"].map(|family| {
-        let route = ip(pod, format!("{family} route show default"));
+        let route = pod.ip(&format!("{family} route show default")).unwrap();
         let (gateway, own) = (after(&route, "via"), after(&route, "src"));
-        let neighbour = ip(pod, format!("{family} neigh show {gateway} dev eth0"));
+        let neighbour = pod
+            .ip(&format!("{family} neigh show {gateway} dev eth0"))
+            .unwrap();
         let hardware = after(&neighbour, "lladdr");
         // The address is there at once.
         let flag = if family == "-6" { " nodad" } else { "" };
@@ -112,17 +108,18 @@ fn machine_in(pod: &Place) -> Place {
             format!("{family} route add default via {gateway} dev eth0"),
         ]
     });
-    ip(pod, format!("link set eth0 netns {}", machine.path()));
-    machine.run(|| std::fs::write("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "0").unwrap());
-    ip(&machine, "link set eth0 up".to_owned());
+    pod.ip(&format!("link set eth0 netns {}", machine.path()))
+        .unwrap();
+    machine.sysctl("ipv6/conf/eth0/disable_ipv6", "0").unwrap();
+    machine.ip("link set eth0 up").unwrap();
     for words in families.into_iter().flatten() {
-        ip(&machine, words);
+        machine.ip(&words).unwrap();
     }
     machine
 }
 
 /// Asserts that every endpoint answers the client at an address, to requests and datagrams.
-fn check_answers(server: &Node, client: &Place, service: &str) {
+fn check_answers(server: &Node, client: &Netns, service: &str) {
     let both = names(&["far", "near"]);
     server.wait("every endpoint answers", |_| {
         let service = service.to_owned();
@@ -143,7 +140,7 @@ fn check_answers(server: &Node, client: &Place, service: &str) {
 }
 
 /// Without an endpoint it refuses, at once.
-fn check_refusal(client: &Place, service: &str) {
+fn check_refusal(client: &Netns, service: &str) {
     let refused = io::ErrorKind::ConnectionRefused;
     let address: IpAddr = service.parse().unwrap();
     let error = client.run(move || TcpStream::connect((address, 80)).unwrap_err());
@@ -154,12 +151,12 @@ fn check_refusal(client: &Place, service: &str) {
 
 #[test]
 fn cluster_ips_are_reached_by_machines_in_pods_and_from_outside() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, CONFIG) else {
         return;
     };
     server.up();
-    server.import_images();
+    server.import_busybox();
     let Some(mut other) = agent(&lan, &server, 2) else {
         return;
     };
@@ -198,17 +195,17 @@ fn cluster_ips_are_reached_by_machines_in_pods_and_from_outside() {
     }
 
     outside.enter();
-    let client = Place::here();
+    let client = Netns::current();
     for node in ["198.18.0.1", "198.18.0.2"] {
         let route = format!("route replace 10.96.0.0/16 via {node}");
-        ip(&client, route);
+        client.ip(&route).unwrap();
         check_answers(&server, &client, &web[0]);
         check_refusal(&client, &deserted);
     }
     server.enter();
 
     // The pods that the machines are in may ask, and then others.
-    let is_answered = |machine: &Place| {
+    let is_answered = |machine: &Netns| {
         let service = SocketAddr::new(web[0].parse().unwrap(), 80);
         let asked = (0..ASKED / 4).map(move |_| TcpStream::connect_timeout(&service, MOMENT));
         machine.run(move || asked.flatten().count())

@@ -2,7 +2,7 @@
 
 use nix::sys::signal::Signal;
 
-use crate::harness::node::{Lan, text};
+use crate::harness::node::{lan, text};
 use crate::node_failure::agent;
 use crate::servers::prepare;
 
@@ -32,7 +32,7 @@ webhooks:
 #[test]
 #[ignore = "full: starts two nodes for one call"]
 fn a_webhook_is_reached_while_its_agent_is_down() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, "") else {
         return;
     };
@@ -40,6 +40,7 @@ fn a_webhook_is_reached_while_its_agent_is_down() {
     let Some(mut other) = agent(&lan, &server, 2) else {
         return;
     };
+    other.import(&["nginx-1.27"]);
     server.enter();
     server.wait("the manifest applies", |server| {
         server

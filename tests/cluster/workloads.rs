@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use nix::sys::signal::Signal;
 
-use crate::harness::node::{Lan, Node};
+use crate::harness::node::{Node, lan};
 use crate::network_policy::apply;
 use crate::servers::{add, members, prepare, vote};
 
@@ -112,7 +112,7 @@ fn assert_completes(server: &Node, name: &str, completions: usize) {
 #[test]
 #[ignore = "full: waits for a CronJob's minute"]
 fn killing_the_leader_loses_no_completion_and_doubles_no_run_or_ordinal() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let mut servers = Vec::new();
     for number in 1..=3 {
         let Some(server) = prepare(&lan, number, "") else {

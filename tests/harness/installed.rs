@@ -9,8 +9,9 @@ use std::path::Path;
 use std::process::Command;
 
 use nix::unistd::Pid;
+use pintle_lab::cgroup;
 
-use super::{cgroups, run, traces_of, walk};
+use super::{run, traces_of};
 
 const UNIT: &str = "pintle.service";
 const DATA_DIR: &str = "/var/lib/pintle";
@@ -73,7 +74,7 @@ pub fn log() -> String {
 
 /// The node's cgroups, mounts and shims.
 pub fn traces() -> Vec<String> {
-    let all = walk(&cgroups()).into_iter();
+    let all = cgroup::walk(&cgroup::root().unwrap()).into_iter();
     all.map(|path| format!("cgroup {}", path.display()))
         .filter(|line| line.contains("/pintle-"))
         .chain(traces_of(Path::new(DATA_DIR)))

@@ -1,5 +1,4 @@
-//! A real node for a test: the `pintle` binary in a network namespace, a cgroup and folders
-//! of its own, so that nothing of the machine's is touched and several can follow each other.
+//! A real node for a test: the `pintle` binary on a machine of the lab, with kubectl. Failures panic.
 //!
 //! The calling thread itself moves into the namespace and the whole test process into the
 //! cgroup: what it starts and the sockets it opens are then "on the node". Each test therefore
@@ -11,34 +10,33 @@
 mod installed;
 
 use std::fs;
-use std::io::{BufRead, BufReader};
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::mpsc::Receiver;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use nix::mount::{MntFlags, umount2};
-use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pintle_lab::{Instance, Lan, Machine, Netns, Nic, Wait, cgroup, root_or_skip};
 
-pub use super::lan::Lan;
-
-/// Longest wait for anything to become true. Generous: two busy cores, a debug build.
-pub const PATIENCE: Duration = Duration::from_mins(1);
+/// Longest wait for anything to become true.
+pub const PATIENCE: Duration = Wait::TIMEOUT;
 
 /// A test's pods run however full the disk of the machine is, as long as its own files fit.
 const ROOM: &str = "evictionHard: {nodefs.available: 64Mi}\n";
 
+/// A LAN without machines; `None` (and a printed reason) where there can be none.
+pub fn lan() -> Option<Lan> {
+    root_or_skip().map(|()| Lan::new().unwrap())
+}
+
+enum Site {
+    Lab(Box<Machine>),
+    Installed(tempfile::TempDir),
+}
+
 /// A node under test.
 pub struct Node {
-    dir: tempfile::TempDir,
-    /// `None` for the installed node.
-    cgroup: Option<Cgroup>,
-    netns: fs::File,
+    site: Site,
     name: String,
     child: Option<Child>,
     kubectl: PathBuf,
@@ -46,8 +44,6 @@ pub struct Node {
     config: String,
     /// The program that it runs.
     binary: PathBuf,
-    /// Link and number on a [`Lan`].
-    plug: [u8; 2],
 }
 
 impl Node {
@@ -67,44 +63,32 @@ impl Node {
     /// Everything but `pintle up`.
     pub fn prepare(config: &str) -> Option<Self> {
         if installed::is_requested() {
-            return Some(Self::new("node1", config, installed::prepare(), None));
+            return Some(Self::new(
+                "node1",
+                config,
+                Site::Installed(installed::prepare()),
+            ));
         }
-        Self::place(
-            "node1",
-            config,
-            &[
-                "link set lo up",
-                // A node needs an address of its own; the bridge has no port but those of peers.
-                "link add up0 type bridge",
-                "address add 198.18.0.1/24 dev up0",
-                "link set up0 up",
-                "route add default via 198.18.0.254 dev up0",
-            ],
-        )
+        root_or_skip()?;
+        let machine = Machine::new("node1").unwrap();
+        // A node needs an address of its own; the bridge has no port but those of peers.
+        let network = "link add up0 up type bridge
+            address add 198.18.0.1/24 dev up0
+            route add default via 198.18.0.254 dev up0";
+        machine.netns().ip(network).unwrap();
+        Some(Self::on(machine, config))
     }
 
-    /// A second machine on the link of this one, which must run; the calling thread goes there.
+    /// A second machine on the link of this one; the calling thread goes there.
     pub fn prepare_peer(&self, name: &str, config: &str) -> Option<Self> {
-        let link = format!(
-            "link add up0 type veth peer name to-{name} netns {}",
-            self.pid()
-        );
-        let peer = Self::place(
-            name,
-            config,
-            &[
-                "link set lo up",
-                link.as_str(),
-                "address add 198.18.0.2/24 dev up0",
-                "link set up0 up",
-                "route add default via 198.18.0.254 dev up0",
-            ],
-        )?;
-        self.enter();
-        let port = format!("link set to-{name} master up0 up");
-        run(Command::new("ip").args(port.split(' ')));
-        peer.enter();
-        Some(peer)
+        root_or_skip()?;
+        let (own, peer) = (self.machine().netns(), Machine::new(name).unwrap());
+        peer.netns().veth("up0", own, name).unwrap();
+        own.ip(&format!("link set dev {name} master up0")).unwrap();
+        let network = "address add 198.18.0.2/24 dev up0
+            route add default via 198.18.0.254 dev up0";
+        peer.netns().ip(network).unwrap();
+        Some(Self::on(peer, config))
     }
 
     /// A machine on a [`Lan`], at 198.18.0.`number`; the calling thread goes there.
@@ -113,43 +97,63 @@ impl Node {
     }
 
     /// The same at 198.18.`link`.`number`.
-    pub fn prepare_at(lan: &Lan, name: &str, place: [u8; 2], config: &str) -> Option<Self> {
-        let mut node = Self::place(name, config, &["link set lo up"])?;
-        node.plug = place;
-        lan.connect(name, place);
-        node.enter();
-        Some(node)
+    pub fn prepare_at(
+        lan: &Lan,
+        name: &str,
+        [link, number]: [u8; 2],
+        config: &str,
+    ) -> Option<Self> {
+        root_or_skip()?;
+        let machine = Machine::on(lan, name, [Nic::new(link, number)]);
+        Some(Self::on(machine.unwrap(), config))
     }
 
-    fn place(name: &str, config: &str, network: &[&str]) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            println!("skipped: needs root");
-            return None;
-        }
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
-        for words in network {
-            run(Command::new("ip").args(words.split(' ')));
-        }
-        let dir = tempfile::tempdir().expect("a folder");
-        Some(Self::new(name, config, dir, Some(Cgroup::enter())))
+    /// A node that has not started, on any machine; the calling thread goes there.
+    pub fn on(machine: Machine, config: &str) -> Self {
+        machine.enter().unwrap();
+        let name = machine.name().to_owned();
+        Self::new(&name, config, Site::Lab(Box::new(machine)))
     }
 
-    fn new(name: &str, config: &str, dir: tempfile::TempDir, cgroup: Option<Cgroup>) -> Self {
+    fn new(name: &str, config: &str, site: Site) -> Self {
         Self {
-            dir,
-            cgroup,
-            netns: fs::File::open("/proc/thread-self/ns/net").expect("own namespace"),
+            site,
             name: name.to_owned(),
             child: None,
             kubectl: path_kubectl(),
             config: config.to_owned(),
             binary: pintle_binary(),
-            plug: [0; 2],
         }
     }
 
     fn is_installed(&self) -> bool {
-        self.cgroup.is_none()
+        matches!(self.site, Site::Installed(_))
+    }
+
+    /// Its machine, for links, disks and faults.
+    pub fn machine(&self) -> &Machine {
+        let Site::Lab(machine) = &self.site else {
+            panic!("not supported on the installed node")
+        };
+        machine
+    }
+
+    pub fn machine_mut(&mut self) -> &mut Machine {
+        let Site::Lab(machine) = &mut self.site else {
+            panic!("not supported on the installed node")
+        };
+        machine
+    }
+
+    fn instance(&self) -> Instance {
+        self.machine().pintle(&self.binary)
+    }
+
+    fn dir(&self) -> &Path {
+        match &self.site {
+            Site::Lab(machine) => machine.dir(),
+            Site::Installed(dir) => dir.path(),
+        }
     }
 
     /// Puts another file in the place of the node's program, as an upgrade does; what runs goes on
@@ -168,30 +172,10 @@ impl Node {
 
     /// Ends everything on the machine at once and gives it what it has after it has started again:
     /// its disk, an interface, and nothing else.
-    pub fn reboot(&mut self, lan: &Lan) {
-        self.enter();
-        self.lose_power();
-        let dir = self.dir.path().display().to_string();
-        let mounts = fs::read_to_string("/proc/self/mounts").expect("mounts");
-        let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-        for point in points.filter(|point| point.contains(&dir)) {
-            let _gone = umount2(point, MntFlags::MNT_DETACH);
-        }
-        for folder in [self.path("run"), self.pins()] {
-            let _absent = fs::remove_dir_all(folder);
-        }
-        self.wait("the machine is off", |node| {
-            for path in walk(node.cgroup()).into_iter().rev() {
-                let _busy = fs::remove_dir(path);
-            }
-            // The test's own is among them.
-            node.processes().is_empty() && walk(node.cgroup()).len() == 1
-        });
-        run(Command::new("ip").args(["link", "delete", "up0"]));
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
-        run(Command::new("ip").args(["link", "set", "lo", "up"]));
-        self.netns = fs::File::open("/proc/thread-self/ns/net").expect("own namespace");
-        lan.connect(&self.name, self.plug);
+    pub fn reboot(&mut self) {
+        self.machine_mut().power_off().unwrap();
+        self.reap();
+        self.machine().power_on().unwrap();
         self.enter();
     }
 
@@ -202,13 +186,7 @@ impl Node {
 
     /// Moves the calling thread, and what it starts, to this node.
     pub fn enter(&self) {
-        self.try_enter().expect("moved to the node");
-    }
-
-    fn try_enter(&self) -> std::io::Result<()> {
-        setns(&self.netns, CloneFlags::CLONE_NEWNET)?;
-        let own = std::process::id().to_string();
-        fs::write(self.cgroup().join("host/cgroup.procs"), own)
+        self.machine().enter().unwrap();
     }
 
     /// Uses another kubectl from here on.
@@ -252,26 +230,15 @@ impl Node {
 
     /// The cgroup at which its Services are attached.
     pub fn cgroup(&self) -> &Path {
-        let cgroup = self.cgroup.as_ref();
-        &cgroup.expect("not supported on the installed node").path
+        self.machine().cgroup()
     }
 
     /// A path in the node's folder.
     pub fn path(&self, name: &str) -> PathBuf {
         match Path::new(name).strip_prefix("data/kubelet") {
             Ok(rest) if self.is_installed() => Path::new("/var/lib/kubelet").join(rest),
-            _ => self.dir.path().join(name),
+            _ => self.dir().join(name),
         }
-    }
-
-    /// Gives a node that has not started a disk of its own for its data, of so many MiB.
-    pub fn use_small_disk(&self, size: u32) {
-        let data = self.path("data");
-        fs::create_dir(&data).expect("a folder");
-        let size = format!("size={size}m");
-        run(Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "none"])
-            .arg(data));
     }
 
     /// Process id of `pintle up`.
@@ -294,85 +261,45 @@ impl Node {
 
     /// Starts `pintle up` or `pintle agent` and waits until it prints `ready`.
     pub fn start_command(&mut self, command: Command) {
-        let receive = self.launch(command);
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            match receive.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(line) if line == "ready" => return,
-                Ok(_) => {}
-                Err(error) => panic!("pintle is not ready ({error}):\n{}", self.log()),
-            }
-        }
+        self.child = Some(self.instance().start(command).unwrap());
     }
 
-    /// Starts `pintle up` or `pintle agent`, and gives the lines that it prints.
-    pub fn launch(&mut self, mut command: Command) -> Receiver<String> {
-        let mut child = command
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("pintle starts");
-        let out = BufReader::new(child.stdout.take().expect("a pipe"));
-        self.child = Some(child);
-        let (send, receive) = std::sync::mpsc::channel();
-        std::thread::spawn(move || {
-            for line in out.lines().map_while(Result::ok) {
-                // Nobody may want to know.
-                drop(send.send(line));
-            }
-        });
-        receive
+    /// The same without waiting.
+    pub fn launch(&mut self, command: Command) {
+        self.child = Some(self.instance().spawn(command).unwrap());
     }
 
     /// The command line of this node's `pintle up`, its log appended to the node's.
     pub fn up_command(&self) -> Command {
-        self.server_command_named("up")
+        self.node_command("up")
     }
 
     /// The same, spelled `pintle server`.
     pub fn server_command(&self) -> Command {
-        self.server_command_named("server")
-    }
-
-    fn server_command_named(&self, verb: &str) -> Command {
-        let kubeconfig = format!("kubeconfig: {}\n", self.path("kubeconfig").display());
-        self.node_command(verb, &kubeconfig)
+        self.node_command("server")
     }
 
     /// The command line of this node's `pintle agent`, its log appended to the node's.
     pub fn agent_command(&self, args: &[&str]) -> Command {
-        let mut command = self.node_command("agent", "");
+        let mut command = self.node_command("agent");
         command.args(args);
         command
     }
 
     /// The command line of `pintle cri` in this node's place, its log appended to the node's.
     pub fn cri_command(&self) -> Command {
-        let parent = self.cgroup().display();
-        self.configured(&["cri"], &format!("cgroupParent: {parent}\n"))
+        self.instance().daemon(&["cri"], &self.config).unwrap()
     }
 
-    fn node_command(&self, verb: &str, lines: &str) -> Command {
-        let parent = self.cgroup().display();
+    fn node_command(&self, verb: &str) -> Command {
         let room = if self.config.contains("evictionHard") {
             ""
         } else {
             ROOM
         };
-        let lines = format!("{room}cgroupParent: {parent}\n{lines}");
-        self.configured(&[verb, "--node-name", &self.name], &lines)
-    }
-
-    fn configured(&self, args: &[&str], lines: &str) -> Command {
-        let config = self.path("config.yaml");
-        fs::write(&config, format!("{lines}{}\n", self.config)).expect("config file");
-        let log = fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.path("log"));
-        let mut command = self.pintle(args);
-        command.arg("--config").arg(config);
-        command.stdin(Stdio::null()).stderr(log.expect("log file"));
-        command
+        let config = format!("{room}{}", self.config);
+        let args = [verb, "--node-name", &self.name];
+        self.instance().daemon(&args, &config).unwrap()
     }
 
     /// A `pintle` command for this node's instance. It runs on the node, wherever the caller is.
@@ -380,22 +307,7 @@ impl Node {
         if self.is_installed() {
             return installed::pintle(args);
         }
-        let mut command = Command::new("sh");
-        command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]);
-        command.arg(self.cgroup().join("host/cgroup.procs"));
-        let (process, netns) = (std::process::id(), self.netns.as_raw_fd());
-        command.args([
-            "nsenter",
-            &format!("--net=/proc/{process}/fd/{netns}"),
-            "--",
-        ]);
-        command.arg(&self.binary).args(args);
-        command
-            .arg("--data-dir")
-            .arg(self.path("data"))
-            .arg("--run-dir")
-            .arg(self.path("run"));
-        command
+        self.instance().command(args)
     }
 
     /// What the node logged so far.
@@ -403,7 +315,7 @@ impl Node {
         if self.is_installed() {
             return installed::log();
         }
-        fs::read_to_string(self.path("log")).unwrap_or_default()
+        self.instance().log()
     }
 
     /// Whether the process of `pintle up` is there.
@@ -416,24 +328,15 @@ impl Node {
         &self.name
     }
 
-    /// Ends everything that runs on the machine at once, as a power cut does.
+    /// Kills every process on the machine at once. Unlike [`Node::reboot`], it leaves the kernel's state.
     pub fn lose_power(&mut self) {
-        if let Some(child) = &mut self.child {
-            child.kill().expect("killed");
+        self.machine().kill().unwrap();
+        self.reap();
+    }
+
+    fn reap(&mut self) {
+        if let Some(mut child) = self.child.take() {
             child.wait().expect("pintle ended");
-        }
-        self.child = None;
-        for pod in walk(self.cgroup()) {
-            if !pod.ends_with("host") {
-                let _gone = fs::write(pod.join("cgroup.kill"), "1");
-            }
-        }
-        // The shims.
-        for line in self.processes() {
-            let pid = line.split(' ').next().and_then(|pid| pid.parse().ok());
-            if let Some(pid) = pid {
-                let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);
-            }
         }
     }
 
@@ -443,24 +346,30 @@ impl Node {
         if self.is_installed() {
             return installed::stop();
         }
-        if let Some(mut child) = self.child.take() {
-            child.wait().expect("pintle ended");
-        }
+        self.reap();
     }
 
     /// `pintle down`, and the foreground process's end.
     pub fn down(&mut self) -> Output {
         let output = self.pintle(&["down"]).output().expect("pintle down runs");
-        if let Some(mut child) = self.child.take() {
-            child.wait().expect("pintle ended");
-        }
+        self.reap();
         output
     }
 
     /// Brings the demo's images in.
     pub fn import_images(&self) {
+        self.import(&["nginx-1.27", "nginx-1.28", "busybox-1.36"]);
+    }
+
+    /// Imports only the smallest of them.
+    pub fn import_busybox(&self) {
+        self.import(&["busybox-1.36"]);
+    }
+
+    /// Imports archives of `cargo xtask images`.
+    pub fn import(&self, names: &[&str]) {
         let mut command = self.pintle(&["image", "import"]);
-        for name in ["nginx-1.27", "nginx-1.28", "busybox-1.36"] {
+        for name in names {
             command.arg(target_dir().join(format!("images/{name}.tar")));
         }
         run(&mut command);
@@ -514,6 +423,8 @@ impl Node {
     /// A kubectl command for this cluster.
     pub fn kubectl_command(&self, line: &str) -> Command {
         let mut command = Command::new(&self.kubectl);
+        // Garbage collection is a third of the CPU time of a short run.
+        command.env("GOGC", "1000");
         command.arg("--kubeconfig").arg(self.path("kubeconfig"));
         // Discovery caches go with the node.
         command.arg("--cache-dir").arg(self.path("kube-cache"));
@@ -528,14 +439,8 @@ impl Node {
 
     /// The same for what takes several periods of a controller.
     pub fn wait_up_to(&self, timeout: Duration, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let deadline = Instant::now() + timeout;
-        while !holds(self) {
-            assert!(
-                Instant::now() < deadline,
-                "waited {timeout:?} for: {what}\n{}",
-                self.state()
-            );
-            std::thread::park_timeout(Duration::from_millis(50));
+        if let Err(error) = Wait::up_to(timeout).until(what, || holds(self)) {
+            panic!("{error}\n{}", self.state());
         }
     }
 
@@ -553,14 +458,9 @@ impl Node {
             .collect()
     }
 
-    /// The mark of this instance on host objects.
-    pub fn instance_id(&self) -> String {
-        instance_id(self.dir.path())
-    }
-
     /// Folder of this instance's pinned BPF maps and links.
     pub fn pins(&self) -> PathBuf {
-        pins(self.dir.path())
+        Instance::pins(&self.path("run"))
     }
 
     /// What of this instance's is on the host: links, cgroups, mounts, pins, shims.
@@ -569,30 +469,31 @@ impl Node {
             return installed::traces();
         }
         let mut found = Vec::new();
-        let links = text(
-            &Command::new("ip")
-                .args(["-d", "-o", "link"])
-                .output()
-                .expect("ip")
-                .stdout,
-        );
+        let links = self.machine().netns().ip("-d -o link").unwrap();
         found.extend(
             links
                 .lines()
                 .filter(|line| !line.contains(" lo:") && !line.contains(" up0"))
                 .map(|line| format!("link {line}")),
         );
-        found.extend(walk(self.cgroup()).into_iter().filter_map(|path| {
+        found.extend(cgroup::walk(self.cgroup()).into_iter().filter_map(|path| {
             let name = path.strip_prefix(self.cgroup()).ok()?.to_str()?;
             (name != "host").then(|| format!("cgroup {name}"))
         }));
-        found.extend(traces_of(self.dir.path()));
+        found.extend(traces_of(self.dir()));
         found
     }
 
     /// Processes of this instance, by id and command line.
     pub fn processes(&self) -> Vec<String> {
-        processes_of(self.dir.path())
+        processes_of(self.dir())
+    }
+
+    /// The network namespace of a pod that runs on the node.
+    pub fn pod_netns(&self, uid: &str) -> Netns {
+        let mut processes = self.processes().into_iter();
+        let shim = processes.find(|line| line.contains(&format!("/pods/{uid}")));
+        Netns::of_process(shim.expect("a shim").split(' ').next().unwrap()).unwrap()
     }
 
     /// What may explain that something did not happen.
@@ -617,30 +518,16 @@ impl Drop for Node {
         if self.is_installed() {
             return installed::reset();
         }
-        let _moved = self.try_enter();
-        let _output = self.pintle(&["down"]).output();
+        let _not_stalled = self.machine().disk().stall(false);
+        // Otherwise `down` waits out the grace period of each pod that ignores SIGTERM.
+        let _killed = self.machine().kill();
+        let _thawed = self.machine().pause(false);
+        let _failed = self.instance().down();
         if let Some(mut child) = self.child.take() {
             let _killed = child.kill();
             let _ended = child.wait();
         }
-        // Only a node that has a disk of its own.
-        let _unmounted = umount2(&self.path("data"), MntFlags::MNT_DETACH);
     }
-}
-
-/// The mark on host objects of the instance in this folder.
-fn instance_id(dir: &Path) -> String {
-    use sha2::{Digest, Sha256};
-    use std::os::unix::ffi::OsStrExt;
-    let hash = Sha256::digest(dir.join("run").as_os_str().as_bytes());
-    format!(
-        "{:08x}",
-        u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]])
-    )
-}
-
-fn pins(dir: &Path) -> PathBuf {
-    PathBuf::from(format!("/sys/fs/bpf/pintle-{}", instance_id(dir)))
 }
 
 /// What the instance in this folder has on the host besides links and cgroups: mounts, pins, shims.
@@ -649,7 +536,7 @@ pub fn traces_of(dir: &Path) -> Vec<String> {
     let word = dir.display().to_string();
     let mounts = mounts.lines().filter(|line| line.contains(&word));
     let mut found: Vec<_> = mounts.map(|line| format!("mount {line}")).collect();
-    let pins = pins(dir);
+    let pins = Instance::pins(&dir.join("run"));
     if pins.exists() {
         found.push(format!("pins {}", pins.display()));
     }
@@ -671,81 +558,6 @@ fn processes_of(dir: &Path) -> Vec<String> {
         let line = text(&line).replace('\0', " ");
         if line.contains(&dir) && pid != std::process::id() {
             found.push(format!("{pid} {line}"));
-        }
-    }
-    found
-}
-
-/// The cgroup of one node; the test process lives in its `host` child meanwhile.
-struct Cgroup {
-    path: PathBuf,
-}
-
-/// Where the test process was before it moved to any node's cgroup: nodes end in any order.
-static BEFORE: OnceLock<PathBuf> = OnceLock::new();
-
-impl Cgroup {
-    fn enter() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let root = cgroups();
-        let own = fs::read_to_string("/proc/self/cgroup").expect("own cgroup");
-        let own = own
-            .lines()
-            .find_map(|line| line.strip_prefix("0::"))
-            .expect("a v2 cgroup");
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = root.join(format!("pintle-test-{}-{number}", std::process::id()));
-        fs::create_dir_all(path.join("host")).expect("a cgroup");
-        BEFORE.get_or_init(|| root.join(own.trim_start_matches('/')));
-        fs::write(
-            path.join("host/cgroup.procs"),
-            std::process::id().to_string(),
-        )
-        .expect("moved");
-        Self { path }
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        let before = BEFORE.get().map(|before| before.join("cgroup.procs"));
-        let own = std::process::id().to_string();
-        let _moved = before.map(|before| fs::write(before, own));
-        let _killed = fs::write(self.path.join("cgroup.kill"), "1");
-        // What was killed is in its cgroup until the kernel has taken it apart.
-        for _attempt in 0..100 {
-            for path in walk(&self.path).into_iter().rev() {
-                let _removed = fs::remove_dir(path);
-            }
-            if fs::remove_dir(&self.path).is_ok() || !self.path.exists() {
-                return;
-            }
-            std::thread::park_timeout(Duration::from_millis(20));
-        }
-    }
-}
-
-/// Where cgroup v2 is mounted.
-pub fn cgroups() -> PathBuf {
-    let mounts = fs::read_to_string("/proc/self/mounts").expect("mounts");
-    mounts
-        .lines()
-        .map(|line| line.split(' ').collect::<Vec<_>>())
-        .find(|words| words.get(2) == Some(&"cgroup2"))
-        .map(|words| PathBuf::from(words[1]))
-        .expect("cgroup v2 is mounted")
-}
-
-/// Every folder below `root`, parents before children.
-pub fn walk(root: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut queue = vec![root.to_path_buf()];
-    while let Some(dir) = queue.pop() {
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                found.push(entry.path());
-                queue.push(entry.path());
-            }
         }
     }
     found

@@ -29,7 +29,7 @@ fn the_node_rejects_pods_that_do_not_fit_and_keeps_those_that_run() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     let name = node.name().to_owned();
     node.kubectl(&format!("label node {name} disk=ssd"));
     let port = json!({"ports": [{"containerPort": 80, "hostPort": 8080}]});

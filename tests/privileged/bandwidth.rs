@@ -27,7 +27,7 @@ fn a_pod_has_the_bandwidth_it_asks_for_or_does_not_start() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     for (name, ingress) in [("good", "10M"), ("slow", "10"), ("odd", "10Mbit")] {
         let out = node.kubectl_stdin("create -f -", &pod(name, ingress));
         assert!(out.status.success(), "{}", text(&out.stderr));

@@ -211,7 +211,7 @@ fn containers_of_another_runtime_are_on_the_pod_network() {
     let Some(mut node) = Node::start_with(CONFIG) else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     let plugin = Plugin::install(&node);
     let versions = answer(plugin.start("VERSION", None, &json!({})).wait_with_output());
     assert_eq!(versions.unwrap()["supportedVersions"][3], "1.1.0");

@@ -236,7 +236,7 @@ async fn run_scripts(node: &Node, file: &str) {
 #[tokio::test]
 async fn behaviours_added_after_1_20_hold() {
     let Some(node) = Node::start() else { return };
-    node.import_images();
+    node.import_busybox();
     tokio::spawn(serve_health());
     tokio::join!(
         run_scripts(&node, "api.yaml"),

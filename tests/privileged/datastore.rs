@@ -125,7 +125,7 @@ fn a_cluster_lives_in_an_etcd() {
 /// A first start that was ended while it waited for etcd leaves something, which `reset` removes.
 fn a_start_without_etcd_is_undone(node: &mut Node) {
     let up = node.up_command();
-    drop(node.launch(up));
+    node.launch(up);
     node.wait("a server that waits for etcd", |node| {
         node.path("data/control-plane/lock").exists()
     });

@@ -18,7 +18,7 @@ fn start() -> Option<Node> {
         println!("skipped: kubectl is too old for `debug --custom`");
         return None;
     }
-    node.import_images();
+    node.import_busybox();
     node.wait("the default class exists", |node| {
         node.kubectl("get storageclass").contains("local (default)")
     });

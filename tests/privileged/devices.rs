@@ -110,7 +110,7 @@ fn a_pod_gets_its_devices_with_all_edits() {
     let specs = node.path("cdi");
     node.configure(&format!("cdiSpecDirs: [{}]", specs.display()));
     node.up();
-    node.import_images();
+    node.import_busybox();
     let library = node.path("library");
     fs::write(&library, "driver\n").unwrap();
     let mut plugin = Plugin::new(GPU, "abC");
@@ -197,7 +197,7 @@ fn allocations_survive_crashes_of_the_node_and_of_the_plugin() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     let mut plugin = Plugin::new(GPU, "abc");
     plugin.start(node.path(PLUGINS));
     wait_counts(&node, "3/3");

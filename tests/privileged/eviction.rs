@@ -39,7 +39,7 @@ fn pods_that_exceed_a_storage_limit_or_fill_the_disk_are_evicted_while_others_se
     let mut files = getrlimit(Resource::Nofile);
     files.current = Some(1024);
     setrlimit(Resource::Nofile, files).expect("a lower limit");
-    node.use_small_disk(512);
+    node.machine().disk().use_tmpfs(512).unwrap();
     node.up();
     let client = Steady::start(start_web(&node));
 

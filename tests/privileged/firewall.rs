@@ -41,7 +41,7 @@ fn trace(node: &Node, to: &str) -> (bool, String) {
 fn a_blocking_chain_is_named_and_a_flushed_table_comes_back() {
     let Some(node) = Node::start() else { return };
     node.enter();
-    node.import_images();
+    node.import_busybox();
     let applied = node.kubectl_stdin("apply -f -", POD);
     assert!(applied.status.success(), "{}", text(&applied.stderr));
     node.kubectl("wait --for=condition=Ready pod/client --timeout=60s");

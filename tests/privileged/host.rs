@@ -21,10 +21,7 @@ struct Nowhere(tempfile::TempDir);
 
 impl Nowhere {
     fn new() -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            println!("skipped: needs root");
-            return None;
-        }
+        pintle_lab::root_or_skip()?;
         let dir = tempfile::tempdir().expect("a folder");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("open to all");
         Some(Self(dir))

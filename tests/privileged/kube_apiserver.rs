@@ -3,7 +3,7 @@
 //!
 //! It runs where there is one: named by `PINTLE_TEST_KUBE_APISERVER`, on the PATH, or installed by
 //! `cargo xtask setup`. What it asks of the store is tested everywhere, in
-//! `control-plane/src/etcd/tests/kube_apiserver.rs`.
+//! `control-plane/etcd/src/tests/kube_apiserver.rs`.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Lines};
@@ -83,6 +83,9 @@ fn a_kube_apiserver_runs_on_the_store() {
         });
         watch.hears(&format!("configmap/{name}"));
     }
+
+    // An open watch would delay its shutdown by a minute.
+    drop(watch);
 
     // What it stored is there when it starts again, and Pintle's own objects are not.
     api.stop();

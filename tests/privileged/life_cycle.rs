@@ -200,11 +200,10 @@ fn a_server_starts_on_a_full_disk_and_restores_default_roles_later() {
     let Some(mut node) = Node::prepare("") else {
         return;
     };
-    node.use_small_disk(DISK_MIB);
+    node.machine().disk().use_tmpfs(DISK_MIB).unwrap();
     node.up();
     node.kubectl("delete clusterrole system:auth-delegator");
-    let ballast = node.path("data/ballast");
-    std::fs::write(&ballast, vec![1; (DISK_MIB as usize) << 20]).expect_err("the disk is full");
+    node.machine().disk().fill().unwrap();
     let large = serde_json::json!({
         "apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"generateName": "large-"}, "data": {"x": "x".repeat(900_000)},
@@ -215,11 +214,11 @@ fn a_server_starts_on_a_full_disk_and_restores_default_roles_later() {
     });
 
     node.signal(Signal::SIGTERM);
-    let _output = node.launch(node.up_command());
+    node.launch(node.up_command());
     let exists = |node: &Node, object| node.try_kubectl(&format!("get {object}")).status.success();
     node.wait("reads are served", |node| exists(node, "namespace/default"));
     assert!(!exists(&node, "clusterrole/system:auth-delegator"));
-    std::fs::remove_file(ballast).expect("removed");
+    node.machine().disk().free().unwrap();
     node.wait("the role is back", |node| {
         exists(node, "clusterrole/system:auth-delegator")
     });

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
+use pintle_lab::Wait;
 use serde_json::json;
 
 use crate::harness::node::{Node, run, target_dir, text};
@@ -12,7 +13,7 @@ use crate::seeing::apply;
 
 fn start() -> Option<Node> {
     let node = Node::start()?;
-    node.import_images();
+    node.import_busybox();
     node.wait("the default class exists", |node| {
         node.kubectl("get storageclass").contains("local (default)")
     });
@@ -135,11 +136,8 @@ fn only_reset_deletes_retained_data() {
 fn a_kill_during_provisioning_or_deletion_loses_and_leaks_nothing() {
     let Some(mut node) = start() else { return };
     let kill_when = |node: &mut Node, step: &dyn Fn() -> bool| {
-        let deadline = std::time::Instant::now() + crate::harness::node::PATIENCE;
-        while !step() {
-            assert!(std::time::Instant::now() < deadline, "{}", node.log());
-            std::thread::park_timeout(std::time::Duration::from_micros(200));
-        }
+        let wait = Wait::default().every(std::time::Duration::from_micros(200));
+        wait.until("the step", step).unwrap();
         node.signal(Signal::SIGKILL);
         node.up();
     };

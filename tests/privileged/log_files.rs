@@ -25,7 +25,7 @@ fn a_shipper_reads_logs_and_only_ours_are_removed() {
     // Another kubelet's.
     fs::create_dir_all(node.path("var/pods/other_pod_uid")).unwrap();
     node.up();
-    node.import_images();
+    node.import_busybox();
     for name in ["shipper", "web"] {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
             "terminationGracePeriodSeconds": 0,

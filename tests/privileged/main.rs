@@ -63,7 +63,6 @@ mod harness {
     pub mod device_plugin;
     pub mod etcdctl;
     pub mod http;
-    pub mod lan;
     pub mod maps;
     pub mod node;
     pub mod rest;

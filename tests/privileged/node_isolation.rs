@@ -3,16 +3,11 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
+use pintle_lab::cgroup;
 use serde_json::json;
 
-use crate::harness::node::{self, Node};
+use crate::harness::node::Node;
 use crate::pod_spec::{create, refused, run};
-
-/// Much faster than importing all test images.
-fn import_busybox(node: &Node) {
-    let archive = node::target_dir().join("images/busybox-1.36.tar");
-    node::run(node.pintle(&["image", "import"]).arg(archive));
-}
 
 /// The peak resident memory of the node's process in MiB.
 fn peak_memory(node: &Node) -> u64 {
@@ -25,7 +20,7 @@ fn peak_memory(node: &Node) -> u64 {
 #[ignore = "full: starts a node, which takes over ten seconds"]
 fn files_that_a_pod_enlarges_are_not_read_into_memory() {
     let Some(node) = Node::start() else { return };
-    import_busybox(&node);
+    node.import_busybox();
     let before = peak_memory(&node);
     let script =
         "busybox truncate -s 1G /etc/hosts /etc/hostname /etc/resolv.conf /dev/termination-log";
@@ -51,7 +46,7 @@ fn pod_files_are_private_in_directories_that_were_public() {
         fs::set_permissions(node.path(name), Permissions::from_mode(0o755)).unwrap();
     }
     node.up();
-    import_busybox(&node);
+    node.import_busybox();
     create(&node, "pod", json!({}), json!({}));
     run(&node, "pod", "true");
     let sandbox = format!("run/pods/{}", node.field("pod/pod", "{.metadata.uid}"));
@@ -69,7 +64,7 @@ fn pod_files_are_private_in_directories_that_were_public() {
 #[ignore = "full: starts a node, which takes over ten seconds"]
 fn values_of_a_pod_spec_are_not_interpreted() {
     let Some(node) = Node::start() else { return };
-    import_busybox(&node);
+    node.import_busybox();
     // The second sysctl is not on the allow list, and is in the pod's own namespace.
     let sysctl = |value: &str| {
         let sysctls = json!([{"name": "net.ipv4.tcp_fin_timeout", "value": value}]);
@@ -105,11 +100,11 @@ fn values_of_a_pod_spec_are_not_interpreted() {
 #[ignore = "full: starts a node, which takes over ten seconds"]
 fn a_pod_in_a_user_namespace_stays_in_its_cgroup() {
     let Some(node) = Node::start() else { return };
-    import_busybox(&node);
+    node.import_busybox();
     create(&node, "pod", json!({"hostUsers": false}), json!({}));
     run(&node, "pod", "true");
     let uid = node.field("pod/pod", "{.metadata.uid}");
-    let cgroups = node::walk(node.cgroup()).into_iter();
+    let cgroups = cgroup::walk(node.cgroup()).into_iter();
     let own = cgroups.filter(|path| path.to_string_lossy().contains(&uid));
     let pids: String = own
         .filter_map(|it| fs::read_to_string(it.join("cgroup.procs")).ok())

@@ -11,7 +11,7 @@ const PROXY: &str = "get --raw /api/v1/nodes/node1/proxy";
 /// A node with the pods `client` and `web`, and the Services `web` and `empty`.
 fn start() -> Option<Node> {
     let node = Node::start()?;
-    node.import_images();
+    node.import_busybox();
     node.wait("the default service account exists", |node| {
         let account = node.try_kubectl("get serviceaccount default");
         account.status.success()

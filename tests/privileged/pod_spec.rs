@@ -51,7 +51,7 @@ fn a_pod_without_host_users_is_root_of_its_own_ids_only() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     let spec = json!({
         "hostUsers": false,
         "securityContext": {"sysctls": [{"name": "net.ipv4.tcp_fin_timeout", "value": "7"}]},
@@ -140,7 +140,7 @@ fn seccomp_follows_the_profile_and_the_setting() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     let program = node.path("i386");
     fs::write(&program, program_of_32_bits()).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
@@ -185,7 +185,7 @@ fn seccomp_follows_the_profile_and_the_setting() {
 #[test]
 fn a_field_that_cannot_be_honoured_keeps_the_pod_from_running() {
     let Some(node) = Node::start() else { return };
-    node.import_images();
+    node.import_busybox();
     // The scheduler would refuse it before the node does.
     let claims = json!([{"name": "gpu", "resourceClaimName": "absent"}]);
     let claim = json!({"nodeName": node.name(), "resourceClaims": claims});

@@ -55,7 +55,7 @@ fn a_resize_waits_for_capacity_across_a_restart_and_then_takes_effect() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     let cpus = node.field(
         &format!("node/{}", node.name()),
         "{.status.allocatable.cpu}",

@@ -39,7 +39,7 @@ fn no_file_holds_a_secret_and_expiry_is_shown() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     node.kubectl(&format!(
         "create secret generic login --from-literal=password={PASSWORD}"
     ));

@@ -112,7 +112,7 @@ fn a_denied_connection_is_explained() {
     let Some(mut node) = Node::start() else {
         return;
     };
-    node.import_images();
+    node.import_busybox();
     apply(&node, PODS);
     node.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
     node.wait("the Service answers", |node| asks(node, "web"));

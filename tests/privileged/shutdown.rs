@@ -32,7 +32,7 @@ fn a_shutdown_stops_pods_by_priority_and_a_restart_does_not() {
     let systemd = UnixDatagram::bind(node.path("notify")).unwrap();
     systemd.set_nonblocking(true).unwrap();
     up(&mut node, "running");
-    node.import_images();
+    node.import_busybox();
     let journal = node.path("journal");
     fs::write(&journal, "").unwrap();
     let read = || fs::read_to_string(&journal).unwrap().replace('\n', " ");

@@ -85,7 +85,7 @@ fn retry() -> Value {
 #[test]
 fn containers_start_on_nested_mounts_and_after_a_failed_setup() {
     let Some(node) = Node::start() else { return };
-    node.import_images();
+    node.import_busybox();
     node.kubectl("create configmap outer --from-literal=a=outer");
     node.kubectl("create secret generic inner --from-literal=k=inner");
     let list = json!({"apiVersion": "v1", "kind": "List",

@@ -22,7 +22,7 @@ fn prepare() -> Option<Node> {
 fn start() -> Option<Node> {
     let mut node = prepare()?;
     node.up();
-    node.import_images();
+    node.import_busybox();
     Some(node)
 }
 
@@ -342,7 +342,7 @@ fn nfs_is_mounted_by_the_hosts_helper_and_a_hung_one_blocks_only_its_pod() {
         node.start_command(command);
     };
     up(&mut node);
-    node.import_images();
+    node.import_busybox();
     let nfs = |server: &str| json!({"server": server, "path": export});
     for server in ["hung", "denied", "silent"] {
         let volume = json!({"name": "v", "nfs": nfs(server)});

@@ -3,9 +3,9 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Instant;
 
 use base64::Engine as _;
+use pintle_lab::Wait;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
@@ -85,21 +85,17 @@ fn why(node: &Node, kubeconfig: &str, args: &str) -> (Option<i32>, String) {
 /// Waits for an answer; the error is the last one.
 fn wait_for(
     node: &Node,
-    deadline: Instant,
+    deadline: Wait,
     args: &str,
     status: i32,
     holds: impl Fn(&str) -> bool,
 ) -> Result<String, String> {
-    loop {
+    let answer = deadline.retry(&format!("pintle why {args}"), || {
         let (code, output) = why(node, "kubeconfig", args);
-        if code == Some(status) && holds(&output) {
-            return Ok(output);
-        }
-        if Instant::now() > deadline {
-            return Err(format!("pintle why {args}: {code:?}\n{output}"));
-        }
-        std::thread::park_timeout(std::time::Duration::from_millis(250));
-    }
+        anyhow::ensure!(code == Some(status) && holds(&output), "{code:?}\n{output}");
+        Ok(output)
+    });
+    answer.map_err(|error| format!("{error:#}"))
 }
 
 /// A webhook that denies everything, with the certificate of the node's API. Returns its port.
@@ -170,7 +166,7 @@ fn each_broken_manifest_leads_to_its_cause() {
     node.kubectl("delete namespace leaving --wait=false");
     create(&node, include_str!("why/healthy.yaml"));
     create(&node, include_str!("why/broken.yaml"));
-    let deadline = Instant::now() + 2 * PATIENCE;
+    let deadline = Wait::up_to(2 * PATIENCE);
     wait_for(&node, deadline, "deploy/stuck", 0, |_| true).unwrap();
     node.kubectl("set image deployment/stuck app=127.0.0.1:1/web:2");
 
@@ -199,13 +195,9 @@ fn each_broken_manifest_leads_to_its_cause() {
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &command.replacen("kubectl", "\"$0\" \"$@\"", 1)]);
     run(shell.arg(kubectl.get_program()).args(kubectl.get_args()));
-    wait_for(
-        &node,
-        Instant::now() + PATIENCE,
-        "cm/held -n leaving",
-        1,
-        |output| output.contains("not found"),
-    )
+    wait_for(&node, Wait::default(), "cm/held -n leaving", 1, |output| {
+        output.contains("not found")
+    })
     .unwrap();
 
     // A user who may not list pods is not told that a Deployment is healthy.

@@ -16,21 +16,14 @@ use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Child;
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use serde_json::Value;
+use pintle_lab::{Instance, Machine, SHARED_DISK};
 
-use crate::command::{find, is_root, output, quiet, run};
+use crate::command::{find, is_root, output, quiet};
 use crate::journey::Kubectl;
-
-/// A setting that keeps a node from evicting because others have filled the disk.
-pub(crate) const SHARED_DISK: &str =
-    "evictionHard: {nodefs.available: 64Mi, nodefs.inodesFree: 0%}\n";
-
-/// How long a machine may take to become Ready, or to vote.
-const PATIENCE: Duration = Duration::from_mins(2);
 
 /// Port of the API.
 const API: u16 = 6443;
@@ -72,16 +65,13 @@ pub(crate) struct Settings<'a> {
 /// Where a cluster's things are on this host.
 struct Place {
     dir: PathBuf,
-    /// Mount point of cgroup v2.
-    cgroups: PathBuf,
 }
 
 impl Place {
-    fn new(workspace: &Path) -> Result<Self> {
-        Ok(Self {
+    fn new(workspace: &Path) -> Self {
+        Self {
             dir: crate::target_dir(workspace).join("cluster"),
-            cgroups: cgroup_root()?,
-        })
+        }
     }
 
     /// The binary that the cluster runs; builds meanwhile do not touch it.
@@ -93,43 +83,29 @@ impl Place {
         self.dir.join(name)
     }
 
-    fn cgroup(&self, name: &str) -> PathBuf {
-        self.cgroups.join(format!("pintle-cluster-{name}"))
-    }
-
-    /// A `pintle` command for a machine's instance, run on it: in its network namespace and with its hostname,
-    /// everything else as here. (`ip netns exec` would also mount another /sys, without the
-    /// cgroups and the bpffs of this one.)
-    fn on(&self, name: &str, args: &[&str]) -> Command {
-        let dir = self.machine_dir(name);
-        // The shell moves itself into the machine's cgroup and becomes the program: nothing of
-        // it ever runs outside.
-        let mut command = Command::new("sh");
-        command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]);
-        command.arg(self.cgroup(name).join("host/cgroup.procs"));
-        // Pods with `hostNetwork` see the machine's hostname.
-        let rename = "echo \"$0\" >/proc/sys/kernel/hostname && exec \"$@\"";
-        command.args(["unshare", "--uts", "sh", "-c", rename, name]);
-        command.arg("nsenter");
-        command.arg(format!("--net={}", network::namespace(name)));
-        command.arg("--").arg(self.pintle());
-        command.args(args);
-        command.arg("--data-dir").arg(dir.join("data"));
-        command.arg("--run-dir").arg(dir.join("run"));
-        command
+    fn machine(&self, name: &str) -> Result<Machine> {
+        let cgroup = format!("pintle-cluster-{name}");
+        let mut machine = Machine::at(
+            name,
+            network::namespace(name),
+            &cgroup,
+            self.machine_dir(name),
+        )?;
+        // Pods with `hostNetwork` see it.
+        machine.set_hostname(name);
+        Ok(machine)
     }
 }
 
-/// One machine, running.
-struct Machine {
-    /// Also its node's name.
-    name: String,
+/// One node, running.
+struct Node {
+    instance: Instance,
     role: Role,
     address: Ipv4Addr,
     process: Child,
 }
 
-impl Machine {
+impl Node {
     /// Makes the machine and starts its `pintle`, which outlives this program.
     fn start(
         place: &Place,
@@ -141,98 +117,32 @@ impl Machine {
         let name = format!("{}-{number}", role.word());
         let address = Ipv4Addr::new(198, 19, 0, role.base() + number);
         println!("cluster: {name} at {address}");
-        network::plug(&name, address, config.ipv6)?;
-        let dir = place.machine_dir(&name);
-        fs::create_dir_all(&dir).with_context(|| format!("creating {}", dir.display()))?;
-        let cgroup = place.cgroup(&name);
-        fs::create_dir_all(cgroup.join("host"))
-            .with_context(|| format!("creating {}", cgroup.display()))?;
-        let config_file = dir.join("config.yaml");
+        let mut machine = place.machine(&name)?;
+        machine.create()?;
+        network::plug(&mut machine, address, config.ipv6)?;
         let of_server = match role {
-            Role::Server => format!(
-                "bind: {address}\nkubeconfig: {}\n{}",
-                dir.join("kubeconfig").display(),
-                config.servers
-            ),
+            Role::Server => format!("bind: {address}\n{}", config.servers),
             Role::Agent => String::new(),
         };
-        let lines = format!(
-            "{SHARED_DISK}cgroupParent: {}\nnodeName: {name}\n{}{of_server}",
-            cgroup.display(),
-            config.all
-        );
-        fs::write(&config_file, lines)
-            .with_context(|| format!("writing {}", config_file.display()))?;
-
-        let mut command = place.on(&name, &[role.word()]);
-        command.arg("--config").arg(&config_file);
-        command.args(["--node-ip", &address.to_string()]);
+        let lines = format!("{SHARED_DISK}nodeName: {name}\n{}{of_server}", config.all);
+        let instance = machine.pintle(&place.pintle());
+        let mut command =
+            instance.daemon(&[role.word(), "--node-ip", &address.to_string()], &lines)?;
         if let Some(first) = first {
-            let args = ["token", "create", "--role", role.word(), "--ttl", "10m"];
-            let token = output(&mut place.on(&first.name, &args))?;
-            command.args(["--join", &format!("{}:{API}", first.address)]);
-            // Not an argument: those are in the list of processes.
-            command.env("PINTLE_TOKEN", token.trim());
+            let api = format!("{}:{API}", first.address);
+            first.instance.invite(&mut command, role.word(), &api)?;
         }
-        let path = dir.join("log");
-        let log =
-            fs::File::create(&path).with_context(|| format!("creating {}", path.display()))?;
-        command.stdin(Stdio::null()).process_group(0);
-        command
-            .stdout(log.try_clone().context("sharing the log")?)
-            .stderr(log);
-        let process = command
-            .spawn()
-            .with_context(|| format!("starting {name}"))?;
+        command.process_group(0);
         Ok(Self {
-            name,
+            process: instance.spawn(command)?,
+            instance,
             role,
             address,
-            process,
         })
     }
 
-    /// Waits until its node is Ready.
-    fn wait_ready(&mut self, place: &Place, kubectl: &Kubectl) -> Result<()> {
-        let condition = format!(
-            "get node {} -o jsonpath={{.status.conditions[?(@.type==\"Ready\")].status}}",
-            self.name
-        );
-        self.wait(place, "Ready", || {
-            kubectl.output(&condition).is_ok_and(|seen| seen == "True")
-        })
-    }
-
-    /// Waits until that many servers vote.
-    fn wait_votes(&mut self, place: &Place, count: usize) -> Result<()> {
-        let mut list = place.on(&self.name, &["member", "list", "-o", "json"]);
-        self.wait(place, "one of the servers that vote", || {
-            let members = output(&mut list).unwrap_or_default();
-            let members: Vec<Value> = serde_json::from_str(&members).unwrap_or_default();
-            members.len() == count && members.iter().all(|member| member["voter"] == true)
-        })
-    }
-
-    fn wait(&mut self, place: &Place, what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
-        let started = Instant::now();
-        let log = place.machine_dir(&self.name).join("log");
-        while !holds() {
-            let ended = self.process.try_wait().context("looking after pintle")?;
-            if let Some(status) = ended {
-                let words = fs::read_to_string(&log).unwrap_or_default();
-                let last = words.lines().last().unwrap_or("it said nothing");
-                bail!("{} ended ({status}): {last}", self.name);
-            }
-            if started.elapsed() > PATIENCE {
-                bail!(
-                    "{} is not {what} after {PATIENCE:?}; see {}",
-                    self.name,
-                    log.display()
-                );
-            }
-            std::thread::park_timeout(Duration::from_millis(100));
-        }
-        Ok(())
+    fn wait_ready(&mut self) -> Result<()> {
+        self.instance.wait_ready(&mut self.process)
     }
 }
 
@@ -246,7 +156,7 @@ pub(crate) fn up(
 ) -> Result<()> {
     need_root()?;
     ensure_absent(workspace)?;
-    let place = Place::new(workspace)?;
+    let place = Place::new(workspace);
     fs::create_dir_all(&place.dir).with_context(|| format!("creating {}", place.dir.display()))?;
     build(workspace, &place, pintle, (servers, agents), config)
         .context("the cluster is not whole; remove it with `cargo xtask cluster down`")
@@ -262,19 +172,19 @@ fn build(
     let started = Instant::now();
     fs::copy(pintle, place.pintle()).with_context(|| format!("copying {}", pintle.display()))?;
     network::switch()?;
-    let mut first = Machine::start(place, Role::Server, 1, None, config)?;
+    let mut first = Node::start(place, Role::Server, 1, None, config)?;
     let kubectl = kubectl(workspace)?;
-    first.wait_ready(place, &kubectl)?;
+    first.wait_ready()?;
     let mut others = Vec::new();
     // One server after another: each is a voter before the next one comes.
     for number in 2..=servers {
-        let mut server = Machine::start(place, Role::Server, number, Some(&first), config)?;
-        server.wait_ready(place, &kubectl)?;
-        server.wait_votes(place, usize::from(number))?;
+        let mut server = Node::start(place, Role::Server, number, Some(&first), config)?;
+        server.wait_ready()?;
+        server.instance.wait_voters(usize::from(number))?;
         others.push(server);
     }
     for number in 1..=agents {
-        others.push(Machine::start(
+        others.push(Node::start(
             place,
             Role::Agent,
             number,
@@ -283,14 +193,14 @@ fn build(
         )?);
     }
     for machine in &mut others {
-        machine.wait_ready(place, &kubectl)?;
+        machine.wait_ready()?;
     }
     let all: Vec<_> = std::iter::once(&first).chain(&others).collect();
     let has_images = import_images(workspace)?;
     println!("{}", kubectl.output("get nodes -o wide")?);
     println!(
         "{}",
-        output(&mut place.on(&first.name, &["member", "list"]))?
+        output(&mut first.instance.command(&["member", "list"]))?
     );
     println!(
         "cluster: {} machines after {:.1?}",
@@ -312,8 +222,8 @@ fn build(
     // In its cgroup as well: that is where Services are.
     println!(
         "  a shell on a machine    sh -c 'echo $$ >{}/host/cgroup.procs; exec nsenter --net={}'",
-        place.cgroup("NAME").display(),
-        network::namespace("NAME")
+        place.machine("NAME")?.cgroup().display(),
+        network::namespace("NAME").path()
     );
     println!("remove it with `cargo xtask cluster down`");
     Ok(())
@@ -321,7 +231,7 @@ fn build(
 
 /// The kubectl of the cluster's administrator.
 pub(crate) fn kubectl(workspace: &Path) -> Result<Kubectl> {
-    let place = Place::new(workspace)?;
+    let place = Place::new(workspace);
     Ok(Kubectl {
         program: find("kubectl").map_or_else(|| crate::setup::debian_kubectl(workspace), Ok)?,
         kubeconfig: place.machine_dir("server-1").join("kubeconfig"),
@@ -330,21 +240,21 @@ pub(crate) fn kubectl(workspace: &Path) -> Result<Kubectl> {
 
 /// Ends everything on a machine at once, as a power cut does.
 pub(crate) fn kill_machine(workspace: &Path, name: &str) -> Result<()> {
-    let kill = Place::new(workspace)?.cgroup(name).join("cgroup.kill");
-    fs::write(&kill, "1").with_context(|| format!("writing {}", kill.display()))
+    Place::new(workspace).machine(name)?.kill()
 }
 
 /// Imports image archives on every machine.
 pub(crate) fn import(workspace: &Path, archives: &[PathBuf]) -> Result<()> {
-    let place = Place::new(workspace)?;
-    network::machines()?
-        .iter()
-        .try_for_each(|name| quiet(place.on(name, &["image", "import"]).args(archives)))
+    let place = Place::new(workspace);
+    network::machines()?.iter().try_for_each(|name| {
+        let instance = place.machine(name)?.pintle(&place.pintle());
+        quiet(instance.command(&["image", "import"]).args(archives))
+    })
 }
 
 /// Copies each machine's log into `dir`.
 pub(crate) fn save_logs(workspace: &Path, dir: &Path) -> Result<()> {
-    let place = Place::new(workspace)?;
+    let place = Place::new(workspace);
     for name in network::machines()? {
         let log = place.machine_dir(&name).join("log");
         fs::copy(&log, dir.join(format!("{name}.log")))
@@ -355,7 +265,7 @@ pub(crate) fn save_logs(workspace: &Path, dir: &Path) -> Result<()> {
 
 /// Fails if a cluster is up, or a part of one is left.
 pub(crate) fn ensure_absent(workspace: &Path) -> Result<()> {
-    if Place::new(workspace)?.dir.exists() || !network::machines()?.is_empty() {
+    if Place::new(workspace).dir.exists() || !network::machines()?.is_empty() {
         bail!("a cluster is there already; remove it with `cargo xtask cluster down`");
     }
     Ok(())
@@ -381,15 +291,14 @@ fn import_images(workspace: &Path) -> Result<bool> {
 /// Removes the cluster and everything it left on this machine.
 pub(crate) fn down(workspace: &Path) -> Result<()> {
     need_root()?;
-    let place = Place::new(workspace)?;
+    let place = Place::new(workspace);
     for name in network::machines()? {
         println!("cluster: removing {name}");
-        let can_run = place.pintle().exists() && place.cgroup(&name).join("host").exists();
-        if can_run {
-            run(place.on(&name, &["down"]).stdout(Stdio::null()))?;
+        let machine = place.machine(&name)?;
+        if place.pintle().exists() && machine.exists() {
+            machine.pintle(&place.pintle()).down()?;
         }
-        remove_cgroup(&place.cgroup(&name))?;
-        network::unplug(&name)?;
+        machine.remove()?;
     }
     network::remove_switch()?;
     match fs::remove_dir_all(&place.dir) {
@@ -408,43 +317,4 @@ pub(crate) fn need_root() -> Result<()> {
         return Ok(());
     }
     bail!("a cluster is made of network namespaces, which needs root: sudo cargo xtask cluster …")
-}
-
-/// Mount point of cgroup v2.
-pub(crate) fn cgroup_root() -> Result<PathBuf> {
-    let mounts = fs::read_to_string("/proc/self/mounts").context("reading /proc/self/mounts")?;
-    mounts
-        .lines()
-        .map(|line| line.split(' ').collect::<Vec<_>>())
-        .find(|words| words.get(2) == Some(&"cgroup2"))
-        .and_then(|words| words.get(1).map(PathBuf::from))
-        .context("no cgroup v2 is mounted")
-}
-
-/// Ends whatever still runs in a machine's cgroup and removes it.
-pub(crate) fn remove_cgroup(root: &Path) -> Result<()> {
-    if !root.exists() {
-        return Ok(());
-    }
-    let kill = root.join("cgroup.kill");
-    fs::write(&kill, "1").with_context(|| format!("writing {}", kill.display()))?;
-    let started = Instant::now();
-    let events = root.join("cgroup.events");
-    while fs::read_to_string(&events).is_ok_and(|events| events.contains("populated 1")) {
-        if started.elapsed() > PATIENCE {
-            bail!("processes in {} do not end", root.display());
-        }
-        std::thread::park_timeout(Duration::from_millis(20));
-    }
-    remove_empty(root)
-}
-
-/// Removes cgroups, children first.
-fn remove_empty(root: &Path) -> Result<()> {
-    for entry in fs::read_dir(root).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_empty(&entry.path())?;
-        }
-    }
-    fs::remove_dir(root).with_context(|| format!("removing cgroup {}", root.display()))
 }

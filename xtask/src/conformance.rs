@@ -11,13 +11,11 @@ mod tokens;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use nix::sched::{CloneFlags, unshare};
+use anyhow::{Context, Result, ensure};
+use pintle_lab::Netns;
 
-use crate::command::quiet;
 use crate::{cluster, target_dir};
 use runner::{Outcome, Runner, Verdict};
 use suite::Suite;
@@ -140,7 +138,7 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
         if tests.is_empty() {
             continue;
         }
-        outcomes.extend(isolated(|| {
+        outcomes.extend(Netns::new()?.run(|| {
             let outcomes = test(&tests, ipv6);
             let down = cluster::down(workspace);
             outcomes.and_then(|outcomes| down.map(|()| outcomes))
@@ -173,19 +171,6 @@ fn reason_not_to_run(test: &str, options: &Options) -> Option<&'static str> {
     let obsolete = OBSOLETE.iter().find(|(part, _)| test.contains(part));
     let obsolete = obsolete.filter(|_| !options.all).map(|(_, reason)| *reason);
     obsolete.or_else(|| network::reason_not_to_run(test).filter(|_| options.network))
-}
-
-/// Runs `work` on a thread in a new network namespace, which its threads and children inherit.
-fn isolated<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET).context("failed to create a network namespace")?;
-            quiet(Command::new("ip").args(["link", "set", "lo", "up"]))?;
-            work()
-        });
-        thread.join()
-    })
-    .unwrap_or_else(|_| Err(anyhow!("the test runner panicked")))
 }
 
 /// Writes `results.tsv` and prints the score by SIG.

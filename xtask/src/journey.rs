@@ -15,6 +15,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use pintle_lab::Wait;
 use serde_json::Value;
 
 use crate::command::output;
@@ -167,16 +168,8 @@ fn follow(seen: &Receiver<Seen>, started: Instant, replicas: usize) -> Result<Jo
 
 /// Fetches `/` over new connections until it answers 200, and gives the page.
 pub(crate) fn fetch_until(address: SocketAddr, patience: Duration) -> Result<String> {
-    let started = Instant::now();
-    loop {
-        match fetch(address) {
-            Ok(page) => return Ok(page),
-            Err(error) if started.elapsed() > patience => {
-                return Err(error).with_context(|| format!("fetching http://{address}/"));
-            }
-            Err(_) => std::thread::park_timeout(Duration::from_millis(1)),
-        }
-    }
+    let wait = Wait::up_to(patience).every(Duration::from_millis(1));
+    wait.retry(&format!("http://{address}/"), || Ok(fetch(address)?))
 }
 
 /// Fetches `/` over one new connection.

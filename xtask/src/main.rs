@@ -14,7 +14,6 @@ mod build;
 mod build_ebpf;
 mod cluster;
 mod codegen;
-mod command;
 mod conformance;
 mod demo;
 mod dist;
@@ -35,6 +34,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use pintle_lab::command;
 
 #[derive(Parser)]
 #[command(

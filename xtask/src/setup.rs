@@ -14,7 +14,7 @@ use crate::command::{find, is_root, output, quiet, run};
 pub(crate) const BUILD_NEEDS: [(&str, &str); 2] = [("cc", "gcc"), ("make", "make")];
 
 /// What tests and benchmarks need besides.
-const TEST_NEEDS: [(&str, &str); 9] = [
+const TEST_NEEDS: [(&str, &str); 10] = [
     ("ip", "iproute2"),
     ("ethtool", "ethtool"),
     ("busybox", "busybox-static"),
@@ -22,6 +22,7 @@ const TEST_NEEDS: [(&str, &str); 9] = [
     ("iptables", "iptables"),
     ("nft", "nftables"),
     ("mkfs.ext4", "e2fsprogs"),
+    ("faketime", "faketime"),
     ("losetup", "mount"),
     ("kubectl", KUBECTL_PACKAGE),
 ];

@@ -56,9 +56,27 @@ const ARROWS: &[(&str, &[&str])] = &[
         "pintle-scheduler",
         &["pintle-client", "pintle-kube-codec", "pintle-kube-types"],
     ),
+    ("pintle-pki", &[]),
+    ("pintle-etcd", &["pintle-store", "pintle-proto"]),
+    (
+        "pintle-session",
+        &[
+            "pintle-pki",
+            "pintle-api",
+            "pintle-client",
+            "pintle-datastore",
+            "pintle-store",
+            "pintle-proto",
+            "pintle-kube-codec",
+            "pintle-kube-types",
+        ],
+    ),
     (
         "pintle-control-plane",
         &[
+            "pintle-pki",
+            "pintle-etcd",
+            "pintle-session",
             "pintle-cel",
             "pintle-structural",
             "pintle-client",
@@ -92,8 +110,45 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "pintle-view",
+        &[
+            "pintle-proto",
+            "pintle-kube-codec",
+            "pintle-kube-types",
+            "pintle-host",
+            "pintle-shim",
+        ],
+    ),
+    (
+        "pintle-datapath",
+        &[
+            "pintle-proto",
+            "pintle-kube-codec",
+            "pintle-kube-types",
+            "pintle-host",
+            "pintle-shim",
+            "pintle-view",
+            "pintle-ebpf-abi",
+        ],
+    ),
+    (
+        "pintle-volumes",
+        &[
+            "pintle-proto",
+            "pintle-kube-codec",
+            "pintle-kube-types",
+            "pintle-host",
+            "pintle-shim",
+            "pintle-view",
+            "pintle-image",
+        ],
+    ),
+    (
         "pintle-agent",
         &[
+            "pintle-datapath",
+            "pintle-view",
+            "pintle-volumes",
             "pintle-streaming",
             "pintle-cri",
             "pintle-host",
@@ -111,13 +166,17 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "pintle-control-plane",
             "pintle-agent",
+            "pintle-datapath",
+            "pintle-view",
+            "pintle-volumes",
             "pintle-explain",
             "pintle-ui",
             "pintle-shim",
             "pintle-proto",
         ],
     ),
-    ("xtask", &[]),
+    ("pintle-lab", &[]),
+    ("xtask", &["pintle-lab"]),
 ];
 
 /// Crates that no build of the named crate may contain.
@@ -134,8 +193,11 @@ const MAX_LINES: usize = 1000;
 const UNSAFE_ROOMS: &[&str] = &[
     "agent/shim/",
     "agent/src/sys",
+    "agent/datapath/src/sys",
+    "agent/volumes/src/sys",
     "agent/host/src/sys",
     "agent-ebpf/",
+    "tests/lab/src/sys",
 ];
 
 /// Checks everything and reports all that is wrong at once.

@@ -18,7 +18,7 @@ spec:
 #[test]
 #[ignore = "full: restarts the server of two nodes"]
 fn the_servers_setting_closes_dns_and_the_node_on_an_agent() {
-    let Some(lan) = Lan::new() else { return };
+    let Some(lan) = lan() else { return };
     let Some(mut server) = prepare(&lan, 1, "") else {
         return;
     };
@@ -26,7 +26,7 @@ fn the_servers_setting_closes_dns_and_the_node_on_an_agent() {
     let Some(mut other) = agent(&lan, &server, 2) else {
         return;
     };
-    let host = Place::here();
+    let host = Netns::current();
     let _listener = std::net::TcpListener::bind("0.0.0.0:90").unwrap();
     server.enter();
     let deny = CLOSED.replace(
@@ -37,7 +37,7 @@ fn the_servers_setting_closes_dns_and_the_node_on_an_agent() {
     assert!(warning.contains("strictNetworkPolicy"), "{warning}");
     start_pod(&server, ("web", "default", "web", "node2"), WORK);
     server.kubectl("wait --for=condition=Ready pod/web --timeout=60s");
-    let pod = Place::of_pod(&other, &server.field("pod/web", "{.metadata.uid}"));
+    let pod = other.pod_netns(&server.field("pod/web", "{.metadata.uid}"));
     host.run(|| {
         let words = ["address", "add", "198.19.0.2", "dev", "lo"];
         crate::harness::node::run(std::process::Command::new("ip").args(words))

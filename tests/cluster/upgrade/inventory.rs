@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use pintle_lab::cgroup;
 use serde_json::{Value, json};
 
-use crate::harness::node::{Node, walk};
+use crate::harness::node::Node;
 
 /// API groups whose objects exist only in memory.
 const NOT_STORED: [&str; 2] = [".metrics.k8s.io", ".journey.pintle.io"];
@@ -105,7 +106,7 @@ fn processes(nodes: [&Node; 2]) -> BTreeMap<String, BTreeSet<String>> {
     let mut found = BTreeMap::<_, BTreeSet<_>>::new();
     for node in nodes {
         let before = found.len();
-        for cgroup in walk(node.cgroup()) {
+        for cgroup in cgroup::walk(node.cgroup()) {
             let path = cgroup.to_str().unwrap();
             let Some((_, rest)) = path.split_once("/pod").or(path.split_once("-shims/")) else {
                 continue;

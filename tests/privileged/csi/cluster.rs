@@ -4,14 +4,15 @@ use std::cell::RefCell;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
+use pintle_lab::Wait;
 use serde_json::{Value, json};
 
 use super::driver::{Driver, Point, Step, When};
-use crate::harness::node::{Node, PATIENCE, run, target_dir, text};
+use crate::harness::node::{Node, run, text};
 use crate::harness::rest::Rest;
 
 pub const DRIVER: &str = "test.example.com";
@@ -51,8 +52,7 @@ impl Cluster {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         run(Command::new("mount").args(["--make-rprivate", "/"]));
         node.up();
-        let image = target_dir().join("images/busybox-1.36.tar");
-        run(node.pintle(&["image", "import"]).arg(image));
+        node.import_busybox();
         let rest = Rest::new(&node.path("kubeconfig"), ([127, 0, 0, 1], 6443).into());
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let cluster = Self {
@@ -160,26 +160,29 @@ impl Cluster {
 
     /// Waits while the sidecars work and the traps spring.
     pub fn wait(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
-        let mut deadline = Instant::now() + PATIENCE;
-        while !holds(self) {
-            let traps = self.driver.state().traps.len();
-            if self.victim.is_some() && self.driver.state().sprung.take().is_some() {
-                self.kill_and_restart();
-                deadline = Instant::now() + PATIENCE;
-            }
-            self.provision_and_resize();
-            self.attach_and_detach();
-            self.delete_released();
-            if self.driver.state().traps.len() != traps {
-                deadline = Instant::now() + PATIENCE;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "timed out: {what}\n{}",
-                self.describe()
-            );
-            std::thread::park_timeout(Duration::from_millis(50));
+        let mut is_done = false;
+        // Each trap restarts the timeout.
+        while !is_done {
+            let wait = Wait::default().every(Duration::from_millis(50));
+            let waited = wait.until(what, || {
+                is_done = holds(self);
+                is_done || self.run_sidecars()
+            });
+            waited.unwrap_or_else(|error| panic!("{error}\n{}", self.describe()));
         }
+    }
+
+    /// Returns whether a trap has sprung.
+    fn run_sidecars(&mut self) -> bool {
+        let traps = self.driver.state().traps.len();
+        let must_kill = self.victim.is_some() && self.driver.state().sprung.take().is_some();
+        if must_kill {
+            self.kill_and_restart();
+        }
+        self.provision_and_resize();
+        self.attach_and_detach();
+        self.delete_released();
+        must_kill || self.driver.state().traps.len() != traps
     }
 
     fn describe(&self) -> String {

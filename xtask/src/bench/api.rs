@@ -63,11 +63,9 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, quick: bool) -> Result<()> {
         peers::etcd_version(&etcd)?
     );
     let on_new_servers = |work: &Measurement<'_>| {
-        let place = Place::make(workspace, "api", &std::path::absolute(pintle)?, &kubectl)?;
+        let mut place = Place::make(workspace, "api", &std::path::absolute(pintle)?, &kubectl)?;
         // The Nodes of the load send no heartbeats.
-        let config = place.dir.join("config.yaml");
-        let lines = std::fs::read_to_string(&config)? + "nodeMonitorGracePeriod: 1h\n";
-        std::fs::write(&config, lines)?;
+        place.config += "nodeMonitorGracePeriod: 1h\n";
         let mut process = place.start_server()?;
         let measured = Server::pintle(&place, &kubectl).and_then(|ours| {
             let mut servers = [ours, Server::peer(&place, &kubectl, &etcd, &apiserver)?];

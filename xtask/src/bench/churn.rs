@@ -8,9 +8,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use pintle_lab::Wait;
 
 use super::memory::pss_mib;
-use super::up::Instance;
+use super::up::LocalNode;
 use super::{Figure, report};
 use crate::command::find;
 use crate::journey::Kubectl;
@@ -40,7 +41,7 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
     let Load { rounds, pods, .. } = load;
     ensure!(rounds >= 3, "invalid --rounds: expected at least 3");
     setup::run_setup(workspace)?;
-    let mut instance = Instance::new(pintle)?;
+    let mut instance = LocalNode::new(pintle)?;
     instance.up()?;
     instance.command(&["image", "import"], &images::run(workspace)?)?;
     let kubectl = Kubectl {
@@ -96,16 +97,10 @@ fn growth(samples: &[f64]) -> f64 {
 /// Waits until there are exactly so many pods, all running.
 fn scale(kubectl: &Kubectl, pods: usize) -> Result<()> {
     kubectl.output(&format!("scale deployment churn --replicas={pods}"))?;
-    let deadline = Instant::now() + SCALE_TIMEOUT;
-    loop {
+    let wait = Wait::up_to(SCALE_TIMEOUT).every(Duration::from_millis(500));
+    wait.retry(&format!("{pods} running pods"), || {
         let phases = kubectl.output("get pods -o jsonpath={.items[*].status.phase}")?;
-        if phases.split_whitespace().eq(vec!["Running"; pods]) {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "expected {pods} running pods: {phases}"
-        );
-        std::thread::sleep(Duration::from_millis(500));
-    }
+        ensure!(phases.split_whitespace().eq(vec!["Running"; pods]), phases);
+        Ok(())
+    })
 }

@@ -13,9 +13,9 @@ mod three;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
+use pintle_lab::Netns;
 use serde_json::Value;
 
 use super::memory::{cpu_ticks, rss_mib};
@@ -32,8 +32,6 @@ const SECONDS: &str = "3";
 const PUTS: &str = "x60000";
 /// Events that go to all watchers: enough for half a second of them.
 const EVENTS: &str = "40";
-/// Longest wait for a server to answer.
-const PATIENCE: Duration = Duration::from_mins(1);
 /// Microseconds of a clock tick: USER_HZ is 100 on every Linux that Debian supports (time(7)).
 const TICK: f64 = 10_000.0;
 
@@ -134,7 +132,7 @@ struct Measured {
 pub(super) struct Load {
     program: PathBuf,
     /// The network namespace it runs in, if not this one.
-    space: Option<String>,
+    space: Option<Netns>,
 }
 
 impl Load {
@@ -159,16 +157,8 @@ impl Load {
         let Some(space) = &self.space else {
             return Command::new(&self.program);
         };
-        inside(space, &self.program)
+        space.command(&self.program)
     }
-}
-
-/// A command that runs in a network namespace.
-fn inside(space: &str, program: &Path) -> Command {
-    let mut command = Command::new("nsenter");
-    command.arg(format!("--net={space}")).arg("--");
-    command.arg(program);
-    command
 }
 
 fn number(value: &Value, name: &str) -> f64 {

@@ -5,17 +5,17 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use pintle_lab::{Instance, SHARED_DISK};
 
 use super::memory::{cpu_ticks, processes, pss_mib};
 use super::{Figure, report};
 use crate::build::MAX_BINARY_MIB;
-use crate::cluster::SHARED_DISK;
 use crate::command::{find, quiet};
 use crate::journey::{Journey, Kubectl, STEPS, fetch, fetch_until, show, travel};
 use crate::{images, setup};
@@ -27,8 +27,8 @@ const IDLE: Duration = Duration::from_secs(20);
 const PORT: &str = "16443";
 
 /// One instance with folders of its own.
-pub(super) struct Instance<'a> {
-    pintle: &'a Path,
+pub(super) struct LocalNode {
+    instance: Instance,
     dir: tempfile::TempDir,
     child: Option<Child>,
 }
@@ -43,7 +43,7 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
     let (mut lost, mut answered) = (0, 0);
     let (mut node_pss, mut shim_pss, mut idle_cpu) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
-        let mut instance = Instance::new(pintle)?;
+        let mut instance = LocalNode::new(pintle)?;
         fresh.push(instance.up()?);
         instance.command(&["image", "import"], &archives)?;
         let kubectl = Kubectl {
@@ -154,7 +154,7 @@ fn figure(name: &str, unit: &'static str, samples: Vec<f64>, aim: f64, must: f64
 }
 
 /// CPU in percent of a core, PSS of the node and of each shim, over a quiet while.
-fn idle(instance: &Instance<'_>) -> Result<(f64, f64, Vec<f64>)> {
+fn idle(instance: &LocalNode) -> Result<(f64, f64, Vec<f64>)> {
     let pid = instance.pid()?;
     // Let start-up work (adoption, first informer lists) die down.
     std::thread::sleep(Duration::from_secs(5));
@@ -174,66 +174,36 @@ fn idle(instance: &Instance<'_>) -> Result<(f64, f64, Vec<f64>)> {
     Ok((cpu, pss_mib(pid)?, shims))
 }
 
-impl<'a> Instance<'a> {
-    pub(super) fn new(pintle: &'a Path) -> Result<Self> {
+impl LocalNode {
+    pub(super) fn new(pintle: &Path) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
         Ok(Self {
-            pintle,
-            dir: tempfile::tempdir()?,
+            instance: Instance::new(pintle, dir.path(), None),
+            dir,
             child: None,
         })
     }
 
     pub(super) fn kubeconfig(&self) -> PathBuf {
-        self.dir.path().join("kubeconfig")
+        self.instance.kubeconfig()
     }
 
     pub(super) fn pid(&self) -> Result<u32> {
         Ok(self.child.as_ref().context("the instance runs")?.id())
     }
 
-    fn base(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(self.pintle);
-        command.args(args);
-        command.arg("--data-dir").arg(self.dir.path().join("data"));
-        command.arg("--run-dir").arg(self.dir.path().join("run"));
-        command
-    }
-
     pub(super) fn command(&self, args: &[&str], more: &[PathBuf]) -> Result<()> {
-        quiet(self.base(args).args(more))
+        quiet(self.instance.command(args).args(more))
     }
 
     /// Starts the node and gives the time until it printed `ready`.
     pub(super) fn up(&mut self) -> Result<Duration> {
-        use std::io::BufRead;
-        let log = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.path().join("log"))?;
-        let config = self.dir.path().join("config.yaml");
-        std::fs::write(&config, SHARED_DISK)?;
+        let args = ["up", "--port", PORT, "--node-name", "bench"];
+        let up = self.instance.daemon(&args, SHARED_DISK)?;
         let started = Instant::now();
-        let mut child = self
-            .base(&["up", "--port", PORT, "--node-name", "bench"])
-            .arg("--kubeconfig")
-            .arg(self.kubeconfig())
-            .arg("--config")
-            .arg(config)
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()
-            .context("starting pintle")?;
-        let out = std::io::BufReader::new(child.stdout.take().context("its output")?);
-        self.child = Some(child);
-        for line in out.lines() {
-            if line? == "ready" {
-                return Ok(started.elapsed());
-            }
-        }
-        bail!(
-            "pintle up ended:\n{}",
-            std::fs::read_to_string(self.dir.path().join("log"))?
-        );
+        let child = self.child.insert(self.instance.spawn(up)?);
+        self.instance.wait_ready(child)?;
+        Ok(started.elapsed())
     }
 
     /// SIGTERM: the node ends, pods stay.
@@ -246,7 +216,7 @@ impl<'a> Instance<'a> {
     }
 
     pub(super) fn down(&mut self) -> Result<()> {
-        self.command(&["down"], &[])?;
+        self.instance.down()?;
         if let Some(mut child) = self.child.take() {
             child.wait()?;
         }
@@ -254,7 +224,7 @@ impl<'a> Instance<'a> {
     }
 }
 
-impl Drop for Instance<'_> {
+impl Drop for LocalNode {
     fn drop(&mut self) {
         if self.child.is_some() {
             drop(self.down());

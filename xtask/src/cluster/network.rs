@@ -4,8 +4,9 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 
 use anyhow::{Result, bail};
+use pintle_lab::{Lan, Machine, Netns, Nic};
 
-use crate::command::{output, quiet};
+use crate::command::output;
 
 /// Namespaces of ours start so.
 const PREFIX: &str = "pintle-";
@@ -17,8 +18,8 @@ const UPLINK: &str = "pintle-up";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
 
 /// The network namespace of a machine.
-pub(super) fn namespace(machine: &str) -> String {
-    format!("/run/netns/{PREFIX}{machine}")
+pub(super) fn namespace(machine: &str) -> Netns {
+    Netns::named(&format!("{PREFIX}{machine}"))
 }
 
 /// The bridge and the host's leg.
@@ -32,50 +33,34 @@ pub(super) fn switch() -> Result<()> {
             route.trim()
         );
     }
-    ip(&format!("netns add {SWITCH}"))?;
-    ip(&format!("-n {SWITCH} link add br0 type bridge"))?;
-    ip(&format!("-n {SWITCH} link set br0 up"))?;
-    ip(&format!(
-        "link add {UPLINK} type veth peer name host netns {SWITCH}"
-    ))?;
-    ip(&format!("-n {SWITCH} link set host master br0 up"))?;
-    ip(&format!("address add {GATEWAY}/24 dev {UPLINK}"))?;
-    ip(&format!("link set {UPLINK} up"))
+    let leg = Nic {
+        name: Some(UPLINK),
+        addresses: vec![format!("{GATEWAY}/24")],
+        ..Nic::unconfigured(0)
+    };
+    Lan::within(Netns::named(SWITCH).create()?).connect("host", &Netns::current(), &[leg])
 }
 
-/// A machine's namespace, with `eth0` on the bridge.
-pub(super) fn plug(machine: &str, address: Ipv4Addr, ipv6: bool) -> Result<()> {
-    let space = format!("{PREFIX}{machine}");
-    ip(&format!("netns add {space}"))?;
-    ip(&format!("-n {space} link set lo up"))?;
-    ip(&format!(
-        "-n {space} link add eth0 type veth peer name {machine} netns {SWITCH}"
-    ))?;
-    ip(&format!("-n {SWITCH} link set {machine} master br0 up"))?;
-    ip(&format!("-n {space} address add {address}/24 dev eth0"))?;
-    if ipv6 {
-        let address = format!("fd00:19::{}/64", address.octets()[3]);
-        ip(&format!("-n {space} address add {address} dev eth0 nodad"))?;
-    }
-    ip(&format!("-n {space} link set eth0 up"))?;
-    ip(&format!("-n {space} route add default via {GATEWAY}"))
-}
-
-/// Removes a machine's namespace, and with it its links.
-pub(super) fn unplug(machine: &str) -> Result<()> {
-    ip(&format!("netns delete {PREFIX}{machine}"))
+/// Gives a machine `eth0` on the bridge.
+pub(super) fn plug(machine: &mut Machine, address: Ipv4Addr, ipv6: bool) -> Result<()> {
+    let mut addresses = vec![format!("{address}/24")];
+    addresses.extend(ipv6.then(|| format!("fd00:19::{}/64", address.octets()[3])));
+    let nic = Nic {
+        name: Some("eth0"),
+        addresses,
+        gateways: vec![GATEWAY.to_string()],
+        ..Nic::unconfigured(0)
+    };
+    machine.connect(&Lan::within(Netns::named(SWITCH)), [nic])
 }
 
 /// Removes the bridge and the host's leg, where they are.
 pub(super) fn remove_switch() -> Result<()> {
     // The host's leg goes with its peer, but that may take a moment longer than this program.
     if output(Command::new("ip").args(["-o", "link", "show", UPLINK])).is_ok() {
-        ip(&format!("link delete {UPLINK}"))?;
+        Netns::current().ip(&format!("link delete {UPLINK}"))?;
     }
-    if spaces()?.iter().any(|name| name == SWITCH) {
-        ip(&format!("netns delete {SWITCH}"))?;
-    }
-    Ok(())
+    Netns::named(SWITCH).delete()
 }
 
 /// Names of the machines that are plugged in.
@@ -97,10 +82,6 @@ fn spaces() -> Result<Vec<String>> {
         .lines()
         .filter_map(|line| line.split_whitespace().next().map(str::to_owned))
         .collect())
-}
-
-fn ip(words: &str) -> Result<()> {
-    quiet(Command::new("ip").args(words.split(' ')))
 }
 
 #[cfg(test)]

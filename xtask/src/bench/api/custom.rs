@@ -4,9 +4,10 @@ use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pintle_lab::Wait;
 use serde_json::{Map, Value, json};
 
 use super::figure;
@@ -126,12 +127,8 @@ fn fill(server: &Server<'_>, process: u32, count: usize) -> Result<(f64, Vec<f64
 
 /// Repeats a request until its definition is established.
 fn retry(connection: &mut Connection, request: &Request) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_mins(1);
-    while let Err(error) = connection.call(request) {
-        ensure!(Instant::now() < deadline, error);
-        sleep(Duration::from_millis(50));
-    }
-    Ok(())
+    let wait = Wait::default().every(Duration::from_millis(50));
+    wait.retry("the definition", || connection.call(request).map(drop))
 }
 
 fn definition(group: &str, kind: &str, spec: &Value) -> Value {

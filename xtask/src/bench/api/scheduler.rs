@@ -6,10 +6,10 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use pintle_lab::Wait;
 use serde_json::{Value, json};
 
 use super::figure;
@@ -253,17 +253,15 @@ fn add_nodes(server: &mut Server<'_>, count: usize) -> Result<()> {
     };
     let mut connections = connect(server)?;
     call_all(&mut connections, &(0..count).map(node).collect::<Vec<_>>())?;
-    let deadline = Instant::now() + Duration::from_mins(3);
-    loop {
+    let wait = Wait::up_to(Duration::from_mins(3)).every(Duration::from_secs(1));
+    wait.retry("nodes without taints", || {
         let list = connections[0].call(&Request::get("/api/v1/nodes?labelSelector=bench", JSON))?;
         let list: Value = serde_json::from_slice(&list)?;
         let mut nodes = list["items"].as_array().into_iter().flatten();
-        if nodes.all(|node| node["spec"]["taints"][0].is_null()) {
-            return await_idle(server);
-        }
-        ensure!(Instant::now() < deadline, "the nodes are still tainted");
-        sleep(Duration::from_secs(1));
-    }
+        ensure!(nodes.all(|node| node["spec"]["taints"][0].is_null()));
+        Ok(())
+    })?;
+    await_idle(server)
 }
 
 /// Measures the server's idle CPU once its backlog is done, which would otherwise be subtracted from every load.
@@ -300,11 +298,9 @@ struct Results {
 impl Bench<'_> {
     /// Runs the loads on a new Pintle, and then the first `compared` of them on a new peer.
     fn run(&self, nodes: usize, loads: &[Load], compared: usize) -> Result<Results> {
-        let place = Place::make(self.workspace, "scheduler", &self.pintle, &self.kubectl)?;
+        let mut place = Place::make(self.workspace, "scheduler", &self.pintle, &self.kubectl)?;
         // The Nodes send no heartbeats.
-        let config = place.dir.join("config.yaml");
-        let lines = std::fs::read_to_string(&config)? + "nodeMonitorGracePeriod: 1h\n";
-        std::fs::write(&config, lines)?;
+        place.config += "nodeMonitorGracePeriod: 1h\n";
         let mut process = place.start_server()?;
         let measure = |mut server: Server<'_>, loads: &[Load]| -> Result<Vec<Measured>> {
             add_nodes(&mut server, nodes)?;

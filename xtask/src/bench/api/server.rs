@@ -6,7 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use pintle_lab::Wait;
 use serde_json::{Value, json};
 
 use crate::bench::http::Connection;
@@ -167,14 +168,9 @@ impl<'a> Server<'a> {
             command.args(["--kubeconfig", "kubeconfig", "--cache-dir", "kube-cache"]);
             output(command.args(words.split(' ')).current_dir(dir))
         };
-        let deadline = Instant::now() + TIMEOUT;
-        while let Err(error) = kubectl("get --raw /readyz") {
-            if Instant::now() > deadline {
-                let log = fs::read_to_string(dir.join("log")).unwrap_or_default();
-                bail!("{} is not ready: {error:#}\n{log}", self.name);
-            }
-            sleep(Duration::from_millis(500));
-        }
+        Wait::up_to(TIMEOUT)
+            .retry(self.name, || kubectl("get --raw /readyz"))
+            .with_context(|| fs::read_to_string(dir.join("log")).unwrap_or_default())?;
         fs::write(dir.join("identity.yaml"), IDENTITY)?;
         kubectl("create --validate=false -f identity.yaml")?;
         let request =
@@ -230,15 +226,15 @@ impl<'a> Server<'a> {
 
     /// Waits until background work, such as garbage collection and controllers, has ended.
     fn settle(&self) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        while Instant::now() < deadline {
-            let before = self.cpu()?;
-            sleep(SETTLED_FOR);
-            if (self.cpu()? - before) / SETTLED_FOR.as_secs_f64() < self.idle + SETTLED_CORES {
-                return Ok(());
-            }
-        }
-        bail!("{} is still busy after {TIMEOUT:?}", self.name)
+        Wait::up_to(TIMEOUT)
+            .every(Duration::ZERO)
+            .retry("an idle server", || {
+                let before = self.cpu()?;
+                sleep(SETTLED_FOR);
+                let cores = (self.cpu()? - before) / SETTLED_FOR.as_secs_f64();
+                ensure!(cores < self.idle + SETTLED_CORES, "{} is busy", self.name);
+                Ok(())
+            })
     }
 
     /// The CPU milliseconds for each of the `count` operations of `work`, until the server has settled and less

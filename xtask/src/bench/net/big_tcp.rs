@@ -27,7 +27,7 @@ pub(super) fn enable(host: &Host) -> Result<()> {
         IFLA_GRO_IPV4_MAX_SIZE,
     ];
     let limits = limits.map(limit).concat();
-    host.within(|| {
+    host.netns().run(|| {
         for link in &if_nameindex()? {
             call(RTM_SETLINK, link.index(), &limits)?;
         }
@@ -37,7 +37,9 @@ pub(super) fn enable(host: &Host) -> Result<()> {
 
 /// Whether the link sends such packets over IPv4, which needs Linux 6.3.
 pub(super) fn is_enabled(host: &Host, link: &str) -> Result<bool> {
-    let response = host.within(|| call(RTM_GETLINK, if_nametoindex(link)?, &[]))?;
+    let response = host
+        .netns()
+        .run(|| call(RTM_GETLINK, if_nametoindex(link)?, &[]))?;
     let wanted = limit(IFLA_GSO_IPV4_MAX_SIZE);
     Ok(response.windows(wanted.len()).any(|bytes| bytes == wanted))
 }

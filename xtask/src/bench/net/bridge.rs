@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use pintle_lab::cgroup;
 use serde_json::json;
 
 use super::big_tcp;
@@ -18,7 +19,6 @@ use super::cluster::Cluster;
 use super::lab::{Host, Lab, wait_for};
 use super::objects::{self, POD_CIDR, SERVICE_CIDR};
 use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay, veth};
-use crate::cluster::remove_cgroup;
 use crate::command::{find, output};
 
 /// The API server's address on the management links.
@@ -78,7 +78,7 @@ impl<'a> Bridge<'a> {
         for (own, other) in [(0, 1), (1, 0)] {
             let (node, ip) = nodes[own];
             link_to_api(node, &cluster.site.machines.far)?;
-            node.sysctl("bridge/bridge-nf-call-iptables", "1")?;
+            node.netns().sysctl("bridge/bridge-nf-call-iptables", "1")?;
             let (cidr, via) = (&cidrs[other], nodes[other].1);
             if cluster.underlay.routed {
                 node.ip(&vxlan((ip, &cidrs[own]), (via, cidr)))?;
@@ -172,7 +172,7 @@ impl<'a> Bridge<'a> {
     pub(super) fn stop_proxies(&self) -> Result<()> {
         [&self.site.machines.near, &self.site.machines.far]
             .into_iter()
-            .try_for_each(|node| remove_cgroup(&self.proxy_host(node)?.cgroup))
+            .try_for_each(|node| cgroup::remove(&self.proxy_host(node)?.cgroup))
     }
 
     fn proxy_host(&self, node: &Host) -> Result<Host> {
@@ -243,7 +243,7 @@ fn connect(lab: &Lab, node: &Host, cidr: &str, pod: &Pod, underlay: Underlay) ->
     let mut command = node.command(plugins.join("bridge"));
     command.envs([("CNI_COMMAND", "ADD"), ("CNI_IFNAME", "eth0")]);
     command.env("CNI_CONTAINERID", &pod.host.name);
-    command.env("CNI_NETNS", pod.host.netns());
+    command.env("CNI_NETNS", pod.host.netns().path());
     command.env("CNI_ARGS", format!("IgnoreUnknown=1;IP={}", pod.ip));
     let result = command.env("CNI_PATH", plugins).stdin(config).output()?;
     ensure!(

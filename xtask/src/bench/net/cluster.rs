@@ -2,7 +2,7 @@
 //! as kube-proxy does.
 
 use std::fs;
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::thread;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pintle_lab::{Instance, SHARED_DISK};
 use serde_json::{Value, json};
 
 use super::lab::{Host, Lab, wait_for};
@@ -18,7 +19,6 @@ use super::load::Probe;
 use super::objects::{self, ANSWER_PORT, Backend, CHANGING_IP, POD_CIDR};
 use super::site::{FAR_IP, Machines, NEAR_IP, Pod, Role, Site, Underlay};
 use crate::bench::http::{Connection, JSON, Request};
-use crate::cluster::SHARED_DISK;
 use crate::command::{output, quiet};
 
 /// Connections over which objects are created.
@@ -42,32 +42,18 @@ impl<'a> Cluster<'a> {
     pub(super) fn start(lab: &'a Lab, name: &str, underlay: Underlay) -> Result<Self> {
         let machines = Machines::new(lab, name, underlay)?;
         let (near, far) = (&machines.near, &machines.far);
-        let kubeconfig = lab.dir.join(format!("{name}.kubeconfig"));
-        let server = format!(
-            "bind: 0.0.0.0\npodCidr: {POD_CIDR}\nkubeconfig: {}\n",
-            kubeconfig.display()
-        );
-        for (node, role, ip, more) in [(far, "far", FAR_IP, &*server), (near, "near", NEAR_IP, "")]
-        {
-            let config = format!(
-                "{SHARED_DISK}{more}nodeName: {role}\nnodeIp: {ip}\ncgroupParent: {}\n\
-                 dataPathMemory: 64Mi\ndns: {{upstreams: ['127.0.0.1:53']}}\n",
-                lab.cgroup(&node.name)?.display()
-            );
-            lab.write(&format!("{}.yaml", node.name), &config)?;
-        }
-        lab.spawn(&far.name, &mut daemon(lab, far, "up"))?;
-        let api = Api::log_in(lab, far, &kubeconfig)?;
-        let token = wait_for("a join token", || {
-            output(&mut pintle(lab, far, "token create"))
-        })?;
-        let mut join = daemon(lab, near, "agent");
-        join.args(["--join", &format!("{FAR_IP}:6443")]);
-        let agent = lab.spawn(&near.name, join.env("PINTLE_TOKEN", token.trim()))?;
-        for node in [far, near] {
-            let mut import = pintle(lab, node, "image import");
-            import.arg(&lab.tools.busybox_image);
-            wait_for(&node.name, || quiet(&mut import))?;
+        let (server, worker) = (instance(lab, far), instance(lab, near));
+        let config = config("far", FAR_IP) + &format!("bind: 0.0.0.0\npodCidr: {POD_CIDR}");
+        server.start(server.daemon(&["up"], &config)?)?;
+        let api = Api::log_in(lab, far, &server.kubeconfig())?;
+        let mut join = agent(&worker)?;
+        server.invite(&mut join, "agent", &format!("{FAR_IP}:6443"))?;
+        let agent = worker.start(join)?;
+        for node in [server, worker] {
+            quiet(
+                node.command(&["image", "import"])
+                    .arg(&lab.tools.busybox_image),
+            )?;
         }
         api.write(&Role::ALL.map(objects::pod))?;
         let pods = Role::ALL.into_iter().map(|role| {
@@ -101,11 +87,9 @@ impl<'a> Cluster<'a> {
         let backends = [Role::Server, Role::Standby, Role::Remote].map(|role| self.backend(role));
         self.api.write(&objects::services(count, backends))?;
         self.services = count;
-        let near = &self.site.machines.near;
-        let start = || {
-            self.lab
-                .spawn(&near.name, &mut daemon(self.lab, near, "agent"))
-        };
+        let worker = instance(self.lab, &self.site.machines.near);
+        let command = agent(&worker)?;
+        let start = || worker.spawn(command);
         let (agent, took) = self.time_load(&self.site, timeout, start)?;
         self.agent = agent;
         // The agent has rewritten the routes of the pods that it adopted.
@@ -185,20 +169,21 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// A `pintle` command for a node's instance.
-fn pintle(lab: &Lab, node: &Host, words: &str) -> Command {
-    let mut command = node.command(&lab.pintle);
-    command.args(words.split(' '));
-    command.arg("--data-dir").arg(lab.dir.join(&node.name));
-    command.args(["--run-dir", &format!("/run/{}", node.name)]);
-    command
+fn instance(lab: &Lab, node: &Host) -> Instance {
+    let mut instance = Instance::new(&lab.pintle, &lab.dir.join(&node.name), Some(node.context()));
+    instance.run_dir = Path::new("/run").join(&node.name);
+    instance
 }
 
-fn daemon(lab: &Lab, node: &Host, verb: &str) -> Command {
-    let mut command = pintle(lab, node, verb);
-    let config = lab.dir.join(format!("{}.yaml", node.name));
-    command.arg("--config").arg(config);
-    command
+fn config(name: &str, ip: Ipv4Addr) -> String {
+    format!(
+        "{SHARED_DISK}nodeName: {name}\nnodeIp: {ip}\n\
+         dataPathMemory: 64Mi\ndns: {{upstreams: ['127.0.0.1:53']}}\n"
+    )
+}
+
+fn agent(near: &Instance) -> Result<Command> {
+    near.daemon(&["agent"], &config("near", NEAR_IP))
 }
 
 /// The process ID and cgroup of a pod's container.
@@ -230,8 +215,6 @@ impl Api {
             command.args(["--cache-dir", "kube-cache"]);
             output(command.args(words.split(' ')).current_dir(&lab.dir))
         };
-        // Without its kubeconfig, kubectl would fall back to a default server.
-        wait_for("the kubeconfig", || Ok(fs::metadata(kubeconfig)?))?;
         let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": 86_400}});
         lab.write("token.json", &request.to_string())?;
         let response = wait_for("the API", || {

@@ -7,15 +7,15 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::thread::{self, sleep};
-use std::time::{Duration, Instant};
+use std::thread::sleep;
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, setns};
+use anyhow::{Context, Result, ensure};
+use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
+use pintle_lab::{Netns, Wait, cgroup};
 use sha2::{Digest as _, Sha256};
 
-use crate::cluster::{cgroup_root, remove_cgroup};
 use crate::command::{output, quiet};
 use crate::{images, peers, setup};
 
@@ -77,7 +77,7 @@ pub(super) fn enter(dir: &Path, pintle: &Path) -> Result<()> {
     let lock = File::create(dir.with_extension("lock"))?;
     lock.try_lock().context("another `bench net` is running")?;
     let cgroup = root_cgroup(dir)?;
-    remove_cgroup(&cgroup)?;
+    cgroup::remove(&cgroup)?;
     fs::remove_dir_all(dir)?;
     fs::create_dir(dir)?;
     if !Path::new("/proc/sys/net/bridge").exists() {
@@ -92,7 +92,7 @@ pub(super) fn enter(dir: &Path, pintle: &Path) -> Result<()> {
         .env(INSIDE, pintle)
         .status()
         .context("failed to start setpriv")?;
-    remove_cgroup(&cgroup)?;
+    cgroup::remove(&cgroup)?;
     ensure!(status.success(), "the logs are in {}", dir.display());
     Ok(fs::remove_dir_all(dir)?)
 }
@@ -101,7 +101,7 @@ pub(super) fn enter(dir: &Path, pintle: &Path) -> Result<()> {
 fn root_cgroup(dir: &Path) -> Result<PathBuf> {
     let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
     let name = format!("pintle-bench-net-{}", hex::encode(&digest[..4]));
-    Ok(cgroup_root()?.join(name))
+    Ok(cgroup::root()?.join(name))
 }
 
 pub(super) struct Lab {
@@ -152,8 +152,7 @@ impl Lab {
 
     pub(super) fn cgroup(&self, name: &str) -> Result<PathBuf> {
         let cgroup = self.cgroup.join(name);
-        fs::create_dir_all(&cgroup)
-            .with_context(|| format!("failed to create {}", cgroup.display()))?;
+        cgroup::create(&cgroup)?;
         Ok(cgroup)
     }
 
@@ -165,7 +164,7 @@ impl Lab {
 
     /// A new network namespace. Its processes run in the cgroup `NAME/host`.
     pub(super) fn host(&self, name: &str) -> Result<Host> {
-        quiet(Command::new("ip").args(["netns", "add", name]))?;
+        Netns::named(name).create()?;
         Host::configure(name, self.cgroup(&format!("{name}/host"))?)
     }
 
@@ -215,15 +214,10 @@ impl Lab {
 }
 
 /// Retries `attempt` until it succeeds.
-pub(super) fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let result = attempt();
-        if result.is_ok() || Instant::now() > deadline {
-            return result.with_context(|| format!("timed out waiting for {what}"));
-        }
-        sleep(Duration::from_millis(50));
-    }
+pub(super) fn wait_for<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    Wait::up_to(TIMEOUT)
+        .every(Duration::from_millis(50))
+        .retry(what, attempt)
 }
 
 /// A node, a pod or an external machine: a named network namespace and a cgroup.
@@ -243,23 +237,21 @@ impl Host {
     fn configure(name: &str, cgroup: PathBuf) -> Result<Self> {
         let name = name.to_owned();
         let host = Self { name, cgroup };
-        host.ip("link set lo up")?;
         // Otherwise a trial's closed connections would slow down the next one.
-        host.sysctl("ipv4/tcp_max_tw_buckets", "0")?;
+        host.netns().sysctl("ipv4/tcp_max_tw_buckets", "0")?;
         Ok(host)
     }
 
-    pub(super) fn netns(&self) -> String {
-        format!("/run/netns/{}", self.name)
+    pub(super) fn netns(&self) -> Netns {
+        Netns::named(&self.name)
+    }
+
+    pub(super) fn context(&self) -> pintle_lab::Host {
+        pintle_lab::Host::new(self.netns(), self.cgroup.clone())
     }
 
     pub(super) fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = Command::new("sh");
-        command.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]);
-        command.arg(self.cgroup.join("cgroup.procs"));
-        command.args(["nsenter", &format!("--net={}", self.netns()), "--"]);
-        command.arg(program);
-        command
+        self.context().command(program)
     }
 
     /// A command that runs on one CPU, ahead of the machine's other work.
@@ -271,11 +263,7 @@ impl Host {
 
     /// Runs `ip` with each line.
     pub(super) fn ip(&self, lines: &str) -> Result<()> {
-        lines.lines().try_for_each(|line| {
-            let mut command = Command::new("nsenter");
-            command.args([&format!("--net={}", self.netns()), "--", "ip"]);
-            quiet(command.args(line.split_whitespace()))
-        })
+        self.netns().ip(lines).map(drop)
     }
 
     /// Sets the congestion control on all routes. The sysctl accepts only what the machine allows to any user.
@@ -286,21 +274,5 @@ impl Host {
                 "route change {route} congctl {CONGESTION_CONTROL}"
             ))
         })
-    }
-
-    /// Writes a file below this namespace's /proc/sys/net.
-    pub(super) fn sysctl(&self, name: &str, value: &str) -> Result<()> {
-        self.within(|| Ok(fs::write(Path::new("/proc/sys/net").join(name), value)?))
-            .with_context(|| format!("failed to set {name} to {value} in {}", self.name))
-    }
-
-    /// Runs `work` on a thread in this network namespace.
-    pub(super) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        let enter = || {
-            setns(File::open(self.netns())?, CloneFlags::CLONE_NEWNET)?;
-            work()
-        };
-        thread::scope(|scope| scope.spawn(enter).join())
-            .unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
     }
 }

@@ -45,7 +45,7 @@ impl Machines {
         let nodes = [(&near, NEAR_IP, "near"), (&far, FAR_IP, "far")];
         let router = underlay.routed.then(|| host("router")).transpose()?;
         if let Some(router) = &router {
-            router.sysctl("ipv4/ip_forward", "1")?;
+            router.netns().sysctl("ipv4/ip_forward", "1")?;
             for (node, ip, port) in nodes {
                 veth(node, "eth0", router, port)?;
                 router.ip(&format!("address add {GATEWAY} peer {ip} dev {port}"))?;
@@ -81,11 +81,7 @@ impl Machines {
 
 /// Connects two hosts.
 pub(super) fn veth(one: &Host, name: &str, other: &Host, peer: &str) -> Result<()> {
-    let netns = &other.name;
-    one.ip(&format!(
-        "link add name {name} up type veth peer name {peer} netns {netns}"
-    ))?;
-    other.ip(&format!("link set dev {peer} up"))
+    one.netns().veth(name, &other.netns(), peer)
 }
 
 /// A pod's part. Its discriminant is the byte with which it answers a connection.
@@ -127,8 +123,10 @@ impl Site {
         site.set_congestion_control()?;
         for node in [&site.machines.near, &site.machines.far] {
             // All namespaces share conntrack's hash table, which one trial must not fill for the next.
-            node.sysctl("netfilter/nf_conntrack_tcp_timeout_time_wait", "1")?;
-            node.sysctl("netfilter/nf_conntrack_tcp_timeout_close", "1")?;
+            node.netns()
+                .sysctl("netfilter/nf_conntrack_tcp_timeout_time_wait", "1")?;
+            node.netns()
+                .sysctl("netfilter/nf_conntrack_tcp_timeout_close", "1")?;
         }
         let nginx = lab.write("nginx.conf", &nginx_config())?;
         let mut addresses = Vec::new();

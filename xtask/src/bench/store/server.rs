@@ -4,9 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use pintle_lab::{Instance, Wait};
 
-use super::{Load, PATIENCE};
+use super::Load;
 use crate::command::quiet;
 
 const PINTLE_URL: &str = "http://127.0.0.1:12379";
@@ -18,37 +19,44 @@ pub(super) struct Server {
     pub(super) name: &'static str,
     /// Where it serves etcd's API.
     pub(super) url: String,
-    command: Box<dyn Fn() -> Command>,
+    spawn: Box<dyn Fn() -> Result<Child>>,
     pub(super) child: Child,
-    /// What takes the server off the machine, where killing it is not enough.
-    down: Option<Command>,
+    /// Set for Pintle, which killing does not remove from the machine.
+    instance: Option<Instance>,
     log: PathBuf,
 }
 
 impl Server {
     pub(super) fn pintle(pintle: &Path, dir: &Path) -> Result<Self> {
-        std::fs::create_dir_all(dir)?;
-        let (pintle, folder) = (pintle.to_owned(), dir.to_owned());
-        let instance = move |args: &[&str]| {
-            let mut command = Command::new(&pintle);
-            command.args(args);
-            command.arg("--data-dir").arg(folder.join("data"));
-            command.arg("--run-dir").arg(folder.join("run"));
-            command
-        };
-        let (down, kubeconfig) = (instance(&["down"]), dir.join("kubeconfig"));
-        let up = move || {
-            let mut up = instance(&["up", "--port", "16443", "--node-name", "bench"]);
-            up.args(["--etcd-listen", PINTLE_URL]);
-            up.arg("--kubeconfig").arg(&kubeconfig);
-            up
-        };
-        let url = PINTLE_URL.to_owned();
-        Self::start("Pintle", url, up(), Box::new(up), Some(down), dir)
+        let instance = Instance::new(pintle, dir, None);
+        Self::start_pintle(instance, PINTLE_URL, "--port 16443 --node-name bench", None)
+    }
+
+    /// Starts `pintle up` with these flags. `join` is a server and the address of its API.
+    pub(super) fn start_pintle(
+        instance: Instance,
+        url: &str,
+        flags: &str,
+        join: Option<(&Instance, &str)>,
+    ) -> Result<Self> {
+        let words = format!("up --etcd-listen {url} {flags}");
+        let up =
+            move |instance: &Instance| instance.daemon(&words.split(' ').collect::<Vec<_>>(), "");
+        let mut first = up(&instance)?;
+        if let Some((server, address)) = join {
+            server.invite(&mut first, "server", address)?;
+        }
+        Ok(Self {
+            name: "Pintle",
+            url: url.to_owned(),
+            child: instance.spawn(first)?,
+            log: instance.dir.join("log"),
+            instance: Some(instance.clone()),
+            spawn: Box::new(move || instance.spawn(up(&instance)?)),
+        })
     }
 
     pub(super) fn etcd(etcd: &Path, dir: &Path) -> Result<Self> {
-        std::fs::create_dir_all(dir)?;
         let (program, data) = (etcd.to_owned(), dir.join("data"));
         let etcd = move || {
             let mut etcd = Command::new(&program);
@@ -65,28 +73,24 @@ impl Server {
             etcd.args(["--initial-cluster", &format!("bench={ETCD_PEER_URL}")]);
             etcd
         };
-        let url = ETCD_URL.to_owned();
-        Self::start("etcd", url, etcd(), Box::new(etcd), None, dir)
+        Self::start_etcd(ETCD_URL, etcd, dir)
     }
 
-    /// Starts `now`; later starts are made by `command`. The log goes to `dir`.
-    pub(super) fn start(
-        name: &'static str,
-        url: String,
-        now: Command,
-        command: Box<dyn Fn() -> Command>,
-        down: Option<Command>,
+    /// The log goes to `dir`.
+    pub(super) fn start_etcd(
+        url: &str,
+        command: impl Fn() -> Command + 'static,
         dir: &Path,
     ) -> Result<Self> {
+        std::fs::create_dir_all(dir)?;
         let log = dir.join("log");
-        let child = spawn(now, &log).with_context(|| format!("starting {name}"))?;
         Ok(Self {
-            name,
-            url,
-            command,
-            child,
-            down,
-            log,
+            name: "etcd",
+            url: url.to_owned(),
+            child: spawn(command(), &log).context("failed to start etcd")?,
+            log: log.clone(),
+            instance: None,
+            spawn: Box::new(move || spawn(command(), &log)),
         })
     }
 
@@ -94,7 +98,7 @@ impl Server {
     pub(super) fn restart(&mut self, load: &Load) -> Result<Duration> {
         self.stop()?;
         let started = Instant::now();
-        self.child = spawn((self.command)(), &self.log)?;
+        self.child = (self.spawn)()?;
         self.wait(load)?;
         Ok(started.elapsed())
     }
@@ -108,16 +112,11 @@ impl Server {
 
     /// Waits until the first read succeeds, which is linearizable.
     pub(super) fn wait(&self, load: &Load) -> Result<()> {
-        let deadline = Instant::now() + PATIENCE;
         let get = || quiet(load.command().args([&self.url, "get", "1", "1", "x1"]));
-        while let Err(error) = get() {
-            if Instant::now() > deadline {
-                let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-                bail!("{} does not serve: {error:#}\n{log}", self.name);
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(())
+        Wait::default()
+            .every(Duration::from_millis(20))
+            .retry(self.name, get)
+            .with_context(|| std::fs::read_to_string(&self.log).unwrap_or_default())
     }
 }
 
@@ -132,8 +131,8 @@ fn spawn(mut command: Command, log: &Path) -> Result<Child> {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Some(down) = &mut self.down
-            && let Err(error) = quiet(down)
+        if let Some(instance) = &self.instance
+            && let Err(error) = instance.down()
         {
             println!("{}: {error:#}", self.name);
         }

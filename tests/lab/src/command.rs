@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 /// Runs to the end with the output shown; fails when the command fails.
-pub(crate) fn run(command: &mut Command) -> Result<()> {
+pub fn run(command: &mut Command) -> Result<()> {
     let status = command
         .status()
         .with_context(|| format!("starting {}", show(command)))?;
@@ -19,7 +19,7 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 }
 
 /// Runs to the end and gives standard output; a failure carries standard error.
-pub(crate) fn output(command: &mut Command) -> Result<String> {
+pub fn output(command: &mut Command) -> Result<String> {
     let out = command
         .stdin(Stdio::null())
         .output()
@@ -32,7 +32,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 /// Runs quietly; shows what it printed only when it fails.
-pub(crate) fn quiet(command: &mut Command) -> Result<()> {
+pub fn quiet(command: &mut Command) -> Result<()> {
     let out = command
         .stdin(Stdio::null())
         .output()
@@ -50,7 +50,7 @@ pub(crate) fn quiet(command: &mut Command) -> Result<()> {
 }
 
 /// Where a program is on the PATH.
-pub(crate) fn find(program: &str) -> Option<std::path::PathBuf> {
+pub fn find(program: &str) -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)
         .map(|dir| dir.join(program))
@@ -64,8 +64,8 @@ fn is_executable(file: &Path) -> bool {
 }
 
 /// True when running as root.
-pub(crate) fn is_root() -> bool {
-    output(Command::new("id").arg("-u")).is_ok_and(|uid| uid.trim() == "0")
+pub fn is_root() -> bool {
+    nix::unistd::geteuid().is_root()
 }
 
 fn show(command: &Command) -> String {

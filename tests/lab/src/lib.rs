@@ -1,0 +1,46 @@
+//! Machines, links, disks and faults on one Linux host, for tests and xtask. All but [`Wait`] and [`command`] need root.
+//!
+//! A [`Machine`] is a network namespace, a cgroup and a directory, with [`Nic`]s on the links of a [`Lan`] that has no
+//! route out. An [`Instance`] runs `pintle` on it. `tests.rs` has an example of each topology and fault.
+
+// Layer: utilities
+pub mod command;
+mod sys;
+mod wait;
+
+// Layer: kernel objects
+pub mod cgroup;
+mod clock;
+mod disk;
+mod netns;
+
+// Layer: networks and processes
+mod host;
+mod instance;
+mod lan;
+mod tunnel;
+
+// Layer: machines
+mod machine;
+
+#[cfg(test)]
+mod tests;
+
+pub use disk::Disk;
+pub use host::Host;
+pub use instance::{Instance, SHARED_DISK};
+pub use lan::{Lan, Nic};
+pub use machine::Machine;
+pub use netns::Netns;
+pub use tunnel::Tunnel;
+pub use wait::Wait;
+
+/// For the start of a test: without root, prints why the test is skipped and returns `None`.
+#[allow(clippy::print_stdout, reason = "the test report counts this line")]
+pub fn root_or_skip() -> Option<()> {
+    if !command::is_root() {
+        println!("skipped: needs root");
+        return None;
+    }
+    Some(())
+}

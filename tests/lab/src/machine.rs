@@ -1,0 +1,256 @@
+//! A machine: its life cycle and its faults.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::disk::{Disk, unmount_below};
+use crate::host::Host;
+use crate::instance::Instance;
+use crate::lan::{Lan, Nic};
+use crate::netns::Netns;
+use crate::{cgroup, clock};
+
+/// A temporary machine's cgroup and directory have these prefixes and the same random suffix.
+const CGROUP_PREFIX: &str = "pintle-lab-";
+/// Short, because the paths of Unix sockets are limited.
+const DIR_PREFIX: &str = ".lab";
+
+/// A network namespace, a cgroup and a directory. Without a node it serves as a client on the LAN.
+pub struct Machine {
+    name: String,
+    dir: PathBuf,
+    cgroup: PathBuf,
+    host: Host,
+    network: Option<(Lan, Vec<Nic>)>,
+    /// The locked directory of a temporary machine.
+    lock: Option<File>,
+}
+
+impl Machine {
+    /// A temporary machine with only loopback. It is removed when it is dropped or, if this process is killed, when
+    /// any process creates the next one.
+    pub fn new(name: &str) -> Result<Self> {
+        let netns = Netns::new()?;
+        for entry in fs::read_dir(cgroup::root()?)?.flatten() {
+            if let Some(suffix) = entry
+                .file_name()
+                .to_string_lossy()
+                .strip_prefix(CGROUP_PREFIX)
+            {
+                drop(Self::claim("an abandoned machine", suffix, netns.clone()));
+            }
+        }
+        let dir = tempfile::TempDir::with_prefix(DIR_PREFIX)?.keep();
+        let file_name = dir.file_name().unwrap_or_default().to_string_lossy();
+        let machine = Self::claim(name, &file_name[DIR_PREFIX.len()..], netns)?;
+        cgroup::create(&machine.host.cgroup)?;
+        Ok(machine)
+    }
+
+    /// A temporary machine with these NICs.
+    pub fn on(lan: &Lan, name: &str, nics: impl Into<Vec<Nic>>) -> Result<Self> {
+        let mut machine = Self::new(name)?;
+        machine.connect(lan, nics)?;
+        Ok(machine)
+    }
+
+    /// Takes ownership of a temporary machine. Fails if it has an owner.
+    fn claim(name: &str, suffix: &str, netns: Netns) -> Result<Self> {
+        let dir = std::env::temp_dir().join(format!("{DIR_PREFIX}{suffix}"));
+        let lock = File::open(&dir)?;
+        lock.try_lock()?;
+        let mut machine = Self::at(name, netns, &format!("{CGROUP_PREFIX}{suffix}"), dir)?;
+        machine.lock = Some(lock);
+        Ok(machine)
+    }
+
+    /// The handle of a machine that outlives this process: it exists from [`Self::create`] until [`Self::remove`].
+    pub fn at(name: &str, netns: Netns, cgroup: &str, dir: PathBuf) -> Result<Self> {
+        let cgroup = cgroup::root()?.join(cgroup);
+        let host = Host::new(netns, cgroup.join("host"));
+        Ok(Self {
+            name: name.to_owned(),
+            dir,
+            cgroup,
+            host,
+            network: None,
+            lock: None,
+        })
+    }
+
+    /// Creates its directory, namespace and cgroup.
+    pub fn create(&mut self) -> Result<()> {
+        fs::create_dir_all(&self.dir)
+            .with_context(|| format!("failed to create {}", self.dir.display()))?;
+        self.host.netns = self.host.netns.create()?;
+        cgroup::create(&self.host.cgroup)
+    }
+
+    /// Whether commands can run on it.
+    pub fn exists(&self) -> bool {
+        self.host.netns.exists() && self.host.cgroup.exists()
+    }
+
+    /// Gives a machine without NICs these.
+    pub fn connect(&mut self, lan: &Lan, nics: impl Into<Vec<Nic>>) -> Result<()> {
+        let nics = nics.into();
+        lan.connect(&self.name, self.netns(), &nics)?;
+        self.network = Some((lan.clone(), nics));
+        Ok(())
+    }
+
+    /// Its name on the LAN.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Its files.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The cgroup of its pods. Its other processes are in the child `host`.
+    pub fn cgroup(&self) -> &Path {
+        &self.cgroup
+    }
+
+    /// Its network, until the next power loss.
+    pub fn netns(&self) -> &Netns {
+        &self.host.netns
+    }
+
+    /// The directory `data`.
+    pub fn disk(&self) -> Disk {
+        Disk::of(&self.dir)
+    }
+
+    /// A command that runs on it.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        self.host.command(program)
+    }
+
+    /// The launcher of its node. Get a new one after changing the machine.
+    pub fn pintle(&self, binary: &Path) -> Instance {
+        Instance::new(binary, &self.dir, Some(self.host.clone()))
+    }
+
+    /// Moves the calling thread into its network and the whole process into its cgroup.
+    pub fn enter(&self) -> Result<()> {
+        self.host.netns.enter()?;
+        cgroup::enter(&self.host.cgroup)
+    }
+
+    /// Sets the hostname of later commands.
+    pub fn set_hostname(&mut self, name: &str) {
+        self.host.hostname = Some(name.to_owned());
+    }
+
+    /// Offsets the time of day of later commands, if they are dynamically linked. Those that were started after an
+    /// earlier call follow within two seconds. Monotonic clocks and containers are not affected.
+    pub fn set_clock(&mut self, offset_seconds: i64) -> Result<()> {
+        self.host.clock = clock::set(&self.dir, offset_seconds)?;
+        Ok(())
+    }
+
+    /// Freezes or thaws all its processes; its kernel still answers. The caller leaves its cgroup.
+    pub fn pause(&self, is_paused: bool) -> Result<()> {
+        cgroup::freeze(&self.cgroup, is_paused)
+    }
+
+    /// Kills all its processes but the caller. Links, mounts, BPF programs and unsynced data stay.
+    pub fn kill(&self) -> Result<()> {
+        let was_inside = cgroup::current()? == self.host.cgroup;
+        cgroup::kill(&self.cgroup)?;
+        // On some kernels, CLONE_INTO_CGROUP from a cgroup that was once killed kills the child.
+        cgroup::remove(&self.host.cgroup)?;
+        cgroup::create(&self.host.cgroup)?;
+        if was_inside {
+            cgroup::enter(&self.host.cgroup)?;
+        }
+        Ok(())
+    }
+
+    /// A power loss: peers get no FIN or RST, and processes, kernel state, the run directory and the unsynced data of
+    /// an ext4 disk are lost. The caller leaves its cgroup.
+    pub fn power_off(&mut self) -> Result<()> {
+        let _not_stalled = self.disk().stall(false);
+        // Killing first would sync the disk, by unmounting the containers' overlays.
+        self.pause(true)?;
+        self.disk().crash(|| self.halt(Some("data")))?;
+        // The kernel's boot ID cannot change, so the one in the node's volume records does.
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+        let records = fs::read_dir(self.dir.join("data/agent/mounts"));
+        for record in records.into_iter().flatten() {
+            let path = record?.path();
+            if let Some(offset) = fs::read_to_string(&path)
+                .ok()
+                .and_then(|it| it.find(boot_id.trim()))
+            {
+                // In place, because the disk may be full.
+                let file = File::options().write(true).open(path)?;
+                file.write_all_at(b"previous", offset as u64)?;
+            }
+        }
+        self.create()
+    }
+
+    /// Brings back its NICs after [`Self::power_off`].
+    pub fn power_on(&self) -> Result<()> {
+        let mut network = self.network.iter();
+        network.try_for_each(|(lan, nics)| lan.connect(&self.name, self.netns(), nics))
+    }
+
+    /// Removes whatever exists of it.
+    pub fn remove(&self) -> Result<()> {
+        let _not_stalled = self.disk().stall(false);
+        self.halt(None)?;
+        remove_dir(&self.dir)
+    }
+
+    /// Removes all but its files and the mount `keep`.
+    fn halt(&self, keep: Option<&str>) -> Result<()> {
+        if let Some((lan, nics)) = &self.network {
+            lan.disconnect(&self.name, nics);
+        }
+        cgroup::remove(&self.cgroup)?;
+        clock::clean_up(&self.dir);
+        if self.dir.exists() {
+            unmount_below(&self.dir, keep)?;
+        }
+        let run_dir = self.dir.join("run");
+        remove_dir(&Instance::pins(&run_dir))?;
+        remove_dir(&run_dir)?;
+        self.host.netns.delete()
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if self.lock.is_some()
+            && let Err(error) = self.remove()
+        {
+            eprintln!("failed to remove {}: {error:#}", self.name);
+        }
+    }
+}
+
+fn remove_dir(dir: &Path) -> Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("failed to remove {}", dir.display())),
+    }
+}
+
+#[cfg(test)]
+impl Machine {
+    /// Leaves it as a killed test does.
+    pub(crate) fn abandon(mut self) {
+        self.lock = None;
+    }
+}

@@ -1,0 +1,301 @@
+//! Each topology and fault, observed without a node.
+
+use std::fs;
+use std::io::{ErrorKind, Read as _};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Result, anyhow};
+
+use crate::command::output;
+use crate::{Instance, Lan, Machine, Nic, Tunnel, Wait, root_or_skip};
+
+/// How long to wait for something that must not happen.
+const SILENCE: Duration = Duration::from_millis(200);
+
+fn with_lan(test: impl FnOnce(&Lan) -> Result<()>) -> Result<()> {
+    root_or_skip().map_or(Ok(()), |()| test(&Lan::new()?))
+}
+
+fn with_machine(test: impl FnOnce(Machine) -> Result<()>) -> Result<()> {
+    root_or_skip().map_or(Ok(()), |()| test(Machine::new("a")?))
+}
+
+/// Sends a datagram of 1400 bytes, and returns the source address with which it arrives.
+fn send(from: &Machine, to: &Machine, address: &str) -> Result<String> {
+    let receiver = to.netns().run(|| UdpSocket::bind((address, 0)))?;
+    receiver.set_read_timeout(Some(SILENCE))?;
+    let sender = from.netns().run(|| UdpSocket::bind("[::]:0"))?;
+    sender.send_to(&[0; 1400], receiver.local_addr()?)?;
+    Ok(receiver.recv_from(&mut [0])?.1.ip().to_string())
+}
+
+fn deliver(from: &Machine, to: &Machine, address: &str) -> Result<String> {
+    Wait::default().retry(address, || send(from, to, address))
+}
+
+fn connect(from: &Machine, to: &Machine, address: &str) -> Result<[TcpStream; 2]> {
+    let listener = to.netns().run(|| TcpListener::bind((address, 0)))?;
+    let client = from
+        .netns()
+        .run(|| TcpStream::connect_timeout(&listener.local_addr()?, SILENCE))?;
+    Ok([client, listener.accept()?.0])
+}
+
+fn shell(machine: &Machine, script: &str) -> Command {
+    let mut command = machine.command("sh");
+    command.args(["-ec", script]).current_dir(machine.dir());
+    command
+}
+
+/// Starts a process that keeps appending its time of day to the file that [`ticks`] reads.
+fn start_ticking(machine: &Machine) -> Result<Child> {
+    let before = ticks(machine).len();
+    let script = "$| = 1; while (1) { print time; select undef, undef, undef, 0.02 }";
+    let file = fs::File::options()
+        .create(true)
+        .append(true)
+        .open(machine.dir().join("ticks"))?;
+    let child = machine
+        .command("perl")
+        .args(["-le", script])
+        .stdout(file)
+        .spawn()?;
+    Wait::default().until("a tick", || ticks(machine).len() > before)?;
+    Ok(child)
+}
+
+fn ticks(machine: &Machine) -> Vec<i64> {
+    let text = fs::read_to_string(machine.dir().join("ticks")).unwrap_or_default();
+    text.lines().flat_map(str::parse).collect()
+}
+
+#[test]
+fn each_nic_is_on_its_own_link() -> Result<()> {
+    with_lan(|lan| {
+        let server = Machine::on(lan, "server", [Nic::new(0, 1), Nic::new(1, 1)])?;
+        let near = Machine::on(lan, "near", [Nic::new(0, 2)])?;
+        let far = Machine::on(lan, "far", [Nic::new(1, 2)])?;
+        assert_eq!(deliver(&server, &far, "198.18.1.2")?, "198.18.1.1");
+        assert!(send(&near, &far, "198.18.1.2").is_err());
+        lan.plug("server.1", false)?;
+        assert!(send(&server, &far, "198.18.1.2").is_err());
+        assert_eq!(deliver(&server, &near, "198.18.0.2")?, "198.18.0.1");
+        lan.plug("server.1", true)?;
+        deliver(&server, &far, "198.18.1.2")?;
+        lan.partition(&["server"], &["far"])?;
+        assert!(send(&server, &far, "198.18.1.2").is_err());
+        assert!(send(&far, &server, "198.18.1.1").is_err());
+        Ok(())
+    })
+}
+
+#[test]
+fn the_router_forwards_both_families_and_reports_a_small_mtu() -> Result<()> {
+    with_lan(|lan| {
+        lan.route(&[0, 1])?;
+        let a = Machine::on(lan, "a", [Nic::dual_stack(0, 1)])?;
+        let b = Machine::on(lan, "b", [Nic::dual_stack(1, 2).mtu(1300)])?;
+        for address in ["198.18.1.2", "2001:db8:1::2"] {
+            deliver(&a, &b, address)?;
+            let route = a.netns().ip(&format!("route get {address}"))?;
+            assert!(route.contains("mtu 1300"), "{route}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn packets_are_dropped_in_one_direction_until_healed() -> Result<()> {
+    with_lan(|lan| {
+        lan.route(&[0, 1])?;
+        let a = Machine::on(lan, "a", [Nic::dual_stack(0, 1)])?;
+        let b = Machine::on(lan, "b", [Nic::dual_stack(0, 2)])?;
+        let c = Machine::on(lan, "c", [Nic::dual_stack(1, 3)])?;
+        assert!(lan.drop_packets("a", "misspelled").is_err());
+        for (to, bystander, there, back) in [
+            (&b, &c, "198.18.0.2", "198.18.0.1"),
+            (&b, &c, "2001:db8::2", "2001:db8::1"),
+            (&c, &b, "198.18.1.3", "198.18.0.1"),
+            (&c, &b, "2001:db8:1::3", "2001:db8::1"),
+        ] {
+            lan.drop_packets("a", to.name())?;
+            deliver(to, &a, back)?;
+            deliver(bystander, to, there)?;
+            assert!(send(&a, to, there).is_err(), "{there}");
+            lan.heal()?;
+            deliver(&a, to, there)?;
+        }
+        lan.drop_connects("a", "b")?;
+        Wait::default().retry("a connection", || connect(&b, &a, "198.18.0.1"))?;
+        assert!(connect(&a, &b, "198.18.0.2").is_err());
+        Ok(())
+    })
+}
+
+#[test]
+fn a_tunnel_has_no_link_layer() -> Result<()> {
+    with_machine(|a| {
+        let b = Machine::new("b")?;
+        let ends = [(a.netns(), "198.19.0.1/24"), (b.netns(), "198.19.0.2/24")];
+        let tunnel = Tunnel::new("vpn0", 1420, ends)?;
+        assert_eq!(deliver(&a, &b, "198.19.0.2")?, "198.19.0.1");
+        assert_eq!(deliver(&b, &a, "198.19.0.1")?, "198.19.0.2");
+        let link = a.netns().ip("link show vpn0")?;
+        assert!(
+            link.contains("link/none") && link.contains("mtu 1420"),
+            "{link}"
+        );
+        drop(tunnel);
+        Wait::default().until("no device", || a.netns().ip("link show vpn0").is_err())
+    })
+}
+
+#[test]
+fn processes_are_paused_and_killed() -> Result<()> {
+    with_machine(|machine| {
+        let mut child = start_ticking(&machine)?;
+        machine.pause(true)?;
+        let before = ticks(&machine);
+        thread::sleep(SILENCE);
+        assert_eq!(ticks(&machine), before);
+        machine.pause(false)?;
+        Wait::default().until("a tick", || ticks(&machine) != before)?;
+        machine.kill()?;
+        assert_eq!(child.wait()?.code(), None);
+        start_ticking(&machine).map(drop)
+    })
+}
+
+#[test]
+fn a_machine_has_its_own_hostname_and_a_clock_that_jumps() -> Result<()> {
+    with_machine(|mut machine| {
+        const YEAR: i64 = 365 * 86_400;
+        let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
+        let is_off_by = |machine: &Machine, offset: i64| {
+            ticks(machine)
+                .last()
+                .is_some_and(|time| (time - now - offset).abs() < 600)
+        };
+        machine.set_hostname("renamed");
+        machine.set_clock(2 * YEAR)?;
+        assert_eq!(output(&mut shell(&machine, "uname -n"))?, "renamed\n");
+        let child = start_ticking(&machine)?;
+        assert!(is_off_by(&machine, 2 * YEAR));
+        machine.set_clock(-YEAR)?;
+        Wait::default().until("the jump", || is_off_by(&machine, -YEAR))?;
+        drop(machine);
+        assert!(!fs::exists(format!(
+            "/dev/shm/faketime_shm_{}",
+            child.id()
+        ))?);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_disk_fills_up_and_stalls() -> Result<()> {
+    with_machine(|machine| {
+        let (disk, file) = (machine.disk(), machine.dir().join("data/file"));
+        assert!(disk.fill().unwrap_err().to_string().contains("refusing"));
+        disk.use_ext4(16)?;
+        disk.fill()?;
+        assert_eq!(
+            fs::write(&file, [1; 8192]).unwrap_err().kind(),
+            ErrorKind::StorageFull
+        );
+        disk.free()?;
+        disk.stall(true)?;
+        let writer = thread::spawn(|| fs::write(file, [1; 8192]));
+        thread::sleep(SILENCE);
+        assert!(!writer.is_finished());
+        disk.stall(false)?;
+        Ok(writer.join().unwrap()?)
+    })
+}
+
+#[test]
+fn a_power_loss_is_silent_and_keeps_only_synced_data() -> Result<()> {
+    with_lan(|lan| {
+        let mut a = Machine::on(lan, "a", [Nic::new(0, 1)])?;
+        let b = Machine::on(lan, "b", [Nic::new(0, 2)])?;
+        a.disk().use_ext4(16)?;
+        let [mut client, accepted] =
+            Wait::default().retry("a connection", || connect(&b, &a, "198.18.0.1"))?;
+        let script = "mkdir -p run data/agent/mounts; ip link add stale type bridge; cd data
+            cat /proc/sys/kernel/random/boot_id >agent/mounts/record; echo synced >file; sync -f .
+            echo unsynced >>file; touch ../run/done; sleep 600";
+        let mut child = shell(&a, script).stdin(OwnedFd::from(accepted)).spawn()?;
+        Wait::default().until("the writes", || a.dir().join("run/done").exists())?;
+
+        a.power_off()?;
+        assert_eq!(child.wait()?.code(), None);
+        client.set_read_timeout(Some(SILENCE))?;
+        assert_eq!(
+            client.read(&mut [0]).unwrap_err().kind(),
+            ErrorKind::WouldBlock
+        );
+        a.power_on()?;
+        deliver(&b, &a, "198.18.0.1")?;
+        assert_eq!(fs::read_to_string(a.dir().join("data/file"))?, "synced\n");
+        assert!(fs::read(a.dir().join("data/agent/mounts/record"))?.starts_with(b"previous-"));
+        assert!(!a.dir().join("run").exists() && a.netns().ip("link show stale").is_err());
+        Ok(())
+    })
+}
+
+#[test]
+fn nothing_is_left_of_a_dropped_or_abandoned_machine() -> Result<()> {
+    with_machine(|bystander| {
+        let marker = bystander.dir().join("marker");
+        fs::write(&marker, "")?;
+        for end in [drop, Machine::abandon] {
+            let machine = Machine::new("b")?;
+            machine.disk().use_ext4(16)?;
+            output(
+                shell(&machine, "mkdir data/bound; mount --bind $0 data/bound")
+                    .arg(bystander.dir()),
+            )?;
+            let mut child = start_ticking(&machine)?;
+            machine.disk().stall(true)?;
+            machine.pause(true)?;
+            let paths = [machine.dir(), machine.cgroup()].map(Path::to_owned);
+            end(machine);
+            Wait::default().until("the removal", || {
+                Machine::new("next").is_ok() && !paths.iter().any(|path| path.exists())
+            })?;
+            assert_eq!(child.wait()?.code(), None);
+            assert!(marker.exists() && bystander.exists());
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn the_launcher_waits_for_ready_or_reports_the_log() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let instance = Instance::new(Path::new("sh"), dir.path(), None);
+    let start = |script| instance.start(instance.daemon(&["-c", script], "")?);
+    let mut child = start("sleep 0.1; echo started >&2; echo ready")?;
+    assert_eq!(instance.log(), "started\n");
+    child.wait()?;
+    let error = start("echo broken >&2; exit 3").unwrap_err().to_string();
+    assert!(
+        error.ends_with("(exit status: 3):\nstarted\nbroken\n"),
+        "{error}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_timeout_names_the_condition_and_the_last_error() {
+    let result = Wait::up_to(SILENCE).retry("rain", || Err::<(), _>(anyhow!("sunny")));
+    assert_eq!(
+        format!("{:#}", result.unwrap_err()),
+        "waited 200ms for: rain: sunny"
+    );
+}

@@ -1,0 +1,65 @@
+//! Polling for a condition.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+/// A deadline, and the pace of the attempts until then. There is always one attempt.
+#[derive(Clone, Copy)]
+#[must_use]
+pub struct Wait {
+    started: Instant,
+    timeout: Duration,
+    interval: Option<Duration>,
+}
+
+impl Default for Wait {
+    fn default() -> Self {
+        Self::up_to(Self::TIMEOUT)
+    }
+}
+
+impl Wait {
+    /// The default, which allows for a debug build on two busy cores.
+    pub const TIMEOUT: Duration = Duration::from_mins(1);
+
+    /// The timeout starts now. Expensive attempts, such as a run of kubectl, become rarer as the wait goes on.
+    pub fn up_to(timeout: Duration) -> Self {
+        Self {
+            started: Instant::now(),
+            timeout,
+            interval: None,
+        }
+    }
+
+    /// Sets a fixed pause between attempts.
+    pub fn every(mut self, interval: Duration) -> Self {
+        self.interval = Some(interval);
+        self
+    }
+
+    /// Repeats `attempt` until it succeeds. After a timeout, its last error is the cause.
+    pub fn retry<T>(self, what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        loop {
+            let before = Instant::now();
+            let result = attempt();
+            let waited = self.started.elapsed();
+            if result.is_ok() || waited > self.timeout {
+                return result.with_context(|| format!("waited {:?} for: {what}", self.timeout));
+            }
+            let pause = (3 * before.elapsed()).min(waited / 2);
+            std::thread::sleep(self.interval.unwrap_or(pause.clamp(MIN_PAUSE, MAX_PAUSE)));
+        }
+    }
+
+    /// Waits until `holds` returns true.
+    pub fn until(self, what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
+        self.retry(what, || {
+            ensure!(holds(), "timed out");
+            Ok(())
+        })
+    }
+}
