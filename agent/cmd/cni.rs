@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use pintle_datapath::cni::request::{Operation, Refusal, Request, added, versions};
 use pintle_datapath::cni::{PluginError, Version, code};
+use pintle_datapath::cni_plugin::{Operation, Refusal, Request, added, versions};
 use pintle_datapath::network::{Attachment, Connection, Release, has_leases, release_containers};
 use pintle_proto::cni;
 use pintle_proto::cni::container_network_client::ContainerNetworkClient;

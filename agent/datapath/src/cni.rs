@@ -5,7 +5,6 @@
 //!
 //! - [`Version`]: which operations there are.
 //! - [`PluginError`]: how plugins fail.
-//! - [`request`]: what a runtime asks of a plugin, and what it is answered (pure).
 //! - [`list`]: networks as administrators write them.
 //! - [`exec`]: calls one plugin.
 //! - [`chain`]: connects a container by all plugins of a network.
@@ -14,7 +13,6 @@ pub mod chain;
 mod error;
 pub mod exec;
 pub mod list;
-pub mod request;
 mod version;
 
 pub use error::{PluginError, code};
@@ -22,7 +20,7 @@ pub use list::NetworkList;
 pub use version::{UnknownVersion, Version};
 
 /// Whether the specification allows it as the name of a network or the id of a container.
-fn is_identifier(text: &str) -> bool {
+pub(crate) fn is_identifier(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text
             .bytes()
@@ -30,7 +28,7 @@ fn is_identifier(text: &str) -> bool {
 }
 
 /// Whether Linux and the specification allow it as the name of an interface.
-fn is_interface(text: &str) -> bool {
+pub(crate) fn is_interface(text: &str) -> bool {
     !["", ".", ".."].contains(&text)
         && text.len() < 16
         && !text.contains(|letter: char| {

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use hickory_server::Server;
 use hickory_server::net::NetError;
+use ipnet::IpNet;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, sockopt};
 use parking_lot::RwLock;
 use pintle_view::ClusterChange;
@@ -30,7 +31,6 @@ use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::network::IpRange;
 use forward::Forwarder;
 use handler::Handler;
 use keeper::Keeper;
@@ -55,9 +55,9 @@ pub struct DnsConfig {
     /// The address need not exist yet.
     pub listen: SocketAddr,
     /// Addresses of all Services, for reverse look-ups.
-    pub service_ranges: Vec<IpRange>,
+    pub service_ranges: Vec<IpNet>,
     /// Addresses of all pods, for reverse look-ups and pod names; none: every address may be one.
-    pub pod_ranges: Vec<IpRange>,
+    pub pod_ranges: Vec<IpNet>,
     /// Servers to forward to; `None`: those in /etc/resolv.conf.
     pub upstreams: Option<Vec<SocketAddr>>,
     /// How the sockets outlive this agent; `None`: they do not.

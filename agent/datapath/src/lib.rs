@@ -2,14 +2,23 @@
 //!
 //! It follows the node's view of the cluster, and knows no pod worker and no session.
 
-// Layer: kernel calls
+// Layer: addresses, names and kernel calls
+pub mod cidr;
+pub mod link_names;
+mod netns;
 mod sys;
 
-// Layer: the data path
+// Layer: clients of the kernel and of CNI plugins
 pub mod cni;
-pub mod dns;
-pub mod network;
+pub mod netlink;
+
+// Layer: BPF programs and Services
 pub mod service;
 
-// Layer: observability
+// Layer: the pod network and DNS
+pub mod dns;
+pub mod network;
+
+// Layer: observability, and the pod network as a CNI plugin
+pub mod cni_plugin;
 pub mod observe;

@@ -9,18 +9,12 @@
 
 mod arp;
 mod bandwidth;
-mod big_tcp;
-mod cidr;
 mod drift;
-mod driver;
-mod exchange;
 mod ipam;
 mod local;
 mod mesh;
 mod monitor;
 mod ndp;
-mod netlink;
-mod netns;
 mod nft;
 mod node;
 mod overlay;
@@ -29,7 +23,6 @@ mod plugins;
 mod pod;
 mod pod_cidrs;
 pub(crate) mod policy;
-mod raw;
 mod request;
 mod reserved;
 mod way;
@@ -41,21 +34,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
 pub use bandwidth::{Bandwidth, BandwidthError};
-pub use cidr::{Address, Cidr, Cidr6, CidrError, ClusterCidr, IpRange};
 pub use drift::{Drift, DriftMonitor};
-pub(crate) use driver::Driver;
-pub(crate) use exchange::Exchange;
 pub use ipam::IpamError;
 pub(crate) use local::node_addresses;
 pub use mesh::TranslationError;
 pub use monitor::LinkMonitor;
-pub use netlink::NetlinkError;
-pub(crate) use netns::within;
 pub use overlay::overlay_name;
 pub use plugins::{PluginsConfig, PluginsError};
-pub use pod::is_own_link;
-pub(crate) use pod::link_name;
 pub use pod_cidrs::PodCidrs;
 pub(crate) use policy::isolating;
 pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
@@ -65,10 +53,10 @@ pub use way::{Way, way_to};
 pub(crate) use node::gateway_name;
 pub use node::{Release, Repair};
 
-use netlink::Netlink;
 use node::Node;
 use plugins::Plugins;
 
+use crate::netlink::NetlinkError;
 use crate::service::{DataPath, DataPathError, Uplink};
 
 /// How long a detached pod's interface may take to go with its namespace before it is removed.
@@ -80,11 +68,11 @@ pub struct NetworkConfig {
     /// The mark on everything made here: first eight hex digits of the hash of the run directory.
     pub instance_id: String,
     /// This node's share of the pod addresses; its first address is the gateway.
-    pub pod_cidr: Cidr,
+    pub pod_cidr: Ipv4Net,
     /// Addresses of all pods of the cluster; traffic to them is not masqueraded.
-    pub cluster_cidr: Cidr,
+    pub cluster_cidr: Ipv4Net,
     /// Addresses of all Services; what no Service has is unreachable instead of leaving the node.
-    pub service_cidr: Option<Cidr>,
+    pub service_cidr: Option<Ipv4Net>,
     /// Made a local address of this node, for the DNS server.
     pub cluster_dns: Option<Ipv4Addr>,
     /// Where pods have IPv6 addresses too.
@@ -102,11 +90,11 @@ pub struct NetworkConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ipv6Ranges {
     /// This node's share; its first address is the gateway.
-    pub pod_cidr: Cidr6,
+    pub pod_cidr: Ipv6Net,
     /// Addresses of all pods of the cluster.
-    pub cluster_cidr: Cidr6,
+    pub cluster_cidr: Ipv6Net,
     /// Addresses of all Services.
-    pub service_cidr: Cidr6,
+    pub service_cidr: Ipv6Net,
 }
 
 /// A pod that is connected.
@@ -147,7 +135,7 @@ pub struct Connection {
     /// Hardware address of that.
     pub host_hardware: [u8; 6],
     /// What it reaches by way of the gateways.
-    pub routes: Vec<IpRange>,
+    pub routes: Vec<IpNet>,
     /// Where it can ask for the cluster's names.
     pub resolver: Option<Ipv4Addr>,
 }
@@ -158,7 +146,7 @@ pub struct PeerRoute {
     /// Name of the node.
     pub name: String,
     /// A share of its pods' addresses.
-    pub pods: Cidr,
+    pub pods: Ipv4Net,
     /// Its address.
     pub address: Ipv4Addr,
     /// The same of IPv6.
@@ -169,7 +157,7 @@ pub struct PeerRoute {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRoute6 {
     /// A share of them.
-    pub pods: Cidr6,
+    pub pods: Ipv6Net,
     /// The node's own, if it has one.
     pub address: Option<Ipv6Addr>,
 }
@@ -179,7 +167,7 @@ pub struct PeerRoute6 {
 pub enum NetworkError {
     /// The PodCIDR has no room for a gateway and pods.
     #[error("the pod address range {0} is too small; hint: a node needs at least a /29")]
-    TooSmall(Cidr),
+    TooSmall(Ipv4Net),
     /// The kernel did not list the addresses of the node's interfaces.
     #[error("failed to list the node's addresses")]
     ListAddresses(#[source] io::Error),
@@ -251,17 +239,6 @@ pub enum NetworkError {
     /// The thread that did the work died.
     #[error("the network task was ended")]
     Stopped(#[source] tokio::task::JoinError),
-}
-
-/// Addresses of load balancers that this network namespace answers for although they are not the node's.
-/// None where the kernel cannot tell.
-pub fn balanced_addresses() -> BTreeSet<Ipv6Addr> {
-    let listed = Netlink::open().and_then(|mut netlink| netlink.balanced_addresses());
-    let listed = listed.unwrap_or_else(|error| {
-        tracing::debug!(%error, "addresses of load balancers are not known");
-        Vec::new()
-    });
-    listed.iter().map(|balanced| balanced.address).collect()
 }
 
 /// The pod network of one node. Cheap to clone; clones are the same network.

@@ -12,6 +12,7 @@ mod bpffs;
 pub(crate) mod cluster;
 mod datapath;
 mod desired;
+mod driver;
 mod health_check;
 mod hook;
 mod host_ports;
@@ -45,10 +46,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::network::ClusterCidr;
 use health_check::HealthChecks;
 use shares::Shares;
 use sync::Synchroniser;
+
+use crate::cidr::ClusterCidr;
 
 pub use arrivals::ServiceBackends;
 pub use datapath::{DataPath, DataPathError, PodLink};

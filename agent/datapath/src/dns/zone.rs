@@ -10,12 +10,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::Endpoint;
 use pintle_view::ClusterChange;
 
 use super::{DnsConfig, DnsError};
-use crate::network::IpRange;
 use crate::service::cluster::{ClusterServices, Owner};
 
 /// How long an answer may be kept. Services change and their names must follow.
@@ -48,8 +48,8 @@ pub(super) struct Zone {
     domain: Name,
     labels: Vec<String>,
     own_address: IpAddr,
-    service_ranges: Vec<IpRange>,
-    pod_ranges: Vec<IpRange>,
+    service_ranges: Vec<IpNet>,
+    pod_ranges: Vec<IpNet>,
     cluster: ClusterServices,
     /// Addresses of each Service and its endpoints, and the way back.
     addresses: HashMap<String, BTreeSet<IpAddr>>,
@@ -210,7 +210,7 @@ impl Zone {
     fn answer_reverse(&self, name: &Name, kind: RecordType, address: IpAddr) -> Answer {
         let names = self.names_of(address);
         let mut ranges = self.service_ranges.iter().chain(&self.pod_ranges);
-        let is_ours = ranges.any(|range| range.contains(address));
+        let is_ours = ranges.any(|range| range.contains(&address));
         if names.is_empty() {
             return if is_ours {
                 Answer::Reply(self.nothing(ResponseCode::NXDomain))
@@ -289,7 +289,7 @@ impl Zone {
         let address = address.or_else(|_| label.replace('-', ":").parse().map(IpAddr::V6));
         let address = address.ok()?;
         let mut ranges = self.pod_ranges.iter();
-        let is_pod = self.pod_ranges.is_empty() || ranges.any(|range| range.contains(address));
+        let is_pod = self.pod_ranges.is_empty() || ranges.any(|range| range.contains(&address));
         is_pod.then(|| Found {
             addresses: vec![address],
             ..Found::default()

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use super::netlink::Mac;
+use crate::netlink::Mac;
 use crate::sys::packet;
 
 const EVERYBODY: Mac = [0xff; 6];

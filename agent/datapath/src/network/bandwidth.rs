@@ -11,12 +11,11 @@
 
 use std::collections::BTreeMap;
 
-use netlink_packet_core::DefaultNla;
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 use pintle_kube_types::quantity::{Quantity, QuantityError};
+use rtnetlink::packet_core::DefaultNla;
+use rtnetlink::packet_route::tc::TcOption;
 
-use super::netlink::{Link, Netlink, NetlinkError, gone_is_fine};
+use crate::netlink::{Link, Netlink, NetlinkError};
 
 /// Annotation of what may come to a pod, in bits per second.
 const INGRESS: &str = "kubernetes.io/ingress-bandwidth";
@@ -25,8 +24,6 @@ const EGRESS: &str = "kubernetes.io/egress-bandwidth";
 /// The least and the most that Kubernetes takes for meant.
 const REASONABLE: std::ops::RangeInclusive<i64> = 1_000..=1_000_000_000_000_000;
 
-/// Name of the queueing discipline.
-pub(super) const KIND: &str = "tbf";
 /// What an idle bucket has gathered, and what may wait behind an empty one: this part of a second.
 const PART: u64 = 10;
 /// A bucket takes two packets at least, with their Ethernet headers, or it would let none pass.
@@ -101,29 +98,11 @@ pub(super) fn limit(
     link: &Link,
     rate: Option<u64>,
 ) -> Result<(), NetlinkError> {
-    let mut message = TcMessage::default();
-    message.header.index = link.index.cast_signed();
-    message.header.parent = TcHandle::ROOT;
-    let Some(rate) = rate else {
-        if !link.is_limited {
-            return Ok(());
-        }
-        let request = RouteNetlinkMessage::DelQueueDiscipline(message);
-        let what = format!("take the bandwidth limit off {}", link.name);
-        return gone_is_fine(netlink.change(what, request));
-    };
-    message.header.handle = TcHandle { major: 1, minor: 0 };
-    message.attributes = vec![
-        TcAttribute::Kind(KIND.to_owned()),
-        TcAttribute::Options(Bucket::new(rate, link.mtu).options()),
-    ];
-    netlink.replace(
-        format!(
-            "limit the bandwidth of {} (the kernel needs the module sch_tbf)",
-            link.name
-        ),
-        RouteNetlinkMessage::NewQueueDiscipline(message),
-    )
+    match rate {
+        Some(rate) => netlink.set_token_bucket(link, Bucket::new(rate, link.mtu).options()),
+        None if link.is_limited => netlink.delete_token_bucket(link),
+        None => Ok(()),
+    }
 }
 
 /// Settings of a token bucket, in bytes.

@@ -8,22 +8,35 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use netlink_sys::{Socket, SocketAddr};
 use nix::net::if_::if_indextoname;
+use rtnetlink::MulticastGroup;
+use rtnetlink::packet_route::RouteNetlinkMessage::{
+    DelAddress, DelLink, DelNeighbour, DelRoute, NewLink,
+};
+use rtnetlink::packet_route::route::RouteAttribute;
+use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use rtnetlink::sys::{Socket, SocketAddr};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::netlink::ROUTE_PROTOCOL;
+use super::nft;
 use super::node::table_name;
-use super::pod::link_prefix;
-use super::{nft, raw};
+use crate::link_names::link_prefix;
+use crate::netlink::{Link, Notification, Notifications, ROUTE_PROTOCOL, raw};
 use crate::sys;
 
-/// `RTNLGRP_` `LINK`, `NEIGH`, `TC`, and `IFADDR`, `ROUTE` and `NETCONF` of both families.
-const ROUTE_GROUPS: [u32; 9] = [1, 3, 4, 5, 7, 9, 11, 24, 25];
+const ROUTE_GROUPS: [MulticastGroup; 9] = [
+    MulticastGroup::Link,
+    MulticastGroup::Neigh,
+    MulticastGroup::Tc,
+    MulticastGroup::Ipv4Ifaddr,
+    MulticastGroup::Ipv4Route,
+    MulticastGroup::Ipv4Netconf,
+    MulticastGroup::Ipv6Ifaddr,
+    MulticastGroup::Ipv6Route,
+    MulticastGroup::Ipv6Netconf,
+];
 const NFNLGRP_NFTABLES: u32 = 7;
-const IFLA_IFNAME: u16 = 3;
 const RTM_NEWNETCONF: u16 = 80;
 const NETCONFA_IFINDEX: u16 = 1;
 const NETCONFA_FORWARDING: u16 = 2;
@@ -57,39 +70,20 @@ impl Drift {
     }
 }
 
-#[derive(Debug)]
-struct Subscription {
-    socket: Socket,
-    readiness: AsyncFd<OwnedFd>,
-}
-
-impl Subscription {
-    fn open(protocol: isize, groups: &[u32]) -> io::Result<Self> {
-        let mut socket = Socket::new(protocol)?;
-        let mask = groups.iter().map(|group| 1_u32 << (group - 1)).sum();
-        socket.bind(&SocketAddr::new(0, mask))?;
-        socket.set_non_blocking(true)?;
-        let readiness = sys::watch(socket.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
-        Ok(Self { socket, readiness })
-    }
-
-    /// The next datagram; `None`: some were lost.
-    async fn receive(&self) -> io::Result<Option<Vec<u8>>> {
-        let read = |_: &OwnedFd| self.socket.recv_from_full();
-        match self.readiness.async_io(Interest::READABLE, read).await {
-            Ok((bytes, _)) => Ok(Some(bytes)),
-            Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
+fn subscribe_to_nftables() -> io::Result<(Socket, AsyncFd<OwnedFd>)> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind(&SocketAddr::new(0, 1 << (NFNLGRP_NFTABLES - 1)))?;
+    socket.set_non_blocking(true)?;
+    let readiness = sys::watch(socket.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
+    Ok((socket, readiness))
 }
 
 /// See the module's description.
 #[derive(Debug)]
 pub struct DriftMonitor {
-    routing: Subscription,
+    routing: Notifications,
     /// `None`: the kernel has no nf_tables, which the network reports itself.
-    nftables: Option<Subscription>,
+    nftables: Option<(Socket, AsyncFd<OwnedFd>)>,
     link_prefix: String,
     table: String,
     pending: Drift,
@@ -98,10 +92,10 @@ pub struct DriftMonitor {
 impl DriftMonitor {
     /// Subscribes, in the calling thread's network namespace.
     pub fn open(instance_id: &str) -> io::Result<Self> {
-        let nftables = Subscription::open(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])
+        let nftables = subscribe_to_nftables()
             .inspect_err(|error| tracing::warn!(%error, "failed to watch nf_tables"));
         Ok(Self {
-            routing: Subscription::open(NETLINK_ROUTE, &ROUTE_GROUPS)?,
+            routing: Notifications::open(&ROUTE_GROUPS)?,
             nftables: nftables.ok(),
             link_prefix: link_prefix(instance_id),
             table: table_name(instance_id),
@@ -126,58 +120,63 @@ impl DriftMonitor {
     async fn read(&mut self) -> io::Result<()> {
         let nftables = async {
             match &self.nftables {
-                Some(nftables) => nftables.receive().await,
+                Some((socket, readiness)) => raw::receive(socket, readiness).await,
                 None => std::future::pending().await,
             }
         };
-        let (datagram, is_routing) = tokio::select! {
-            datagram = self.routing.receive() => (datagram?, true),
-            datagram = nftables => (datagram?, false),
-        };
-        let Some(datagram) = datagram else {
-            self.pending.is_general = true;
-            self.pending.is_overflow |= is_routing;
-            return Ok(());
-        };
-        for (kind, payload) in raw::messages(&datagram) {
-            if is_routing {
-                self.note(kind, payload);
-            } else {
-                self.pending.is_general |= nft::table_of(payload) == Some(self.table.as_str());
+        tokio::select! {
+            notifications = self.routing.next() => {
+                for notification in notifications? {
+                    self.note(notification);
+                }
+            }
+            datagram = nftables => {
+                let is_own = |it: raw::Message<'_>| nft::table_of(it.payload) == Some(self.table.as_str());
+                self.pending.is_general |= datagram?.is_none_or(|it| raw::messages(&it).any(is_own));
             }
         }
         Ok(())
     }
 
-    /// Offsets are those of the headers in linux/rtnetlink.h and its neighbours.
-    fn note(&mut self, kind: u16, payload: &[u8]) {
-        let word = |fixed, kind| raw::u32_at(raw::attribute(payload, fixed, kind)?, 0);
+    /// Offsets are those of `struct tcmsg` and `struct netconfmsg`.
+    fn note(&mut self, notification: Notification) {
+        use Notification::{Decoded, Lost, Other};
         // An interface that has no name any more has a notification of its own.
         let name = |index: Option<u32>| {
             let name = if_indextoname(index?).ok()?.into_string().ok()?;
             (!name.is_empty()).then_some(name)
         };
         let is_own = |name: &String| name.starts_with(&self.link_prefix);
-        let is_down = || raw::u32_at(payload, 8).is_some_and(|flags| flags & 1 == 0);
-        let (is_general, link) = match kind {
-            libc::RTM_NEWLINK | libc::RTM_DELLINK if kind == libc::RTM_DELLINK || is_down() => {
-                let link = raw::string(payload, 16, IFLA_IFNAME);
-                (false, link.map(str::to_owned).filter(is_own))
+        let own = |name: Option<String>| (false, name.filter(is_own));
+        let (is_general, link) = match notification {
+            Lost => {
+                self.pending.is_overflow = true;
+                (true, None)
             }
-            libc::RTM_DELADDR | libc::RTM_DELNEIGH => {
-                (false, name(raw::u32_at(payload, 4)).filter(is_own))
+            Decoded(NewLink(link)) => {
+                let link = Link::from(link);
+                own((!link.is_up).then_some(link.name))
             }
-            libc::RTM_DELQDISC | libc::RTM_DELTFILTER => (false, name(raw::u32_at(payload, 4))),
-            libc::RTM_DELROUTE if payload.get(5) == Some(&u8::from(ROUTE_PROTOCOL)) => {
-                let index = word(12, libc::RTA_OIF);
+            Decoded(DelLink(link)) => own(Some(Link::from(link).name)),
+            Decoded(DelAddress(address)) => own(name(Some(address.header.index))),
+            Decoded(DelNeighbour(neighbour)) => own(name(Some(neighbour.header.ifindex))),
+            Other(libc::RTM_DELQDISC | libc::RTM_DELTFILTER, payload) => {
+                (false, name(raw::u32_at(&payload, 4)))
+            }
+            Decoded(DelRoute(route)) if route.header.protocol == ROUTE_PROTOCOL => {
+                let index = route.attributes.iter().find_map(|it| match it {
+                    RouteAttribute::Oif(index) => Some(*index),
+                    _ => None,
+                });
                 match name(index) {
                     Some(link) if is_own(&link) => (false, Some(link)),
                     link => (link.is_some() || index.is_none(), None),
                 }
             }
-            RTM_NEWNETCONF => {
-                let is_all = word(4, NETCONFA_IFINDEX) == Some(NETCONFA_IFINDEX_ALL);
-                (is_all && word(4, NETCONFA_FORWARDING) == Some(0), None)
+            Other(RTM_NEWNETCONF, payload) => {
+                let word = |kind| raw::u32_at(raw::attribute(&payload, 4, kind)?, 0);
+                let is_all = word(NETCONFA_IFINDEX) == Some(NETCONFA_IFINDEX_ALL);
+                (is_all && word(NETCONFA_FORWARDING) == Some(0), None)
             }
             _ => return,
         };

@@ -9,15 +9,19 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::cidr::Cidr;
+use ipnet::Ipv4Net;
+use pintle_kube_types::cidr::{index_of, size};
+use pintle_util::atomic::{self, Durability};
+
+use crate::cidr::Address;
 
 /// Addresses never given to pods: the network and the gateway at the start, the broadcast
 /// address at the end.
-const RESERVED: u64 = 2;
+const RESERVED: u128 = 2;
 /// Folder of the leases in the state directory.
 const LEASES: &str = "leases";
 /// The newest of those that were given back, beside them.
@@ -28,7 +32,7 @@ const LAST: &str = "last-lease";
 pub enum IpamError {
     /// Every address is taken.
     #[error("no free pod address in {0}; hint: remove pods from this node")]
-    Exhausted(Cidr),
+    Exhausted(Ipv4Net),
     /// The uid cannot be a file name.
     #[error("`{0}` is no pod uid")]
     Uid(String),
@@ -63,16 +67,16 @@ pub enum IpamError {
 pub(super) struct Ipam {
     state_dir: PathBuf,
     directory: PathBuf,
-    cidr: Cidr,
+    cidr: Ipv4Net,
     leases: BTreeMap<String, Ipv4Addr>,
     taken: HashSet<Ipv4Addr>,
     /// Index in the range after which the search starts.
-    last: u64,
+    last: u128,
 }
 
 impl Ipam {
     /// Reads the leases that are there.
-    pub(super) fn open(state_dir: &Path, cidr: Cidr) -> Result<Self, IpamError> {
+    pub(super) fn open(state_dir: &Path, cidr: Ipv4Net) -> Result<Self, IpamError> {
         let directory = state_dir.join(LEASES);
         let error = |source| IpamError::Directory {
             path: directory.clone(),
@@ -111,8 +115,10 @@ impl Ipam {
 
     /// The circle stands at the lease that was written last.
     fn see(&mut self, path: &Path, address: Ipv4Addr, newest: &mut SystemTime) {
-        if let (Some(written), Some(index)) = (written(path), self.cidr.index_of(address))
-            && written >= *newest
+        if let (Some(written), Some(index)) = (
+            written(path),
+            index_of(self.cidr.into(), IpAddr::V4(address)),
+        ) && written >= *newest
         {
             *newest = written;
             self.last = index;
@@ -123,7 +129,7 @@ impl Ipam {
     /// from before the node got another one, is replaced.
     pub(super) fn lease(&mut self, uid: &str) -> Result<Ipv4Addr, IpamError> {
         if let Some(address) = self.leases.get(uid).copied() {
-            if self.cidr.contains(address) {
+            if self.cidr.contains(&address) {
                 return Ok(address);
             }
             self.release(uid)?;
@@ -168,23 +174,22 @@ impl Ipam {
         self.leases.iter()
     }
 
-    fn free(&self) -> Option<(u64, Ipv4Addr)> {
-        let end = self.cidr.size().checked_sub(1)?;
+    fn free(&self) -> Option<(u128, Ipv4Addr)> {
+        let end = size(self.cidr.into()).checked_sub(1)?;
         let count = end.checked_sub(RESERVED)?;
         (1..=count)
             .map(|step| {
                 let position = (self.last.max(RESERVED - 1) - (RESERVED - 1) + step - 1) % count;
                 RESERVED + position
             })
-            .filter_map(|index| Some((index, self.cidr.nth(index)?)))
+            .filter_map(|index| Some((index, Ipv4Addr::nth(self.cidr, index)?)))
             .find(|(_, address)| !self.taken.contains(address))
     }
 
     fn write(&self, uid: &str, address: Ipv4Addr) -> Result<(), IpamError> {
         let path = self.directory.join(uid);
-        let partial = self.directory.join(format!(".{uid}"));
-        std::fs::write(&partial, format!("{address}\n"))
-            .and_then(|()| std::fs::rename(&partial, &path))
+        let lease = format!("{address}\n");
+        atomic::write(&path, lease.as_bytes(), 0o666, Durability::Unsynced)
             .map_err(|source| IpamError::Write { path, source })
     }
 }
@@ -265,7 +270,7 @@ mod tests {
 
     use super::*;
 
-    fn cidr(text: &str) -> Cidr {
+    fn cidr(text: &str) -> Ipv4Net {
         text.parse().unwrap()
     }
 
@@ -384,7 +389,7 @@ mod tests {
                 let unique: HashSet<_> = model.values().collect();
                 prop_assert_eq!(unique.len(), model.len());
                 for address in model.values() {
-                    let index = range.index_of(*address).unwrap();
+                    let index = index_of(range.into(), IpAddr::V4(*address)).unwrap();
                     prop_assert!((2..15).contains(&index));
                 }
                 prop_assert_eq!(ipam.leases().count(), model.len());

@@ -4,7 +4,7 @@
 use std::io;
 use std::net::Ipv6Addr;
 
-use super::netlink::Mac;
+use crate::netlink::Mac;
 use crate::sys::packet;
 
 /// All machines of the link: the group ff02::1, and its hardware address.

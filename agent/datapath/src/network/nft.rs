@@ -18,15 +18,16 @@
 //! answers to them never come to the kernel's own translation.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use ipnet::IpNet;
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
 use nix::sys::time::{TimeVal, TimeValLike};
 use pintle_ebpf_abi::FIRST_PORT;
+use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
-use super::cidr::{Address, Cidr};
-use super::raw;
+use crate::cidr::Address;
+use crate::netlink::raw;
 
 const NLM_F_REQUEST: u16 = 0x1;
 const NLM_F_ACK: u16 = 0x4;
@@ -68,9 +69,9 @@ const FULLY_RANDOM: u32 = 1 << 4;
 const PORTS: [u16; 2] = [1_024, FIRST_PORT - 1];
 
 /// Puts the table in place, replacing one that is there.
-pub(super) fn install<A: Address>(name: &str, pods: Cidr<A>, cluster: Cidr<A>) -> io::Result<()> {
+pub(super) fn install<A: Address>(name: &str, pods: A::Net, cluster: A::Net) -> io::Result<()> {
     let layout = Layout::of::<A>();
-    let multicast = Cidr::around(A::of(layout.multicast), layout.multicast_prefix);
+    let (pods, cluster, multicast) = (pods.into(), cluster.into(), layout.multicast);
     let mut batch = Batch {
         family: layout.family,
         ..Batch::default()
@@ -150,8 +151,7 @@ struct Layout {
     /// Offsets of the addresses in the header.
     source: u32,
     destination: u32,
-    multicast: u128,
-    multicast_prefix: u8,
+    multicast: IpNet,
 }
 
 impl Layout {
@@ -161,16 +161,14 @@ impl Layout {
                 family: IPV4,
                 source: 12,
                 destination: 16,
-                multicast: Ipv4Addr::new(224, 0, 0, 0).number(),
-                multicast_prefix: 4,
+                multicast: Ipv4Addr::new(224, 0, 0, 0).net(4).into(),
             }
         } else {
             Self {
                 family: IPV6,
                 source: 8,
                 destination: 24,
-                multicast: 0xff << 120,
-                multicast_prefix: 8,
+                multicast: Ipv6Addr::from_bits(0xff << 120).net(8).into(),
             }
         }
     }
@@ -226,9 +224,7 @@ impl Batch {
         envelope.header(BATCH_END, NLM_F_REQUEST, UNSPECIFIED, SUBSYSTEM);
         envelope.close(end);
 
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
+        let socket = raw::connect(NETLINK_NETFILTER)?;
         // The kernel answers within the call; the timeout only guards against one that does
         // not know the protocol at all.
         setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(5))?;
@@ -332,10 +328,13 @@ impl Attributes {
     }
 
     /// Goes on only when the address at `offset` of the IP header is (not) in the range.
-    fn compare<A: Address>(&mut self, offset: u32, operator: u32, range: Cidr<A>) {
-        let length = usize::from(A::BITS / 8);
-        let bytes = |address: A| address.number().to_be_bytes()[16 - length..].to_vec();
-        let words = u32::from(A::BITS / 8);
+    fn compare(&mut self, offset: u32, operator: u32, range: IpNet) {
+        let length = usize::from(range.max_prefix_len() / 8);
+        let bytes = |address| match address {
+            IpAddr::V4(address) => address.octets().to_vec(),
+            IpAddr::V6(address) => address.octets().to_vec(),
+        };
+        let words = u32::from(range.max_prefix_len() / 8);
         self.expression("payload", |payload| {
             payload.word(1, REGISTER);
             payload.word(2, NETWORK_HEADER);
@@ -346,7 +345,7 @@ impl Attributes {
             bitwise.word(1, REGISTER);
             bitwise.word(2, REGISTER);
             bitwise.word(3, words);
-            bitwise.data(4, &bytes(range.mask()));
+            bitwise.data(4, &bytes(range.netmask()));
             bitwise.data(5, &vec![0; length]);
         });
         self.expression("cmp", |compare| {

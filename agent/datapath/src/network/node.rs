@@ -26,25 +26,26 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-use netlink_packet_route::link::InfoKind;
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
+use ipnet::Ipv4Net;
 use parking_lot::Mutex;
-use pintle_host::describe;
+use pintle_kube_types::cidr::index_of;
+use pintle_util::error;
+use rtnetlink::packet_route::link::InfoKind;
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 
-use super::big_tcp::GsoSize;
-use super::cidr::{Address, Cidr};
 use super::ipam::{self, Ipam};
-use super::netlink::{BalancedAddress, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
 use super::overlay::overlay_name;
 use super::peers::Peers;
 use super::pod::{
-    Connected, INSIDE, Inside, PodPlan, host_mac, host_route, link_alias, link_name, link_prefix,
-    pod_mac, remove_link, set_ipv6,
+    Connected, INSIDE, Inside, PodPlan, host_mac, host_route, pod_mac, remove_link, set_ipv6,
 };
 use super::reserved::ReservedPorts;
 use super::{
     Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, arp, ndp, nft,
 };
+use crate::cidr::Address;
+use crate::link_names::{link_alias, link_name, link_prefix};
+use crate::netlink::{BalancedAddress, GsoSize, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
 use crate::service::{DataPath, PodLink, Uplink};
 use repair::{Desired, Sandbox};
 
@@ -104,12 +105,10 @@ impl Node {
         config: NetworkConfig,
         data_path: Option<DataPath>,
     ) -> Result<Self, NetworkError> {
-        let gateway = config
-            .pod_cidr
-            .nth(1)
-            .filter(|_| config.pod_cidr.size() >= 4)
+        let gateway = Ipv4Addr::nth(config.pod_cidr, 1)
+            .filter(|_| config.pod_cidr.prefix_len() <= 30)
             .ok_or(NetworkError::TooSmall(config.pod_cidr))?;
-        let gateway_6 = config.ipv6.and_then(|ipv6| ipv6.pod_cidr.nth(1));
+        let gateway_6 = config.ipv6.and_then(|ipv6| Ipv6Addr::nth(ipv6.pod_cidr, 1));
         let ipam = Ipam::open(&config.state_dir, config.pod_cidr)?;
         let mut netlink = Netlink::open()?;
         let uplink = default_link(&mut netlink)?;
@@ -182,8 +181,8 @@ impl Node {
     /// The IPv6 address that goes with a pod's other one, and the gateway.
     fn ipv6_of(&self, address: Ipv4Addr) -> Option<(Ipv6Addr, Ipv6Addr)> {
         let ranges = self.config.ipv6?;
-        let place = self.config.pod_cidr.index_of(address)?;
-        Some((ranges.pod_cidr.nth(place)?, self.gateway_6?))
+        let place = index_of(self.config.pod_cidr.into(), address.into())?;
+        Some((Ipv6Addr::nth(ranges.pod_cidr, place)?, self.gateway_6?))
     }
 
     pub(super) fn problem(&self) -> Option<String> {
@@ -307,7 +306,7 @@ impl Node {
     /// Keeps the pod's ports of the node from the node's own sockets.
     fn reserve_ports(&self, pod: &PodRequest) {
         if let Err(error) = self.reserved.reserve(&pod.uid, &pod.ports) {
-            let error = describe::chain(&error);
+            let error = error::chain(&error);
             tracing::warn!(
                 pod = pod.name,
                 error,
@@ -319,7 +318,7 @@ impl Node {
     /// The end of that, for pods that are gone.
     fn release_ports(&self, is_gone: impl Fn(&str) -> bool) {
         if let Err(error) = self.reserved.release(is_gone) {
-            let error = describe::chain(&error);
+            let error = error::chain(&error);
             tracing::warn!(error, "ports of pods that are gone stay reserved");
         }
     }
@@ -741,32 +740,32 @@ fn make_routes(
     has_pods: bool,
 ) -> Result<(), NetworkError> {
     let own = [has_pods.then_some(config.pod_cidr), config.service_cidr];
-    make_unreachable(netlink, config, &own)?;
+    make_unreachable::<Ipv4Addr>(netlink, config, &own)?;
     let Some(ipv6) = config.ipv6 else {
         return Ok(());
     };
     let own = [has_pods.then_some(ipv6.pod_cidr), Some(ipv6.service_cidr)];
-    make_unreachable(netlink, config, &own)
+    make_unreachable::<Ipv6Addr>(netlink, config, &own)
 }
 
 /// Has the kernel say of what nobody has that nobody has it, and of nothing else any more.
 fn make_unreachable<A: Address>(
     netlink: &mut Netlink,
     config: &NetworkConfig,
-    wanted: &[Option<Cidr<A>>],
+    wanted: &[Option<A::Net>],
 ) -> Result<(), NetworkError> {
     let metric = route_metric(&config.instance_id);
     for route in netlink.routes_of::<A>()? {
         // Routes to peers stay until the peers are known: a restart breaks no connection.
         if is_own_route(&route, &config.instance_id)
             && route.header.kind == RouteType::Unreachable
-            && !wanted.contains(&Some(destination_of(&route)))
+            && !wanted.contains(&Some(destination_of::<A>(&route)))
         {
             netlink.delete_listed_route(route)?;
         }
     }
     for destination in wanted.iter().flatten() {
-        netlink.add_route(&Route {
+        netlink.add_route(&Route::<A> {
             destination: *destination,
             via: Via::Unreachable { metric },
             source: None,
@@ -775,12 +774,12 @@ fn make_unreachable<A: Address>(
     Ok(())
 }
 
-pub(super) fn destination(route: &RouteMessage) -> Cidr {
-    destination_of(route)
+pub(super) fn destination(route: &RouteMessage) -> Ipv4Net {
+    destination_of::<Ipv4Addr>(route)
 }
 
 /// Where a route of that family leads.
-pub(super) fn destination_of<A: Address>(route: &RouteMessage) -> Cidr<A> {
+pub(super) fn destination_of<A: Address>(route: &RouteMessage) -> A::Net {
     let network = route
         .attributes
         .iter()
@@ -788,8 +787,8 @@ pub(super) fn destination_of<A: Address>(route: &RouteMessage) -> Cidr<A> {
             RouteAttribute::Destination(address) => of_family(address),
             _ => None,
         });
-    let network = network.unwrap_or_else(|| A::of(0));
-    Cidr::around(network, route.header.destination_prefix_length)
+    let network = network.unwrap_or(A::UNSPECIFIED);
+    network.net(route.header.destination_prefix_length)
 }
 
 fn of_family<A: Address>(address: &RouteAddress) -> Option<A> {
@@ -823,9 +822,9 @@ fn masquerade(config: &NetworkConfig) -> Option<String> {
 
 fn install_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
     let name = table_name(&config.instance_id);
-    nft::install(&name, config.pod_cidr, config.cluster_cidr)?;
+    nft::install::<Ipv4Addr>(&name, config.pod_cidr, config.cluster_cidr)?;
     match config.ipv6 {
-        Some(ipv6) => nft::install(&name, ipv6.pod_cidr, ipv6.cluster_cidr),
+        Some(ipv6) => nft::install::<Ipv6Addr>(&name, ipv6.pod_cidr, ipv6.cluster_cidr),
         None => Ok(()),
     }
 }

@@ -15,20 +15,15 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_route::link::{
-    InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage,
-};
-use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
-};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use ipnet::{Ipv4Net, Ipv6Net};
+use rtnetlink::LinkVxlan;
 use sha2::{Digest as _, Sha256};
 
-use super::big_tcp::GsoSize;
-use super::cidr::{Address, Cidr, Cidr6};
-use super::netlink::{Link, Mac, Netlink, NetlinkError, Route, Via, gone_is_fine, up};
-use super::pod::{link_alias, link_prefix, set_ipv6};
+use super::pod::set_ipv6;
 use super::{NetworkConfig, NetworkError, PeerRoute};
+use crate::cidr::Address;
+use crate::link_names::{link_alias, link_prefix};
+use crate::netlink::{GsoSize, Link, Mac, Netlink, NetlinkError, Route, Via};
 
 /// The UDP port, which the BPF programs keep pods from.
 const PORT: u16 = pintle_ebpf_abi::OVERLAY_PORT;
@@ -61,22 +56,20 @@ impl Overlay {
         metric: u32,
     ) -> Result<Self, NetworkError> {
         let name = overlay_name(&config.instance_id);
-        let wanted = Vxlan {
-            name: &name,
-            id: network_id(config.cluster_cidr),
-            mac: mac(config.pod_cidr),
-            mtu: mtu.saturating_sub(HEADERS),
-        };
+        let (mac, mtu) = (mac(config.pod_cidr), mtu.saturating_sub(HEADERS));
         let mut present = netlink.link(&name)?;
         // The node had other pods' addresses, or another uplink, when it was made.
-        let is_other = |link: &mut Link| link.address != Some(wanted.mac) || link.mtu != wanted.mtu;
+        let is_other = |link: &mut Link| link.address != Some(mac) || link.mtu != mtu;
         if let Some(old) = present.take_if(is_other) {
             netlink.delete_link(old.index)?;
         }
         let link = if let Some(link) = present {
             link
         } else {
-            netlink.add_vxlan(&wanted)?;
+            let vxlan = LinkVxlan::new(&name, network_id(config.cluster_cidr));
+            let vxlan = vxlan.port(PORT).learning(false);
+            let vxlan = vxlan.address(mac.to_vec()).mtu(mtu).up().build();
+            netlink.add_link(format!("create the VXLAN interface {name}"), vxlan)?;
             netlink
                 .link(&name)?
                 .ok_or_else(|| NetworkError::LinkGone(name.clone()))?
@@ -110,7 +103,7 @@ impl Overlay {
         self,
         netlink: &mut Netlink,
         peer: &PeerRoute,
-        pods: Cidr6,
+        pods: Ipv6Net,
     ) -> Result<(), NetlinkError> {
         self.route(netlink, peer, pods, self.source_6)
     }
@@ -119,15 +112,12 @@ impl Overlay {
         self,
         netlink: &mut Netlink,
         peer: &PeerRoute,
-        pods: Cidr<A>,
+        pods: A::Net,
         source: Option<A>,
     ) -> Result<(), NetlinkError> {
         let mac = mac(peer.pods);
-        let next = pods.network();
-        netlink.replace(
-            format!("send what is for {pods} to {}", peer.address),
-            RouteNetlinkMessage::NewNeighbour(forwarding(self.index, mac, Some(peer.address))),
-        )?;
+        let next = A::network(pods);
+        netlink.add_fdb_entry(self.index, mac, peer.address)?;
         netlink.add_neighbour(self.index, next, mac)?;
         netlink.add_route(&Route {
             destination: pods,
@@ -145,73 +135,24 @@ impl Overlay {
 pub(super) fn disconnect(
     netlink: &mut Netlink,
     index: u32,
-    pods: Cidr,
+    pods: Ipv4Net,
 ) -> Result<(), NetlinkError> {
     let mac = mac(pods);
     netlink.delete_neighbour(index, pods.network())?;
-    gone_is_fine(netlink.change(
-        format!("forget where {pods} is"),
-        RouteNetlinkMessage::DelNeighbour(forwarding(index, mac, None)),
-    ))
-}
-
-/// An entry of the link's forwarding table: the machine behind a hardware address.
-fn forwarding(index: u32, mac: Mac, machine: Option<Ipv4Addr>) -> NeighbourMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.family = AddressFamily::Bridge;
-    message.header.ifindex = index;
-    message.header.state = NeighbourState::Permanent;
-    message.header.flags = NeighbourFlags::Own;
-    message
-        .attributes
-        .push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
-    let machine =
-        machine.map(|address| NeighbourAttribute::Destination(NeighbourAddress::Inet(address)));
-    message.attributes.extend(machine);
-    message
+    netlink.delete_fdb_entry(index, mac)
 }
 
 /// Hardware address of a node's end: locally administered, unique by the node's PodCIDR.
-fn mac(pods: Cidr) -> Mac {
+fn mac(pods: Ipv4Net) -> Mac {
     let [a, b, c, d] = pods.network().octets();
     [0x0a, 0x72, a, b, c, d]
 }
 
 /// The VXLAN network identifier: the same on all nodes of a cluster, and another for a cluster that
 /// shares a machine with it, whose pods have other addresses.
-fn network_id(cluster: Cidr) -> u32 {
+fn network_id(cluster: Ipv4Net) -> u32 {
     let hash = Sha256::digest(cluster.to_string().as_bytes());
     u32::from_be_bytes([0, hash[0], hash[1], hash[2]]).max(1)
-}
-
-struct Vxlan<'a> {
-    name: &'a str,
-    id: u32,
-    mac: Mac,
-    mtu: u32,
-}
-
-impl Netlink {
-    fn add_vxlan(&mut self, link: &Vxlan<'_>) -> Result<(), NetlinkError> {
-        let mut message = up(LinkMessage::default());
-        message.attributes = vec![
-            LinkAttribute::IfName(link.name.to_owned()),
-            LinkAttribute::Address(link.mac.to_vec()),
-            LinkAttribute::Mtu(link.mtu),
-            LinkAttribute::LinkInfo(vec![
-                LinkInfo::Kind(InfoKind::Vxlan),
-                LinkInfo::Data(InfoData::Vxlan(vec![
-                    InfoVxlan::Id(link.id),
-                    InfoVxlan::Port(PORT),
-                    InfoVxlan::Learning(false),
-                ])),
-            ]),
-        ];
-        self.create(
-            format!("create the VXLAN interface {}", link.name),
-            RouteNetlinkMessage::NewLink(message),
-        )
-    }
 }
 
 #[cfg(test)]

@@ -7,15 +7,15 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_route::route::RouteType;
-use pintle_host::describe;
+use ipnet::{Ipv4Net, Ipv6Net};
+use pintle_kube_types::cidr::overlaps;
+use pintle_util::error;
+use rtnetlink::packet_route::route::RouteType;
 
-use super::big_tcp::GsoSize;
-use super::cidr::{Cidr, Cidr6};
-use super::netlink::{Netlink, NetlinkError, Route, Via};
 use super::node::{destination, destination_of, gateway_of, is_own_route, route_metric};
 use super::overlay::{self, Overlay, overlay_name};
 use super::{NetworkConfig, NetworkError, PeerRoute, PeerRoute6};
+use crate::netlink::{GsoSize, Netlink, NetlinkError, Route, Via};
 
 /// What the ways start from.
 pub(super) struct Peers<'a> {
@@ -30,8 +30,8 @@ pub(super) struct Peers<'a> {
 /// The routes there are.
 #[derive(Default)]
 struct Present {
-    direct: Vec<Cidr>,
-    overlaid: Vec<Cidr>,
+    direct: Vec<Ipv4Net>,
+    overlaid: Vec<Ipv4Net>,
 }
 
 impl Peers<'_> {
@@ -57,7 +57,7 @@ impl Peers<'_> {
                     "cannot reach the IPv6 addresses of the pods of node {} ({}): {}",
                     peer.name,
                     ipv6.pods,
-                    describe::chain(&error)
+                    error::chain(&error)
                 ));
             }
             if present.direct.contains(&peer.pods) {
@@ -85,7 +85,7 @@ impl Peers<'_> {
             if let Err(error) = overlaid {
                 problems.push(format!(
                     "cannot reach the pods of node {} ({}): it shares no link with this one, and VXLAN setup failed ({}); hint: load the vxlan kernel module",
-                    peer.name, peer.pods, describe::chain(&error)
+                    peer.name, peer.pods, error::chain(&error)
                 ));
                 continue;
             }
@@ -102,14 +102,13 @@ impl Peers<'_> {
     /// A node that claims what is not its to give would cut off this one's own pods.
     fn may_have(&self, peer: &PeerRoute) -> bool {
         let cluster = self.config.cluster_cidr;
-        cluster.contains(peer.pods.network())
-            && peer.pods.prefix() >= cluster.prefix()
-            && !peer.pods.overlaps(&self.config.pod_cidr)
+        cluster.contains(&peer.pods) && !overlaps(peer.pods.into(), self.config.pod_cidr.into())
     }
 
     fn may_have_6(&self, peer: &PeerRoute6) -> bool {
         self.config.ipv6.is_some_and(|own| {
-            own.cluster_cidr.covers(&peer.pods) && !peer.pods.overlaps(&own.pod_cidr)
+            own.cluster_cidr.contains(&peer.pods)
+                && !overlaps(peer.pods.into(), own.pod_cidr.into())
         })
     }
 
@@ -118,7 +117,7 @@ impl Peers<'_> {
         &self,
         netlink: &mut Netlink,
         wanted: &[&PeerRoute],
-    ) -> Result<Vec<Cidr6>, NetworkError> {
+    ) -> Result<Vec<Ipv6Net>, NetworkError> {
         let routes = match netlink.routes_of::<Ipv6Addr>() {
             Ok(routes) => routes,
             // A kernel without IPv6 has none.

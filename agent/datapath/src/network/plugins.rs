@@ -18,14 +18,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use parking_lot::Mutex;
-use pintle_host::describe;
+use pintle_util::atomic::{self, Durability};
+use pintle_util::error;
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
 use serde_json::{Map, Value, json};
 use tokio::sync::RwLock;
 
+use super::PodRequest;
 use super::pod::INSIDE;
-use super::{Cidr, PodRequest};
 use crate::cni::chain::{self, Joined};
 use crate::cni::exec::CallError;
 use crate::cni::list::{ListError, NetworkList};
@@ -91,7 +93,7 @@ type Entry = Arc<tokio::sync::Mutex<Option<Joined>>>;
 pub(super) struct Plugins {
     config: PluginsConfig,
     /// This node's range, for plugins that can be told.
-    pod_cidr: Cidr,
+    pod_cidr: Ipv4Net,
     entries: Mutex<HashMap<String, Entry>>,
     /// Held for writing while plugins collect what is left behind: nobody may come or go meanwhile.
     collecting: RwLock<()>,
@@ -99,7 +101,7 @@ pub(super) struct Plugins {
 
 impl Plugins {
     /// Reads the files that are there.
-    pub(super) fn open(config: PluginsConfig, pod_cidr: Cidr) -> Result<Self, PluginsError> {
+    pub(super) fn open(config: PluginsConfig, pod_cidr: Ipv4Net) -> Result<Self, PluginsError> {
         let mut entries = HashMap::new();
         for (uid, joined) in read_all(&config.state_dir)? {
             entries.insert(uid, Arc::new(tokio::sync::Mutex::new(Some(joined))));
@@ -143,7 +145,7 @@ impl Plugins {
                 network.name,
                 file.display()
             ),
-            Err(error) => describe::chain(&error),
+            Err(error) => error::chain(&error),
         })
     }
 
@@ -180,7 +182,7 @@ impl Plugins {
             match self.remove(&pod.uid, &mut joined).await {
                 Ok(()) => self.forget(&pod.uid, &entry),
                 // Done before the next attempt, or when the pod goes.
-                Err(error) => tracing::warn!(pod = pod.uid, "{}", describe::chain(&error)),
+                Err(error) => tracing::warn!(pod = pod.uid, "{}", error::chain(&error)),
             }
         }
         connected
@@ -267,17 +269,14 @@ impl Plugins {
                 tracing::warn!(
                     uid,
                     "tried again at the next start: {}",
-                    describe::chain(&error)
+                    error::chain(&error)
                 );
             }
         }
         if self.are_wanted()
             && let Err(error) = self.collect().await
         {
-            tracing::warn!(
-                "plugins may keep what pods had: {}",
-                describe::chain(&error)
-            );
+            tracing::warn!("plugins may keep what pods had: {}", error::chain(&error));
         }
         let entries: Vec<Entry> = self.entries.lock().values().cloned().collect();
         let mut stay = Vec::new();
@@ -365,7 +364,7 @@ fn check_capabilities(
 }
 
 /// What plugins can be told of a pod, by the names that they have agreed on.
-fn capabilities(pod: &PodRequest, pod_cidr: Cidr) -> Map<String, Value> {
+fn capabilities(pod: &PodRequest, pod_cidr: Ipv4Net) -> Map<String, Value> {
     let mut told = Map::new();
     let ports = pod.ports.iter().map(|port| {
         json!({
@@ -480,13 +479,10 @@ async fn write(state_dir: &Path, uid: &str, joined: &Joined) -> Result<(), Plugi
 }
 
 async fn replace(state_dir: &Path, uid: &str, joined: &Joined) -> io::Result<()> {
-    use tokio::fs;
-    fs::create_dir_all(state_dir).await?;
-    let partial = state_dir.join(format!(".{uid}"));
-    fs::write(&partial, serde_json::to_vec(joined)?).await?;
-    fs::File::open(&partial).await?.sync_all().await?;
-    fs::rename(&partial, state_dir.join(uid)).await?;
-    fs::File::open(state_dir).await?.sync_all().await
+    tokio::fs::create_dir_all(state_dir).await?;
+    let (path, content) = (state_dir.join(uid), serde_json::to_vec(joined)?);
+    let write = move || atomic::write(&path, &content, 0o666, Durability::Full);
+    tokio::task::spawn_blocking(write).await?
 }
 
 /// Keeps a network namespace from going, and in reach.

@@ -16,16 +16,15 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-use netlink_packet_route::route::RouteAttribute;
-use sha2::{Digest, Sha256};
+use ipnet::IpNet;
+use rtnetlink::packet_route::route::RouteAttribute;
 
 use super::NetworkError;
 use super::bandwidth::{self, Bandwidth};
-use super::big_tcp::GsoSize;
-use super::cidr::{Address, Cidr, IpRange};
-use super::netlink::{Link, LinkPair, Mac, Netlink, NetlinkError, Route, Via};
-use super::netns;
 use super::node::set_sysctl;
+use crate::cidr::Address;
+use crate::netlink::{GsoSize, Link, LinkPair, Mac, Netlink, NetlinkError, Route, Via};
+use crate::netns;
 
 /// Interface in a pod.
 pub(super) const INSIDE: &str = "eth0";
@@ -46,7 +45,7 @@ pub(super) struct PodPlan<'a> {
     pub(super) gso_size: GsoSize,
     pub(super) bandwidth: Bandwidth,
     /// What the pod reaches this way when another interface has its default route already.
-    pub(super) near: &'a [IpRange],
+    pub(super) near: &'a [IpNet],
 }
 
 /// A pod that is connected.
@@ -58,32 +57,7 @@ pub(super) struct Connected {
     /// What comes to it has a limit.
     pub(super) is_limited: bool,
     /// What the pod reaches by way of the gateways.
-    pub(super) routes: Vec<IpRange>,
-}
-
-/// First part of the names of an instance's links.
-pub(super) fn link_prefix(instance: &str) -> String {
-    let short: String = instance.chars().take(4).collect();
-    format!("pt{short}")
-}
-
-/// Whether a link is one that some instance has made, by its name.
-pub fn is_own_link(name: &str) -> bool {
-    let short = name.strip_prefix("pt").and_then(|rest| rest.get(..4));
-    let rest = name.get(6..).unwrap_or_default();
-    short.is_some_and(|short| short.bytes().all(|digit| digit.is_ascii_hexdigit()))
-        && (rest == "gw" || rest == "vx" || rest.len() == 9)
-}
-
-/// Name of the host side of a pod's pair: the same for the same pod, 15 characters at most.
-pub(crate) fn link_name(instance: &str, uid: &str) -> String {
-    let hash = hex::encode(Sha256::digest(uid.as_bytes()));
-    format!("{}{}", link_prefix(instance), &hash[..9])
-}
-
-/// Mark on the host side of a pod's pair.
-pub(super) fn link_alias(instance: &str, uid: &str) -> String {
-    format!("pintle:{instance}:{uid}")
+    pub(super) routes: Vec<IpNet>,
 }
 
 /// Hardware address in the pod: locally administered, unique by the pod's address.
@@ -184,7 +158,7 @@ impl PodPlan<'_> {
             .ok_or_else(|| NetworkError::LinkGone(self.name.to_owned()))
     }
 
-    fn set_up_inside(&self, inside: &mut Netlink) -> Result<Vec<IpRange>, NetworkError> {
+    fn set_up_inside(&self, inside: &mut Netlink) -> Result<Vec<IpNet>, NetworkError> {
         if let Some(loopback) = inside.link("lo")? {
             inside.set_up(loopback.index)?;
         }
@@ -209,18 +183,18 @@ impl PodPlan<'_> {
         eth: u32,
         address: A,
         gateway: A,
-    ) -> Result<Vec<IpRange>, NetlinkError> {
+    ) -> Result<Vec<IpNet>, NetlinkError> {
         inside.add_address(eth, address)?;
         inside.add_neighbour(eth, gateway, host_mac(self.address))?;
         inside.add_route(&Route {
-            destination: Cidr::one(gateway),
+            destination: A::Net::from(gateway),
             via: Via::Link(eth),
             source: Some(address),
         })?;
-        let near = self.near.iter().filter_map(IpRange::of);
-        let mut destinations: Vec<Cidr<A>> = near.collect();
+        let near = self.near.iter().copied().filter_map(A::try_from_net);
+        let mut destinations: Vec<A::Net> = near.collect();
         if destinations.is_empty() || !has_default_route::<A>(inside, eth)? {
-            destinations = vec![Cidr::around(address, 0)];
+            destinations = vec![address.net(0)];
         }
         for destination in &destinations {
             inside.add_route(&Route {
@@ -229,7 +203,7 @@ impl PodPlan<'_> {
                 source: Some(address),
             })?;
         }
-        Ok(destinations.into_iter().map(IpRange::from).collect())
+        Ok(destinations.into_iter().map(Into::into).collect())
     }
 
     fn set_up_host(&self, host: &mut Netlink, link: &Link) -> Result<(), NetworkError> {
@@ -262,7 +236,7 @@ fn has_default_route<A: Address>(inside: &mut Netlink, own: u32) -> Result<bool,
 /// The host's way to a pod.
 pub(super) fn host_route<A: Address>(address: A, gateway: A, index: u32) -> Route<A> {
     Route {
-        destination: Cidr::one(address),
+        destination: A::Net::from(address),
         via: Via::Link(index),
         source: Some(gateway),
     }
@@ -299,18 +273,6 @@ pub(super) fn remove_link(host: &mut Netlink, name: &str) -> Result<(), NetlinkE
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_fit_an_interface_and_differ() {
-        let name = link_name("0a1b2c3d", "5f0e4c1a-8f0a-4f0e-9d0c-6f9a6f1b2c3d");
-        assert_eq!(name.len(), 15);
-        assert!(name.starts_with("pt0a1b"));
-        assert_ne!(name, link_name("0a1b2c3d", "other"));
-        assert_ne!(
-            name,
-            link_name("1a1b2c3d", "5f0e4c1a-8f0a-4f0e-9d0c-6f9a6f1b2c3d")
-        );
-    }
 
     #[test]
     fn hardware_addresses_are_local_and_unicast() {

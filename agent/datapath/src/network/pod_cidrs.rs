@@ -8,18 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::cidr::overlaps;
 
-use super::{Address as _, IpRange, PeerRoute, PeerRoute6};
+use super::{PeerRoute, PeerRoute6};
+use crate::cidr::{self, Address as _};
 
 /// The outcome for all nodes.
 #[derive(Debug, Default)]
 pub struct PodCidrs {
     /// Disjoint.
-    owners: BTreeMap<IpRange, String>,
+    owners: BTreeMap<IpNet, String>,
     /// By node.
-    ignored: BTreeMap<String, Vec<IpRange>>,
+    ignored: BTreeMap<String, Vec<IpNet>>,
     /// To the other nodes' pods.
     pub routes: Vec<PeerRoute>,
     /// What is ignored, and why.
@@ -30,7 +33,7 @@ struct Claim<'a> {
     name: &'a str,
     /// Servers of 0.2.0 do not send it.
     created: Option<Timestamp>,
-    cidrs: BTreeSet<IpRange>,
+    cidrs: BTreeSet<IpNet>,
     addresses: Vec<IpAddr>,
 }
 
@@ -43,7 +46,7 @@ impl<'a> Claim<'a> {
         Self {
             name: node.metadata.name.as_deref().unwrap_or_default(),
             created: node.metadata.creation_timestamp.as_ref().map(|time| time.0),
-            cidrs: cidrs.filter_map(|cidr| cidr.parse().ok()).collect(),
+            cidrs: cidrs.filter_map(|cidr| cidr::parse(cidr)).collect(),
             addresses: internal.filter_map(|it| it.address.parse().ok()).collect(),
         }
     }
@@ -51,15 +54,15 @@ impl<'a> Claim<'a> {
     /// Whether a CIDR has a size that the allocator does not hand out. It decides between Nodes of the same second.
     fn is_irregular(&self) -> bool {
         self.cidrs.iter().any(|cidr| match cidr {
-            IpRange::V4(cidr) => cidr.prefix() != 24,
-            IpRange::V6(cidr) => cidr.prefix() != 64,
+            IpNet::V4(cidr) => cidr.prefix_len() != 24,
+            IpNet::V6(cidr) => cidr.prefix_len() != 64,
         })
     }
 }
 
 impl PodCidrs {
     /// `cluster` has the cluster's pod CIDRs, which are disjoint from its Service CIDRs.
-    pub fn resolve(cluster: &[IpRange], own: Option<&Node>, peers: &[Arc<Node>]) -> Self {
+    pub fn resolve(cluster: &[IpNet], own: Option<&Node>, peers: &[Arc<Node>]) -> Self {
         let mut all = Self::default();
         let own = own.map(Claim::of);
         if let Some(own) = &own {
@@ -94,28 +97,28 @@ impl PodCidrs {
             return owner == node;
         }
         let mut ignored = self.ignored.get(node).into_iter().flatten();
-        !ignored.any(|cidr| cidr.contains(address))
+        !ignored.any(|cidr| cidr.contains(&address))
     }
 
     /// The node whose `podCIDR` has this address.
     pub fn owner(&self, address: IpAddr) -> Option<&str> {
-        Some(self.overlapping(IpRange::one(address))?.1)
+        Some(self.overlapping(IpNet::from(address))?.1)
     }
 
     fn objection<'a>(
         &self,
-        cidr: IpRange,
-        cluster: &[IpRange],
+        cidr: IpNet,
+        cluster: &[IpNet],
         mut nodes: impl Iterator<Item = &'a Claim<'a>>,
     ) -> Option<String> {
-        if !cluster.iter().any(|all| all.covers(&cidr)) {
+        if !cluster.iter().any(|all| all.contains(&cidr)) {
             return Some("is not within the cluster's pod CIDR".to_owned());
         }
         if let Some((other, owner)) = self.overlapping(cidr) {
             return Some(format!("overlaps {other} of node {owner}"));
         }
         nodes.find_map(|node| {
-            let address = node.addresses.iter().find(|it| cidr.contains(**it))?;
+            let address = node.addresses.iter().find(|it| cidr.contains(*it))?;
             Some(format!(
                 "contains the address {address} of node {}",
                 node.name
@@ -124,10 +127,10 @@ impl PodCidrs {
     }
 
     /// CIDRs are ordered by network and prefix length, so only the two neighbours can overlap.
-    fn overlapping(&self, cidr: IpRange) -> Option<(&IpRange, &String)> {
+    fn overlapping(&self, cidr: IpNet) -> Option<(&IpNet, &String)> {
         let before = self.owners.range(..=cidr).next_back();
         let mut neighbours = before.into_iter().chain(self.owners.range(cidr..).next());
-        neighbours.find(|(other, _)| other.covers(&cidr) || cidr.covers(other))
+        neighbours.find(|(other, _)| overlaps(**other, cidr))
     }
 
     fn route(&mut self, mut peer: Claim<'_>) {
@@ -149,12 +152,13 @@ impl PodCidrs {
         let ipv6 = peer
             .cidrs
             .iter()
-            .find_map(IpRange::of)
+            .copied()
+            .find_map(Ipv6Addr::try_from_net)
             .map(|pods| PeerRoute6 {
                 pods,
                 address: addresses().find_map(Ipv6Addr::try_from_ip),
             });
-        if let Some(pods) = peer.cidrs.iter().find_map(IpRange::of)
+        if let Some(pods) = peer.cidrs.iter().copied().find_map(Ipv4Addr::try_from_net)
             && let Some(address) = addresses().find_map(Ipv4Addr::try_from_ip)
         {
             let name = name.to_owned();

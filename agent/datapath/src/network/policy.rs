@@ -25,11 +25,12 @@ mod table;
 
 use std::time::Duration;
 
+use ipnet::IpNet;
 use pintle_view::PolicyChange;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{IpRange, NetworkError};
+use super::NetworkError;
 use crate::service::DataPath;
 use sync::Synchroniser;
 
@@ -58,7 +59,7 @@ pub struct PolicyHandle {
 
 impl Policies {
     /// For the pods of a data path that are connected already, and those to come.
-    pub fn new(data_path: DataPath, cluster_cidrs: Vec<IpRange>) -> (Self, PolicyHandle) {
+    pub fn new(data_path: DataPath, cluster_cidrs: Vec<IpNet>) -> (Self, PolicyHandle) {
         let (ask, asked) = mpsc::unbounded_channel();
         let (sender, problem) = watch::channel(None);
         let policies = Self {
@@ -122,7 +123,7 @@ impl Policies {
 impl PolicyHandle {
     /// Waits until the policies are enforced as far as they are known, so that a pod that is
     /// connected then is isolated from its first packet. While nothing is known, that is for ever.
-    pub(crate) async fn enforced(&self) -> Result<(), NetworkError> {
+    pub async fn enforced(&self) -> Result<(), NetworkError> {
         let (done, wait) = oneshot::channel();
         if self.ask.send(done).is_err() || wait.await.is_err() {
             return Err(NetworkError::PoliciesStopped);

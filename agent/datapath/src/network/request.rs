@@ -82,7 +82,8 @@ impl PodRequest {
     }
 
     /// Drops the port mappings with which a CNI plugin would capture a reserved address.
-    pub(crate) fn without_reserved(mut self, reserved: &Reserved) -> Self {
+    #[must_use]
+    pub fn without_reserved(mut self, reserved: &Reserved) -> Self {
         let key = format!("{}/{}", self.namespace, self.name);
         self.ports.retain(|port| {
             let protocol = port.protocol.to_uppercase();

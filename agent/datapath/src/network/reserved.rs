@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use pintle_util::atomic::{self, Durability};
 
 use super::{NetworkError, PortMapping};
 
@@ -105,9 +106,8 @@ impl ReservedPorts {
             std::fs::remove_file(&self.note)
         } else {
             // In place, half a note would be left by an agent that is killed, and the rest of the ports reserved.
-            let partial = self.note.with_extension("new");
-            std::fs::write(&partial, lines.collect::<String>())
-                .and_then(|()| std::fs::rename(&partial, &self.note))
+            let note: String = lines.collect();
+            atomic::write(&self.note, note.as_bytes(), 0o666, Durability::Unsynced)
         };
         written.map_err(|source| NetworkError::Sysctl {
             path: self.note.clone(),

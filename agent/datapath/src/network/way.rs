@@ -4,18 +4,19 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
+use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
-use super::cidr::{Address, IpRange};
-use super::netlink::{Netlink, NetlinkError};
 use super::node::{destination_of, gateway_of};
+use crate::cidr::Address;
+use crate::netlink::{Netlink, NetlinkError};
 
 /// A route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Way {
     /// The addresses it is for.
-    pub range: IpRange,
+    pub range: IpNet,
     /// The machine that passes packets on; `None`: the address is on the link.
     pub gateway: Option<IpAddr>,
     /// The interface that they leave by; `None`: they go nowhere, and their sender is told so.
@@ -47,16 +48,18 @@ fn way<A: Address>(
         Some(Ok(routes)) => routes,
         _ => netlink.routes_of::<A>()?,
     };
+    let destination = |route: &RouteMessage| -> IpNet { destination_of::<A>(route).into() };
+    let address: IpAddr = address.into();
     let matching = routes
         .iter()
-        .filter(|route| destination_of::<A>(route).contains(address));
+        .filter(|route| destination(route).contains(&address));
     // The kernel's order: the longest prefix, then the smallest metric.
     let best = matching.min_by_key(|route| {
-        let prefix = destination_of::<A>(route).prefix();
+        let prefix = destination(route).prefix_len();
         (std::cmp::Reverse(prefix), metric(route))
     });
     Ok(best.map(|route| Way {
-        range: destination_of::<A>(route).into(),
+        range: destination(route),
         gateway: gateway_of::<A>(route).map(Into::into),
         interface: (route.header.kind == RouteType::Unicast)
             .then(|| interface(route))

@@ -14,10 +14,12 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::{Command, Stdio};
 
+use ipnet::IpNet;
 use pintle_proto::admin::{Check, Health};
 
 use super::names::protocol_name;
-use crate::network::{IpRange, gateway_name, link_name, way_to};
+use crate::link_names::link_name;
+use crate::network::{gateway_name, way_to};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -30,7 +32,7 @@ const MAX_DEPTH: usize = 64;
 #[derive(Debug)]
 pub struct Firewall {
     /// The cluster's pod CIDRs, which the suggested commands allow.
-    pub(super) pods: Vec<IpRange>,
+    pub(super) pods: Vec<IpNet>,
     iptables: Vec<iptables::Ruleset>,
     nftables: Option<nftables::Ruleset>,
     /// Why some rules could not be listed.
@@ -89,9 +91,9 @@ struct End<'a> {
 }
 
 impl End<'_> {
-    fn is_in(&self, range: IpRange) -> bool {
+    fn is_in(&self, range: IpNet) -> bool {
         self.address
-            .map_or(range.prefix() == 0, |address| range.contains(address))
+            .map_or(range.prefix_len() == 0, |address| range.contains(&address))
     }
 
     /// As the routing table classifies the address.
@@ -238,9 +240,9 @@ impl<'a> Chains<'a> {
 
 impl Firewall {
     /// Lists the rules. A tool that is not installed is taken to have none.
-    pub fn read(pods: Vec<IpRange>) -> Self {
+    pub fn read(pods: Vec<IpNet>) -> Self {
         let mut errors = Vec::new();
-        let has_ipv6 = pods.iter().any(|range| matches!(range, IpRange::V6(_)));
+        let has_ipv6 = pods.iter().any(|range| matches!(range, IpNet::V6(_)));
         let tools = iptables::TOOLS.iter();
         let mut iptables = Vec::new();
         for tool in tools.filter(|tool| (has_ipv6 || !tool.is_ipv6) && tool.may_have_rules()) {
@@ -270,9 +272,9 @@ impl Firewall {
         self.range_of(address).is_some()
     }
 
-    fn range_of(&self, address: IpAddr) -> Option<IpRange> {
+    fn range_of(&self, address: IpAddr) -> Option<IpNet> {
         let mut ranges = self.pods.iter().copied();
-        ranges.find(|range| range.contains(address))
+        ranges.find(|range| range.contains(&address))
     }
 
     /// Every base chain that drops the connection's first packet or its reply.
@@ -453,7 +455,7 @@ fn quote(name: &str) -> String {
 }
 
 /// The command of firewalld, with either backend.
-fn firewalld_command(pods: IpRange) -> String {
+fn firewalld_command(pods: IpNet) -> String {
     format!("firewall-cmd --permanent --zone=trusted --add-source={pods} && firewall-cmd --reload")
 }
 

@@ -8,11 +8,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use aya::maps::{HashMap, Map, MapData, MapError, RingBuf};
+use ipnet::IpNet;
 use pintle_ebpf_abi::{
     ANYWHERE_6, Address6, Entry, Prefix, Prefix6, Reason, ServiceCount, is_alias, map,
 };
 
-use crate::network::IpRange;
+use crate::cidr;
 use crate::service::pins;
 use crate::sys::bpf;
 use crate::sys::bpf::entries::{Layout, count, count_of, entries, sums};
@@ -152,19 +153,19 @@ impl LiveMaps {
         &self,
         map: &'static str,
         map_6: &'static str,
-    ) -> Result<Vec<(u32, IpRange, u32)>, MapsError> {
+    ) -> Result<Vec<(u32, IpNet, u32)>, MapsError> {
         let length = |bits: u32, most| u8::try_from(bits.saturating_sub(32)).unwrap_or(most);
         let ranges = self.entries::<Prefix, u32>(map)?.into_iter();
         let ranges = ranges.map(|(prefix, value)| {
             let address = Ipv4Addr::from(prefix.rest.to_ne_bytes());
-            let range = IpRange::around(address.into(), length(prefix.length, 32));
+            let range = cidr::around(address.into(), length(prefix.length, 32));
             (prefix.id, range, value)
         });
         let ranges_6 = self.entries::<Prefix6, u32>(map_6)?.into_iter();
         let ranges_6 = ranges_6.map(|(prefix, value)| {
             let Prefix6 { a, b, c, d, .. } = prefix;
             let address = Ipv6Addr::from(Address6 { a, b, c, d }.to_bytes());
-            let range = IpRange::around(address.into(), length(prefix.length, 128));
+            let range = cidr::around(address.into(), length(prefix.length, 128));
             (prefix.id, range, value)
         });
         Ok(ranges.chain(ranges_6).collect())

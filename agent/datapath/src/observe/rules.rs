@@ -4,17 +4,17 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use pintle_ebpf_abi::{EVERY_PORT, NO_PORT, PortKey, Prefix, map};
 use serde::Serialize;
 
 use super::maps::{LiveMaps, MapsError};
 use super::names::protocol_name;
-use crate::network::IpRange;
 
 /// All of them.
 #[derive(Debug)]
 pub(super) struct RuleSets {
-    remotes: Vec<(u32, IpRange, u32)>,
+    remotes: Vec<(u32, IpNet, u32)>,
     ports: Vec<(Prefix, u32)>,
 }
 
@@ -39,10 +39,9 @@ impl RuleSets {
     /// What a rule set says.
     pub(super) fn rules(&self, set: u32) -> Vec<Rule> {
         let own = self.remotes.iter().filter(|(id, ..)| *id == set);
-        let mut rules: Vec<(IpRange, u32)> =
-            own.map(|(_, range, ports)| (*range, *ports)).collect();
+        let mut rules: Vec<(IpNet, u32)> = own.map(|(_, range, ports)| (*range, *ports)).collect();
         rules.sort_unstable();
-        let rule = |(range, ports): (IpRange, u32)| Rule {
+        let rule = |(range, ports): (IpNet, u32)| Rule {
             range: range.to_string(),
             ports: self.names_of(ports),
         };
@@ -52,8 +51,8 @@ impl RuleSets {
     /// Whether a rule set lets a connection pass, as the programs decide.
     pub(super) fn allow(&self, set: u32, address: IpAddr, protocol: u8, port: u16) -> bool {
         let own = self.remotes.iter().filter(|(id, ..)| *id == set);
-        let matching = own.filter(|(_, range, _)| range.contains(address));
-        let ports = matching.max_by_key(|(_, range, _)| range.prefix());
+        let matching = own.filter(|(_, range, _)| range.contains(&address));
+        let ports = matching.max_by_key(|(_, range, _)| range.prefix_len());
         match ports.map_or(NO_PORT, |(.., ports)| *ports) {
             NO_PORT => false,
             EVERY_PORT => true,
@@ -132,8 +131,8 @@ mod tests {
 
     use super::*;
 
-    fn remote(set: u32, address: [u8; 4], length: u8, ports: u32) -> (u32, IpRange, u32) {
-        (set, IpRange::around(address.into(), length), ports)
+    fn remote(set: u32, address: [u8; 4], length: u8, ports: u32) -> (u32, IpNet, u32) {
+        (set, crate::cidr::around(address.into(), length), ports)
     }
 
     fn port(set: u32, protocol: u16, port: u16, length: u32) -> (Prefix, u32) {

@@ -5,6 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use ipnet::IpNet;
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Backend, BackendKey, ELSEWHERE, Frontend, FrontendKey, INSIDE, OUTSIDE,
     RESTRICTED, STRICT, map,
@@ -16,9 +17,9 @@ use super::maps::MapsError;
 use super::names::{protocol_name, protocol_number};
 use super::rules::RuleSets;
 use super::view::View;
-use crate::network::{
-    Cidr, Cidr6, Direction, Explainer, IpRange, NetlinkError, PodCidrs, node_addresses, way_to,
-};
+use crate::cidr;
+use crate::netlink::NetlinkError;
+use crate::network::{Direction, Explainer, PodCidrs, node_addresses, way_to};
 use crate::service::cluster::{PROXY_NAME, is_proxied};
 
 /// Endpoints of which each step is told.
@@ -416,8 +417,8 @@ impl View {
         let sources = self.maps.ranges(map::SOURCES, map::SOURCES_6)?;
         let own = sources
             .iter()
-            .filter(|(service, range, _)| *service == frontend.service && range.contains(client));
-        let longest = own.max_by_key(|(_, range, _)| range.prefix());
+            .filter(|(service, range, _)| *service == frontend.service && range.contains(&client));
+        let longest = own.max_by_key(|(_, range, _)| range.prefix_len());
         Ok(longest.is_some_and(|(.., is_in)| *is_in != 0))
     }
 
@@ -621,10 +622,10 @@ impl View {
     }
 
     /// The cluster's pod CIDRs, or all addresses if its settings are unknown.
-    fn cluster_cidrs(&self) -> Vec<IpRange> {
+    fn cluster_cidrs(&self) -> Vec<IpNet> {
         match &self.firewall {
             Some(firewall) => firewall.pods.clone(),
-            None => vec![Cidr::ALL.into(), Cidr6::ALL_6.into()],
+            None => vec![cidr::ALL_V4, cidr::ALL_V6],
         }
     }
 }

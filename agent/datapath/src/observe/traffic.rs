@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use self::totals::{FlowsPage, Resolver, Totals};
 use super::drops::{Drops, Seen};
 use super::flows::{Flows, News};
-use crate::network::ClusterCidr;
+use crate::cidr::ClusterCidr;
 
 /// How long a poll keeps the window open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);

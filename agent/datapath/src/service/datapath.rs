@@ -43,6 +43,7 @@ use aya::programs::tc::TcAttachType;
 use aya::programs::{ProgramError, SchedClassifier};
 use aya::sys::SyscallError;
 use aya::{Ebpf, EbpfError, Pod as Plain};
+use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use pintle_ebpf_abi::{
     Backend, BackendKey, Entry, Flow, FlowKey, Frontend, FrontendKey, LIMITED, PER_PACKET, Peer,
@@ -55,7 +56,7 @@ use super::hook::{self, Hook, remove_clsact};
 use super::log::ProgramLog;
 use super::table::{Op, Table};
 use super::{ServiceConfig, bpffs, pins, sizes};
-use crate::network::{Cidr, ClusterCidr, IpRange};
+use crate::cidr::{Address, ClusterCidr};
 use crate::sys::{self, bpf};
 use aliases::AliasMaps;
 use counts::Counts;
@@ -343,8 +344,8 @@ impl DataPath {
         loader.override_global(program::DUAL_STACK, &dual_stack, true);
         let octets = |range: ClusterCidr| {
             let ClusterCidr { v4, v6 } = range;
-            let v4 = [v4.network(), v4.mask()].map(|address| address.octets());
-            let v6 = v6.map(|v6| [v6.network(), v6.mask()].map(|address| address.octets()));
+            let v4 = [v4.network(), v4.netmask()].map(|address| address.octets());
+            let v6 = v6.map(|v6| [v6.network(), v6.netmask()].map(|address| address.octets()));
             (v4, v6)
         };
         let (cluster_ips, cluster_ips_6) = octets(config.cluster_ips);
@@ -607,11 +608,11 @@ impl DataPath {
         let sources_6 = collect(map::SOURCES_6, loaded.maps.sources_6.iter())?;
         let sources = sources.into_iter().map(|(key, is_in)| {
             let (service, range) = source_range(&key);
-            (service, IpRange::V4(range), is_in != 0)
+            (service, IpNet::V4(range), is_in != 0)
         });
         let sources_6 = sources_6.into_iter().map(|(key, is_in)| {
             let (service, range) = aliases::range(&key);
-            (service, IpRange::V6(range), is_in != 0)
+            (service, IpNet::V6(range), is_in != 0)
         });
         let places = places::keys(&loaded.maps.places)?;
         Ok(Table::adopt(
@@ -691,21 +692,21 @@ impl Maps {
                 _ => Ok(()),
             },
             Op::PutSource(service, range, is_in) => match range {
-                IpRange::V4(range) => {
+                IpNet::V4(range) => {
                     let key = source_key(*service, *range);
                     put_range(map::SOURCES, &mut self.sources, &key, u32::from(*is_in))
                 }
-                IpRange::V6(range) => {
+                IpNet::V6(range) => {
                     let key = aliases::range_key(*service, *range);
                     put_range(map::SOURCES_6, &mut self.sources_6, &key, u32::from(*is_in))
                 }
             },
             Op::RemoveSource(service, range) => match range {
-                IpRange::V4(range) => {
+                IpNet::V4(range) => {
                     let key = source_key(*service, *range);
                     remove_range(map::SOURCES, &mut self.sources, &key)
                 }
-                IpRange::V6(range) => {
+                IpNet::V6(range) => {
                     let key = aliases::range_key(*service, *range);
                     remove_range(map::SOURCES_6, &mut self.sources_6, &key)
                 }
@@ -774,19 +775,22 @@ fn take<K: Plain, V: Plain>(
 const SERVICE_BITS: u32 = 32;
 
 /// A range as the prefix it is in the map.
-fn source_key(service: u32, range: Cidr) -> Key<<Source as Entry>::Bytes> {
+fn source_key(service: u32, range: Ipv4Net) -> Key<<Source as Entry>::Bytes> {
     let source = Source {
         service,
         address: wire(range.network()),
     };
-    Key::new(SERVICE_BITS + u32::from(range.prefix()), source.to_bytes())
+    Key::new(
+        SERVICE_BITS + u32::from(range.prefix_len()),
+        source.to_bytes(),
+    )
 }
 
-fn source_range(key: &Key<<Source as Entry>::Bytes>) -> (u32, Cidr) {
+fn source_range(key: &Key<<Source as Entry>::Bytes>) -> (u32, Ipv4Net) {
     let source = Source::from_bytes(key.data());
     let length = key.prefix_len().saturating_sub(SERVICE_BITS);
     let network = Ipv4Addr::from(source.address.to_ne_bytes());
-    let range = Cidr::around(network, u8::try_from(length).unwrap_or(32));
+    let range = network.net(u8::try_from(length).unwrap_or(32));
     (source.service, range)
 }
 

@@ -29,7 +29,7 @@ use super::desired::{self, TCP};
 use super::sock_diag::{Connected, Connections};
 use super::stranded::processes;
 use super::table::Table;
-use crate::network::within;
+use crate::netns::within;
 
 /// For how long an endpoint may be silent at each port: the kernel asks once more after a second.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -7,11 +7,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use pintle_host::{describe, resolv};
+use pintle_host::resolv;
 use pintle_kube_types::external::{ExternalPort, Reserved};
+use pintle_util::error;
 
 use super::datapath::remove_frontends;
-use crate::network::{balanced_addresses, is_own_link};
+use crate::link_names::is_own_link;
+use crate::netlink::balanced_addresses;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -105,7 +107,7 @@ pub(super) fn release(bpffs_dir: &Path, reserved: &Reserved) {
     let captures = |at: &ExternalPort| reserved.is_endpoint(at) || reserved.is_nameserver(at);
     let ports = |port| reserved.has_port(port) || port == 53;
     if let Err(error) = remove_frontends(bpffs_dir, ports, captures) {
-        let error = describe::chain(&error);
+        let error = error::chain(&error);
         tracing::warn!(error, "failed to remove frontends at reserved addresses");
     }
 }

@@ -9,12 +9,11 @@ use std::mem::offset_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable,
-};
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
+use rtnetlink::sys::Socket;
+use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::network::Exchange;
+use crate::netlink::raw;
 use crate::sys;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -52,6 +51,12 @@ impl Connected {
         std::array::from_fn(|at| self.id[from + at])
     }
 
+    /// `struct inet_diag_req_v2`.
+    fn request(self, states: u32) -> Vec<u8> {
+        let head = [self.family, TCP, WITH_INFO, 0];
+        [&head[..], &states.to_ne_bytes(), &self.id].concat()
+    }
+
     /// Cookie of its socket.
     pub(super) fn cookie(&self) -> u64 {
         let [low, high] = [40, 44].map(|at| u64::from(u32::from_ne_bytes(self.bytes(at))));
@@ -69,36 +74,16 @@ impl Connected {
     }
 }
 
-/// A request (`struct inet_diag_req_v2`) or an answer (`struct inet_diag_msg`).
+/// `struct inet_diag_msg`.
 #[derive(Debug)]
 struct Message {
-    kind: u16,
-    states: u32,
     subject: Connected,
     /// For how long the other side has acknowledged nothing.
     silence: Option<Duration>,
 }
 
-impl NetlinkSerializable for Message {
-    fn message_type(&self) -> u16 {
-        self.kind
-    }
-
-    fn buffer_len(&self) -> usize {
-        8 + size_of::<Id>()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        let head = [self.subject.family, TCP, WITH_INFO, 0];
-        let states = self.states.to_ne_bytes();
-        buffer.copy_from_slice(&[&head[..], &states, &self.subject.id].concat());
-    }
-}
-
-impl NetlinkDeserializable for Message {
-    type Error = io::Error;
-
-    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> io::Result<Self> {
+impl Message {
+    fn parse(payload: &[u8]) -> io::Result<Self> {
         let read = || {
             let ([family, _state, _timer, _retransmits], rest) = payload.split_first_chunk()?;
             let (id, rest) = rest.split_first_chunk()?;
@@ -109,36 +94,24 @@ impl NetlinkDeserializable for Message {
             Some((subject, rest.get(REST..).and_then(silence)))
         };
         let (subject, silence) = read().ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Self {
-            kind: header.message_type,
-            states: 0,
-            subject,
-            silence,
-        })
+        Ok(Self { subject, silence })
     }
 }
 
 /// What the attributes of an answer say of that.
-fn silence(mut attributes: &[u8]) -> Option<Duration> {
-    loop {
-        let [a, b, c, d] = *attributes.first_chunk()?;
-        let length = usize::from(u16::from_ne_bytes([a, b]));
-        if u16::from_ne_bytes([c, d]) == INFO {
-            let at = 4 + offset_of!(libc::tcp_info, tcpi_last_ack_recv);
-            let milliseconds = u32::from_ne_bytes(*attributes.get(at..length)?.first_chunk()?);
-            return Some(Duration::from_millis(milliseconds.into()));
-        }
-        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
-    }
+fn silence(attributes: &[u8]) -> Option<Duration> {
+    let info = raw::attribute(attributes, 0, INFO)?;
+    let milliseconds = raw::u32_at(info, offset_of!(libc::tcp_info, tcpi_last_ack_recv))?;
+    Some(Duration::from_millis(milliseconds.into()))
 }
 
 /// The connections of one network namespace: that of the thread that opened it.
 #[derive(Debug)]
-pub(super) struct Connections(Exchange);
+pub(super) struct Connections(Socket);
 
 impl Connections {
     pub(super) fn open() -> io::Result<Self> {
-        Exchange::open(NETLINK_SOCK_DIAG).map(Self)
+        raw::connect(NETLINK_SOCK_DIAG).map(Self)
     }
 
     /// Cookie of the namespace.
@@ -169,24 +142,14 @@ impl Connections {
     }
 
     fn in_states(&mut self, family: u8, states: u32) -> io::Result<Vec<Message>> {
-        let request = Message {
-            kind: SOCK_DIAG_BY_FAMILY,
-            states,
-            subject: Connected { family, id: NOBODY },
-            silence: None,
-        };
-        self.0.request(request, NLM_F_DUMP)
+        let request = Connected { family, id: NOBODY }.request(states);
+        let responses = raw::request(&self.0, SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &request)?;
+        responses.iter().map(|it| Message::parse(it)).collect()
     }
 
     /// Ends one; it may have ended already.
     pub(super) fn end(&mut self, subject: Connected) -> io::Result<()> {
-        let request = Message {
-            kind: SOCK_DESTROY,
-            states: 0,
-            subject,
-            silence: None,
-        };
-        match self.0.request(request, NLM_F_ACK) {
+        match raw::request(&self.0, SOCK_DESTROY, NLM_F_ACK, &subject.request(0)) {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             _ => Ok(()),
         }
@@ -217,7 +180,7 @@ mod tests {
             bytes.resize(44, 0);
             bytes.extend([5_u32, 1].map(u32::to_ne_bytes).concat());
             bytes.resize(72, 0);
-            Message::deserialize(&NetlinkHeader::default(), &bytes)
+            Message::parse(&bytes)
         };
         let one = answer(IPV4, &[10, 1, 2, 3]).unwrap().subject;
         assert_eq!(one.peer(), "10.1.2.3:80".parse().unwrap());
@@ -235,7 +198,7 @@ mod tests {
         let attributes = [other, vec![1, 0, 0, 0], info].concat();
         assert_eq!(silence(&attributes), Some(Duration::from_millis(1_500)));
         assert_eq!(silence(&attributes[..40]), None);
-        let short = Message::deserialize(&NetlinkHeader::default(), &[IPV4; 50]);
+        let short = Message::parse(&[IPV4; 50]);
         assert!(short.is_err());
     }
 }

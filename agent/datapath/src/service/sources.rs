@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ServiceSpec;
 
 use super::desired::Family;
-use crate::network::IpRange;
+use crate::cidr;
 
 /// Ranges of addresses, and whether clients from there are let in; the longest one counts.
-pub(super) type Sources = BTreeMap<IpRange, bool>;
+pub(super) type Sources = BTreeMap<IpNet, bool>;
 
 /// The clients of the Service's load balancer who come by a family; `None`: everybody. The unspecified
 /// address stands for the node itself, whatever addresses it has.
@@ -27,11 +28,11 @@ pub(super) fn of(spec: &ServiceSpec, family: Family, node: Option<IpAddr>) -> Op
     }
     let mut sources: Sources = texts
         .into_iter()
-        .filter_map(|text| IpRange::around_text(text.trim()))
+        .filter_map(|text| cidr::around_text(text.trim()))
         .map(|range| (range, true))
         .collect();
-    let has_node = node.is_some_and(|node| sources.keys().any(|range| range.contains(node)));
-    sources.insert(IpRange::one(family.unspecified()), has_node);
+    let has_node = node.is_some_and(|node| sources.keys().any(|range| range.contains(&node)));
+    sources.insert(IpNet::from(family.unspecified()), has_node);
     Some(sources)
 }
 

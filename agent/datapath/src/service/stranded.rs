@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use pintle_ebpf_abi::{Backend, UdpFlowKey, is_alias};
-use pintle_host::describe;
+use pintle_util::error;
 use rustix::net::sockopt::socket_cookie;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
@@ -82,7 +82,7 @@ pub(super) fn reconnect(data_path: &DataPath, stranded: &[Stranded]) {
         };
         let one = same.swap_remove(current);
         if let Err(error) = one.connect(data_path, &socket) {
-            let error = describe::chain(&error);
+            let error = error::chain(&error);
             tracing::warn!(service = %one.service(&aliases), error, "a UDP socket goes on sending to an endpoint that is gone");
         }
     }

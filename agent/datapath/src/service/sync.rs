@@ -12,9 +12,9 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
 use pintle_ebpf_abi::map;
-use pintle_host::describe;
 use pintle_kube_types::balancing::ALGORITHM;
 use pintle_kube_types::external::Reserved;
+use pintle_util::error;
 use pintle_view::{Clock, ClusterChange, EventSink};
 
 use super::arrivals::{Arrivals, ServiceBackends};
@@ -284,7 +284,7 @@ impl Synchroniser {
 
     fn try_start(&mut self) {
         self.arrivals = None;
-        self.broken = self.start().err().map(|error| describe::chain(&error));
+        self.broken = self.start().err().map(|error| error::chain(&error));
         self.arrivals = self.table.is_some().then(Arrivals::default);
         self.serve_outside(true);
     }
@@ -313,7 +313,7 @@ impl Synchroniser {
             let told = self
                 .data_path
                 .set_addresses(self.uplink.as_ref(), table.external());
-            self.nowhere = told.err().map(|error| describe::chain(&error));
+            self.nowhere = told.err().map(|error| error::chain(&error));
         }
     }
 
@@ -347,7 +347,7 @@ impl Synchroniser {
         match self.data_path.connections() {
             Ok(connections) => departures.orphans(connections, table, &self.site.aliases),
             Err(error) => {
-                let error = describe::chain(&error);
+                let error = error::chain(&error);
                 tracing::warn!(error, "connections to endpoints that are gone stay");
                 Vec::new()
             }
@@ -391,7 +391,7 @@ impl Synchroniser {
                 // All there are, so none is in here twice.
                 self.stranded = stranded.collect();
             }
-            Err(error) => self.unsettled = Some(describe::chain(&error)),
+            Err(error) => self.unsettled = Some(error::chain(&error)),
         }
     }
 
@@ -423,7 +423,7 @@ impl Synchroniser {
                 self.outside = outside;
                 (self.serving, self.unreachable) = (wanted, None);
             }
-            Err(error) => self.unreachable = Some(describe::chain(&error)),
+            Err(error) => self.unreachable = Some(error::chain(&error)),
         }
     }
 
@@ -491,7 +491,7 @@ impl Synchroniser {
         match self.data_path.retain_aliases(&table.aliases()) {
             Ok(()) => self.write(waiting),
             Err(error) => {
-                let error = describe::chain(&error);
+                let error = error::chain(&error);
                 tracing::warn!(
                     error,
                     "IPv6 addresses that are gone take room in the BPF maps"
@@ -634,7 +634,7 @@ impl Synchroniser {
             }
             Err(error) => {
                 let failure = Failure {
-                    words: format!("{owner}: {}", describe::chain(&error)),
+                    words: format!("{owner}: {}", error::chain(&error)),
                     full: match error {
                         DataPathError::MapFull { map } => Some(map),
                         _ => None,

@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use foldhash::HashMap;
+use ipnet::IpNet;
 use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Backend, BackendKey, DIRECT, ELSEWHERE, Frontend, FrontendKey, HASHED,
     IN_TURNS, INSIDE, LEAST_USED, MAX_PLACES, OUTSIDE, PLACES, PlaceKey, RESTRICTED, UdpFlowKey,
@@ -27,7 +28,6 @@ use super::cluster::Owner;
 use super::desired::{DesiredPort, Family, PortId, UDP};
 use super::places::Arrangement;
 use super::sources::Sources;
-use crate::network::IpRange;
 
 /// One write to the maps.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,8 +37,8 @@ pub(super) enum Op {
     RemoveFrontend(FrontendKey),
     RemoveBackend(BackendKey),
     /// Whether clients from a range are let in by a service number.
-    PutSource(u32, IpRange, bool),
-    RemoveSource(u32, IpRange),
+    PutSource(u32, IpNet, bool),
+    RemoveSource(u32, IpNet),
     /// The places of a service number.
     PutPlaces(u32, Arc<Arrangement>),
     /// Those of its entries in the map that lie in the range.
@@ -144,7 +144,7 @@ impl Table {
     pub(super) fn adopt(
         frontends: impl IntoIterator<Item = (FrontendKey, Frontend)>,
         backends: impl IntoIterator<Item = (BackendKey, Backend)>,
-        sources: impl IntoIterator<Item = (u32, IpRange, bool)>,
+        sources: impl IntoIterator<Item = (u32, IpNet, bool)>,
         places: impl IntoIterator<Item = PlaceKey>,
     ) -> Self {
         let mut table = Self::default();
@@ -799,7 +799,7 @@ mod tests {
     struct Maps {
         frontends: HashMap<FrontendKey, Frontend>,
         backends: HashMap<BackendKey, Backend>,
-        sources: HashMap<(u32, IpRange), bool>,
+        sources: HashMap<(u32, IpNet), bool>,
         places: HashMap<PlaceKey, Vec<u16>>,
     }
 

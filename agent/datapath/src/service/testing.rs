@@ -94,9 +94,6 @@ pub(super) fn move_to(cgroup: &Path) {
 }
 
 fn cgroup_root() -> Option<PathBuf> {
-    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
-    mounts.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split(' ').collect();
-        (fields.get(2) == Some(&"cgroup2")).then(|| PathBuf::from(fields[1]))
-    })
+    let mut mounts = pintle_util::mountinfo::read().unwrap().into_iter();
+    Some(mounts.find(|mount| mount.fs_type == "cgroup2")?.point)
 }

@@ -8,7 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
 
-use crate::network::{balanced_addresses, is_own_link};
+use crate::link_names::is_own_link;
+use crate::netlink::balanced_addresses;
 
 /// The interface by which the world reaches the node, and others by which it may.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,13 +12,13 @@ use aya::programs::links::FdLink;
 use aya::programs::{ProgramError, Xdp, XdpMode};
 use aya::sys::SyscallError;
 use pintle_ebpf_abi::program;
-use pintle_host::describe;
+use pintle_util::error;
 
 use super::datapath::{
     DataPathError, link_error, pin_link, remove_pin, replace_program, tcx_ifindex,
 };
+use super::driver::Driver;
 use super::uplink::Uplink;
-use crate::network::Driver;
 
 /// Puts the program in place, or says why the interface has to do without.
 pub(super) fn attach(
@@ -31,7 +31,7 @@ pub(super) fn attach(
         Ok(Driver::Veth) => program::UPLINK_XDP_VETH,
         Err(hindrance) => {
             remove_pin(pin)?;
-            return Ok(Some(describe::chain(&hindrance)));
+            return Ok(Some(error::chain(&hindrance)));
         }
     };
     let program: &mut Xdp = ebpf
@@ -74,7 +74,7 @@ fn refusal(error: &ProgramError) -> String {
         Some(libc::EOPNOTSUPP) => "its driver runs no XDP programs".to_owned(),
         _ => format!(
             "its driver refuses the XDP program: {}",
-            describe::chain(error)
+            error::chain(error)
         ),
     }
 }

@@ -11,13 +11,14 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
 use super::{Node, State};
-use crate::network::cidr::IpRange;
+use crate::link_names::{link_alias, link_name};
+use crate::netlink::{Link, Netlink};
 use crate::network::ipam;
-use crate::network::netlink::{Link, Netlink};
-use crate::network::pod::{Inside, PodPlan, host_mac, link_alias, link_name, pod_mac, remove_link};
+use crate::network::pod::{Inside, PodPlan, host_mac, pod_mac, remove_link};
 use crate::network::{Attachment, Bandwidth, Connection, NetworkError};
 
 /// First part of the names; no pod's uid has a dot.
@@ -103,9 +104,9 @@ impl Node {
         let name = link_name(&config.instance_id, uid);
         let near = [Some(config.cluster_cidr), config.service_cidr];
         let near_6 = config.ipv6.map(|it| [it.cluster_cidr, it.service_cidr]);
-        let near = near.into_iter().flatten().map(IpRange::V4);
-        let near: Vec<IpRange> = near
-            .chain(near_6.into_iter().flatten().map(IpRange::V6))
+        let near = near.into_iter().flatten().map(IpNet::V4);
+        let near: Vec<IpNet> = near
+            .chain(near_6.into_iter().flatten().map(IpNet::V6))
             .collect();
         let ipv6 = self.ipv6_of(address);
         let plan = PodPlan {

@@ -8,24 +8,22 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
-use netlink_packet_route::route::RouteAttribute;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use ipnet::IpNet;
+use rtnetlink::packet_route::route::RouteAttribute;
+use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
 use super::{
     FORWARDING, FORWARDING_6, Node, State, containers, destination_of, gateway_name,
     install_masquerade, is_own_route, make_gateway, make_routes, set_forwarding, sysctl_path,
     table_name,
 };
-use crate::network::cidr::{Address, Cidr};
-use crate::network::netlink::{Link, Netlink, NetlinkError, ROUTE_PROTOCOL};
+use crate::cidr::Address;
+use crate::link_names::{link_name, link_prefix};
+use crate::netlink::{Link, Netlink, NetlinkError, ROUTE_PROTOCOL, raw};
 use crate::network::overlay::overlay_name;
-use crate::network::pod::{Connected, Inside, host_route, link_name, link_prefix, pod_mac};
-use crate::network::{
-    Bandwidth, Drift, NetworkConfig, NetworkError, PeerRoute, bandwidth, nft, raw,
-};
+use crate::network::pod::{Connected, Inside, host_route, pod_mac};
+use crate::network::{Bandwidth, Drift, NetworkConfig, NetworkError, PeerRoute, bandwidth, nft};
 
-/// Address families of neighbour tables: `AF_INET`, `AF_INET6`, and `AF_BRIDGE` for VXLAN's forwarding entries.
-const NEIGHBOUR_FAMILIES: [u8; 3] = [2, 10, 7];
 /// `TC_H_CLSACT` with `TC_H_MIN_INGRESS` and `TC_H_MIN_EGRESS`.
 const CLSACT_PARENTS: [u32; 2] = [0xffff_fff2, 0xffff_fff3];
 
@@ -75,8 +73,8 @@ fn address_item(address: impl Into<IpAddr>) -> String {
     format!("address {}", address.into())
 }
 
-fn route_item<A: Address>(destination: Cidr<A>) -> String {
-    format!("route {destination}")
+fn route_item(destination: impl Into<IpNet>) -> String {
+    format!("route {}", destination.into())
 }
 
 fn neighbour_item(address: impl Into<IpAddr>, link: &str) -> String {
@@ -104,8 +102,9 @@ impl Inventory {
         if config.ipv6.is_some() {
             inventory.read_family::<Ipv6Addr>(netlink, &config.instance_id)?;
         }
-        for family in NEIGHBOUR_FAMILIES {
-            inventory.read_neighbours(family)?;
+        for (index, address) in netlink.permanent_neighbours()? {
+            let item = inventory.name(index).map(|it| neighbour_item(address, it));
+            inventory.items.extend(item);
         }
         Ok(inventory)
     }
@@ -132,26 +131,6 @@ impl Inventory {
             if is_to_pod || is_own_route(&route, instance) {
                 self.items.insert(route_item(destination_of::<A>(&route)));
             }
-        }
-        Ok(())
-    }
-
-    fn read_neighbours(&mut self, family: u8) -> Result<(), NetlinkError> {
-        // `struct ndmsg`.
-        let mut request = [0; 12];
-        request[0] = family;
-        let listed = raw::dump(NETLINK_ROUTE, libc::RTM_GETNEIGH, &request);
-        for entry in listed.map_err(failed("list neighbours"))? {
-            let item = || {
-                raw::u16_at(&entry, 8).filter(|state| state & libc::NUD_PERMANENT != 0)?;
-                let bytes = raw::attribute(&entry, request.len(), libc::NDA_DST)?;
-                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-                let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-                let link = self.name(raw::u32_at(&entry, 4)?)?;
-                Some(neighbour_item(address.ok()?, link))
-            };
-            let item = item();
-            self.items.extend(item);
         }
         Ok(())
     }
@@ -402,7 +381,7 @@ fn repair_path<A: Address>(
     if !found.items.contains(&neighbour_item(address, &link.name)) {
         netlink.add_neighbour(link.index, address, pod_mac(lease))?;
     }
-    if !found.items.contains(&route_item(Cidr::one(address))) {
+    if !found.items.contains(&route_item(A::Net::from(address))) {
         netlink.add_route(&host_route(address, gateway, link.index))?;
     }
     Ok(())

@@ -24,8 +24,8 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, unshare};
 use pintle_view::ClusterChange;
 
-use super::super::netlink::{Link, LinkPair};
 use super::*;
+use crate::netlink::{Link, LinkPair};
 use crate::network::{Bandwidth, Ipv6Ranges};
 use crate::service::cluster::fixtures::{endpoint, service, slice};
 use crate::service::testing::TestNode;
@@ -312,7 +312,7 @@ fn pods_of_two_nodes_reach_each_other_with_their_own_addresses() {
     let hosts = [Namespace::new(), Namespace::new()];
     let pods = [Namespace::new(), Namespace::new()];
     let addresses = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
-    let ranges: [Cidr; 2] = [
+    let ranges: [Ipv4Net; 2] = [
         "10.244.7.0/24".parse().unwrap(),
         "10.244.8.0/24".parse().unwrap(),
     ];
@@ -440,7 +440,7 @@ fn connect_outside<A: Address>(netlink: &mut Netlink, name: &str, own: A, other:
     netlink.add_address(link.index, own).unwrap();
     netlink
         .add_route(&Route {
-            destination: Cidr::one(other),
+            destination: A::Net::from(other),
             via: Via::Link(link.index),
             source: Some(own),
         })

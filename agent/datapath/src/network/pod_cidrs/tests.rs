@@ -14,7 +14,7 @@ pub(crate) fn node(name: &str, second: u8, cidrs: &[&str], address: &str) -> Arc
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
-pub(crate) fn cluster_cidrs() -> Vec<IpRange> {
+pub(crate) fn cluster_cidrs() -> Vec<IpNet> {
     ["10.244.0.0/16", "fd00:244::/48"]
         .map(|cidr| cidr.parse().unwrap())
         .into()
@@ -79,14 +79,14 @@ proptest! {
     #[test]
     fn routes_are_disjoint_in_any_order(claims in prop::collection::vec((0_u8..3, 0_u32..2048, 22_u8..27), 0..9)) {
         let claims = claims.iter().enumerate().map(|(at, (second, offset, prefix))| {
-            let cidr = IpRange::around(Ipv4Addr::from_bits(0x0af4_0000 + offset).into(), *prefix);
+            let cidr = cidr::around(Ipv4Addr::from_bits(0x0af4_0000 + offset).into(), *prefix);
             node(&at.to_string(), *second, &[&cidr.to_string()], "192.0.2.9")
         });
         let mut peers: Vec<_> = claims.collect();
         let all = resolve(&peers);
         prop_assert_eq!(all.routes.len() + all.conflicts.len(), peers.len());
         for (at, route) in all.routes.iter().enumerate() {
-            prop_assert!(!all.routes[..at].iter().any(|it| it.pods.overlaps(&route.pods)));
+            prop_assert!(!all.routes[..at].iter().any(|it| overlaps(it.pods.into(), route.pods.into())));
         }
         peers.reverse();
         prop_assert_eq!(resolve(&peers).routes, all.routes);

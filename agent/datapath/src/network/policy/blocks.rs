@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
+
 use super::rules::{Peer, Rule};
-use crate::network::IpRange;
+use crate::cidr;
 
 /// A rule's position, and the block's in the rule if it has exceptions. Those without are interchangeable.
 type BlockId = (usize, Option<usize>);
@@ -17,13 +19,13 @@ struct Mentions {
 /// Every CIDR that the rules name, as a block or as an exception.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Blocks {
-    cidrs: BTreeMap<IpRange, Mentions>,
+    cidrs: BTreeMap<IpNet, Mentions>,
     prefixes: BTreeSet<u8>,
 }
 
 impl Blocks {
     pub(super) fn of(rules: &[Rule]) -> Self {
-        let mut cidrs: BTreeMap<IpRange, Mentions> = BTreeMap::new();
+        let mut cidrs: BTreeMap<IpNet, Mentions> = BTreeMap::new();
         for (rule, Rule { peers, .. }) in rules.iter().enumerate() {
             for (position, peer) in peers.iter().enumerate() {
                 let Peer::Block(block) = peer else { continue };
@@ -34,22 +36,22 @@ impl Blocks {
                 }
             }
         }
-        let prefixes = cidrs.keys().map(IpRange::prefix).collect();
+        let prefixes = cidrs.keys().map(IpNet::prefix_len).collect();
         Self { cidrs, prefixes }
     }
 
-    pub(super) fn cidrs(&self) -> impl Iterator<Item = IpRange> {
+    pub(super) fn cidrs(&self) -> impl Iterator<Item = IpNet> {
         self.cidrs.keys().copied()
     }
 
-    pub(super) fn names(&self, cidr: IpRange) -> bool {
+    pub(super) fn names(&self, cidr: IpNet) -> bool {
         self.cidrs.contains_key(&cidr)
     }
 
     /// The positions of the rules with a block that contains `cidr`, outside that block's exceptions.
-    pub(super) fn rules_for(&self, cidr: IpRange) -> BTreeSet<usize> {
-        let prefixes = self.prefixes.range(..=cidr.prefix());
-        let wider = prefixes.map(|prefix| IpRange::around(cidr.network(), *prefix));
+    pub(super) fn rules_for(&self, cidr: IpNet) -> BTreeSet<usize> {
+        let prefixes = self.prefixes.range(..=cidr.prefix_len());
+        let wider = prefixes.map(|prefix| cidr::around(cidr.network(), *prefix));
         let mentions: Vec<&Mentions> = wider.filter_map(|it| self.cidrs.get(&it)).collect();
         let allowed = mentions.iter().flat_map(|it| &it.allowed);
         allowed

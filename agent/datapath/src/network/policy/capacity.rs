@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
+
 use super::compile::Ranges;
-use crate::network::IpRange;
 
 /// Entries of the maps for IPv4 CIDRs, IPv6 CIDRs and ports.
 pub(super) type Entries = [usize; 3];
@@ -15,7 +16,7 @@ pub(super) type Entries = [usize; 3];
 pub(super) fn entries(ranges: &Ranges) -> Entries {
     let ipv4 = ranges
         .keys()
-        .filter(|it| matches!(it, IpRange::V4(_)))
+        .filter(|it| matches!(it, IpNet::V4(_)))
         .count();
     let ports: BTreeSet<_> = ranges.values().collect();
     let ports = ports.iter().map(|ports| ports.prefixes().len()).sum();

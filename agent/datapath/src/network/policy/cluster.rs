@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::cluster_dns;
 use pintle_view::PolicyChange;
 
 use super::rules::{NamedPort, Policy, container_port};
-use crate::network::{IpRange, PodCidrs};
+use crate::network::PodCidrs;
 
 type Labels = BTreeMap<String, String>;
 
@@ -46,7 +47,7 @@ pub(super) struct Cluster {
     /// Pods of this node with a network of their own.
     pods: BTreeMap<String, Member>,
     /// The cluster's pod CIDRs; empty if they are unknown.
-    cidrs: Vec<IpRange>,
+    cidrs: Vec<IpNet>,
     owners: PodCidrs,
 }
 
@@ -61,7 +62,7 @@ pub(super) struct Touched {
 }
 
 impl Cluster {
-    pub(super) fn new(cidrs: Vec<IpRange>) -> Self {
+    pub(super) fn new(cidrs: Vec<IpNet>) -> Self {
         Self {
             cidrs,
             ..Self::default()

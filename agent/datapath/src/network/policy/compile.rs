@@ -15,19 +15,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use pintle_kube_types::cluster_dns;
 
 use super::blocks::Blocks;
 use super::cluster::{Cluster, Member};
 use super::ports::{PortRange, Ports};
 use super::rules::{IPPROTO_TCP, IPPROTO_UDP, NamedPort, Namespaces, Peer, Policy, Rule};
-use crate::network::IpRange;
 
 /// The largest [`complexity`] that is compiled. One task compiles the policies of all namespaces.
 pub(super) const MAX_COMPLEXITY: usize = 1 << 22;
 
 /// A rule set as the maps hold it.
-pub(super) type Ranges = BTreeMap<IpRange, Ports>;
+pub(super) type Ranges = BTreeMap<IpNet, Ports>;
 
 /// Who opens the connections that a rule set is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl Recipe {
     /// The ports that are allowed with one address.
     pub(super) fn allowed(&self, cluster: &Cluster, address: IpAddr) -> Ports {
         let own = self.at(cluster, address);
-        own.unwrap_or_else(|| self.in_blocks(IpRange::one(address)))
+        own.unwrap_or_else(|| self.in_blocks(IpNet::from(address)))
     }
 
     /// The whole rule set.
@@ -134,7 +134,7 @@ impl Recipe {
         let dns = self.dns.as_ref().map(|(address, _)| *address);
         for address in pods.into_iter().flatten().chain(dns) {
             if let Some(ports) = self.at(cluster, address) {
-                ranges.insert(IpRange::one(address), ports);
+                ranges.insert(IpNet::from(address), ports);
             }
         }
         ranges
@@ -145,7 +145,7 @@ impl Recipe {
         if let Some((_, ports)) = self.dns.as_ref().filter(|(dns, _)| *dns == address) {
             return Some(ports.clone());
         }
-        let range = IpRange::one(address);
+        let range = IpNet::from(address);
         let by_block = self.blocks.rules_for(range);
         let without_pods = self.ports_of(&by_block);
         let mut ports = without_pods.clone();
@@ -160,7 +160,7 @@ impl Recipe {
         (ports != without_pods || self.blocks.names(range)).then_some(ports)
     }
 
-    fn in_blocks(&self, range: IpRange) -> Ports {
+    fn in_blocks(&self, range: IpNet) -> Ports {
         self.ports_of(&self.blocks.rules_for(range))
     }
 

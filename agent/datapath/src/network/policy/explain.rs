@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_view::ClusterState;
@@ -12,7 +13,6 @@ use pintle_view::ClusterState;
 use super::cluster::{Cluster, Touched};
 use super::compile::{Direction, Recipe};
 use super::rules::Policy;
-use crate::network::IpRange;
 
 /// A policy that selects a pod, and whether it allows a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Explainer(Cluster);
 
 impl Explainer {
     /// Of the cluster as a node knows it now. Without `cluster_cidrs`, every pod address is trusted.
-    pub fn of(state: &ClusterState, cluster_cidrs: Vec<IpRange>) -> Self {
+    pub fn of(state: &ClusterState, cluster_cidrs: Vec<IpNet>) -> Self {
         let mut cluster = Cluster::new(cluster_cidrs);
         for change in state.policies() {
             cluster.apply(change, &mut Touched::default());

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ContainerPort;
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
@@ -15,7 +16,7 @@ use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::selector::LabelSelector;
 
 use super::ports::{PortRange, Ports};
-use crate::network::{Cidr, Cidr6, IpRange};
+use crate::cidr;
 
 pub(super) const IPPROTO_TCP: u8 = 6;
 pub(super) const IPPROTO_UDP: u8 = 17;
@@ -53,8 +54,8 @@ pub(super) enum Peer {
 /// Addresses, but for some.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Block {
-    pub(super) range: IpRange,
-    pub(super) except: Vec<IpRange>,
+    pub(super) range: IpNet,
+    pub(super) except: Vec<IpNet>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,7 +109,7 @@ impl Rule {
     ) -> Self {
         let peers = match peers {
             // Everybody.
-            None | Some([]) => [IpRange::V4(Cidr::ALL), IpRange::V6(Cidr6::ALL_6)]
+            None | Some([]) => [cidr::ALL_V4, cidr::ALL_V6]
                 .map(|range| {
                     Peer::Block(Block {
                         range,
@@ -159,10 +160,10 @@ impl Block {
             .except
             .iter()
             .flatten()
-            .map(|range| IpRange::around_text(range));
+            .map(|range| cidr::around_text(range));
         Some(Self {
             // Bits behind the prefix, which were allowed once, do not count.
-            range: IpRange::around_text(&block.cidr)?,
+            range: cidr::around_text(&block.cidr)?,
             // Without one that cannot be read, the block would allow too much.
             except: except.collect::<Option<_>>()?,
         })

@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use pintle_ebpf_abi::NO_PORT;
-use pintle_host::describe;
+use pintle_util::error;
 use pintle_view::PolicyChange;
 
 use super::capacity::{self, Entries};
@@ -15,7 +16,7 @@ use super::cluster::{Cluster, Touched};
 use super::compile::{Direction, MAX_COMPLEXITY, Ranges, Recipe};
 use super::ports::{PortRange, Ports};
 use super::table::{Op, Table, Wanted};
-use crate::network::IpRange;
+use crate::cidr;
 use crate::service::{DataPath, DataPathError, Isolation, RemoteRange};
 
 /// State of the synchroniser's task.
@@ -60,7 +61,7 @@ impl LocalPod {
 }
 
 impl Synchroniser {
-    pub(crate) fn new(data_path: DataPath, cluster_cidrs: Vec<IpRange>) -> Self {
+    pub(crate) fn new(data_path: DataPath, cluster_cidrs: Vec<IpNet>) -> Self {
         Self {
             data_path,
             cluster: Cluster::new(cluster_cidrs),
@@ -100,7 +101,7 @@ impl Synchroniser {
             }
             match self.adopt() {
                 Ok(sets) => adopted = sets,
-                Err(error) => return Some(describe::chain(&error)),
+                Err(error) => return Some(error::chain(&error)),
             }
             touched.pods.extend(self.cluster.own_keys().cloned());
         }
@@ -120,7 +121,7 @@ impl Synchroniser {
             self.suspend_unwritten();
             result = result.and(self.write());
         }
-        let error = result.err().map(|error| describe::chain(&error));
+        let error = result.err().map(|error| error::chain(&error));
         let problems: Vec<String> = error.into_iter().chain(self.denials()).collect();
         (!problems.is_empty()).then(|| problems.join("; "))
     }
@@ -242,7 +243,7 @@ impl Synchroniser {
             }
             for address in addresses {
                 let ports = recipe.at(&self.cluster, *address);
-                self.wanted.insert((*id, IpRange::one(*address)), ports);
+                self.wanted.insert((*id, IpNet::from(*address)), ports);
             }
         }
     }
@@ -325,7 +326,7 @@ impl Synchroniser {
                 set.is_suspended = true;
             }
             // What was to be written of it, and what is there.
-            for ((rules, _), ports) in self.wanted.range_mut((id, IpRange::FIRST)..) {
+            for ((rules, _), ports) in self.wanted.range_mut((id, cidr::ALL_V4)..) {
                 if *rules != id {
                     break;
                 }
@@ -468,7 +469,7 @@ impl Writer<'_> {
     }
 }
 
-fn remote(rules: u32, range: IpRange, ports: u32) -> RemoteRange {
+fn remote(rules: u32, range: IpNet, ports: u32) -> RemoteRange {
     RemoteRange {
         rules,
         range,

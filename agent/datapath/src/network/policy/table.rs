@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use ipnet::IpNet;
 use pintle_ebpf_abi::{EVERY_PORT, NO_PORT};
 
 use super::compile::Ranges;
 use super::ports::Ports;
-use crate::network::IpRange;
+use crate::cidr;
 
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,22 +20,22 @@ pub(super) enum Op {
     RemovePorts(u32, Ports),
     PutRange {
         rules: u32,
-        range: IpRange,
+        range: IpNet,
         ports: u32,
     },
     RemoveRange {
         rules: u32,
-        range: IpRange,
+        range: IpNet,
     },
 }
 
 /// What ranges of rule sets should allow; `None`: they should not be there.
-pub(super) type Wanted = BTreeMap<(u32, IpRange), Option<Ports>>;
+pub(super) type Wanted = BTreeMap<(u32, IpNet), Option<Ports>>;
 
 /// See the module's description.
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    ranges: BTreeMap<(u32, IpRange), u32>,
+    ranges: BTreeMap<(u32, IpNet), u32>,
     ports: HashMap<u32, Ports>,
     ids: BTreeMap<Ports, u32>,
     /// How many ranges have a set of ports.
@@ -45,7 +46,7 @@ pub(super) struct Table {
 impl Table {
     /// Of what is in the maps already.
     pub(super) fn adopt(
-        ranges: impl IntoIterator<Item = (u32, IpRange, u32)>,
+        ranges: impl IntoIterator<Item = (u32, IpNet, u32)>,
         ports: impl IntoIterator<Item = (u32, Ports)>,
     ) -> Self {
         let mut table = Self::default();
@@ -78,9 +79,9 @@ impl Table {
     }
 
     /// Ranges of a rule set.
-    pub(super) fn ranges(&self, rules: u32) -> impl Iterator<Item = IpRange> {
+    pub(super) fn ranges(&self, rules: u32) -> impl Iterator<Item = IpNet> {
         self.ranges
-            .range((rules, IpRange::FIRST)..)
+            .range((rules, cidr::ALL_V4)..)
             .take_while(move |((own, _), _)| *own == rules)
             .map(|((_, range), _)| *range)
     }
@@ -112,7 +113,7 @@ impl Table {
             }
         }
         puts.sort_by_key(|op| match op {
-            Op::PutRange { range, .. } => std::cmp::Reverse(range.prefix()),
+            Op::PutRange { range, .. } => std::cmp::Reverse(range.prefix_len()),
             _ => std::cmp::Reverse(0),
         });
         let new_ports = new_ports.into_iter();
@@ -126,11 +127,11 @@ impl Table {
     /// What nothing refers to afterwards, but for the ports that only it has.
     pub(super) fn removals(&self, wanted: &Wanted) -> Vec<Op> {
         let gone = wanted.iter().filter(|(_, ports)| ports.is_none());
-        let mut gone: Vec<(u32, IpRange)> = gone
+        let mut gone: Vec<(u32, IpNet)> = gone
             .map(|(key, _)| *key)
             .filter(|key| self.ranges.contains_key(key))
             .collect();
-        gone.sort_by_key(|(_, range)| range.prefix());
+        gone.sort_by_key(|(_, range)| range.prefix_len());
         gone.into_iter()
             .map(|(rules, range)| Op::RemoveRange { rules, range })
             .collect()
@@ -198,7 +199,7 @@ mod tests {
     /// What the maps would hold.
     #[derive(Default)]
     struct Maps {
-        ranges: BTreeMap<(u32, IpRange), u32>,
+        ranges: BTreeMap<(u32, IpNet), u32>,
         ports: BTreeMap<u32, Ports>,
     }
 
@@ -240,7 +241,7 @@ mod tests {
     fn wanted() -> impl Strategy<Value = Wanted> {
         let range = (0_u32..4, 30_u8..=32).prop_map(|(address, prefix)| {
             let address = std::net::Ipv4Addr::from_bits(0x0a00_0000 | address);
-            IpRange::around(address.into(), prefix)
+            cidr::around(address.into(), prefix)
         });
         prop::collection::btree_map((1_u32..3, range), ports(), 0..8)
     }
@@ -249,7 +250,7 @@ mod tests {
         #[test]
         fn the_maps_end_up_with_what_is_wanted(steps in prop::collection::vec(wanted(), 1..6)) {
             let (mut table, mut maps) = (Table::default(), Maps::default());
-            let mut expected: BTreeMap<(u32, IpRange), Ports> = BTreeMap::new();
+            let mut expected: BTreeMap<(u32, IpNet), Ports> = BTreeMap::new();
             for wanted in steps {
                 for (key, ports) in &wanted {
                     match ports {

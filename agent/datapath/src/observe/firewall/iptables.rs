@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use ipnet::IpNet;
+
 use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command};
-use crate::network::IpRange;
+use crate::cidr;
 
 /// One of the iptables programs. Each has rules of its own.
 #[derive(Debug)]
@@ -95,7 +97,7 @@ impl Ruleset {
             && self.chains.contains_key(chain)
     }
 
-    pub(super) fn block(&self, packet: &Packet<'_>, pods: IpRange) -> Option<Block> {
+    pub(super) fn block(&self, packet: &Packet<'_>, pods: IpNet) -> Option<Block> {
         if packet.is_ipv6 != self.tool.is_ipv6 {
             return None;
         }
@@ -183,8 +185,8 @@ fn condition(option: &str, value: &str, packet: &Packet<'_>) -> Option<bool> {
         "-m" => PLAIN_MODULES.contains(&value).then_some(true),
         "--comment" => Some(true),
         "-f" => Some(false),
-        "-s" => Some(packet.from.is_in(IpRange::around_text(value)?)),
-        "-d" => Some(packet.to.is_in(IpRange::around_text(value)?)),
+        "-s" => Some(packet.from.is_in(cidr::around_text(value)?)),
+        "-d" => Some(packet.to.is_in(cidr::around_text(value)?)),
         "-i" => Some(has_interface(&packet.from)),
         "-o" => Some(has_interface(&packet.to)),
         "-p" => Some(is_listed(&packet.protocol_name()) || value.parse() == Ok(packet.protocol)),

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command, quote};
-use crate::network::IpRange;
+use crate::cidr;
 
 /// Statements that neither match nor decide.
 const NEUTRAL: [&str; 6] = ["counter", "log", "mangle", "flow", "notrack", "continue"];
@@ -48,7 +49,7 @@ impl Ruleset {
     pub(super) fn blocks(
         &self,
         packet: &Packet<'_>,
-        pods: IpRange,
+        pods: IpNet,
         is_known: &dyn Fn(&str, &str) -> bool,
     ) -> Vec<Block> {
         let ip = if packet.is_ipv6 { "ip6" } else { "ip" };
@@ -230,7 +231,7 @@ impl<'a, 'p> Scope<'a, 'p> {
             Field::Address(end) => {
                 if let Some(prefix) = value.get("prefix") {
                     let length = u8::try_from(prefix["len"].as_u64()?).ok()?;
-                    return Some(end.is_in(IpRange::around(address(&prefix["addr"])?, length)));
+                    return Some(end.is_in(cidr::around(address(&prefix["addr"])?, length)));
                 }
                 let range = address(first)?..=address(last)?;
                 Some(end.address.is_some_and(|own| range.contains(&own)))

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use pintle_ebpf_abi::Reason;
@@ -11,7 +12,8 @@ use pintle_view::ClusterState;
 use serde::Serialize;
 
 use super::{Count, Key, Verdict};
-use crate::network::{ClusterCidr, Direction, IpRange, isolating};
+use crate::cidr::ClusterCidr;
+use crate::network::{Direction, isolating};
 use crate::observe::names::{Names, protocol_name};
 
 /// Entries that are kept; beyond them, the least recently seen are evicted.
@@ -168,7 +170,7 @@ pub(super) struct Resolver<'a> {
     node: &'a str,
     state: &'a ClusterState,
     names: Names,
-    pod_cidrs: Vec<IpRange>,
+    pod_cidrs: Vec<IpNet>,
 }
 
 impl<'a> Resolver<'a> {
@@ -246,7 +248,7 @@ impl<'a> Resolver<'a> {
             };
         }
         let Some(key) = self.names.pod(address) else {
-            let is_pod = self.pod_cidrs.iter().any(|cidr| cidr.contains(address));
+            let is_pod = self.pod_cidrs.iter().any(|cidr| cidr.contains(&address));
             return unnamed(if is_pod { "Pod" } else { "External" }, address);
         };
         let (namespace, name) = key.split_once('/').unwrap_or_default();

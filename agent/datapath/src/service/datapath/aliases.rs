@@ -10,10 +10,11 @@ use std::os::fd::AsFd as _;
 use aya::Ebpf;
 use aya::maps::lpm_trie::Key;
 use aya::maps::{HashMap, IterableMap as _, MapData};
+use ipnet::Ipv6Net;
 use pintle_ebpf_abi::{Address6, Entry, Range6, is_alias, map};
 
 use super::{DataPath, DataPathError, collect, is_not_found, map_error, take};
-use crate::network::Cidr6;
+use crate::cidr::Address;
 use crate::service::aliases::AliasBook;
 use crate::sys::bpf::entries::Layout;
 
@@ -140,18 +141,15 @@ impl DataPath {
 }
 
 /// A range as the prefix it is in the maps: of a service number, or of a rule set.
-pub(super) fn range_key(id: u32, range: Cidr6) -> Key<<Range6 as Entry>::Bytes> {
+pub(super) fn range_key(id: u32, range: Ipv6Net) -> Key<<Range6 as Entry>::Bytes> {
     let address = Address6::from_bytes(range.network().octets());
-    let length = Range6::PREFIX + u32::from(range.prefix());
+    let length = Range6::PREFIX + u32::from(range.prefix_len());
     Key::new(length, Range6::of(id, address).to_bytes())
 }
 
-pub(super) fn range(key: &Key<<Range6 as Entry>::Bytes>) -> (u32, Cidr6) {
+pub(super) fn range(key: &Key<<Range6 as Entry>::Bytes>) -> (u32, Ipv6Net) {
     let Range6 { id, a, b, c, d } = Range6::from_bytes(key.data());
     let network = Ipv6Addr::from(Address6 { a, b, c, d }.to_bytes());
     let length = key.prefix_len().saturating_sub(Range6::PREFIX);
-    (
-        id,
-        Cidr6::around(network, u8::try_from(length).unwrap_or(128)),
-    )
+    (id, network.net(u8::try_from(length).unwrap_or(128)))
 }

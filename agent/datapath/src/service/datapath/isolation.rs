@@ -11,6 +11,7 @@ use std::os::fd::AsFd as _;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Array, IterableMap as _, MapData, PerCpuHashMap};
 use aya::programs::tc::TcAttachType;
+use ipnet::{IpNet, Ipv4Net};
 use nix::net::if_::if_nametoindex;
 use pintle_ebpf_abi::{
     Address6, Entry, LOCAL_IPV4, LOCAL_IPV6, Pod, PortKey, Range6, RemoteKey, STRICT, map, program,
@@ -20,7 +21,7 @@ use super::{
     DataPath, DataPathError, Loaded, PodLink, aliases, collect, is_not_found, map_error, put_range,
     remove_range, take_array, take_counters, take_trie, wire,
 };
-use crate::network::{Cidr, IpRange};
+use crate::cidr::Address;
 use crate::service::hook::Hook;
 use crate::sys;
 use crate::sys::bpf::entries::Layout;
@@ -56,7 +57,7 @@ impl Isolation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemoteRange {
     pub(crate) rules: u32,
-    pub(crate) range: IpRange,
+    pub(crate) range: IpNet,
     pub(crate) ports: u32,
 }
 
@@ -290,7 +291,7 @@ impl DataPath {
             let address = Ipv4Addr::from(remote.address.to_ne_bytes());
             RemoteRange {
                 rules: remote.rules,
-                range: IpRange::V4(Cidr::around(address, prefix)),
+                range: IpNet::V4(address.net(prefix)),
                 ports,
             }
         };
@@ -299,7 +300,7 @@ impl DataPath {
             let (rules, range) = aliases::range(&key);
             RemoteRange {
                 rules,
-                range: IpRange::V6(range),
+                range: IpNet::V6(range),
                 ports,
             }
         };
@@ -337,12 +338,12 @@ impl DataPath {
         let policy = &mut loaded.maps.policy;
         match range.range {
             // Nobody has such an address.
-            IpRange::V6(_) if !self.inner.dual_stack => Ok(()),
-            IpRange::V4(own) => {
+            IpNet::V6(_) if !self.inner.dual_stack => Ok(()),
+            IpNet::V4(own) => {
                 let key = remote_key(range.rules, own);
                 put_range(map::REMOTES, &mut policy.remotes, &key, range.ports)
             }
-            IpRange::V6(own) => {
+            IpNet::V6(own) => {
                 let key = aliases::range_key(range.rules, own);
                 put_range(map::REMOTES_6, &mut policy.remotes_6, &key, range.ports)
             }
@@ -354,11 +355,11 @@ impl DataPath {
         let mut loaded = self.inner.loaded.lock();
         let policy = &mut loaded.maps.policy;
         match range.range {
-            IpRange::V4(own) => {
+            IpNet::V4(own) => {
                 let key = remote_key(range.rules, own);
                 remove_range(map::REMOTES, &mut policy.remotes, &key)
             }
-            IpRange::V6(own) => {
+            IpNet::V6(own) => {
                 let key = aliases::range_key(range.rules, own);
                 remove_range(map::REMOTES_6, &mut policy.remotes_6, &key)
             }
@@ -433,12 +434,12 @@ fn local_key(address: IpAddr) -> Range6 {
     }
 }
 
-fn remote_key(rules: u32, range: Cidr) -> Key<<RemoteKey as Entry>::Bytes> {
+fn remote_key(rules: u32, range: Ipv4Net) -> Key<<RemoteKey as Entry>::Bytes> {
     let key = RemoteKey {
         rules,
         address: wire(range.network()),
     };
-    let length = RemoteKey::PREFIX + u32::from(range.prefix());
+    let length = RemoteKey::PREFIX + u32::from(range.prefix_len());
     Key::new(length, key.to_bytes())
 }
 

@@ -13,7 +13,7 @@ use pintle_ebpf_abi::{
     EXTERNAL, MAX_ADDRESSES, NODE_ADDRESS, ONLY_CLUSTER_IPS, OVERLAY_ADDRESS, OVERLAY_INTERFACE,
     OWN, PEER, map, program,
 };
-use pintle_host::describe;
+use pintle_util::error;
 
 use super::super::hook::{Hook, clsact_mark, remove_clsact};
 use super::super::uplink::Uplink;
@@ -126,7 +126,7 @@ impl DataPath {
             let attached = self.attach_outside(&mut loaded, &links, *index, interface);
             match attached {
                 Err(error) if uplink.is_some_and(|uplink| uplink.ifindex != *index) => {
-                    let error = describe::chain(&error);
+                    let error = error::chain(&error);
                     tracing::warn!(interface, error, "no Service is reached by this interface");
                 }
                 attached => attached?,

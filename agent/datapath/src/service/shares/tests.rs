@@ -5,7 +5,6 @@ use proptest::prelude::*;
 
 use super::super::desired::{PortId, Sharing, TCP};
 use super::*;
-use crate::network::IpRange;
 
 const CAPACITY: usize = 256;
 
@@ -26,7 +25,7 @@ fn port(family: Family, frontends: u32, backends: u32, ranges: u8) -> DesiredPor
         address,
         ..Backend::default()
     };
-    let range = |last| (IpRange::one([192, 0, 2, last].into()), true);
+    let range = |last| (crate::cidr::around([192, 0, 2, last].into(), 32), true);
     DesiredPort {
         id: PortId {
             name: String::new(),

@@ -1,7 +1,7 @@
 //! Pods follow the uplink's GSO size, and packets over 64 KiB arrive whole, also at a pod with a bandwidth limit.
 
 use super::*;
-use crate::network::big_tcp::GsoSize;
+use crate::netlink::GsoSize;
 
 const BIG: GsoSize = GsoSize {
     ipv4: 196_608,

@@ -10,7 +10,7 @@ use super::ipv6::{FAR_6, NEAR_6, SERVICE, both, second};
 use super::policy::{Echo, MOMENT, enforce};
 use super::uplink::{FAR, NEAR, NODE_PORT, ip, link};
 use super::*;
-use crate::network::netlink::Mac;
+use crate::netlink::Mac;
 use crate::service::Uplink;
 use crate::service::cluster::fixtures::adjusted;
 use crate::service::testing::Synchroniser;
@@ -66,8 +66,8 @@ fn settle<A: Address>(netlink: &mut Netlink, eth: u32, (own, gateway): (A, A), m
     netlink.add_address(eth, own).unwrap();
     netlink.add_neighbour(eth, gateway, mac).unwrap();
     for (destination, via) in [
-        (Cidr::one(gateway), Via::Link(eth)),
-        (Cidr::around(own, 0), Via::Gateway(gateway, eth)),
+        (A::Net::from(gateway), Via::Link(eth)),
+        (own.net(0), Via::Gateway(gateway, eth)),
     ] {
         let route = Route {
             destination,

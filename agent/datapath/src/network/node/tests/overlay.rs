@@ -38,7 +38,7 @@ pub(super) fn connect(
         connect_outside(&mut netlink, "uplink", own, gateway);
         let link = netlink.link("uplink").unwrap().unwrap();
         let default = Route {
-            destination: Cidr::around(Ipv4Addr::UNSPECIFIED, 0),
+            destination: Ipv4Addr::UNSPECIFIED.net(0),
             via: Via::Gateway(gateway, link.index),
             source: None,
         };
@@ -67,7 +67,7 @@ fn pods_reach_each_other_through_routers() {
     let hosts = [Namespace::new(), Namespace::new()];
     let pods = [Namespace::new(), Namespace::new()];
     let addresses = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(198, 51, 100, 1)];
-    let ranges: [Cidr; 2] = [
+    let ranges: [Ipv4Net; 2] = [
         "10.244.7.0/24".parse().unwrap(),
         "10.244.8.0/24".parse().unwrap(),
     ];
@@ -169,7 +169,7 @@ fn the_data_path_leads_through_routers() {
     let hosts = [Namespace::new(), Namespace::new()];
     let (client, pod) = (Namespace::new(), Namespace::new());
     let addresses = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(198, 51, 100, 1)];
-    let ranges: [Cidr; 2] = [
+    let ranges: [Ipv4Net; 2] = [
         "10.244.7.0/24".parse().unwrap(),
         "10.244.8.0/24".parse().unwrap(),
     ];

@@ -68,7 +68,7 @@ fn tables_routes_addresses_neighbours_links_and_sysctls_are_restored() {
     let ip = attach_with(&host, &node, "uid", &pod, bandwidth);
     let peer = |number: u8, address| PeerRoute {
         name: format!("node{number}"),
-        pods: Cidr::around(Ipv4Addr::new(10, 244, number, 0), 24),
+        pods: Ipv4Addr::new(10, 244, number, 0).net(24),
         address,
         ipv6: None,
     };

@@ -306,8 +306,8 @@ fn is_port(own: &Value, listening: Option<&Value>, protocol: u8, port: u16) -> b
 
 /// As the BPF programs look it up.
 fn look_up(ranges: &Ranges, address: std::net::IpAddr, protocol: u8, port: u16) -> bool {
-    let around = ranges.iter().filter(|(range, _)| range.contains(address));
-    match around.max_by_key(|(range, _)| range.prefix()) {
+    let around = ranges.iter().filter(|(range, _)| range.contains(&address));
+    match around.max_by_key(|(range, _)| range.prefix_len()) {
         None => false,
         Some((_, Ports::Every)) => true,
         Some((_, ports @ Ports::These(_))) => ports.prefixes().iter().any(|own| {
@@ -372,7 +372,7 @@ proptest! {
             }
         }
         for address in touched.addresses {
-            let range = IpRange::one(address);
+            let range = IpNet::from(address);
             match recipe.at(&cluster, address) {
                 Some(ports) => ranges.insert(range, ports),
                 None => ranges.remove(&range),

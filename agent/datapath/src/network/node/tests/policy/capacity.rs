@@ -1,7 +1,8 @@
 //! Policies that do not fit into the maps.
 
+use ipnet::IpNet;
+
 use super::*;
-use crate::network::IpRange;
 use crate::service::RemoteRange;
 
 fn smallest(config: &ServiceConfig) -> Result<DataPath, DataPathError> {
@@ -23,10 +24,10 @@ fn problem(bench: &Bench, changes: Vec<PolicyChange>) -> String {
         .unwrap()
 }
 
-fn hosts(count: usize) -> impl Iterator<Item = IpRange> {
+fn hosts(count: usize) -> impl Iterator<Item = IpNet> {
     (0xc612_0000..)
         .take(count)
-        .map(|bits| IpRange::one(Ipv4Addr::from_bits(bits).into()))
+        .map(|bits| IpNet::from(IpAddr::V4(Ipv4Addr::from_bits(bits))))
 }
 
 #[test]
@@ -47,7 +48,7 @@ fn a_namespace_that_fills_the_maps_denies_only_its_own_pods() {
 
     // Each of these leaves one entry free.
     let [cidrs, _, ports] = bench.data_path.policy_capacity().unwrap();
-    let blocks = hosts(cidrs - 2).chain([IpRange::FIRST]);
+    let blocks = hosts(cidrs - 2).chain([crate::cidr::ALL_V4]);
     let blocks: Vec<_> = blocks
         .map(|it| json!({"ipBlock": {"cidr": it.to_string()}}))
         .collect();

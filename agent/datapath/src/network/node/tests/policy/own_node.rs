@@ -149,7 +149,7 @@ fn the_exemption_follows_the_nodes_addresses() {
             delivers(&sender, &receiver)
         };
         assert!(reaches(&bench.host));
-        let cidr = crate::network::IpRange::one(floating);
+        let cidr = ipnet::IpNet::from(floating);
         ip(&bench.host, format!("address del {cidr} dev uplink"));
         ip(&bench.host, format!("route add {floating} via {via}"));
         bench.sync_addresses();

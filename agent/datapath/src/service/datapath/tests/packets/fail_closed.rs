@@ -4,7 +4,6 @@ use pintle_ebpf_abi::EVERY_PORT;
 
 use super::damaged::{BACKEND_6, NODE_6, POD_6, know_ipv6, link_6};
 use super::*;
-use crate::network::IpRange;
 
 /// Rule sets of `POD`.
 const INGRESS: u32 = 1;
@@ -28,7 +27,7 @@ impl Programs {
 
     /// Sets what a rule set allows with `BACKEND`.
     fn allow(&self, rules: u32, ports: u32) {
-        for range in [BACKEND.into(), BACKEND_6.into()].map(IpRange::one) {
+        for range in [BACKEND.into(), BACKEND_6.into()].map(|ip| crate::cidr::around(ip, 128)) {
             self.data_path
                 .put_remote(&RemoteRange {
                     rules,

@@ -194,7 +194,7 @@ fn the_result_has_what_was_there_and_what_is_new() {
         hardware: [0x0a, 0x70, 10, 244, 0, 9],
         host_interface: "pt1".to_owned(),
         host_hardware: [0x0a, 0x71, 10, 244, 0, 9],
-        routes: vec![IpRange::FIRST, "::/0".parse().unwrap()],
+        routes: vec![crate::cidr::ALL_V4, "::/0".parse().unwrap()],
         resolver: Some(Ipv4Addr::new(10, 96, 0, 10)),
     };
     let answer = |version, previous: Value| {

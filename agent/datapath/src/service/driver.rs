@@ -8,13 +8,12 @@
 
 use std::io;
 
-use netlink_packet_route::link::InfoKind;
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
+use rtnetlink::packet_core::NLM_F_ACK;
+use rtnetlink::packet_route::link::InfoKind;
+use rtnetlink::sys::{Socket, protocols::NETLINK_GENERIC};
 
-use super::netlink::{Netlink, NetlinkError};
+use crate::netlink::{Netlink, NetlinkError, raw};
 
-const NLM_F_REQUEST: u16 = 0x1;
-const NLMSG_ERROR: u16 = 2;
 /// The family that tells the numbers of the others, its request for that, and the attributes.
 const CONTROL: u16 = 0x10;
 const GET_FAMILY: u8 = 3;
@@ -28,8 +27,6 @@ const DEVICE_FEATURES: u16 = 3;
 const BASIC: u64 = 1;
 /// Frames that programs redirect to the interface go out.
 const TRANSMITS: u64 = 4;
-/// Bytes of the two headers before the attributes.
-const HEADERS: usize = 20;
 
 /// How programs send frames out again by the interface they came by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,9 +86,7 @@ impl Driver {
 
 /// `None`: this kernel does not tell.
 fn features(index: u32) -> io::Result<Option<u64>> {
-    let mut socket = Socket::new(NETLINK_GENERIC)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    let socket = raw::connect(NETLINK_GENERIC)?;
     let family = match ask(
         &socket,
         (CONTROL, GET_FAMILY),
@@ -114,41 +109,14 @@ fn ask(
     (name, value): (u16, &[u8]),
     wanted: u16,
 ) -> io::Result<Vec<u8>> {
-    let short = |length: usize| u16::try_from(length).map_err(io::Error::other);
-    let mut attribute = Vec::new();
-    attribute.extend(short(4 + value.len())?.to_ne_bytes());
-    attribute.extend(name.to_ne_bytes());
-    attribute.extend(value);
-    attribute.resize(attribute.len().next_multiple_of(4), 0);
-    let length = u32::from(short(HEADERS + attribute.len())?);
-    let mut request = Vec::new();
-    request.extend(length.to_ne_bytes());
-    request.extend(family.to_ne_bytes());
-    request.extend(NLM_F_REQUEST.to_ne_bytes());
-    // Sequence number and sender: there is one request at a time, and the kernel knows the socket.
-    request.extend([0; 8]);
-    request.extend([command, 1, 0, 0]);
-    request.extend(attribute);
-    socket.send(&request, 0)?;
-    let (answer, _) = socket.recv_from_full()?;
-    if answer.get(4..6) == Some(&NLMSG_ERROR.to_ne_bytes()[..]) {
-        let code = i32::from_ne_bytes(exactly(answer.get(16..20).unwrap_or_default())?);
-        return Err(io::Error::from_raw_os_error(-code));
-    }
-    let mut rest = answer.get(HEADERS..).unwrap_or_default();
-    while let Some((header, _)) = rest.split_first_chunk::<4>() {
-        let [a, b, c, d] = *header;
-        let length = usize::from(u16::from_ne_bytes([a, b]));
-        let name = u16::from_ne_bytes([c, d]);
-        let Some(value) = rest.get(4..length) else {
-            break;
-        };
-        if name == wanted {
-            return Ok(value.to_vec());
-        }
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
-    Err(io::ErrorKind::InvalidData.into())
+    // `struct genlmsghdr`.
+    let header = [command, 1, 0, 0];
+    let request = [&header[..], &raw::encode_attribute(name, value)?].concat();
+    let responses = raw::request(socket, family, NLM_F_ACK, &request)?;
+    let value = responses
+        .first()
+        .and_then(|it| raw::attribute(it, header.len(), wanted));
+    Ok(value.ok_or(io::ErrorKind::InvalidData)?.to_vec())
 }
 
 fn exactly<const LENGTH: usize>(bytes: &[u8]) -> io::Result<[u8; LENGTH]> {

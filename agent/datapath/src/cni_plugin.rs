@@ -6,10 +6,11 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
-use super::{PluginError, Version, code, is_identifier, is_interface};
-use crate::network::{Attachment, Bandwidth, Connection, IpRange};
+use crate::cni::{PluginError, Version, code, is_identifier, is_interface};
+use crate::network::{Attachment, Bandwidth, Connection};
 
 /// Keys that a plugin's configuration may have. The others would be wishes that nobody fulfils.
 const KNOWN: [&str; 12] = [
@@ -137,10 +138,12 @@ fn read(
     let document = document?;
     let version: Version = match document.get("cniVersion") {
         Some(Value::String(version)) => {
-            version.parse().map_err(|error: super::UnknownVersion| {
-                PluginError::new(code::INCOMPATIBLE_VERSION, "incompatible CNI versions")
-                    .with(error.to_string())
-            })?
+            version
+                .parse()
+                .map_err(|error: crate::cni::UnknownVersion| {
+                    PluginError::new(code::INCOMPATIBLE_VERSION, "incompatible CNI versions")
+                        .with(error.to_string())
+                })?
         }
         _ => {
             return Err(invalid("cniVersion", "it must be a text such as \"1.0.0\""));
@@ -446,7 +449,7 @@ pub fn added(
     let before = extend(&mut result, "interfaces", [host, inside]);
     let ip = |address: IpAddr, gateway: IpAddr, family: &str| {
         let mut ip = json!({
-            "address": IpRange::one(address).to_string(),
+            "address": IpNet::from(address).to_string(),
             "gateway": gateway,
             "interface": before + 1,
         });
@@ -461,7 +464,7 @@ pub fn added(
     extend(&mut result, "ips", [first].into_iter().chain(second));
     let routes = connection.routes.iter().map(|route| {
         let by = match (route, ipv6) {
-            (IpRange::V6(_), Some((_, gateway))) => IpAddr::V6(*gateway),
+            (IpNet::V6(_), Some((_, gateway))) => IpAddr::V6(*gateway),
             _ => IpAddr::V4(*gateway),
         };
         json!({"dst": route.to_string(), "gw": by})

@@ -1,0 +1,681 @@
+//! Requests to the kernel's routing subsystem by `rtnetlink`, one at a time and synchronous.
+//!
+//! A [`Netlink`] belongs to the network namespace of the thread that opened it and stays there
+//! whoever uses it later: that is how the agent works inside a pod's namespace without leaving
+//! its own. Changes links, addresses, routes and neighbours; decides nothing.
+
+mod big_tcp;
+pub(crate) mod raw;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::RawFd;
+
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use ipnet::IpNet;
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, CacheInfo,
+};
+use rtnetlink::packet_route::link::{
+    InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    NetkitMode, NetkitPolicy,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
+};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
+    RouteType,
+};
+use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::{Error, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
+
+use crate::cidr::Address;
+use crate::sys;
+use transport::Transport;
+
+pub(crate) use big_tcp::GsoSize;
+pub(crate) use transport::{Notification, Notifications};
+
+/// The qdisc that limits bandwidth.
+const TOKEN_BUCKET: &str = "tbf";
+
+/// `rtm_protocol` of every route made here (`p`): shows who made it.
+pub(crate) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(112);
+
+/// `ifa_proto` of addresses that are not the node's own.
+const BALANCED_PROTOCOL: AddressProtocol = AddressProtocol::Other(112);
+
+/// Hardware address.
+pub(crate) type Mac = [u8; 6];
+
+/// A request the kernel did not carry out.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {request}")]
+pub struct NetlinkError {
+    /// What was asked for, in words.
+    pub request: String,
+    /// What the kernel said.
+    pub source: io::Error,
+}
+
+impl NetlinkError {
+    /// What was asked to be removed is not there.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(
+            self.source.raw_os_error(),
+            Some(libc::ENODEV | libc::ESRCH | libc::ENOENT | libc::EADDRNOTAVAIL)
+        )
+    }
+
+    /// There is no way to an address: no route, or one that says so.
+    fn is_unreachable(&self) -> bool {
+        matches!(
+            self.source.raw_os_error(),
+            Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL)
+        )
+    }
+}
+
+/// What the agent needs to know of a link.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Link {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+    pub(crate) alias: Option<String>,
+    pub(crate) mtu: u32,
+    pub(crate) gso_size: GsoSize,
+    /// The largest GSO size that the driver supports; 0 before Linux 5.19.
+    pub(crate) tso_max_size: u32,
+    /// Index of the other end, in that end's namespace, or of the link that it is on top of.
+    pub(crate) peer: Option<u32>,
+    /// What makes it; hardware has none.
+    pub(crate) kind: Option<InfoKind>,
+    pub(crate) address: Option<Mac>,
+    /// Number of the namespace the other end is in.
+    pub(crate) peer_namespace: Option<i32>,
+    /// What leaves by it has a limit, see `bandwidth`.
+    pub(crate) is_limited: bool,
+    pub(crate) is_up: bool,
+}
+
+/// A pair of interfaces to be made.
+#[derive(Clone, Debug)]
+pub(crate) struct LinkPair<'a> {
+    pub(crate) host_name: &'a str,
+    pub(crate) host_mac: Mac,
+    pub(crate) pod_name: &'a str,
+    pub(crate) pod_mac: Mac,
+    pub(crate) pod_netns: RawFd,
+    pub(crate) mtu: u32,
+}
+
+/// A route to be made.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Route<A: Address = Ipv4Addr> {
+    pub(crate) destination: A::Net,
+    pub(crate) via: Via<A>,
+    /// Source address the host uses.
+    pub(crate) source: Option<A>,
+}
+
+/// Where a route leads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Via<A = Ipv4Addr> {
+    /// The destination is on that link.
+    Link(u32),
+    /// A gateway on that link.
+    Gateway(A, u32),
+    /// A neighbour on whichever link the kernel reaches it by. The metric tells whose route it
+    /// is.
+    Neighbour { address: A, metric: u32 },
+    /// An address at the other end of the overlay's link. The metric tells whose route it is.
+    Overlay { next: A, index: u32, metric: u32 },
+    /// Nowhere: senders are told at once. The metric tells whose route it is.
+    Unreachable { metric: u32 },
+}
+
+/// An address of a load balancer on a link of the node, which answers there for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BalancedAddress {
+    /// The link's index.
+    pub(crate) index: u32,
+    pub(crate) address: Ipv6Addr,
+    /// Tells whose it is.
+    pub(crate) metric: u32,
+}
+
+/// Addresses of load balancers that this network namespace answers for although they are not the node's.
+/// None where the kernel cannot tell.
+pub fn balanced_addresses() -> BTreeSet<Ipv6Addr> {
+    let listed = Netlink::open().and_then(|mut netlink| netlink.balanced_addresses());
+    let listed = listed.unwrap_or_else(|error| {
+        tracing::debug!(%error, "addresses of load balancers are not known");
+        Vec::new()
+    });
+    listed.iter().map(|balanced| balanced.address).collect()
+}
+
+/// One socket in one network namespace.
+#[derive(Debug)]
+pub(crate) struct Netlink {
+    transport: Transport,
+    handle: Handle,
+}
+
+impl Netlink {
+    /// A socket in the calling thread's network namespace.
+    pub(crate) fn open() -> Result<Self, NetlinkError> {
+        let (transport, handle) = Transport::open(&[]).map_err(|source| NetlinkError {
+            request: "open a netlink socket".to_owned(),
+            source,
+        })?;
+        Ok(Self { transport, handle })
+    }
+
+    /// Cookie of the namespace this socket is in.
+    pub(crate) fn namespace(&mut self) -> Result<u64, NetlinkError> {
+        sys::netns::cookie(self.transport.socket()).map_err(|source| NetlinkError {
+            request: "identify a network namespace".to_owned(),
+            source,
+        })
+    }
+
+    /// The link of that name.
+    pub(crate) fn link(&mut self, name: &str) -> Result<Option<Link>, NetlinkError> {
+        let request = self.handle.link().get().match_name(name);
+        match self.list(format!("look up the interface {name}"), request.execute()) {
+            Ok(mut links) => Ok(links.pop().map(Link::from)),
+            Err(error) if error.is_gone() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// All links of this namespace.
+    pub(crate) fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
+        let links = self.handle.link().get().execute();
+        self.list("list interfaces", links.map_ok(Link::from))
+    }
+
+    /// Makes both ends of a veth pair, the second one in another namespace and still down: the
+    /// kernel cannot take it up before the pair is complete.
+    pub(crate) fn add_veth(&mut self, pair: &LinkPair<'_>) -> Result<(), NetlinkError> {
+        let peer = InfoVeth::Peer(pair.pod_side());
+        self.add_pair(pair, InfoKind::Veth, InfoData::Veth(peer))
+    }
+
+    /// The same of netkit. What is sent at the second end is dropped as long as there is no program that looks
+    /// at it.
+    pub(crate) fn add_netkit(&mut self, pair: &LinkPair<'_>) -> Result<(), NetlinkError> {
+        let settings = vec![
+            InfoNetkit::Mode(NetkitMode::L2),
+            InfoNetkit::PeerPolicy(NetkitPolicy::Drop),
+            InfoNetkit::Peer(pair.pod_side()),
+        ];
+        self.add_pair(pair, InfoKind::Netkit, InfoData::Netkit(settings))
+    }
+
+    /// Whether the kernel has netkit whose interfaces can be given hardware addresses (`CONFIG_NETKIT`, Linux 6.10).
+    /// It is asked for a mode that there is not: only one that has it gets as far as to mind, and nothing is made.
+    pub(crate) fn has_netkit(&mut self) -> bool {
+        let mode = InfoNetkit::Mode(NetkitMode::Other(u32::MAX));
+        let link = link_of_kind(InfoKind::Netkit, InfoData::Netkit(vec![mode]));
+        let link = link.address(vec![2, 0, 0, 0, 0, 1]).build();
+        let asked = self.add_link("look for netkit".to_owned(), link);
+        asked.is_err_and(|error| {
+            let said = error.source.raw_os_error();
+            matches!(said, Some(libc::EINVAL | libc::ERANGE))
+        })
+    }
+
+    fn add_pair(
+        &mut self,
+        pair: &LinkPair<'_>,
+        kind: InfoKind,
+        data: InfoData,
+    ) -> Result<(), NetlinkError> {
+        let link = link_of_kind(kind, data).name(pair.host_name).mtu(pair.mtu);
+        let link = link.address(pair.host_mac.to_vec()).up().build();
+        self.add_link(format!("create the interface {}", pair.host_name), link)
+    }
+
+    /// Creates a link; `what` describes that in an error.
+    pub(crate) fn add_link(&mut self, what: String, link: LinkMessage) -> Result<(), NetlinkError> {
+        self.run(what, self.handle.link().add(link).execute())
+    }
+
+    fn set_link(&mut self, what: String, link: LinkMessage) -> Result<(), NetlinkError> {
+        self.run(what, self.handle.link().set(link).execute())
+    }
+
+    /// Makes a bridge, up. One without ports is a place for addresses.
+    pub(crate) fn add_bridge(&mut self, name: &str) -> Result<(), NetlinkError> {
+        let link = LinkBridge::new(name).up().build();
+        self.add_link(format!("create the bridge {name}"), link)
+    }
+
+    /// Marks a link.
+    pub(crate) fn set_alias(&mut self, index: u32, alias: &str) -> Result<(), NetlinkError> {
+        let link = LinkUnspec::new_with_index(index).alias(alias).build();
+        self.set_link(format!("set the alias {alias}"), link)
+    }
+
+    /// Takes a link up.
+    pub(crate) fn set_up(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let link = LinkUnspec::new_with_index(index).up().build();
+        self.set_link("take an interface up".to_owned(), link)
+    }
+
+    /// Removes a link and with it addresses, routes and neighbours. Takes some 20 ms.
+    pub(crate) fn delete_link(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let request = self.handle.link().del(index);
+        gone_is_fine(self.run("remove an interface", request.execute()))
+    }
+
+    /// Gives a link an address of its own. Nobody else is asked whether he has it too.
+    pub(crate) fn add_address<A: Address>(
+        &mut self,
+        index: u32,
+        address: A,
+    ) -> Result<(), NetlinkError> {
+        let request = self.handle.address().add(index, address.into(), A::BITS);
+        let mut request = request.replace();
+        if matches!(address.into(), IpAddr::V6(_)) {
+            request.message_mut().header.flags = AddressHeaderFlags::Nodad;
+        }
+        self.run(format!("add the address {address}"), request.execute())
+    }
+
+    /// Has a link answer for an address that is not the node's own: it is never the source of what the
+    /// node sends, and makes no route.
+    pub(crate) fn add_balanced_address(
+        &mut self,
+        balanced: &BalancedAddress,
+    ) -> Result<(), NetlinkError> {
+        let address = balanced.address.into();
+        let request = self.handle.address().add(balanced.index, address, 128);
+        let mut request = request.replace();
+        let mut life = CacheInfo::default();
+        life.ifa_valid = u32::MAX;
+        request.message_mut().attributes.extend([
+            AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute),
+            AddressAttribute::CacheInfo(life),
+            AddressAttribute::RoutePriority(balanced.metric),
+            AddressAttribute::Protocol(BALANCED_PROTOCOL),
+        ]);
+        self.run(format!("add the address {address}"), request.execute())
+    }
+
+    /// All of those, of whichever instance; none where the kernel has no IPv6.
+    pub(crate) fn balanced_addresses(&mut self) -> Result<Vec<BalancedAddress>, NetlinkError> {
+        let messages = self.all_addresses(AddressFamily::Inet6)?;
+        Ok(messages.into_iter().filter_map(balanced).collect())
+    }
+
+    /// The addresses of all links.
+    pub(crate) fn all_addresses(
+        &mut self,
+        family: AddressFamily,
+    ) -> Result<Vec<AddressMessage>, NetlinkError> {
+        let mut request = self.handle.address().get();
+        request.message_mut().header.family = family;
+        self.list("list addresses", request.execute())
+    }
+
+    /// The addresses of a link, of one family.
+    pub(crate) fn addresses<A: Address>(&mut self, index: u32) -> Result<Vec<A>, NetlinkError> {
+        let messages = self.all_addresses(family::<A>())?;
+        let own = messages.iter().filter(|it| it.header.index == index);
+        let addresses = own.filter_map(|it| A::try_from_ip(local_address(it)?));
+        Ok(addresses.collect())
+    }
+
+    /// Takes an address off a link.
+    pub(crate) fn delete_address<A: Address>(
+        &mut self,
+        index: u32,
+        address: A,
+    ) -> Result<(), NetlinkError> {
+        let mut message = AddressMessage::default();
+        message.header.family = family::<A>();
+        message.header.prefix_len = A::BITS;
+        message.header.index = index;
+        message.attributes = vec![AddressAttribute::Local(address.into())];
+        let request = self.handle.address().del(message);
+        gone_is_fine(self.run(format!("remove the address {address}"), request.execute()))
+    }
+
+    /// Makes or replaces a route.
+    pub(crate) fn add_route<A: Address>(&mut self, route: &Route<A>) -> Result<(), NetlinkError> {
+        let what = format!("add the route to {}", route.destination);
+        let request = self.handle.route().add(route.message()).replace();
+        self.run(what, request.execute())
+    }
+
+    /// Removes a route.
+    pub(crate) fn delete_route<A: Address>(
+        &mut self,
+        route: &Route<A>,
+    ) -> Result<(), NetlinkError> {
+        let what = format!("remove the route to {}", route.destination);
+        gone_is_fine(self.run(what, self.handle.route().del(route.message()).execute()))
+    }
+
+    /// IPv4 routes of the main table.
+    pub(crate) fn routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+        self.routes_of::<Ipv4Addr>()
+    }
+
+    /// Routes of the main table, of one family.
+    pub(crate) fn routes_of<A: Address>(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family::<A>();
+        let mut routes = self.list("list routes", self.handle.route().get(message).execute())?;
+        routes.retain(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
+        Ok(routes)
+    }
+
+    /// The route that the kernel selects for a packet, from any table.
+    pub(crate) fn matching_routes<A: Address>(
+        &mut self,
+        destination: A,
+        source: A,
+        input: Option<u32>,
+    ) -> Result<Vec<RouteMessage>, NetlinkError> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family::<A>();
+        message.header.destination_prefix_length = A::BITS;
+        message.header.source_prefix_length = A::BITS;
+        message.header.flags = RouteFlags::FibMatch;
+        message.attributes = vec![
+            RouteAttribute::Destination(route_address(destination)),
+            RouteAttribute::Source(route_address(source)),
+        ];
+        message.attributes.extend(input.map(RouteAttribute::Iif));
+        let routes = self.handle.route().get(message).execute();
+        self.list(format!("look up the route to {destination}"), routes)
+    }
+
+    /// Whether the kernel knows a way to an address.
+    pub(crate) fn has_route_to(&mut self, address: Ipv4Addr) -> Result<bool, NetlinkError> {
+        let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32);
+        let routes = self.handle.route().get(route.build()).execute();
+        match self.list(format!("look up the route to {address}"), routes) {
+            Ok(_) => Ok(true),
+            Err(error) if error.is_unreachable() => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes a route as the kernel listed it.
+    pub(crate) fn delete_listed_route(&mut self, route: RouteMessage) -> Result<(), NetlinkError> {
+        gone_is_fine(self.run("remove a route", self.handle.route().del(route).execute()))
+    }
+
+    /// Forgets a neighbour's hardware address.
+    pub(crate) fn delete_neighbour<A: Address>(
+        &mut self,
+        index: u32,
+        address: A,
+    ) -> Result<(), NetlinkError> {
+        let mut message = NeighbourMessage::default();
+        message.header.family = family::<A>();
+        message.header.ifindex = index;
+        let address: IpAddr = address.into();
+        message.attributes = vec![NeighbourAttribute::Destination(address.into())];
+        let request = self.handle.neighbours().del(message);
+        gone_is_fine(self.run("remove a neighbour", request.execute()))
+    }
+
+    /// Fixes the hardware address of a neighbour, so that nobody asks for it.
+    pub(crate) fn add_neighbour<A: Address>(
+        &mut self,
+        index: u32,
+        address: A,
+        mac: Mac,
+    ) -> Result<(), NetlinkError> {
+        let request = self.handle.neighbours().add(index, address.into());
+        let request = request.link_layer_address(&mac).replace();
+        self.run(format!("add the neighbour {address}"), request.execute())
+    }
+
+    /// Link and address of each permanent neighbour and VXLAN forwarding entry.
+    pub(crate) fn permanent_neighbours(&mut self) -> Result<Vec<(u32, IpAddr)>, NetlinkError> {
+        use AddressFamily::{Bridge, Inet, Inet6};
+        let mut all = Vec::new();
+        for family in [Inet, Inet6, Bridge] {
+            let request = self.handle.neighbours().get().set_address_family(family);
+            let entries = self.list("list neighbours", request.execute())?;
+            all.extend(entries.into_iter().filter_map(permanent));
+        }
+        Ok(all)
+    }
+
+    /// Makes a VXLAN link send the frames for `mac` to `remote`.
+    pub(crate) fn add_fdb_entry(
+        &mut self,
+        index: u32,
+        mac: Mac,
+        remote: Ipv4Addr,
+    ) -> Result<(), NetlinkError> {
+        let request = self.handle.neighbours().add_bridge(index, &mac);
+        let request = request.flags(NeighbourFlags::Own).replace();
+        let what = format!("add the VXLAN forwarding entry for {remote}");
+        self.run(what, request.destination(remote.into()).execute())
+    }
+
+    pub(crate) fn delete_fdb_entry(&mut self, index: u32, mac: Mac) -> Result<(), NetlinkError> {
+        let entry = self.handle.neighbours().add_bridge(index, &mac);
+        let entry = entry.flags(NeighbourFlags::Own).message_mut().clone();
+        let request = self.handle.neighbours().del(entry);
+        gone_is_fine(self.run("remove a VXLAN forwarding entry", request.execute()))
+    }
+
+    /// Makes a token bucket the root qdisc. `rtnetlink`'s request for qdiscs takes no options.
+    pub(crate) fn set_token_bucket(
+        &mut self,
+        link: &Link,
+        options: Vec<TcOption>,
+    ) -> Result<(), NetlinkError> {
+        let mut qdisc = TcMessage::with_index(link.index.cast_signed());
+        qdisc.header.parent = TcHandle::ROOT;
+        qdisc.header.handle = TcHandle { major: 1, minor: 0 };
+        qdisc.attributes = vec![
+            TcAttribute::Kind(TOKEN_BUCKET.to_owned()),
+            TcAttribute::Options(options),
+        ];
+        let mut message = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(qdisc));
+        message.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
+        let responses = self.handle.request(message);
+        let what = format!(
+            "limit the bandwidth of {} (the kernel needs the module sch_tbf)",
+            link.name
+        );
+        // The transport reports an error response.
+        let request = async { Ok(responses?.count().await) };
+        self.run(what, request).map(drop)
+    }
+
+    pub(crate) fn delete_token_bucket(&mut self, link: &Link) -> Result<(), NetlinkError> {
+        let mut request = self.handle.qdisc().del(link.index.cast_signed());
+        request.message_mut().header.parent = TcHandle::ROOT;
+        let what = format!("take the bandwidth limit off {}", link.name);
+        gone_is_fine(self.run(what, request.execute()))
+    }
+
+    fn list<T>(
+        &mut self,
+        what: impl Into<String>,
+        responses: impl Stream<Item = Result<T, Error>>,
+    ) -> Result<Vec<T>, NetlinkError> {
+        self.run(what, responses.try_collect())
+    }
+
+    fn run<T>(
+        &mut self,
+        what: impl Into<String>,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, NetlinkError> {
+        self.transport.run(request).map_err(|source| NetlinkError {
+            request: what.into(),
+            source,
+        })
+    }
+}
+
+impl LinkPair<'_> {
+    /// The second end, as the kernel is told of it.
+    fn pod_side(&self) -> LinkMessage {
+        LinkUnspec::new_with_name(self.pod_name)
+            .address(self.pod_mac.to_vec())
+            .mtu(self.mtu)
+            .setns_by_fd(self.pod_netns)
+            .build()
+    }
+}
+
+/// As the kernel calls it.
+fn family<A: Address>() -> AddressFamily {
+    if A::BITS == <Ipv4Addr as Address>::BITS {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    }
+}
+
+fn route_address(address: impl Into<IpAddr>) -> RouteAddress {
+    RouteAddress::from(address.into())
+}
+
+impl<A: Address> Route<A> {
+    fn message(&self) -> RouteMessage {
+        let route = RouteMessageBuilder::<IpAddr>::new().protocol(ROUTE_PROTOCOL);
+        let (route, gateway) = match self.via {
+            Via::Link(index) => (route.scope(RouteScope::Link).output_interface(index), None),
+            Via::Gateway(gateway, index) => (route.onlink().output_interface(index), Some(gateway)),
+            Via::Neighbour { address, metric } => (route.priority(metric), Some(address)),
+            Via::Overlay {
+                next,
+                index,
+                metric,
+            } => (
+                route.onlink().output_interface(index).priority(metric),
+                Some(next),
+            ),
+            Via::Unreachable { metric } => {
+                (route.kind(RouteType::Unreachable).priority(metric), None)
+            }
+        };
+        let destination: IpNet = self.destination.into();
+        let mut message = route.build();
+        message.header.address_family = family::<A>();
+        message.header.destination_prefix_length = destination.prefix_len();
+        let addresses = [
+            Some(RouteAttribute::Destination(destination.network().into())),
+            gateway.map(route_address).map(RouteAttribute::Gateway),
+            self.source
+                .map(route_address)
+                .map(RouteAttribute::PrefSource),
+        ];
+        message.attributes.extend(addresses.into_iter().flatten());
+        message
+    }
+}
+
+fn link_of_kind(kind: InfoKind, data: InfoData) -> LinkMessageBuilder<LinkUnspec> {
+    LinkMessageBuilder::new_with_info_kind(kind).set_info_data(data)
+}
+
+/// `IFA_LOCAL` if there is one: on a point-to-point link, `IFA_ADDRESS` is the other end.
+pub(crate) fn local_address(message: &AddressMessage) -> Option<IpAddr> {
+    let mut found = None;
+    for attribute in &message.attributes {
+        match attribute {
+            AddressAttribute::Local(address) => return Some(*address),
+            AddressAttribute::Address(address) => found = Some(*address),
+            _ => {}
+        }
+    }
+    found
+}
+
+fn permanent(entry: NeighbourMessage) -> Option<(u32, IpAddr)> {
+    use NeighbourAttribute::Destination;
+    let address = entry.attributes.into_iter().find_map(|it| match it {
+        Destination(NeighbourAddress::Inet(address)) => Some(address.into()),
+        Destination(NeighbourAddress::Inet6(address)) => Some(address.into()),
+        Destination(NeighbourAddress::Other(it)) => <[u8; 4]>::try_from(it).ok().map(IpAddr::from),
+        _ => None,
+    })?;
+    let is_permanent = u16::from(entry.header.state) & libc::NUD_PERMANENT != 0;
+    is_permanent.then_some((entry.header.ifindex, address))
+}
+
+/// What was to be removed and is not there is removed.
+fn gone_is_fine(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
+    match result {
+        Err(error) if error.is_gone() => Ok(()),
+        other => other,
+    }
+}
+
+fn balanced(message: AddressMessage) -> Option<BalancedAddress> {
+    let (mut address, mut metric, mut is_balanced) = (None, 0, false);
+    for attribute in message.attributes {
+        match attribute {
+            AddressAttribute::Address(IpAddr::V6(own)) => address = Some(own),
+            AddressAttribute::RoutePriority(value) => metric = value,
+            AddressAttribute::Protocol(protocol) => is_balanced = protocol == BALANCED_PROTOCOL,
+            _ => {}
+        }
+    }
+    address
+        .filter(|_| is_balanced)
+        .map(|address| BalancedAddress {
+            index: message.header.index,
+            address,
+            metric,
+        })
+}
+
+impl From<LinkMessage> for Link {
+    fn from(message: LinkMessage) -> Self {
+        let mut link = Link {
+            index: message.header.index,
+            is_up: message.header.flags.contains(LinkFlags::Up),
+            ..Link::default()
+        };
+        for attribute in message.attributes {
+            match attribute {
+                LinkAttribute::IfName(name) => link.name = name,
+                LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
+                LinkAttribute::Mtu(mtu) => link.mtu = mtu,
+                LinkAttribute::GsoIpv4MaxSize(size) => link.gso_size.ipv4 = size,
+                LinkAttribute::GsoMaxSize(size) => link.gso_size.ipv6 = size,
+                LinkAttribute::TsoMaxSize(size) => link.tso_max_size = size,
+                LinkAttribute::Link(peer) => link.peer = Some(peer),
+                LinkAttribute::LinkNetNsId(id) => link.peer_namespace = Some(id),
+                LinkAttribute::LinkInfo(infos) => {
+                    link.kind = infos.into_iter().find_map(|info| match info {
+                        LinkInfo::Kind(kind) => Some(kind),
+                        _ => None,
+                    });
+                }
+                LinkAttribute::Qdisc(kind) => link.is_limited = kind == TOKEN_BUCKET,
+                LinkAttribute::Address(address) => {
+                    link.address = <[u8; 6]>::try_from(address.as_slice()).ok();
+                }
+                _ => {}
+            }
+        }
+        link
+    }
+}

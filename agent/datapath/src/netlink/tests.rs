@@ -1,0 +1,116 @@
+//! The known failure modes of netlink clients, each in a network namespace of its own.
+
+use std::process::Command;
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, unshare};
+use rtnetlink::MulticastGroup;
+use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use rtnetlink::sys::{Socket, SocketAddr};
+
+use super::*;
+
+const LOOPBACK: u32 = 1;
+
+/// Moves the test's thread to a new namespace.
+fn isolated() -> Option<Netlink> {
+    if !nix::unistd::geteuid().is_root() {
+        pintle_view::testing::skip("not root");
+        return None;
+    }
+    unshare(CloneFlags::CLONE_NEWNET).unwrap();
+    Some(Netlink::open().unwrap())
+}
+
+async fn next(notifications: &mut Notifications) -> Notification {
+    let next = tokio::time::timeout(Duration::from_secs(5), notifications.next());
+    next.await.unwrap().unwrap().remove(0)
+}
+
+#[tokio::test]
+async fn an_undecodable_attribute_hides_no_link_address_or_notification() {
+    let Some(mut netlink) = isolated() else {
+        return;
+    };
+    let mut notifications = Notifications::open(&[MulticastGroup::Link]).unwrap();
+    let script = r"bad=$(printf 'lo:\377')
+        ip link set lo alias $bad up
+        ip address add 192.0.2.1 dev lo label $bad";
+    let status = Command::new("sh").args(["-ec", script]).status();
+    assert!(status.unwrap().success());
+    let link = netlink.link("lo").unwrap().unwrap();
+    assert_eq!((link.is_up, link.mtu, &link.alias), (true, 65_536, &None));
+    assert!(netlink.links().unwrap().contains(&link));
+    let addresses = netlink.addresses(LOOPBACK).unwrap();
+    assert!(addresses.contains(&Ipv4Addr::new(192, 0, 2, 1)));
+    let notification = next(&mut notifications).await;
+    assert!(matches!(notification, Notification::Decoded(_)));
+}
+
+#[test]
+fn an_undecodable_link_kind_and_a_failed_dump_are_errors() {
+    let kind = raw::encode_attribute(libc::IFLA_INFO_KIND, b"\xff\0").unwrap();
+    let info = raw::encode_attribute(libc::IFLA_LINKINFO, &kind).unwrap();
+    let link = raw::encode(libc::RTM_NEWLINK, 0, &[vec![0; 16], info].concat()).unwrap();
+    let error = transport::decodable(raw::messages(&link).next().unwrap()).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+    let done = raw::encode(raw::DONE, 0, &(-libc::EMSGSIZE).to_ne_bytes()).unwrap();
+    let error = raw::messages(&done).next().unwrap().status().unwrap_err();
+    assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE));
+}
+
+#[tokio::test]
+async fn long_dumps_are_complete_and_an_overflow_is_reported() {
+    let Some(mut netlink) = isolated() else {
+        return;
+    };
+    let mut notifications = Notifications::open(&[MulticastGroup::Ipv4Route]).unwrap();
+    for number in 0..10_000 {
+        let route = Route::<Ipv4Addr> {
+            destination: Ipv4Addr::from_bits(0x0a00_0000 + number).into(),
+            via: Via::Unreachable { metric: 1 },
+            source: None,
+        };
+        netlink.add_route(&route).unwrap();
+    }
+    for _ in 0..2 {
+        assert_eq!(netlink.routes().unwrap().len(), 10_000);
+    }
+    assert!(matches!(next(&mut notifications).await, Notification::Lost));
+    let notification = next(&mut notifications).await;
+    assert!(matches!(notification, Notification::Decoded(_)));
+}
+
+#[test]
+fn errors_keep_their_errno_and_the_connection_usable() {
+    let Some(mut netlink) = isolated() else {
+        return;
+    };
+    let error = netlink.add_bridge("lo").unwrap_err();
+    assert_eq!(error.source.raw_os_error(), Some(libc::EEXIST));
+    rustix::net::sockopt::set_socket_send_buffer_size(netlink.transport.socket(), 1).unwrap();
+    let unsent = netlink.set_alias(LOOPBACK, &"x".repeat(30_000));
+    assert_eq!(
+        unsent.unwrap_err().source.raw_os_error(),
+        Some(libc::EMSGSIZE)
+    );
+    assert_eq!(netlink.link("absent").unwrap(), None);
+    assert_eq!(netlink.link("lo").unwrap().unwrap().index, LOOPBACK);
+}
+
+#[test]
+fn the_socket_accepts_only_the_kernel_and_closes_on_drop() {
+    let Some(mut netlink) = isolated() else {
+        return;
+    };
+    let mut port = SocketAddr::new(0, 0);
+    netlink.transport.socket().get_address(&mut port).unwrap();
+    let sent = Socket::new(NETLINK_ROUTE)
+        .unwrap()
+        .send_to(&[0; 16], &port, 0);
+    assert_eq!(sent.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+    let bind = || Socket::new(NETLINK_ROUTE).unwrap().bind(&port);
+    assert!(bind().is_err());
+    drop(netlink);
+    bind().unwrap();
+}
