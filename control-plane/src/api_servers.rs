@@ -7,21 +7,24 @@
 //! who it is, for servers that start later: one that is too old or too new for the others does not
 //! ([`too_far_apart`]); and for clients of the etcd API, which any of them tells about all
 //! ([`others`]). Every server watches the keys; agents hear of the list through their
-//! sessions ([`crate::session`]). The one that leads writes it into the Service's endpoints, behind
+//! sessions ([`pintle_session`]). The one that leads writes it into the Service's endpoints, behind
 //! a fence, and watches these objects as well: what an earlier leader left there, or somebody else
 //! changed, it puts right. The data path follows the endpoints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pintle_api::server::ApiServer;
 use pintle_client::{Client, InformerEvent, InformerEvents, Kind, object_key};
 use pintle_datastore::{Datastore, Watcher};
+use pintle_etcd::{EtcdListen, Registration};
 use pintle_kube_types::Status;
+use pintle_session::version_skew::{self, PROGRAM_VERSION};
 use pintle_store::{
     EventKind, LeaseId, Member, Op, RangeRequest, Rejection, Revision, Store, StoreError, Txn,
     WatchError, WatchEvent, WatchRequest, prefix_end,
@@ -30,9 +33,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-
-use crate::etcd::EtcdListen;
-use crate::version_skew::{self, PROGRAM_VERSION};
 
 const PREFIX: &str = pintle_api::storage::key::SERVERS;
 /// A server whose disk has space has a second key, with this at its end. On a full disk it can
@@ -111,6 +111,24 @@ pub(crate) async fn others(
         Some((address, announced))
     });
     Ok(servers.filter(|(_, other)| other.server != own).collect())
+}
+
+/// The running servers by member ID, for the etcd API.
+pub(crate) fn registrations(
+    store: &Store,
+) -> BoxFuture<'_, Result<BTreeMap<u64, Registration>, StoreError>> {
+    Box::pin(async {
+        let servers = others(&store.clone().into(), "").await?;
+        let members = servers.into_iter().filter_map(|(_, it)| {
+            let registration = Registration {
+                node: it.node,
+                etcd: it.etcd,
+                is_full: it.is_full,
+            };
+            Some((it.server.parse().ok()?, registration))
+        });
+        Ok(members.collect())
+    })
 }
 
 /// A server that cannot be one of the same cluster as this one.

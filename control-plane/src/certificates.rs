@@ -9,13 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use pintle_api::server::ApiServer;
+use pintle_pki::{ADMIN_USER, MemberCertificate, Pki, clock};
 use pintle_proto::admin::{Check, Health};
+use pintle_util::error::chain;
 use tokio_util::sync::CancellationToken;
 
-use crate::join_server::words;
-use crate::pki::member::MemberCertificate;
-use crate::pki::{ADMIN_USER, Pki};
-use crate::{clock, kubeconfig};
+use crate::kubeconfig;
 
 /// Short enough to retry soon, and to notice a suspend or a step of the clock.
 const INTERVAL: Duration = Duration::from_hours(1);
@@ -72,7 +71,7 @@ impl Certificates {
                 Ok(true) => tracing::info!(certificate, "certificate renewed"),
                 Ok(false) => {}
                 Err(error) => {
-                    let error = words(&error);
+                    let error = chain(&error);
                     tracing::error!(certificate, error, "failed to renew the certificate");
                 }
             }
@@ -134,9 +133,9 @@ impl Certificates {
 mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
+    use pintle_pki::ServingNames;
 
     use super::*;
-    use crate::pki::ServingNames;
 
     /// Days after 2030-01-01.
     fn day(days: u64) -> SystemTime {
@@ -149,7 +148,10 @@ mod tests {
         let names = ServingNames::new("cluster.local", "own", &[], &[]);
         let pki = Pki::open(&directory.path().join("pki"), names, day(0)).unwrap();
         let certificates = Certificates {
-            member: pki.member_tls(day(0)).unwrap().certificate,
+            member: pki
+                .member_tls(pintle_store::MEMBER_NAME, day(0))
+                .unwrap()
+                .certificate,
             pki: Arc::new(pki),
             kubeconfig: directory.path().join("kubeconfig"),
             server: "127.0.0.1:6443".to_owned(),

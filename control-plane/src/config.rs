@@ -5,19 +5,19 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use pintle_api::server::DefaultTolerations;
 use pintle_controllers::NodeLife;
+use pintle_datastore::{EtcdAddress, EtcdTls};
+use pintle_etcd::EtcdListen;
 use pintle_kube_types::balancing::Forwarding;
-use pintle_kube_types::cidr::IpNet;
+use pintle_kube_types::cidr::{self, IpNet};
 use pintle_kube_types::cluster_dns::ClusterDns;
 pub use pintle_scheduler::Scoring;
 use pintle_store::{KeepMemory, WriteOut};
 
-use crate::datastore::DatastoreConfig;
-use crate::etcd::EtcdListen;
+use crate::cidr::ClusterCidr;
 
 /// The port that etcd uses for the same.
 const RAFT_PORT: u16 = 2380;
@@ -55,7 +55,7 @@ pub struct ControlPlaneConfig {
     /// `--pod-cidr`.
     pub pod_cidr: ClusterCidr,
     /// `loadBalancerRanges`: addresses on the nodes' link for Services of type LoadBalancer.
-    pub load_balancer_ranges: Vec<Cidr>,
+    pub load_balancer_ranges: Vec<IpNet>,
     /// `forwarding`: how clients outside reach endpoints on other nodes, where a Service does not say it.
     pub forwarding: Forwarding,
     /// `strictNetworkPolicy`: egress policies also cover cluster DNS and the pod's own node.
@@ -114,8 +114,8 @@ impl Default for ControlPlaneConfig {
             joins: None,
             datastore: None,
             more_names: Vec::new(),
-            service_cidr: Cidr::v4([10, 96, 0, 0], 16).into(),
-            pod_cidr: Cidr::v4([10, 244, 0, 0], 16).into(),
+            service_cidr: IpNet::new_assert([10, 96, 0, 0].into(), 16).into(),
+            pod_cidr: IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
             load_balancer_ranges: Vec::new(),
             forwarding: Forwarding::default(),
             strict_network_policy: false,
@@ -140,6 +140,15 @@ impl Default for ControlPlaneConfig {
     }
 }
 
+/// `--datastore` and the options about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DatastoreConfig {
+    /// Which etcd.
+    pub address: EtcdAddress,
+    /// What it is reached with, for an address that wants TLS.
+    pub tls: Option<EtcdTls>,
+}
+
 /// The group that a new server joins, and as whom: what [`ControlPlane::add_member`] of one of
 /// its servers answered.
 ///
@@ -157,7 +166,7 @@ pub struct Joins {
 pub enum ConfigError {
     /// Not `ADDRESS/PREFIX`.
     #[error("{option} {value}: not a CIDR such as 10.96.0.0/16")]
-    Cidr {
+    IpNet {
         /// The option's name with its dashes.
         option: &'static str,
         /// What was given.
@@ -169,7 +178,7 @@ pub enum ConfigError {
         /// The option's name with its dashes.
         option: &'static str,
         /// What was given.
-        value: Cidr,
+        value: IpNet,
         /// Least number of addresses.
         needed: u128,
     },
@@ -211,7 +220,7 @@ pub enum ConfigError {
     )]
     TooFewShares {
         /// What was given.
-        value: Cidr,
+        value: IpNet,
         /// Prefix length of a node's share of IPv4.
         mask: u8,
         /// Longest prefix that will do.
@@ -235,7 +244,7 @@ pub enum ConfigError {
     )]
     LoadBalancerRange {
         /// What was given.
-        value: Cidr,
+        value: IpNet,
         /// The other range.
         own: GivenRange,
     },
@@ -286,7 +295,7 @@ impl ControlPlaneConfig {
             ("--service-cidr", self.service_cidr, 16),
             ("--pod-cidr", self.pod_cidr, 8),
         ] {
-            if let Some(value) = ranges.iter().find(|range| range.size() < needed) {
+            if let Some(value) = ranges.iter().find(|range| cidr::size(*range) < needed) {
                 return Err(ConfigError::RangeTooSmall {
                     option,
                     value,
@@ -297,14 +306,14 @@ impl ControlPlaneConfig {
         let services = GivenRange::all("--service-cidr", self.service_cidr);
         let pods = GivenRange::all("--pod-cidr", self.pod_cidr);
         for service in services.clone() {
-            let overlaps = |pod: &GivenRange| pod.range.overlaps(service.range);
+            let overlaps = |pod: &GivenRange| cidr::overlaps(pod.range, service.range);
             if let Some(pod) = pods.clone().find(overlaps) {
                 return Err(ConfigError::Overlap { service, pod });
             }
         }
         for value in self.load_balancer_ranges.iter().copied() {
             let mut others = services.clone().chain(pods.clone());
-            if let Some(own) = others.find(|own| own.range.overlaps(value)) {
+            if let Some(own) = others.find(|own| cidr::overlaps(own.range, value)) {
                 return Err(ConfigError::LoadBalancerRange { value, own });
             }
         }
@@ -372,7 +381,7 @@ impl ControlPlaneConfig {
         }
         let mask = self.node_cidr_mask();
         let least = NODE_SHARE_6 - (mask - pod.prefix());
-        match pod.second.filter(|second| second.prefix() > least) {
+        match pod.second.filter(|second| second.prefix_len() > least) {
             Some(value) => Err(ConfigError::TooFewShares { value, mask, least }),
             None => Ok(()),
         }
@@ -447,11 +456,9 @@ impl ControlPlaneConfig {
 
     /// Cluster DNS as a peer of NetworkPolicies.
     pub(crate) fn dns_peer(&self) -> ClusterDns {
-        let pods = self.pod_cidr.first;
         ClusterDns {
             address: self.cluster_dns(),
-            // A `Cidr` has a valid prefix length.
-            pods: IpNet::new_assert(pods.network(), pods.prefix()),
+            pods: self.pod_cidr.first,
         }
     }
 
@@ -525,7 +532,7 @@ pub struct GivenRange {
     /// The option's name with its dashes.
     pub option: &'static str,
     /// The range.
-    pub range: Cidr,
+    pub range: IpNet,
 }
 
 impl GivenRange {
@@ -557,175 +564,6 @@ impl std::fmt::Display for GivenRange {
 /// Prefix length of one node's share of the pods' IPv6 range.
 const NODE_SHARE_6: u8 = 64;
 
-/// What pods, or Services, have addresses of: a range of IPv4 and, in a cluster with both families, one of
-/// IPv6. As text they have a comma between them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct ClusterCidr {
-    /// The one that counts where there can be only one address.
-    pub first: Cidr,
-    /// The other one.
-    pub second: Option<Cidr>,
-}
-
-impl From<Cidr> for ClusterCidr {
-    fn from(first: Cidr) -> Self {
-        Self {
-            first,
-            second: None,
-        }
-    }
-}
-
-impl ClusterCidr {
-    /// Those that there are.
-    pub fn iter(self) -> impl Iterator<Item = Cidr> {
-        [self.first].into_iter().chain(self.second)
-    }
-
-    /// Length of the network prefix of the first.
-    pub fn prefix(self) -> u8 {
-        self.first.prefix()
-    }
-
-    /// The `index`-th address of the first.
-    pub fn nth(self, index: u128) -> IpAddr {
-        self.first.nth(index)
-    }
-
-    /// Whether `address` lies in one of them.
-    pub fn contains(self, address: IpAddr) -> bool {
-        self.iter().any(|range| range.contains(address))
-    }
-}
-
-impl std::fmt::Display for ClusterCidr {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.second {
-            Some(second) => write!(f, "{},{second}", self.first),
-            None => self.first.fmt(f),
-        }
-    }
-}
-
-impl FromStr for ClusterCidr {
-    type Err = CidrParseError;
-
-    fn from_str(text: &str) -> Result<Self, CidrParseError> {
-        let (first, second) = match text.split_once(',') {
-            Some((first, second)) => (first, Some(second.parse()?)),
-            None => (text, None),
-        };
-        Ok(Self {
-            first: first.parse()?,
-            second,
-        })
-    }
-}
-
-/// An address range, normalised to its first address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Cidr {
-    address: IpAddr,
-    prefix: u8,
-}
-
-impl Cidr {
-    /// An IPv4 range; host bits are cleared and `prefix` is capped at 32.
-    pub fn v4(address: [u8; 4], prefix: u8) -> Self {
-        Self::normalised(IpAddr::from(address), prefix.min(32))
-    }
-
-    fn normalised(address: IpAddr, prefix: u8) -> Self {
-        let host_bits = u32::from(width(address) - prefix);
-        let cleared = to_bits(address)
-            .checked_shr(host_bits)
-            .and_then(|bits| bits.checked_shl(host_bits))
-            .unwrap_or(0);
-        Self {
-            address: from_bits(address, cleared),
-            prefix,
-        }
-    }
-
-    /// First address of the range.
-    pub fn network(self) -> IpAddr {
-        self.address
-    }
-
-    /// Length of the network prefix.
-    pub fn prefix(self) -> u8 {
-        self.prefix
-    }
-
-    /// Number of addresses, saturating.
-    pub fn size(self) -> u128 {
-        1_u128
-            .checked_shl(u32::from(width(self.address) - self.prefix))
-            .unwrap_or(u128::MAX)
-    }
-
-    /// The `index`-th address after the network address, wrapping inside the range.
-    pub fn nth(self, index: u128) -> IpAddr {
-        from_bits(
-            self.address,
-            to_bits(self.address).wrapping_add(index % self.size()),
-        )
-    }
-
-    /// Whether `address` lies in the range.
-    pub fn contains(self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.address.is_ipv4()
-            && Self::normalised(address, self.prefix).address == self.address
-    }
-
-    /// Whether the two ranges share an address.
-    pub fn overlaps(self, other: Self) -> bool {
-        self.contains(other.address) || other.contains(self.address)
-    }
-}
-
-fn width(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
-}
-
-fn to_bits(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(v4) => u128::from(v4.to_bits()),
-        IpAddr::V6(v6) => v6.to_bits(),
-    }
-}
-
-fn from_bits(family: IpAddr, bits: u128) -> IpAddr {
-    match family {
-        // The mask keeps an addition past the last address inside the family.
-        IpAddr::V4(_) => {
-            let bytes = bits.to_be_bytes();
-            IpAddr::from([bytes[12], bytes[13], bytes[14], bytes[15]])
-        }
-        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(bits)),
-    }
-}
-
-impl std::fmt::Display for Cidr {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
-    }
-}
-
-/// The text is not `ADDRESS/PREFIX`.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("not a CIDR such as 10.96.0.0/16")]
-pub struct CidrParseError;
-
-impl FromStr for Cidr {
-    type Err = CidrParseError;
-
-    fn from_str(text: &str) -> Result<Self, CidrParseError> {
-        let net = pintle_kube_types::cidr::parse(text).ok_or(CidrParseError)?;
-        Ok(Self::normalised(net.addr(), net.prefix_len()))
-    }
-}
-
 /// RFC 1123 subdomain in lower case, at most 253 bytes.
 pub(crate) fn is_dns_subdomain(text: &str) -> bool {
     text.len() <= 253
@@ -755,26 +593,6 @@ mod tests {
     }
 
     #[test]
-    fn a_cidr_is_normalised_and_ordered() {
-        let cidr: Cidr = "10.1.2.3/16".parse().unwrap();
-        assert_eq!(cidr.to_string(), "10.1.0.0/16");
-        assert!(cidr.contains("10.1.255.255".parse().unwrap()));
-        assert!(!cidr.contains("10.2.0.0".parse().unwrap()));
-        assert!("0.0.0.0/0".parse::<Cidr>().unwrap().overlaps(cidr));
-        assert_eq!("fd00::1/108".parse::<Cidr>().unwrap().size(), 1 << 20);
-        for bad in [
-            "",
-            "10.0.0.0",
-            "10.0.0.0/33",
-            "x/8",
-            "10.0.0.0/+8",
-            "10.0.0.0/",
-        ] {
-            assert_eq!(bad.parse::<Cidr>(), Err(CidrParseError), "{bad}");
-        }
-    }
-
-    #[test]
     fn a_cluster_has_ipv6_beside_ipv4_and_for_both_pods_and_services() {
         let checked = |pods: &str, services: &str| {
             let config = ControlPlaneConfig {
@@ -798,7 +616,7 @@ mod tests {
     #[test]
     fn refusals_name_the_option() {
         let config = ControlPlaneConfig {
-            service_cidr: Cidr::v4([10, 244, 8, 0], 24).into(),
+            service_cidr: IpNet::new_assert([10, 244, 8, 0].into(), 24).into(),
             ..ControlPlaneConfig::default()
         };
         assert_eq!(
@@ -807,7 +625,7 @@ mod tests {
              one of them another range: Services usually have 10.96.0.0/16, and pods 10.244.0.0/16"
         );
         let config = ControlPlaneConfig {
-            load_balancer_ranges: vec![Cidr::v4([10, 96, 8, 0], 24)],
+            load_balancer_ranges: vec![IpNet::new_assert([10, 96, 8, 0].into(), 24)],
             ..ControlPlaneConfig::default()
         };
         assert!(config.check().unwrap_err().to_string().starts_with(

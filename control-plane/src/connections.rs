@@ -33,17 +33,17 @@ const MAX_ANONYMOUS: usize = 4096;
 
 /// The limits; docs/limits.md lists the defaults.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub(crate) struct Limits {
     /// Anonymous connections at a time.
-    pub anonymous: usize,
+    pub(crate) anonymous: usize,
     /// Authenticated connections at a time.
-    pub authenticated: usize,
+    pub(crate) authenticated: usize,
     /// An anonymous connection takes requests for this long, and has as long again to finish them.
-    pub anonymous_timeout: Duration,
+    pub(crate) anonymous_timeout: Duration,
     /// An authenticated connection is closed after this long without a request in flight.
-    pub idle_timeout: Duration,
+    pub(crate) idle_timeout: Duration,
     /// For the request of a gRPC call without client streaming.
-    pub body_timeout: Duration,
+    pub(crate) body_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -77,7 +77,7 @@ impl From<TooMany> for tonic::Status {
 
 /// The open connections of all listeners. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Connections(Arc<Pool>);
+pub(crate) struct Connections(Arc<Pool>);
 
 #[derive(Debug)]
 struct Pool {
@@ -96,7 +96,7 @@ impl Default for Connections {
 
 impl Connections {
     /// No connections yet.
-    pub fn new(limits: Limits) -> Self {
+    pub(crate) fn new(limits: Limits) -> Self {
         Self(Arc::new(Pool {
             limits,
             next_id: AtomicU64::new(0),

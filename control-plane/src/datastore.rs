@@ -7,7 +7,7 @@
 //! is one that has access to etcd: there is no joining, and a machine that is lost takes nothing
 //! with it. What joining would have found out is found out at the start: whether servers reach each
 //! other, whether they understand each other, and whether the node's name is free
-//! ([`crate::node_keys`]).
+//! ([`pintle_session::node_keys`]).
 //!
 //! Owns `control-plane/datastore.json`, which says which cluster the data directory belongs to and
 //! who this server is in it, and the lock beside it.
@@ -19,16 +19,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pintle_datastore::{EtcdAddress, EtcdConfig, EtcdStore, EtcdTls, OpenError};
+use pintle_datastore::{EtcdAddress, EtcdConfig, EtcdStore, OpenError};
+use pintle_pki::{Pki, PkiError, ServingNames, clock, files};
+use pintle_session::node_keys::ClaimError;
 use pintle_store::{Compare, Op, StoreError, Txn};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::config::ControlPlaneConfig;
-use crate::node_keys::ClaimError;
-use crate::pki::{Pki, PkiError, ServingNames};
+use crate::config::{ControlPlaneConfig, DatastoreConfig};
 use crate::snapshot::{self, CA, CLUSTER, Cluster, SERVICE_ACCOUNT_KEY, SnapshotError};
-use crate::{api_servers, clock, files, joined};
+use crate::{api_servers, joined};
 
 const FILE: &str = "datastore.json";
 /// Where the cluster's own record lies in etcd.
@@ -39,15 +39,6 @@ const ID: &str = "id";
 const PATIENCE: Duration = Duration::from_secs(30);
 /// How long superseded versions are kept for watches, as kube-apiserver has it.
 const HISTORY: Duration = Duration::from_mins(5);
-
-/// `--datastore` and the options about it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DatastoreConfig {
-    /// Which etcd.
-    pub address: EtcdAddress,
-    /// What it is reached with, for an address that wants TLS.
-    pub tls: Option<EtcdTls>,
-}
 
 /// Why the cluster cannot use its datastore.
 #[derive(Debug, thiserror::Error)]

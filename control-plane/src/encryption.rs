@@ -9,8 +9,6 @@
 
 mod roots;
 mod servers;
-#[cfg(test)]
-mod tests;
 
 use std::path::PathBuf;
 
@@ -20,6 +18,7 @@ use pintle_api::storage::encryption::{
     ACTIVE_KEY, ActiveKey, EncryptionError, Fingerprint, KeyId, Keyring, SECRETS,
 };
 use pintle_datastore::Datastore;
+use pintle_pki::{Pki, PkiError};
 use pintle_proto::admin::{Check, SecretsAction, SecretsResponse};
 use pintle_store::{
     Compare, KeyValue, Op, RangeRequest, StoreError, Txn, WatchError, WatchRequest,
@@ -27,13 +26,12 @@ use pintle_store::{
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ControlPlaneConfig;
-use crate::pki::{Pki, PkiError};
-use crate::run::check;
+use crate::health::check;
 use roots::Roots;
 pub(crate) use servers::can_decrypt;
 
 /// Secrets that are read, and rewritten, at a time.
-const PAGE: usize = 32;
+pub const PAGE: usize = 32;
 /// Created at a cluster's first start and never deleted.
 const DEFAULT_NAMESPACE: &str = "/registry/namespaces/default";
 

@@ -53,7 +53,7 @@ mod tests {
             "0.0.0.0:2379 192.0.2.1:2379 192.0.2.1:2380 192.0.2.1:6443 192.0.2.9:2379 192.0.2.9:6443"
         );
         config.etcd_listen = None;
-        config.datastore = Some(crate::datastore::DatastoreConfig {
+        config.datastore = Some(crate::DatastoreConfig {
             address: "etcd://db.example:2379".parse().unwrap(),
             tls: None,
         });

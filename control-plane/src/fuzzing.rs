@@ -4,22 +4,28 @@
 //! panic of its own, or when what it accepted does not hold together. The targets are in `fuzz/`;
 //! the unit test below calls the same functions with the corpus kept there. The store has its own.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 use pintle_api::registry::Resource;
 use pintle_api::registry::strategy::Change;
+pub use pintle_cel::fuzzing::expression as cel;
+pub use pintle_etcd::fuzzing::etcd;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::patch::apply::{self, Write};
 use pintle_kube_types::patch::{json as json_patch, merge, strategic};
 use pintle_kube_types::quantity::Quantity;
 use pintle_kube_types::selector::{FieldSelector, LabelSelector};
 use pintle_kube_types::{json, schema};
-
-pub use pintle_cel::fuzzing::expression as cel;
+use pintle_proto::node::{JoinRequest, JoinServerRequest, RenewRequest};
+use pintle_proto::token::split_credential;
+use pintle_session::version_skew;
 pub use pintle_structural::fuzzing::schema;
+use prost::Message as _;
+use rcgen::CertificateSigningRequestParams;
 
-pub use crate::etcd::fuzzing::etcd;
-pub use crate::session::fuzzing::nodes;
+use crate::cidr::ClusterCidr;
+use crate::config::is_dns_subdomain;
 
 static KINDS: LazyLock<Vec<Arc<Resource>>> =
     LazyLock::new(|| pintle_api::kinds::registry().resources().cloned().collect());
@@ -80,6 +86,45 @@ fn patched(resource: &Resource, object: &Object, patch: &[u8]) {
         drop(apply::apply(Some(object), &config, schema, &write, true));
         drop(apply::apply(None, &config, schema, &write, false));
     }
+}
+
+/// Where no server may be: a range of either family, as the cluster's settings have them.
+const PODS: &str = "10.244.0.0/16,fd00:10:244::/56";
+
+/// A message from another machine: the first byte says whether it asks to join as a node (0) or as
+/// a server (2), for a new certificate (3), or has a session.
+pub fn nodes(input: &[u8]) {
+    match input.split_first() {
+        Some((0, body)) => {
+            if let Ok(request) = JoinRequest::decode(body) {
+                introduced(&request.token, &request.node_name, &request.agent_version);
+                CertificateSigningRequestParams::from_pem(&request.csr_pem).ok();
+            }
+        }
+        Some((2, body)) => {
+            if let Ok(request) = JoinServerRequest::decode(body) {
+                introduced(&request.token, &request.node_name, &request.version);
+                let address = request.raft_address.parse::<SocketAddr>();
+                if let (Ok(address), Ok(pods)) = (address, PODS.parse::<ClusterCidr>()) {
+                    pods.contains(address.ip());
+                }
+            }
+        }
+        Some((3, body)) => {
+            if let Ok(request) = RenewRequest::decode(body) {
+                CertificateSigningRequestParams::from_pem(&request.csr_pem).ok();
+            }
+        }
+        Some((_, body)) => pintle_session::fuzzing::agent_message(body),
+        None => {}
+    }
+}
+
+/// What every machine says of itself when it joins.
+fn introduced(token: &str, node: &str, version: &str) {
+    split_credential(token);
+    is_dns_subdomain(node);
+    version_skew::check(version).ok();
 }
 
 #[cfg(test)]

@@ -8,14 +8,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pintle_pki::MemberTls;
 use pintle_proto::admin::Check;
 use pintle_store::{GrpcTransport, Store, StoreConfig, StoreError, StoreHealth};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{ControlPlaneConfig, Joins};
+use crate::error::BuildError;
+use crate::health::check;
 use crate::peers::{PeerError, PeerListener};
-use crate::pki::member::MemberTls;
-use crate::run::{BuildError, check};
 
 /// Pause before taking part in the group is tried again.
 const PART_RETRY: Duration = Duration::from_secs(2);

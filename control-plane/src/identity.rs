@@ -1,7 +1,7 @@
 //! Authenticates requests against the current state, and mints tokens for `serviceaccounts/token`.
 //!
 //! A token is valid only while its service account and its bound object exist, and a node's certificate only
-//! while its key is the node's ([`crate::node_keys`]). Both are read from this server's store, which has no
+//! while its key is the node's ([`pintle_session::node_keys`]). Both are read from this server's store, which has no
 //! initial sync to wait for. The API's pipeline then authorizes the user.
 
 use std::sync::Arc;
@@ -24,23 +24,23 @@ use pintle_datastore::Datastore;
 use pintle_kube_types::Object;
 use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::time::parse_time;
-use serde_json::Value;
-
-use crate::clock;
-use crate::connections::Connection;
-use crate::join::certificate_node;
-use crate::node_keys;
-use crate::service_account::{
+use pintle_pki::clock;
+use pintle_pki::service_account::{
     Claims, Reference, ServiceAccountTokens, TokenSubject, service_account_groups,
     service_account_user,
 };
+use pintle_session::caller::certificate_node;
+use pintle_session::node_keys;
+use serde_json::Value;
+
+use crate::connections::Connection;
 
 /// How long a token outlives the `deletionTimestamp` of an object that finalizers retain.
 const DELETION_LEEWAY_SECONDS: i64 = 60;
 
 /// Verifies bearer tokens: the signature, then that what the token is bound to still exists.
 #[derive(Debug)]
-pub struct BoundTokenVerifier {
+pub(crate) struct BoundTokenVerifier {
     tokens: Arc<ServiceAccountTokens>,
     store: Datastore,
     keyring: Keyring,
@@ -48,7 +48,11 @@ pub struct BoundTokenVerifier {
 
 impl BoundTokenVerifier {
     /// Looks up bound objects in `store`.
-    pub fn new(tokens: Arc<ServiceAccountTokens>, store: Datastore, keyring: Keyring) -> Self {
+    pub(crate) fn new(
+        tokens: Arc<ServiceAccountTokens>,
+        store: Datastore,
+        keyring: Keyring,
+    ) -> Self {
         Self {
             tokens,
             store,
@@ -57,7 +61,7 @@ impl BoundTokenVerifier {
     }
 
     /// The API's authenticator with these tokens, and with the nodes that are.
-    pub fn authenticator(self: &Arc<Self>) -> Arc<dyn Authenticate> {
+    pub(crate) fn authenticator(self: &Arc<Self>) -> Arc<dyn Authenticate> {
         Arc::new(BoundAuthenticator {
             inner: RequestAuthenticator::new(Arc::clone(self) as Arc<dyn VerifyToken>),
             verifier: Arc::clone(self),
@@ -228,7 +232,7 @@ impl VerifyToken for BoundTokenVerifier {
 
 /// Mints the tokens that the API's `serviceaccounts/token` grants.
 #[derive(Debug)]
-pub struct Minter(pub Arc<ServiceAccountTokens>);
+pub(crate) struct Minter(pub(crate) Arc<ServiceAccountTokens>);
 
 impl TokenIssuer for Minter {
     fn issue(&self, spec: &TokenSpec) -> Result<IssuedToken, Status> {

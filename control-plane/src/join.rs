@@ -1,32 +1,27 @@
 //! The Join service: a join token and a signing request become a node's certificate, and a
 //! certificate that nears its end becomes a new one.
 //!
-//! Watches nothing; changes which keys a node has ([`crate::node_keys`]). The certificate is
-//! what the node session ([`crate::session`]) and the API later authenticate the node by.
+//! Watches nothing; changes which keys a node has ([`pintle_session::node_keys`]). The certificate is
+//! what the node session ([`pintle_session`]) and the API later authenticate the node by.
 //! Everything that can be refused is checked before anything is written.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use pintle_api::auth::authenticate::{PeerCertificate, certificate_user};
+use pintle_api::auth::{GROUP_NODES, NODE_USER_PREFIX};
 use pintle_datastore::Datastore;
+use pintle_pki::{Pki, PkiError, SignedClient, clock};
 use pintle_proto::node::join_server::Join;
 use pintle_proto::node::{ClusterSettings, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
+use pintle_session::caller::{admits, peer_node, replaced, unavailable};
+use pintle_session::node_keys::{ClaimError, NodeKeys};
+use pintle_session::version_skew;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use crate::api_servers;
 use crate::config::is_dns_subdomain;
-use crate::node_keys::{ClaimError, KeyHash, NodeKeys};
-use crate::pki::{Pki, PkiError, SignedClient, key_hash};
 use crate::token::{JoinTokens, Role, TokenRefusal};
-use crate::version_skew;
-use crate::{api_servers, clock};
-
-/// Prefix of a node's user name.
-pub const NODE_USER_PREFIX: &str = "system:node:";
-/// Group of every node.
-pub const NODES_GROUP: &str = "system:nodes";
 
 /// Serves Join.
 #[derive(Debug, Clone)]
@@ -130,7 +125,7 @@ impl JoinServer {
     fn sign(&self, csr_pem: &str, node: &str, now: SystemTime) -> Result<SignedClient, Status> {
         let user = format!("{NODE_USER_PREFIX}{node}");
         self.pki
-            .sign_client(csr_pem, &user, &[NODES_GROUP], self.certificate_life, now)
+            .sign_client(csr_pem, &user, &[GROUP_NODES], self.certificate_life, now)
             .map_err(|error| match error {
                 PkiError::SigningRequest(_) => Status::invalid_argument(
                     "the certificate signing request is no valid PKCS#10 in PEM",
@@ -144,39 +139,6 @@ impl JoinServer {
                 }
             })
     }
-}
-
-/// The node whose certificate the connection was made with, and its key.
-pub(crate) fn peer_node<T>(request: &Request<T>) -> Result<(String, KeyHash), Status> {
-    request
-        .extensions()
-        .get::<PeerCertificate>()
-        .and_then(certificate_node)
-        .ok_or_else(|| Status::unauthenticated("a node's client certificate is needed"))
-}
-
-/// The node of a certificate, if it is of one, and its key.
-pub(crate) fn certificate_node(peer: &PeerCertificate) -> Option<(String, KeyHash)> {
-    let node = certificate_user(peer)?.node_name()?.to_owned();
-    let (_, certificate) = X509Certificate::from_der(&peer.der).ok()?;
-    Some((node, key_hash(certificate.public_key().raw)))
-}
-
-/// Whether the key may (still) act as the node.
-pub(crate) async fn admits(keys: &NodeKeys, node: &str, key: &KeyHash) -> Result<bool, Status> {
-    keys.admits(node, key).await.map_err(unavailable)
-}
-
-/// Like [`admits`], and changes nothing.
-pub(crate) async fn knows(keys: &NodeKeys, node: &str, key: &KeyHash) -> Result<bool, Status> {
-    keys.knows(node, key).await.map_err(unavailable)
-}
-
-/// What a machine hears whose name was given away.
-pub(crate) fn replaced(node: &str) -> Status {
-    Status::permission_denied(format!(
-        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate; to join this machine again: `pintle reset`, then `pintle agent --join … --token … --node-name ANOTHER`, or with the name of before after `kubectl delete node {node}`"
-    ))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "the shape map_err wants")]
@@ -195,16 +157,17 @@ pub(crate) fn refused_name(error: ClaimError) -> Status {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the shape map_err wants")]
-fn unavailable(status: pintle_kube_types::status::Status) -> Status {
-    Status::unavailable(format!("the cluster's state is not available: {status}"))
-}
+#[cfg(test)]
+mod name_tests;
 
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::Node;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+    use pintle_api::auth::authenticate::PeerCertificate;
     use pintle_client::DeleteParams;
+    use pintle_pki::ServingNames;
+    use pintle_pki::service_account::ServiceAccountTokens;
     use rcgen::{CertificateParams, KeyPair};
     use rustls_pki_types::CertificateDer;
     use rustls_pki_types::pem::PemObject as _;
@@ -212,8 +175,6 @@ mod tests {
 
     use super::*;
     use crate::identity::BoundTokenVerifier;
-    use crate::pki::ServingNames;
-    use crate::service_account::ServiceAccountTokens;
     use crate::testing::TestApi;
 
     const DAY: Duration = Duration::from_hours(24);

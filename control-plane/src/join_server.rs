@@ -1,32 +1,37 @@
 //! The ServerJoin service: a token of the role server becomes a place in the group that keeps
 //! the cluster's state, and what every server has: the CA and the key of service accounts.
 //!
-//! Watches nothing; keeps the name of the new server's node for it ([`crate::node_keys`]) and adds a
+//! Watches nothing; keeps the name of the new server's node for it ([`pintle_session::node_keys`]) and adds a
 //! member to the store's group. The new server's store is then fed by the leader, and [`crate::run`]
 //! there has it vote. Everything that can be refused is checked before the group is changed.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use pintle_pki::{Pki, clock};
 use pintle_proto::admin::SecretsAction;
 use pintle_proto::node::server_join_server::ServerJoin;
 use pintle_proto::node::{ClusterSettings, JoinServerRequest, JoinServerResponse};
+use pintle_session::node_keys::{ClaimError, NodeKeys};
+use pintle_session::version_skew::{self, PROGRAM_VERSION};
+use pintle_util::error::chain;
 use tonic::{Request, Response, Status};
 
-use crate::config::{ClusterCidr, is_dns_subdomain};
+use crate::cidr::ClusterCidr;
+use crate::config::is_dns_subdomain;
+use crate::encryption::{self, Encryption};
 use crate::join::{refused_name, refused_token};
-use crate::node_keys::{ClaimError, NodeKeys};
-use crate::pki::Pki;
-use crate::run::ControlPlane;
+use crate::state::State;
 use crate::token::{JoinTokens, Role};
-use crate::version_skew::{self, PROGRAM_VERSION};
-use crate::{clock, encryption};
 
 /// Serves ServerJoin.
-#[derive(Debug, Clone)]
 pub(crate) struct ServerJoiner {
     /// Changes the group.
-    pub(crate) control_plane: ControlPlane,
+    pub(crate) state: Arc<State>,
+    /// Reports whether Secrets are encrypted.
+    pub(crate) encryption: Encryption,
+    /// No other machine can reach this server.
+    pub(crate) is_loopback_only: bool,
     /// Has the keys that are handed over.
     pub(crate) pki: Arc<Pki>,
     /// Decides who may join.
@@ -55,8 +60,8 @@ impl ServerJoin for ServerJoiner {
             .map_err(refused_token)?;
         let address = self.check(&request)?;
         if !encryption::can_decrypt(&request.version) {
-            let secrets = self.control_plane.secrets(SecretsAction::Status).await;
-            let secrets = secrets.map_err(|error| Status::unavailable(words(&error)))?;
+            let secrets = Box::pin(self.encryption.act(SecretsAction::Status)).await;
+            let secrets = secrets.map_err(|error| Status::unavailable(chain(&error)))?;
             if !secrets.key.is_empty() || secrets.plain < secrets.total {
                 return Err(Status::failed_precondition(format!(
                     "pintle {} cannot read this cluster's encrypted Secrets; join with pintle {PROGRAM_VERSION}",
@@ -72,10 +77,10 @@ impl ServerJoin for ServerJoiner {
             .await
             .map_err(refused_name)?;
         let joins = self
-            .control_plane
+            .state
             .add_member(&address.to_string())
             .await
-            .map_err(|error| Status::failed_precondition(words(&error)))?;
+            .map_err(|error| Status::failed_precondition(chain(&error)))?;
         tracing::info!(
             token,
             node = request.node_name,
@@ -130,7 +135,7 @@ impl ServerJoiner {
                 )));
             }
         }
-        if address.ip().is_loopback() != self.control_plane.is_loopback_only() {
+        if address.ip().is_loopback() != self.is_loopback_only {
             return Err(Status::failed_precondition(if address.ip().is_loopback() {
                 format!(
                     "the new server's store would be at {address}, where the others cannot reach it; start it with --bind ADDRESS"
@@ -147,16 +152,4 @@ impl ServerJoiner {
         }
         Ok(address)
     }
-}
-
-/// An error and its causes in one line.
-pub(crate) fn words(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
 }

@@ -11,11 +11,12 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pintle_pki::files;
 use pintle_proto::node::JoinServerResponse;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{CidrParseError, ClusterCidr, Joins};
-use crate::files;
+use crate::cidr::{CidrParseError, ClusterCidr};
+use crate::config::Joins;
 
 /// The control plane's folder below the data directory.
 const STATE: &str = "control-plane";

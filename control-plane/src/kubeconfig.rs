@@ -9,10 +9,8 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-
-use crate::files;
-use crate::join::NODE_USER_PREFIX;
-use crate::pki::{Identity, Pki, PkiError};
+use pintle_api::auth::NODE_USER_PREFIX;
+use pintle_pki::{Identity, Pki, PkiError, files};
 
 /// Longest life of a user's certificate: there is no way to revoke one.
 pub const LONGEST_LIFE: Duration = Duration::from_hours(365 * 24);
@@ -123,8 +121,9 @@ pub fn write(path: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use pintle_pki::{ADMIN_USER, ServingNames};
+
     use super::*;
-    use crate::pki::{ADMIN_USER, ServingNames};
 
     #[test]
     fn it_holds_what_kubectl_needs() {
@@ -152,7 +151,7 @@ mod tests {
     fn a_user_has_a_name_that_is_no_nodes() {
         let dir = tempfile::tempdir().unwrap();
         let names = ServingNames::new("cluster.local", "n", &[], &[]);
-        let pki = Pki::open(dir.path(), names, crate::clock::now()).unwrap();
+        let pki = Pki::open(dir.path(), names, pintle_pki::clock::now()).unwrap();
         let hour = Duration::from_hours(1);
         let make = |user: &str, group: &str, life| {
             let groups = [group.to_owned()];
@@ -162,7 +161,7 @@ mod tests {
                 user,
                 &groups,
                 life,
-                crate::clock::now(),
+                pintle_pki::clock::now(),
             )
         };
         let text = make("jane: doe", "dev", hour).unwrap();

@@ -1,7 +1,7 @@
 //! The control plane: store, API, controllers and scheduler wired together.
 //!
-//! Owns what belongs to the cluster as a whole and to no single part: the certificate
-//! authority, bootstrap and service-account tokens, the TLS listeners, the node sessions and the
+//! Owns what belongs to the cluster as a whole and to no single part: join tokens, the TLS
+//! listeners, the list of servers, snapshots, the keys of Secrets and the
 //! endpoints of the `kubernetes` Service. Must not know anything of a node's inside: it meets
 //! agents, also the one in its own process, only over gRPC.
 //!
@@ -11,54 +11,59 @@
 //!   agent ───gRPC───▶ └────────┘        │  └── pintle-controllers, pintle-scheduler
 //!      ▲                 │ join         │ api::client
 //!      │                 ▼              │
-//!      └──deltas── session ─────────────┘
+//!      └──deltas── pintle-session ──────┘
 //! ```
 
-mod api_servers;
-mod certificates;
-mod clock;
+// Layer: settings
+pub mod cidr;
 pub mod config;
-pub mod connections;
+mod endpoints;
+mod health;
+
+// Layer: listeners
+mod connections;
+mod etcd_listener;
+pub mod peers;
+mod server;
+
+// Layer: the cluster's state and its servers
+mod api_servers;
 pub mod datastore;
 pub mod encryption;
-mod endpoints;
-pub mod etcd;
-mod files;
+mod guards;
+pub mod joined;
+mod leader;
+pub mod snapshot;
+
+// Layer: credentials
+mod certificates;
+mod identity;
+mod join;
+pub mod kubeconfig;
+mod signer;
+pub mod token;
+
+// Layer: composition
+mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
-mod guards;
-pub mod identity;
-pub mod join;
 mod join_server;
-pub mod joined;
-pub mod kubeconfig;
-mod leader;
-mod node_keys;
-pub mod peers;
-pub mod pki;
 pub mod run;
-pub mod server;
-pub mod service_account;
-pub mod session;
-mod signer;
-pub mod snapshot;
 mod state;
 #[cfg(test)]
 mod testing;
-pub mod token;
-mod version_skew;
 
-pub use config::{Cidr, ClusterCidr, ControlPlaneConfig, GivenRange, Joins};
-pub use datastore::DatastoreConfig;
-pub use etcd::EtcdListen;
+pub use cidr::ClusterCidr;
+pub use config::{ControlPlaneConfig, DatastoreConfig, GivenRange, Joins};
+pub use error::{BuildError, RunError};
 pub use pintle_api::audit;
 pub use pintle_api::auth::jwt::JwtAuthenticators;
 pub use pintle_api::server::DefaultTolerations;
 pub use pintle_controllers::NodeLife;
 pub use pintle_datastore::{EtcdAddress, EtcdTls};
+pub use pintle_etcd::EtcdListen;
 pub use pintle_kube_types::balancing::Forwarding;
 pub use pintle_kube_types::quantity::Quantity;
-pub use run::{BuildError, ControlPlane, RunError};
-pub use state::NoGroup;
+pub use run::ControlPlane;

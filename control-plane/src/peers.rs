@@ -13,7 +13,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::server;
-use crate::state::NoGroup;
+
+/// What was asked for needs a group of servers that keeps the state itself.
+#[derive(Debug, thiserror::Error)]
+#[error("the state of this cluster lies in {address}: {way_out}")]
+pub struct NoGroup {
+    /// Where it lies.
+    pub(crate) address: String,
+    /// What to do instead.
+    pub(crate) way_out: &'static str,
+}
 
 /// Why the port could not be opened, or the group not be told of it.
 #[derive(Debug, thiserror::Error)]

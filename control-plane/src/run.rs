@@ -7,144 +7,58 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use pintle_api::auth::UserInfo;
-use pintle_api::auth::front_proxy::{FrontProxy, FrontProxyError};
+use pintle_api::auth::front_proxy::FrontProxy;
 use pintle_api::clock::SystemClock;
-use pintle_api::server::{ApiConfig, ApiError, ApiServer, VersionInfo};
+use pintle_api::server::{ApiConfig, ApiServer, VersionInfo};
 use pintle_client::Client;
 use pintle_controllers::ControllersConfig;
 use pintle_datastore::Datastore;
-use pintle_proto::MAX_MESSAGE_BYTES;
-use pintle_proto::admin::{Check, Health, SecretsAction, SecretsResponse};
+use pintle_etcd::{Etcd, EtcdListen};
+use pintle_pki::service_account::ServiceAccountTokens;
+use pintle_pki::{MemberTls, Pki, ServingNames, clock, files};
+use pintle_proto::admin::{Check, SecretsAction, SecretsResponse};
 use pintle_proto::node::ClusterSettings;
 use pintle_proto::node::join_server::JoinServer as JoinService;
-use pintle_proto::node::node_relay_server::NodeRelayServer;
-use pintle_proto::node::node_session_server::NodeSessionServer;
 use pintle_proto::node::server_join_server::ServerJoinServer;
 use pintle_scheduler::SchedulerConfig;
-use pintle_store::{Member, SnapshotInfo, StoreError};
+use pintle_session::node_keys::NodeKeys;
+use pintle_session::{SessionConfig, Sessions};
+use pintle_store::{MEMBER_NAME, Member, SnapshotInfo, StoreError};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::service::Routes;
 
-use crate::api_servers::{Announced, Publishing, TooFarApart};
+use crate::api_servers::{Announced, Publishing};
 use crate::certificates::Certificates;
-use crate::config::{ConfigError, ControlPlaneConfig, Joins};
+use crate::config::{ControlPlaneConfig, Joins};
 use crate::connections::Connections;
 use crate::datastore::{self, DatastoreError, Shared};
 use crate::encryption::{Encryption, SecretsError};
-use crate::etcd::{self, Etcd, EtcdListen};
+use crate::error::{BuildError, RunError};
 use crate::group::Group;
+use crate::health::check;
 use crate::identity::{BoundTokenVerifier, Minter};
 use crate::join::JoinServer;
 use crate::join_server::ServerJoiner;
 use crate::kubeconfig::KubeconfigError;
 use crate::leader::{Candidate, while_leading};
-use crate::node_keys::NodeKeys;
 use crate::peers::PeerError;
-use crate::pki::member::MemberTls;
-use crate::pki::{Pki, PkiError, ServingNames};
 use crate::server::{self, Services};
-use crate::service_account::{ServiceAccountTokens, TokenError};
-use crate::session::{
-    Board, Cluster, Outage, Relay, RelayServer, SessionServer, Sessions, end_replaced,
-};
 use crate::signer::ClusterSigner;
 use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
 use crate::token::JoinTokens;
-use crate::{api_servers, clock, files, guards, kubeconfig};
+use crate::{api_servers, etcd_listener, guards, kubeconfig};
 
 /// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.0+pintle";
-
-/// Why a control plane cannot be built; each says which option to change.
-#[derive(Debug, thiserror::Error)]
-pub enum BuildError {
-    /// A setting cannot work.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// The API cannot listen.
-    #[error("{option} {value}: cannot listen on {address}")]
-    Listen {
-        /// The option to change.
-        option: &'static str,
-        /// Its value.
-        value: String,
-        /// What was tried.
-        address: SocketAddr,
-        /// The system's reason.
-        source: io::Error,
-    },
-    /// A file or directory cannot be used.
-    #[error("{option} {path}: not usable", path = path.display())]
-    Path {
-        /// The option to change.
-        option: &'static str,
-        /// Its value.
-        path: PathBuf,
-        /// The system's reason.
-        source: io::Error,
-    },
-    /// The cluster's keys cannot be used.
-    #[error("--data-dir {path}: the cluster's keys are not usable", path = path.display())]
-    Pki {
-        /// The data directory.
-        path: PathBuf,
-        /// Why.
-        source: PkiError,
-    },
-    /// The store cannot be opened.
-    #[error("--data-dir {path}: the cluster's state is not usable", path = path.display())]
-    Store {
-        /// The data directory.
-        path: PathBuf,
-        /// Why.
-        source: StoreError,
-    },
-    /// The etcd that the cluster's state is to lie in cannot be used.
-    #[error(transparent)]
-    Datastore(#[from] DatastoreError),
-    /// Another server is too old or too new for this one.
-    #[error(transparent)]
-    TooFarApart(#[from] TooFarApart),
-    /// The port for other servers cannot be opened.
-    #[error(transparent)]
-    Peers(#[from] PeerError),
-    /// The token signing key cannot be used.
-    #[error(transparent)]
-    Tokens(#[from] TokenError),
-    /// An OIDC issuer conflicts with the cluster's own.
-    #[error("invalid authenticationConfigFile")]
-    Jwt(#[from] pintle_api::auth::jwt::ConfigError),
-    /// The identity for extension API servers cannot be created.
-    #[error(transparent)]
-    FrontProxy(#[from] FrontProxyError),
-    /// This server could not read the Secrets.
-    #[error(transparent)]
-    Secrets(#[from] SecretsError),
-    /// The API cannot start.
-    #[error("start the API")]
-    Api(#[from] ApiError),
-}
-
-/// Why a control plane stopped by itself.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    /// TLS could not be set up.
-    #[error("set up TLS")]
-    Tls(#[source] PkiError),
-    /// The control plane runs already, or ran.
-    #[error("the control plane was started twice")]
-    Started,
-}
 
 /// A control plane. Clones share it.
 #[derive(Clone)]
@@ -158,7 +72,7 @@ struct Inner {
     /// Where other machines and pods reach the API.
     endpoint: SocketAddr,
     store: Datastore,
-    state: State,
+    state: Arc<State>,
     api: ApiServer,
     encryption: Encryption,
     pki: Arc<Pki>,
@@ -313,7 +227,7 @@ impl ControlPlane {
                 address,
                 endpoint,
                 store,
-                state,
+                state: Arc::new(state),
                 api,
                 encryption,
                 pki,
@@ -472,7 +386,7 @@ impl ControlPlane {
     /// and votes once it has caught up. It must be started with what this answers. A member at
     /// that address that has never voted is one whose joining was interrupted: it is replaced.
     pub async fn add_member(&self, address: &str) -> Result<Joins, PeerError> {
-        self.inner.state.group(instead::JOIN)?.add(address).await
+        self.inner.state.add_member(address).await
     }
 
     /// Removes a server for ever; what it still sends is refused.
@@ -578,12 +492,13 @@ impl ControlPlane {
             store.clone(),
             &inner.config.node_name,
             self.etcd_elsewhere().unwrap_or(listen).to_string(),
+            api_servers::registrations,
             tasks.clone(),
             shutdown.clone(),
         );
         let tls = (!listen.plain).then(|| Arc::clone(tls));
         tracing::info!(address = %listen, "the etcd API is served");
-        tasks.spawn(etcd::listen::serve(
+        tasks.spawn(etcd_listener::serve(
             listener,
             tls,
             etcd,
@@ -600,7 +515,7 @@ impl ControlPlane {
             work: name,
             client: self.client(user),
         };
-        if let State::Shared(shared) = &self.inner.state {
+        if let State::Shared(shared) = &*self.inner.state {
             shared.store.stand_for_election(shared.server.clone());
         }
         let server = self.clone();
@@ -696,32 +611,25 @@ impl ControlPlane {
             servers: self.inner.servers.subscribe(),
             certificate_life: self.inner.config.node_certificate_life,
         };
-        let client = self.client(UserInfo::apiserver());
         let config = &self.inner.config;
-        let strict_dns = config.strict_network_policy.then(|| config.dns_peer());
-        let board = Board::new(&client, strict_dns);
-        tasks.spawn(board.clone().run(shutdown.clone()));
-        tasks.spawn(end_replaced(
-            client.clone(),
-            self.inner.node_keys.clone(),
-            self.inner.sessions.clone(),
-            shutdown.clone(),
-        ));
-        let session = SessionServer {
-            client,
-            board,
+        let sessions = pintle_session::serve(SessionConfig {
+            client: self.client(UserInfo::apiserver()),
             sessions: self.inner.sessions.clone(),
+            strict_dns: config.strict_network_policy.then(|| config.dns_peer()),
             tokens: Arc::clone(&self.inner.tokens),
             keys: self.inner.node_keys.clone(),
             servers: self.inner.servers.subscribe(),
-            outage: Outage::follow(self.inner.store.clone(), shutdown.clone(), tasks),
+            store: self.inner.store.clone(),
+            member_tls: self.inner.member_tls.client.clone(),
             settings: self.inner.settings.clone(),
             server_version: KUBERNETES_VERSION.to_owned(),
             shutdown: shutdown.clone(),
             tasks: tasks.clone(),
-        };
+        });
         let server_join = ServerJoiner {
-            control_plane: self.clone(),
+            state: Arc::clone(&self.inner.state),
+            encryption: self.inner.encryption.clone(),
+            is_loopback_only: self.is_loopback_only(),
             pki: Arc::clone(&self.inner.pki),
             tokens: Arc::clone(&self.inner.join_tokens),
             keys: self.inner.node_keys.clone(),
@@ -729,44 +637,10 @@ impl ControlPlane {
             api_port: self.inner.address.port(),
             settings: self.inner.settings.clone(),
         };
-        let routes = Routes::new(JoinService::new(join))
+        sessions
+            .add_service(JoinService::new(join))
             .add_service(ServerJoinServer::new(server_join))
-            .add_service(
-                NodeSessionServer::new(session)
-                    .max_decoding_message_size(MAX_MESSAGE_BYTES)
-                    .max_encoding_message_size(MAX_MESSAGE_BYTES),
-            );
-        let routes = routes.add_service(self.relay(shutdown, tasks));
-        routes.into_axum_router()
-    }
-
-    /// Streams of nodes that have their session with another server of the cluster: asks for them
-    /// from here on, and answers those that ask.
-    fn relay(
-        &self,
-        shutdown: &CancellationToken,
-        tasks: &TaskTracker,
-    ) -> NodeRelayServer<RelayServer> {
-        let inner = &self.inner;
-        let cluster = Cluster {
-            id: inner.state.cluster_id().to_owned(),
-            group: inner.store.own().cloned(),
-        };
-        inner.sessions.relay_through(Relay::new(
-            cluster.clone(),
-            inner.servers.subscribe(),
-            inner.member_tls.client.clone(),
-            shutdown.clone(),
-            tasks.clone(),
-        ));
-        NodeRelayServer::new(RelayServer {
-            sessions: inner.sessions.clone(),
-            cluster,
-            shutdown: shutdown.clone(),
-            tasks: tasks.clone(),
-        })
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+            .into_axum_router()
     }
 }
 
@@ -808,7 +682,7 @@ async fn open_state(
         source,
     };
     let pki = Pki::open(&path, names, clock::now()).map_err(failed)?;
-    let tls = pki.member_tls(clock::now()).map_err(failed)?;
+    let tls = pki.member_tls(MEMBER_NAME, clock::now()).map_err(failed)?;
     let state = match shared {
         Some(shared) => State::Shared(shared),
         None => State::Group(Box::new(Group::open(config, &tls).await?)),
@@ -818,7 +692,7 @@ async fn open_state(
 
 /// Takes part in the group of servers, where there is one.
 async fn take_part(control_plane: ControlPlane, shutdown: CancellationToken) {
-    if let State::Group(group) = &control_plane.inner.state {
+    if let State::Group(group) = &*control_plane.inner.state {
         group.take_part(&shutdown).await;
     }
 }
@@ -863,7 +737,7 @@ fn listen_etcd(wanted: EtcdListen) -> Result<(EtcdListen, TcpListener), BuildErr
 }
 
 fn check_paths(config: &ControlPlaneConfig) -> Result<(), BuildError> {
-    files::check_creatable(&config.state_dir()).map_err(|source| BuildError::Path {
+    check_creatable(&config.state_dir()).map_err(|source| BuildError::Path {
         option: "--data-dir",
         path: config.data_dir.clone(),
         source,
@@ -877,9 +751,23 @@ fn check_paths(config: &ControlPlaneConfig) -> Result<(), BuildError> {
         return Err(unusable(io::Error::from(io::ErrorKind::IsADirectory)));
     }
     match config.kubeconfig.parent() {
-        Some(parent) => files::check_creatable(parent).map_err(unusable),
+        Some(parent) => check_creatable(parent).map_err(unusable),
         None => Ok(()),
     }
+}
+
+/// The error that creating something at `path` would meet, found without creating anything:
+/// the nearest existing ancestor has to be a directory.
+fn check_creatable(path: &Path) -> io::Result<()> {
+    for ancestor in path.ancestors().filter(|a| !a.as_os_str().is_empty()) {
+        match std::fs::metadata(ancestor) {
+            Ok(metadata) if metadata.is_dir() => return Ok(()),
+            Ok(_) => return Err(io::Error::from(io::ErrorKind::NotADirectory)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 async fn renew_certificates(control_plane: ControlPlane, shutdown: CancellationToken) {
@@ -910,18 +798,18 @@ pub(crate) fn version(commit: Option<&str>) -> VersionInfo {
     }
 }
 
-pub(crate) fn check(
-    component: &str,
-    name: &str,
-    healthy: bool,
-    detail: String,
-    hint: &str,
-) -> Check {
-    Check {
-        component: component.to_owned(),
-        name: name.to_owned(),
-        health: if healthy { Health::Ok } else { Health::Failed }.into(),
-        detail,
-        hint: if healthy { "" } else { hint }.to_owned(),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_in_the_way_is_found_without_creating_anything() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        let error = check_creatable(&file.join("sub/dir")).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
+        assert!(check_creatable(&dir.path().join("a/b/c")).is_ok());
+        assert!(!dir.path().join("a").exists());
     }
 }

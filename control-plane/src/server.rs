@@ -45,7 +45,7 @@ const WINDOW: u32 = 256 << 10;
 
 /// Binds a TCP listener. With `freebind` (Linux `IP_FREEBIND`, ip(7)) the address need not be on
 /// an interface yet: the pod gateway appears only with the first pod.
-pub fn bind(address: SocketAddr, freebind: bool) -> io::Result<TcpListener> {
+pub(crate) fn bind(address: SocketAddr, freebind: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM.nonblocking().cloexec(),
@@ -66,17 +66,17 @@ pub fn bind(address: SocketAddr, freebind: bool) -> io::Result<TcpListener> {
 
 /// What the listeners serve.
 #[derive(Clone)]
-pub struct Services {
+pub(crate) struct Services {
     /// The REST API.
-    pub rest: Router,
+    pub(crate) rest: Router,
     /// Join, NodeSession.
-    pub grpc: Router,
+    pub(crate) grpc: Router,
     /// Limits the clients of both.
-    pub connections: Connections,
+    pub(crate) connections: Connections,
 }
 
 /// Serves every listener until `shutdown`, then lets requests finish for a moment.
-pub async fn serve(
+pub(crate) async fn serve(
     listeners: Vec<TcpListener>,
     tls: Arc<rustls::ServerConfig>,
     services: Services,
@@ -146,14 +146,7 @@ async fn connection(
         }
         Err(_) => return,
     };
-    let certificate = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .and_then(|chain| chain.first())
-        .map(|leaf| PeerCertificate {
-            der: Bytes::copy_from_slice(leaf),
-        });
+    let certificate = peer_certificate(stream.get_ref().1);
 
     // Over the limit, its requests are refused: gRPC here, REST by the authenticator.
     if certificate.is_some()
@@ -221,7 +214,13 @@ fn refuse(status: tonic::Status) -> Router {
     Router::new().fallback(|| std::future::ready(status.into_http::<Body>()))
 }
 
-fn is_grpc<B>(request: &Request<B>) -> bool {
+/// The client's certificate, which the handshake has verified.
+pub(crate) fn peer_certificate(tls: &rustls::ServerConnection) -> Option<PeerCertificate> {
+    let der = Bytes::copy_from_slice(tls.peer_certificates()?.first()?);
+    Some(PeerCertificate { der })
+}
+
+pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     request
         .headers()
         .get(CONTENT_TYPE)
@@ -237,14 +236,13 @@ mod tests {
 
     use axum::routing::post;
     use hyper::client::conn::http2;
+    use pintle_pki::{Pki, ServingNames, clock};
     use rustls_pki_types::pem::PemObject as _;
     use rustls_pki_types::{CertificateDer, ServerName};
     use tokio::net::TcpStream;
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::clock;
-    use crate::pki::{Pki, ServingNames};
 
     /// Reached only when something hangs.
     const LIMIT: Duration = Duration::from_secs(30);

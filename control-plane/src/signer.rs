@@ -1,7 +1,7 @@
 //! The built-in signers of CertificateSigningRequests, and the signer of token Secrets.
 //!
 //! Besides [Kubernetes' rules], the signers protect what else the cluster CA vouches for. A node's identity is
-//! issued only to a key that joined as that node ([`crate::node_keys`]), and no certificate gets the name of
+//! issued only to a key that joined as that node ([`pintle_session::node_keys`]), and no certificate gets the name of
 //! the store's members or of an API server.
 //!
 //! [Kubernetes' rules]: https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#kubernetes-signers
@@ -19,14 +19,14 @@ use pintle_api::auth::{GROUP_MASTERS, GROUP_NODES, NODE_USER_PREFIX};
 use pintle_controllers::{Signer, Signing};
 use pintle_datastore::Datastore;
 use pintle_kube_types::Status;
+use pintle_pki::service_account::{Reference, ServiceAccountTokens};
+use pintle_pki::{Pki, Requested, ServingNames, clock, key_hash};
+use pintle_session::node_keys::NodeKeys;
 use pintle_store::MEMBER_NAME;
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
 
-use crate::config::ClusterCidr;
-use crate::node_keys::NodeKeys;
-use crate::pki::{Pki, ServingNames, key_hash};
-use crate::service_account::ServiceAccountTokens;
-use crate::{api_servers, clock};
+use crate::api_servers;
+use crate::cidr::ClusterCidr;
 
 #[derive(Debug)]
 pub(crate) struct ClusterSigner {
@@ -61,15 +61,18 @@ enum SignError {
     #[error(transparent)]
     Request(#[from] pintle_api::auth::pkcs10::RequestError),
     #[error(transparent)]
-    Encode(#[from] crate::pki::subject::SubjectError),
+    Encode(#[from] pintle_pki::SubjectError),
     #[error(transparent)]
     Api(#[from] Status),
 }
 
 impl Signer for ClusterSigner {
     fn secret_token(&self, account: &ServiceAccount, secret: &str) -> Result<String, Status> {
+        let account = &account.metadata;
+        let [namespace, name, uid] = [&account.namespace, &account.name, &account.uid]
+            .map(|field| field.clone().unwrap_or_default());
         self.tokens
-            .issue_for_secret(&account.metadata, secret)
+            .issue_for_secret(namespace, Reference { name, uid }, secret)
             .map_err(Status::internal_error)
     }
 
@@ -192,9 +195,14 @@ impl ClusterSigner {
         if let Some(name) = names.iter().find_map(|name| conflict(name, &reserved)) {
             return Err(SignError::Reserved(name));
         }
+        let request = Requested {
+            subject: request.subject,
+            public_key: request.public_key,
+            alternative_names: request.alternative_names,
+        };
         Ok(self
             .pki
-            .sign_request(&request, purpose, usages, ttl, clock::now())?)
+            .sign_request(request, purpose, usages, ttl, clock::now())?)
     }
 }
 

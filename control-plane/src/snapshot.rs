@@ -17,15 +17,16 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use pintle_pki::{clock, files};
 pub use pintle_store::{Recovered, Restored, SnapshotInfo};
 use pintle_store::{SnapshotFile, StoreError, read_snapshot, recover_member, restore_snapshot};
+use place::Place;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{ClusterCidr, ControlPlaneConfig};
+use crate::cidr::ClusterCidr;
+use crate::config::ControlPlaneConfig;
 use crate::joined::{self, Joined, JoinedError};
-use crate::state::NoGroup;
-use crate::{clock, files};
-use place::Place;
+use crate::peers::NoGroup;
 
 /// The cluster's CA, with its key.
 pub(crate) const CA: &str = "ca.pem";

@@ -6,26 +6,18 @@
 
 use pintle_datastore::{Datastore, Trouble};
 use pintle_proto::admin::Check;
+use pintle_session::node_keys::Servers;
 
+use crate::config::Joins;
 use crate::datastore::Shared;
 use crate::group::Group;
-use crate::node_keys::Servers;
-use crate::run::check;
+use crate::health::check;
+use crate::peers::{NoGroup, PeerError};
 
 /// See the module.
 pub(crate) enum State {
     Group(Box<Group>),
     Shared(Shared),
-}
-
-/// What was asked for needs a group of servers that keeps the state itself.
-#[derive(Debug, thiserror::Error)]
-#[error("the state of this cluster lies in {address}: {way_out}")]
-pub struct NoGroup {
-    /// Where it lies.
-    address: String,
-    /// What to do instead.
-    way_out: &'static str,
 }
 
 /// What to do instead, by what was wanted.
@@ -81,6 +73,11 @@ impl State {
                 way_out,
             }),
         }
+    }
+
+    /// See [`Group::add`].
+    pub(crate) async fn add_member(&self, address: &str) -> Result<Joins, PeerError> {
+        self.group(instead::JOIN)?.add(address).await
     }
 
     /// What `pintle status` shows of it.

@@ -8,13 +8,13 @@ use pintle_api::server::{ApiConfig, ApiServer, DefaultTolerations};
 use pintle_api::storage::encryption::Keyring;
 use pintle_client::Client;
 use pintle_kube_types::balancing::Forwarding;
+use pintle_pki::service_account::ServiceAccountTokens;
+use pintle_session::Sessions;
+use pintle_session::node_keys::{NodeKeys, Servers};
 use pintle_store::{Store, StoreConfig};
 
 use crate::identity::{BoundTokenVerifier, Minter};
-use crate::node_keys::{NodeKeys, Servers};
 use crate::run::version;
-use crate::service_account::ServiceAccountTokens;
-use crate::session::Sessions;
 
 /// The API; ends with its directory.
 pub(crate) struct TestApi {

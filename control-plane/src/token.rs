@@ -29,11 +29,10 @@ use k8s_openapi::jiff::Timestamp;
 use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, ListParams};
 use pintle_kube_types::status::Status;
+use pintle_pki::clock;
 use pintle_proto::token::{ID_LENGTH, JoinToken, SECRET_LENGTH, split_credential};
 use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
-
-use crate::clock;
 
 /// Where the tokens lie.
 const NAMESPACE: &str = "kube-system";

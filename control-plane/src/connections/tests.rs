@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::Request;
 use http_body_util::BodyExt as _;
+use pintle_pki::{Pki, ServingNames, clock};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -18,8 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::*;
-use crate::pki::{Pki, ServingNames};
-use crate::{clock, server};
+use crate::server;
 
 const YEAR: Duration = Duration::from_hours(365 * 24);
 

@@ -8,9 +8,9 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pintle_api::storage::encryption::{Fingerprint, Keyring, RootKey};
+use pintle_pki::Pki;
 
 use super::SecretsError;
-use crate::pki::Pki;
 
 const KEY_BYTES: usize = 32;
 

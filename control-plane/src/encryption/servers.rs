@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 
 use pintle_api::storage::encryption::{Fingerprint, Keyring};
 use pintle_datastore::Datastore;
+use pintle_session::{node_keys, version_skew};
 use pintle_store::{Compare, Op, StoreError, Txn};
 
 use super::SecretsError;
-use crate::{api_servers, node_keys, version_skew};
+use crate::api_servers;
 
 fn record_key(server: &str) -> String {
     format!("/pintle/encryption/servers/{server}")

@@ -1,14 +1,13 @@
 //! HTTP/2 floods and misleading client certificates, on connections in memory.
 
 use pintle_api::auth::authenticate::certificate_user;
+use pintle_pki::{Pki, ServingNames, clock};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio_rustls::client::TlsStream;
 
 use super::*;
-use crate::clock;
-use crate::pki::{Pki, ServingNames};
 
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;

@@ -13,7 +13,7 @@ use pintle_api::auth::NODE_USER_PREFIX;
 use pintle_api::auth::pkcs10::CertificateRequest;
 use rcgen::SanType;
 
-use crate::config::ClusterCidr;
+use crate::cidr::ClusterCidr;
 
 const MAX_TTL_SECONDS: i32 = 24 * 60 * 60;
 

@@ -8,10 +8,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use pintle_pki::{clock, files};
 use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 
 use super::{SnapshotError, access};
-use crate::{clock, files};
 
 pub(super) const STATE: &str = "control-plane";
 pub(super) const NEW: &str = "control-plane.new";

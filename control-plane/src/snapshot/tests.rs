@@ -2,11 +2,11 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use pintle_pki::{Pki, ServingNames};
 use pintle_store::{Op, Store, StoreConfig, Txn};
 
 use super::*;
-use crate::config::Cidr;
-use crate::pki::{Pki, ServingNames};
+use crate::cidr::IpNet;
 
 /// A cluster with something in it, and a snapshot of it.
 struct Origin {
@@ -18,7 +18,7 @@ struct Origin {
 fn config(data_dir: &Path) -> ControlPlaneConfig {
     ControlPlaneConfig {
         data_dir: data_dir.to_owned(),
-        pod_cidr: Cidr::v4([10, 99, 0, 0], 16).into(),
+        pod_cidr: IpNet::new_assert([10, 99, 0, 0].into(), 16).into(),
         ..ControlPlaneConfig::default()
     }
 }

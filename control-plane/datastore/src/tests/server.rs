@@ -8,7 +8,7 @@ use super::EtcdAddress;
 use port::free_port;
 
 #[path = "port.rs"]
-mod port;
+pub(crate) mod port;
 
 /// One member; ends with this.
 pub(crate) struct Etcd {

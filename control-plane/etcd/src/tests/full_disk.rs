@@ -1,0 +1,107 @@
+//! A full disk, as clients hear of it.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use pb::alarm_request::AlarmAction;
+use pintle_proto::etcd::etcdserverpb as pb;
+use tonic::{Code, Status};
+
+use super::{PATIENCE, Server, get, put, refused};
+
+/// Tells the process in which temporary files lie on a small disk where that is.
+const SMALL_DISK: &str = "PINTLE_ETCD_SMALL_DISK";
+
+#[tokio::test]
+async fn the_alarm_stands_and_puts_are_refused_while_the_disk_is_full() {
+    let Some(disk) = std::env::var_os(SMALL_DISK) else {
+        return on_a_small_disk(
+            "tests::full_disk::\
+             the_alarm_stands_and_puts_are_refused_while_the_disk_is_full",
+        );
+    };
+    let server = Server::start_with(|config| {
+        config.reserve_bytes = 4 << 20;
+        config.segment_bytes = 32 << 10;
+        config.progress_interval = Duration::from_millis(100);
+    })
+    .await;
+    let alarm = async |action: AlarmAction| {
+        let request = pb::AlarmRequest {
+            action: action.into(),
+            ..pb::AlarmRequest::default()
+        };
+        let answer = server.maintenance().alarm(request).await?;
+        Ok::<_, Status>(answer.into_inner().alarms)
+    };
+    let ballast = Path::new(&disk).join("ballast");
+    std::fs::write(&ballast, vec![1; 32 << 20]).unwrap_err();
+    // The first ones still find room in the log, and the next the reserve.
+    let value = "x".repeat(1000);
+    let refusal = loop {
+        let written = server.kv().put(put("a", &value)).await;
+        if written.is_err() {
+            break refused(written);
+        }
+    };
+    assert_eq!(
+        refusal,
+        (
+            Code::ResourceExhausted,
+            "etcdserver: mvcc: database space exceeded".to_owned()
+        )
+    );
+    let nospace = pb::AlarmMember {
+        member_id: 1,
+        alarm: pb::AlarmType::Nospace.into(),
+    };
+    assert_eq!(alarm(AlarmAction::Get).await.unwrap(), [nospace]);
+    let disarmed = refused(alarm(AlarmAction::Deactivate).await);
+    assert_eq!(disarmed.0, Code::FailedPrecondition);
+    assert_eq!(server.etcd.health().1["reason"], "ALARM NOSPACE");
+    // It reads, and deletes.
+    assert_eq!(server.range(get("a")).await.count, 1);
+    let delete = pb::DeleteRangeRequest {
+        key: "a".into(),
+        ..pb::DeleteRangeRequest::default()
+    };
+    server.kv().delete_range(delete).await.unwrap();
+
+    std::fs::remove_file(&ballast).unwrap();
+    let over = async {
+        while !alarm(AlarmAction::Get).await.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, over).await.unwrap();
+    server.put("a", "again").await;
+    assert!(alarm(AlarmAction::Deactivate).await.unwrap().is_empty());
+}
+
+/// Runs a test in a process whose temporary files lie on a file system of a few MiB, in a mount
+/// namespace of its own.
+fn on_a_small_disk(test: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let script = format!(
+        "mount -t tmpfs -o size=24m none {dir} && exec {exe} --exact {test} --nocapture",
+        dir = dir.path().display(),
+        exe = std::env::current_exe().unwrap().display(),
+    );
+    let out = Command::new("unshare")
+        .args(["--mount", "--propagation", "private", "sh", "-c", &script])
+        .env(SMALL_DISK, dir.path())
+        .env("TMPDIR", dir.path())
+        .output();
+    let Ok(out) = out else {
+        eprintln!("skipped: there is no unshare(1)");
+        return;
+    };
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    if stderr.contains("unshare: unshare failed") {
+        eprintln!("skipped: no mount namespace may be made here");
+        return;
+    }
+    let stdout = String::from_utf8_lossy(&out.stdout);
+    assert!(stdout.contains("1 passed"), "{stdout}\n{stderr}");
+}

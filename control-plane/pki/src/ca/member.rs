@@ -1,0 +1,160 @@
+//! Certificates of the store's members, for their connections to each other.
+//!
+//! Watches nothing; makes a certificate in memory at start and, when the control plane asks for
+//! renewal, before it ends. It is signed by the cluster's CA and carries the one DNS name that
+//! only members have, so that no node's or user's certificate passes for it.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use parking_lot::RwLock;
+use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
+use rustls::SignatureScheme;
+use rustls::client::ResolvesClientCert;
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+
+use super::{LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, der, expiry, issue};
+use crate::clock::unix_seconds;
+
+/// The certificate in use by both sides; replaced in place.
+#[derive(Debug)]
+pub struct MemberCertificate {
+    name: &'static str,
+    current: RwLock<Arc<CertifiedKey>>,
+}
+
+impl MemberCertificate {
+    /// `notAfter` in Unix seconds.
+    pub fn expiry(&self) -> i64 {
+        expiry(self.current.read().cert.first())
+    }
+}
+
+impl ResolvesServerCert for MemberCertificate {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(&self.current.read()))
+    }
+}
+
+impl ResolvesClientCert for MemberCertificate {
+    fn resolve(
+        &self,
+        _issuers: &[&[u8]],
+        _schemes: &[SignatureScheme],
+    ) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(&self.current.read()))
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// TLS of one member, towards those that connect and those it connects to.
+#[derive(Debug)]
+pub struct MemberTls {
+    /// For incoming connections.
+    pub server: rustls::ServerConfig,
+    /// For outgoing connections.
+    pub client: rustls::ClientConfig,
+    /// To be renewed with [`Pki::renew_member`].
+    pub certificate: Arc<MemberCertificate>,
+}
+
+impl Pki {
+    /// Makes a certificate with the DNS name that all members have, and TLS with it.
+    pub fn member_tls(&self, name: &'static str, now: SystemTime) -> Result<MemberTls, PkiError> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let mut roots = rustls::RootCertStore::empty();
+        roots
+            .add(der(&self.directory.join("ca.pem"), &self.ca_pem)?)
+            .map_err(PkiError::Tls)?;
+        let roots = Arc::new(roots);
+        let certificate = Arc::new(MemberCertificate {
+            name,
+            current: RwLock::new(self.issue_member(name, now)?),
+        });
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .build()
+                .map_err(PkiError::ClientVerifier)?;
+        let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()
+            .map_err(PkiError::Tls)?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::clone(&certificate) as Arc<dyn ResolvesServerCert>);
+        let client = rustls::ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(PkiError::Tls)?
+            .with_root_certificates(roots)
+            .with_client_cert_resolver(Arc::clone(&certificate) as Arc<dyn ResolvesClientCert>);
+        Ok(MemberTls {
+            server,
+            client,
+            certificate,
+        })
+    }
+
+    /// Renews the certificate in the last quarter of its validity; true if it did.
+    pub fn renew_member(
+        &self,
+        certificate: &MemberCertificate,
+        now: SystemTime,
+    ) -> Result<bool, PkiError> {
+        let is_due = certificate.expiry() < unix_seconds(now + LEAF_VALIDITY / 4).cast_signed();
+        if is_due {
+            *certificate.current.write() = self.issue_member(certificate.name, now)?;
+        }
+        Ok(is_due)
+    }
+
+    fn issue_member(&self, name: &str, now: SystemTime) -> Result<Arc<CertifiedKey>, PkiError> {
+        let mut params = base_params("pintle-store-member", LEAF_VALIDITY, now);
+        let name = name.try_into().map_err(|source| PkiError::Sign {
+            subject: name.to_owned(),
+            source,
+        })?;
+        params.subject_alt_names.push(SanType::DnsName(name));
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        params.use_authority_key_identifier_extension = true;
+        let identity = issue(&self.issuer, &params)?;
+        let ca = self.directory.join("ca.pem");
+        certified_key(&ca, &identity, &der(&ca, &self.ca_pem)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::ca::{ServingNames, usable};
+
+    #[test]
+    fn a_members_certificate_is_renewed_in_its_last_quarter() {
+        let dir = tempfile::tempdir().unwrap();
+        let begun = SystemTime::UNIX_EPOCH + Duration::from_hours(500_000);
+        let names = ServingNames::new("cluster.local", "node-a", &[], &[]);
+        let pki = Pki::open(dir.path(), names, begun).unwrap();
+        let tls = pki.member_tls("member.test", begun).unwrap();
+        // What connections made at that time show.
+        let shown_at = |now| {
+            pki.renew_member(&tls.certificate, now).unwrap();
+            ResolvesClientCert::resolve(tls.certificate.as_ref(), &[], &[]).unwrap()
+        };
+        let first = shown_at(begun);
+        assert!(Arc::ptr_eq(&first, &shown_at(begun + LEAF_VALIDITY / 2)));
+        let late = begun + LEAF_VALIDITY / 5 * 4;
+        let second = shown_at(late);
+        assert!(Arc::ptr_eq(&second, &shown_at(late)));
+        let ca = der(&dir.path().join("ca.pem"), pki.ca_pem()).unwrap();
+        let after = begun + LEAF_VALIDITY;
+        assert!(!usable(&first.cert[0], &ca, after));
+        assert!(usable(&second.cert[0], &ca, after));
+    }
+}

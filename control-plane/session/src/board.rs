@@ -1,0 +1,688 @@
+//! What all node sessions share: one look at each change, however many nodes there are.
+//!
+//! Watches the API's informers, once for all sessions. Changes nothing in the cluster; it tells
+//! each session what concerns its node and no more, so that a pod's status costs the one session
+//! of its node and a node's heartbeat none of the others'. Who reacts next: the [`super::feed`]
+//! of each session.
+//!
+//! - What every node is told of (the other nodes, Services, EndpointSlices, CSIDrivers, NetworkPolicies and,
+//!   while there are any, their [`peers`]) is encoded once and numbered ([`Posts`]); a session
+//!   remembers the one number up to which its node knows all.
+//! - What concerns a node alone (its object, its pods, what they use, its [`storage`]) goes to the inboxes of its
+//!   sessions as keys.
+
+mod peers;
+mod storage;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
+use parking_lot::Mutex;
+use pintle_api::auth::graph::Graph;
+use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
+use pintle_kube_types::cluster_dns::ClusterDns;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::view::{Entry, News, Watched};
+
+/// Kinds that are watched; the board is complete when all of their lists are in.
+const KINDS: usize = 13;
+/// Deletions that are remembered; a session that missed more gets a snapshot.
+const DELETIONS: usize = 4096;
+
+/// Key of what is said of all objects of a kind.
+const ALL: &str = "";
+
+/// The board. Cheap to clone; clones are the same board.
+#[derive(Clone)]
+pub(crate) struct Board {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    informers: Informers,
+    /// Cluster DNS, with `strictNetworkPolicy`.
+    strict_dns: Option<ClusterDns>,
+    state: Mutex<State>,
+    /// Number of the newest post.
+    newest: watch::Sender<u64>,
+    complete: watch::Sender<bool>,
+}
+
+/// The objects as they are now.
+pub(super) struct Informers {
+    pub(super) nodes: Informer<Node>,
+    pub(super) pods: Informer<Pod>,
+    pub(super) services: Informer<Service>,
+    pub(super) endpoint_slices: Informer<EndpointSlice>,
+    pub(super) network_policies: Informer<NetworkPolicy>,
+    pub(super) namespaces: Informer<Namespace>,
+    pub(super) config_maps: Informer<ConfigMap>,
+    pub(super) secrets: Informer<Secret>,
+    pub(super) graph: Graph,
+    pub(super) attachments: Informer<VolumeAttachment>,
+    pub(super) csi_nodes: Informer<CSINode>,
+}
+
+impl Informers {
+    /// The newest revision that is in.
+    pub(super) fn revision(&self) -> u64 {
+        [
+            self.nodes.resource_version(),
+            self.pods.resource_version(),
+            self.services.resource_version(),
+            self.endpoint_slices.resource_version(),
+            self.network_policies.resource_version(),
+        ]
+        .into_iter()
+        .max()
+        .unwrap_or_default()
+    }
+}
+
+#[derive(Default)]
+struct State {
+    posts: Posts,
+    /// Keys of the NetworkPolicies: without any, nobody is told of their peers.
+    policies: HashSet<String>,
+    /// Keys of the pods of each node.
+    pods: HashMap<String, BTreeSet<Arc<str>>>,
+    readers: HashMap<u64, (Arc<str>, Arc<Inbox>)>,
+    /// Readers of each node: more than one while a session takes over from another.
+    of_node: HashMap<Arc<str>, Vec<u64>>,
+    /// Who is to hear of a ConfigMap, Secret, claim or volume.
+    users: HashMap<Entry, HashSet<u64>>,
+    readers_so_far: u64,
+}
+
+/// Keys that concern one reader's node.
+#[derive(Debug, Default)]
+struct Inbox {
+    keys: Mutex<BTreeSet<Entry>>,
+    wake: Notify,
+}
+
+impl Inbox {
+    fn put(&self, entry: Entry) {
+        self.keys.lock().insert(entry);
+        self.wake.notify_one();
+    }
+}
+
+/// What every node is told of: the newest state of each object, in the order of change. Pure.
+#[derive(Debug, Default)]
+struct Posts {
+    newest: u64,
+    order: BTreeMap<u64, Entry>,
+    posted: HashMap<Entry, Post>,
+    deletions: VecDeque<u64>,
+    /// Number of the newest deletion that is no longer remembered.
+    forgotten: u64,
+}
+
+#[derive(Debug)]
+struct Post {
+    number: u64,
+    /// JSON; `None`: deleted.
+    object: Option<Bytes>,
+}
+
+impl Posts {
+    /// Posts an object as it is now; false when that is known.
+    fn put(&mut self, kind: Watched, key: &str, object: Option<Bytes>) -> bool {
+        let entry = (kind, Arc::<str>::from(key));
+        match self.posted.get(&entry) {
+            Some(post) if post.object == object => return false,
+            None if object.is_none() => return false,
+            Some(post) => {
+                self.order.remove(&post.number);
+            }
+            None => {}
+        }
+        self.newest += 1;
+        let number = self.newest;
+        if object.is_none() {
+            self.deletions.push_back(number);
+        }
+        self.order.insert(number, entry.clone());
+        self.posted.insert(entry, Post { number, object });
+        while self.deletions.len() > DELETIONS {
+            self.forget_deletion();
+        }
+        true
+    }
+
+    /// Posts that there are no objects of a kind any more: one change, however many there were.
+    fn withdraw(&mut self, kind: Watched) {
+        let gone: Vec<Entry> = self
+            .posted
+            .keys()
+            .filter(|(posted, _)| *posted == kind)
+            .cloned()
+            .collect();
+        for entry in gone {
+            if let Some(post) = self.posted.remove(&entry) {
+                self.order.remove(&post.number);
+            }
+        }
+        self.put(kind, ALL, Some(Bytes::new()));
+    }
+
+    fn forget_deletion(&mut self) {
+        let Some(number) = self.deletions.pop_front() else {
+            return;
+        };
+        // One that was posted anew since is a deletion no more, and has another number.
+        if let Some(entry) = self.order.remove(&number) {
+            self.posted.remove(&entry);
+        }
+        self.forgotten = number;
+    }
+
+    /// What was posted after `told`, deletions as empty objects.
+    fn after(&self, told: u64) -> Vec<(Entry, Bytes)> {
+        self.order
+            .range(told + 1..)
+            .filter_map(|(_, entry)| {
+                let post = self.posted.get(entry)?;
+                Some((entry.clone(), post.object.clone().unwrap_or_default()))
+            })
+            .collect()
+    }
+}
+
+impl State {
+    fn tell_node(&self, node: &str, kind: Watched, key: &str) {
+        for id in self.of_node.get(node).into_iter().flatten() {
+            if let Some((_, inbox)) = self.readers.get(id) {
+                inbox.put((kind, key.into()));
+            }
+        }
+    }
+
+    fn tell_users(&self, kind: Watched, key: &str) {
+        let entry = (kind, Arc::<str>::from(key));
+        for id in self.users.get(&entry).into_iter().flatten() {
+            if let Some((_, inbox)) = self.readers.get(id) {
+                inbox.put(entry.clone());
+            }
+        }
+    }
+
+    fn remove_user(&mut self, id: u64, entry: &Entry) {
+        if let Some(users) = self.users.get_mut(entry) {
+            users.remove(&id);
+            if users.is_empty() {
+                self.users.remove(entry);
+            }
+        }
+    }
+
+    fn move_pod(&mut self, key: &str, old: Option<&str>, new: Option<&str>) {
+        if old != new
+            && let Some(old) = old
+            && let Some(pods) = self.pods.get_mut(old)
+        {
+            pods.remove(key);
+            if pods.is_empty() {
+                self.pods.remove(old);
+            }
+        }
+        if let Some(new) = new {
+            let pods = self.pods.entry(new.to_owned()).or_default();
+            if !pods.contains(key) {
+                pods.insert(key.into());
+            }
+        }
+        for node in [old, new.filter(|new| old != Some(*new))]
+            .into_iter()
+            .flatten()
+        {
+            self.tell_node(node, Watched::Pod, key);
+        }
+    }
+}
+
+impl Board {
+    /// An empty board, which [`run`](Self::run) fills.
+    pub(crate) fn new(client: &Client, strict_dns: Option<ClusterDns>) -> Self {
+        Self {
+            inner: Arc::new(Inner {
+                strict_dns,
+                informers: Informers {
+                    nodes: client.informer(),
+                    pods: client.informer(),
+                    services: client.informer(),
+                    endpoint_slices: client.informer(),
+                    network_policies: client.informer(),
+                    namespaces: client.informer(),
+                    config_maps: client.informer(),
+                    secrets: client.informer(),
+                    graph: Graph {
+                        pods: client.informer(),
+                        claims: client.informer(),
+                        volumes: client.informer(),
+                        drivers: client.informer(),
+                    },
+                    attachments: client.informer(),
+                    csi_nodes: client.informer(),
+                },
+                state: Mutex::default(),
+                newest: watch::Sender::new(0),
+                complete: watch::Sender::new(false),
+            }),
+        }
+    }
+
+    /// Follows the informers until `shutdown`.
+    pub(crate) async fn run(self, shutdown: CancellationToken) {
+        shutdown.run_until_cancelled(self.follow()).await;
+    }
+
+    async fn follow(&self) {
+        let informers = &self.inner.informers;
+        let mut nodes = informers.nodes.subscribe();
+        let mut pods = informers.pods.subscribe();
+        let mut services = informers.services.subscribe();
+        let mut slices = informers.endpoint_slices.subscribe();
+        let mut policies = informers.network_policies.subscribe();
+        let mut namespaces = informers.namespaces.subscribe();
+        let mut config_maps = informers.config_maps.subscribe();
+        let mut secrets = informers.secrets.subscribe();
+        informers.add_storage_indexes();
+        let mut claims = informers.graph.claims.subscribe();
+        let mut volumes = informers.graph.volumes.subscribe();
+        let mut drivers = informers.graph.drivers.subscribe();
+        let mut attachments = informers.attachments.subscribe();
+        let mut csi_nodes = informers.csi_nodes.subscribe();
+        let mut lists = 0;
+        loop {
+            let is_list = tokio::select! {
+                Some(event) = nodes.next() => self.node(&event),
+                Some(event) = pods.next() => self.pod(&event),
+                Some(event) = services.next() => self.shared(Watched::Service, &event, json),
+                Some(event) = slices.next() => self.shared(Watched::EndpointSlice, &event, json),
+                Some(event) = policies.next() => self.network_policy(&event),
+                Some(event) = namespaces.next() => self.namespace(&event),
+                Some(event) = config_maps.next() => self.used(Watched::ConfigMap, &event),
+                Some(event) = secrets.next() => self.used(Watched::Secret, &event),
+                Some(event) = claims.next() => self.used(Watched::Claim, &event),
+                Some(event) = volumes.next() => self.volume(&event),
+                Some(event) = drivers.next() => self.shared(Watched::CsiDriver, &event, json),
+                Some(event) = attachments.next() => self.attachment(&event),
+                Some(event) = csi_nodes.next() => self.csi_node(&event),
+            };
+            if is_list {
+                lists += 1;
+                if lists == KINDS {
+                    self.inner.complete.send_replace(true);
+                }
+            }
+        }
+    }
+
+    /// True when the event says that the list is in; so do the others.
+    fn node(&self, event: &InformerEvent<Node>) -> bool {
+        if let Some(key) = key(event) {
+            self.inner.state.lock().tell_node(&key, Watched::Node, &key);
+        }
+        self.shared(Watched::PeerNode, event, peer)
+    }
+
+    fn pod(&self, event: &InformerEvent<Pod>) -> bool {
+        let Some(key) = key(event) else {
+            return true;
+        };
+        let (old, new) = match event {
+            InformerEvent::Added(new) => (None, Some(new)),
+            InformerEvent::Updated { old, new } => (Some(old), Some(new)),
+            InformerEvent::Deleted(old) => (Some(old), None),
+            InformerEvent::Synced => return true,
+        };
+        let (old, new) = (
+            old.and_then(|pod| node_of(pod)),
+            new.and_then(|pod| node_of(pod)),
+        );
+        self.inner.state.lock().move_pod(&key, old, new);
+        self.peer(Watched::PeerPod, &key);
+        false
+    }
+
+    fn shared<K: Kind>(
+        &self,
+        kind: Watched,
+        event: &InformerEvent<K>,
+        encode: fn(&K) -> Option<Bytes>,
+    ) -> bool {
+        let Some(key) = key(event) else {
+            return true;
+        };
+        let object = match event {
+            InformerEvent::Added(object) | InformerEvent::Updated { new: object, .. } => {
+                encode(object)
+            }
+            InformerEvent::Deleted(_) | InformerEvent::Synced => None,
+        };
+        self.post(|state| {
+            state.posts.put(kind, &key, object);
+        });
+        false
+    }
+
+    /// Lets the sessions know when something was posted.
+    fn post(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.inner.state.lock();
+        let before = state.posts.newest;
+        change(&mut state);
+        let newest = state.posts.newest;
+        drop(state);
+        if newest != before {
+            self.inner.newest.send_replace(newest);
+        }
+    }
+
+    fn used<K: Kind>(&self, kind: Watched, event: &InformerEvent<K>) -> bool {
+        match key(event) {
+            Some(key) => self.inner.state.lock().tell_users(kind, &key),
+            None => return true,
+        }
+        false
+    }
+
+    /// The objects behind the board.
+    pub(super) fn informers(&self) -> &Informers {
+        &self.inner.informers
+    }
+
+    /// A reader for a session of `node`, which is told of changes of `uses` from the start, once
+    /// everything that existed is on the board.
+    pub(super) async fn read(&self, node: &str, uses: impl Iterator<Item = Entry>) -> Reader {
+        let mut complete = self.inner.complete.subscribe();
+        // The sender lives in `inner`: this cannot fail.
+        let _closed = complete.wait_for(|complete| *complete).await.is_err();
+        let inbox = Arc::<Inbox>::default();
+        let node: Arc<str> = node.into();
+        let mut state = self.inner.state.lock();
+        state.readers_so_far += 1;
+        let id = state.readers_so_far;
+        state
+            .readers
+            .insert(id, (Arc::clone(&node), Arc::clone(&inbox)));
+        state.of_node.entry(Arc::clone(&node)).or_default().push(id);
+        inbox.put((Watched::Node, Arc::clone(&node)));
+        for key in state.pods.get(&*node).into_iter().flatten() {
+            inbox.put((Watched::Pod, Arc::clone(key)));
+        }
+        drop(state);
+        for entry in self.inner.informers.storage_of(&node) {
+            inbox.put(entry);
+        }
+        let mut reader = Reader {
+            board: self.clone(),
+            id,
+            node,
+            inbox,
+            newest: self.inner.newest.subscribe(),
+            uses: HashSet::new(),
+        };
+        for entry in uses {
+            reader.follow(&entry);
+        }
+        reader
+    }
+}
+
+/// One session's eyes on the board.
+pub(super) struct Reader {
+    board: Board,
+    id: u64,
+    node: Arc<str>,
+    inbox: Arc<Inbox>,
+    newest: watch::Receiver<u64>,
+    uses: HashSet<Entry>,
+}
+
+impl Reader {
+    /// Waits until there is something in the inbox, or something newer than `told` for all.
+    pub(super) async fn changed(&mut self, told: u64) {
+        loop {
+            let woken = self.inbox.wake.notified();
+            if !self.inbox.keys.lock().is_empty() || *self.newest.borrow_and_update() > told {
+                return;
+            }
+            tokio::select! {
+                () = woken => {}
+                // The sender lives in the board, which this reader holds.
+                _ = self.newest.changed() => {}
+            }
+        }
+    }
+
+    /// Number of the newest post for all.
+    pub(super) fn newest(&self) -> u64 {
+        *self.newest.borrow()
+    }
+
+    /// Empties the inbox.
+    pub(super) fn take(&self) -> BTreeSet<Entry> {
+        std::mem::take(&mut *self.inbox.keys.lock())
+    }
+
+    /// What was posted for all after `told`. The node is no peer of its own.
+    pub(super) fn news(&self, told: u64) -> News {
+        let state = self.board.inner.state.lock();
+        let mut changes = state.posts.after(told);
+        let newest = state.posts.newest;
+        let has_gap = told < state.posts.forgotten;
+        drop(state);
+        changes.retain(|((kind, key), _)| *kind != Watched::PeerNode || *key != self.node);
+        News {
+            changes,
+            newest,
+            has_gap,
+        }
+    }
+
+    /// From now on changes of an object that pods use come to the inbox.
+    pub(super) fn follow(&mut self, entry: &Entry) {
+        if self.uses.insert(entry.clone()) {
+            let mut state = self.board.inner.state.lock();
+            state
+                .users
+                .entry(entry.clone())
+                .or_default()
+                .insert(self.id);
+        }
+    }
+
+    /// And now no more.
+    pub(super) fn leave(&mut self, entry: &Entry) {
+        if self.uses.remove(entry) {
+            self.board.inner.state.lock().remove_user(self.id, entry);
+        }
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let mut state = self.board.inner.state.lock();
+        state.readers.remove(&self.id);
+        if let Some(readers) = state.of_node.get_mut(&self.node) {
+            readers.retain(|id| *id != self.id);
+            if readers.is_empty() {
+                state.of_node.remove(&self.node);
+            }
+        }
+        for entry in &self.uses {
+            state.remove_user(self.id, entry);
+        }
+    }
+}
+
+fn node_of(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref()
+}
+
+/// An object as it is sent.
+pub(super) fn json<K: Kind>(object: &K) -> Option<Bytes> {
+    match object.to_json() {
+        Ok(json) => Some(Bytes::from(json)),
+        Err(error) => {
+            tracing::error!(%error, kind = K::KIND, key = object_key(object.metadata()), "encode object");
+            None
+        }
+    }
+}
+
+/// A node as its peers see it. The same however often its status is refreshed, so that a
+/// heartbeat of one node is not sent to all others.
+fn peer(node: &Node) -> Option<Bytes> {
+    let spec = node.spec.as_ref()?;
+    let addresses: Vec<_> = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten())
+        .filter(|address| address.type_ == "InternalIP")
+        .collect();
+    let object = serde_json::json!({
+        "metadata": {
+            "name": node.metadata.name,
+            "uid": node.metadata.uid,
+            "creationTimestamp": node.metadata.creation_timestamp,
+        },
+        "spec": {"podCIDR": spec.pod_cidr, "podCIDRs": spec.pod_cidrs},
+        "status": {"addresses": addresses},
+    });
+    Some(Bytes::from(object.to_string()))
+}
+
+fn key<K: Kind>(event: &InformerEvent<K>) -> Option<String> {
+    match event {
+        InformerEvent::Added(object)
+        | InformerEvent::Deleted(object)
+        | InformerEvent::Updated { new: object, .. } => Some(object_key(object.metadata())),
+        InformerEvent::Synced => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_peer_is_told_anew_only_when_the_way_to_it_changes() {
+        let node = |version: &str, ready: &str, address: &str| -> Node {
+            serde_json::from_value(json!({
+                "metadata": {"name": "b", "uid": "u", "resourceVersion": version},
+                "spec": {"podCIDR": "10.244.1.0/24", "podCIDRs": ["10.244.1.0/24"]},
+                "status": {
+                    "addresses": [
+                        {"type": "InternalIP", "address": address},
+                        {"type": "Hostname", "address": "b"},
+                    ],
+                    "conditions": [{"type": "Ready", "status": ready}],
+                },
+            }))
+            .unwrap()
+        };
+        let mut posts = Posts::default();
+        let mut put = |node: &Node| posts.put(Watched::PeerNode, "b", peer(node));
+        assert!(put(&node("1", "True", "192.0.2.2")));
+        assert!(!put(&node("2", "False", "192.0.2.2")));
+        assert!(put(&node("3", "True", "192.0.2.3")));
+        let told: Node = serde_json::from_slice(&posts.after(0)[0].1).unwrap();
+        assert_eq!(told.status.unwrap().addresses.unwrap().len(), 1);
+    }
+
+    fn shown(posts: &Posts, told: u64) -> Vec<String> {
+        let posts = posts.after(told);
+        let mut shown: Vec<String> = posts
+            .iter()
+            .map(|((_, key), object)| format!("{key}={}", String::from_utf8_lossy(object)))
+            .collect();
+        shown.sort();
+        shown
+    }
+
+    #[test]
+    fn each_is_told_the_newest_state_of_what_it_missed_and_deletions_too() {
+        let mut posts = Posts::default();
+        let mut put = |key: &str, object: &str| {
+            let object = (!object.is_empty()).then(|| Bytes::copy_from_slice(object.as_bytes()));
+            posts.put(Watched::Service, key, object);
+        };
+        put("a", "1");
+        put("b", "1");
+        put("a", "2");
+        put("c", "1");
+        put("b", "");
+        put("never", "");
+        assert_eq!(shown(&posts, 0), ["a=2", "b=", "c=1"]);
+        assert_eq!(shown(&posts, 3), ["b=", "c=1"]);
+        assert_eq!(shown(&posts, posts.newest), Vec::<String>::new());
+        assert_eq!(posts.forgotten, 0);
+    }
+
+    #[test]
+    fn old_deletions_are_forgotten_but_not_that_they_were() {
+        let mut posts = Posts::default();
+        for number in 0..=DELETIONS {
+            let key = number.to_string();
+            posts.put(Watched::Service, &key, Some(Bytes::from_static(b"x")));
+            posts.put(Watched::Service, &key, None);
+        }
+        assert_eq!(posts.after(0).len(), DELETIONS);
+        assert_eq!(posts.forgotten, 2, "the number of the first deletion");
+        assert_eq!(posts.posted.len(), DELETIONS);
+    }
+
+    #[test]
+    fn all_of_a_kind_go_by_one_change() {
+        let mut posts = Posts::default();
+        let mut put = |kind, key: &str| posts.put(kind, key, Some(Bytes::from_static(b"1")));
+        put(Watched::Service, "a");
+        for pod in 0..=DELETIONS {
+            put(Watched::PeerPod, &pod.to_string());
+        }
+        let told = posts.newest;
+        posts.withdraw(Watched::PeerPod);
+        assert_eq!(shown(&posts, told), ["="]);
+        assert_eq!(shown(&posts, 0), ["=", "a=1"]);
+        assert_eq!(posts.forgotten, 0);
+        posts.put(Watched::PeerPod, "b", Some(Bytes::from_static(b"2")));
+        assert_eq!(shown(&posts, told), ["=", "b=2"]);
+        posts.withdraw(Watched::PeerPod);
+        assert_eq!(shown(&posts, told), ["="]);
+    }
+
+    #[test]
+    fn a_pod_concerns_its_node_only() {
+        let mut state = State::default();
+        let inbox = |state: &mut State, id: u64, node: &str| {
+            let inbox = Arc::<Inbox>::default();
+            let node = Arc::<str>::from(node);
+            state.readers.insert(id, (node.clone(), inbox.clone()));
+            state.of_node.entry(node).or_default().push(id);
+            inbox
+        };
+        let (one, two) = (inbox(&mut state, 1, "one"), inbox(&mut state, 2, "two"));
+        let taken = |inbox: &Inbox| std::mem::take(&mut *inbox.keys.lock()).len();
+        state.move_pod("d/p", None, None);
+        assert_eq!((taken(&one), taken(&two)), (0, 0), "not bound yet");
+        state.move_pod("d/p", None, Some("one"));
+        state.move_pod("d/p", Some("one"), Some("one"));
+        assert_eq!((taken(&one), taken(&two)), (1, 0));
+        assert_eq!(state.pods["one"].len(), 1);
+        state.move_pod("d/p", Some("one"), None);
+        assert_eq!((taken(&one), taken(&two)), (1, 0));
+        assert!(state.pods.is_empty());
+    }
+}

@@ -1,0 +1,14 @@
+//! Whole control planes in this process.
+
+#![expect(clippy::unwrap_used, reason = "a failed test may panic")]
+
+mod datastore;
+mod encryption;
+#[path = "../../datastore/src/tests/server.rs"]
+mod etcd;
+mod group;
+mod harness;
+mod kubectl;
+mod session;
+
+use pintle_control_plane::EtcdAddress;
