@@ -5,6 +5,7 @@
 
 mod balancers;
 mod certificate;
+mod checks;
 mod cri;
 mod devices;
 mod images;
@@ -15,53 +16,59 @@ mod removal;
 mod repair;
 mod reserved;
 mod resources;
-mod server;
 mod shims;
 mod static_pods;
+mod view;
 mod volumes;
 
+use std::mem::replace;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use pintle_proto::admin::{Check, Health as CheckHealth, PodSummary};
+use pintle_datapath::cidr::CidrError;
+use pintle_datapath::network::NetworkError;
+use pintle_datapath::observe::flows::FlowReader;
+use pintle_datapath::observe::traffic::Collector;
+use pintle_datapath::observe::{Drops, FlowStream, Flows, Traffic};
+use pintle_datapath::service::{DataPathError, ServiceConfig, ServiceProxy, default_memory};
+use pintle_proto::admin::{Drop, PodSummary};
+use pintle_proto::node::Delta;
+use pintle_view::formats::{self, FormatError};
+use pintle_view::{
+    Clock, ClusterState, ControlPlane, EventSink, Events, Health, HealthReport, checkpoint,
+};
+use pintle_volumes::{VolumeConfig, VolumeError};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::cgroup::{CgroupError, CgroupTree};
-use crate::clock::Clock;
 use crate::config::AgentConfig;
 use crate::device::{CheckpointError, Devices};
 use crate::eviction::measure::Meter;
-use crate::formats::{self, FormatError};
+use crate::host::{self, HostInfo};
 use crate::image::{ImageConfig, ImageError, ImageStore};
-use crate::network::{CidrError, NetworkError};
-use crate::node::{
-    Health, Heartbeat, HeartbeatConfig, HostInfo, LinkAddress, NodeAddress, Periods, host,
-    object::NodeFacts,
-};
-use crate::observe::flows::FlowReader;
-use crate::observe::traffic::Collector;
-use crate::observe::{Drops, Flows, Metrics, Traffic};
-use crate::pod::confinement::Confinement;
-use crate::pod::manager::{Inputs, Manager};
+use crate::manager::{Inputs, Manager};
+use crate::node::object::NodeFacts;
+use crate::node::{Heartbeat, HeartbeatConfig, NodeAddress, Periods};
+use crate::pod::PodTable;
 use crate::pod::seams::NetworkSlot;
-use crate::pod::worker::{HostFacts, PodTable, Rooms};
+use crate::runtime::cdi::Cdi;
 use crate::runtime::{Runtime, RuntimeConfig, RuntimeError};
 use crate::server::{Server, ServerError};
-use crate::service::{DataPathError, ServiceConfig, ServiceHandle, ServiceProxy, default_memory};
-use crate::session::{
-    ClusterState, ControlPlane, Link, LinkBuildError, LinkConfig, SessionHandle, checkpoint,
-    requests::StreamRequests,
-};
-use crate::stats::{Pages, Sources};
-use crate::status::{EventSink, Events, StatusPublisher};
+use crate::session::requests::StreamRequests;
+use crate::session::{Link, LinkBuildError, LinkConfig, SessionHandle};
+use crate::static_pod::mirror::Mirrors;
+use crate::stats::{Metrics, Pages, Sources};
+use crate::status::StatusPublisher;
 use crate::stream::Streams;
-use crate::supervisor::{Kind, Supervisor};
-use crate::volume::csi::Csi;
-use crate::volume::local::{Local, Store};
-use crate::volume::manager::VolumeManager;
-use crate::volume::{VolumeConfig, VolumeError, Volumes};
+use crate::supervisor::{Kind, Supervisor, follow};
+use crate::worker::{Backends, Cluster, Directories, Handles, Settings};
+use network::Networking;
+use observe::Observer;
+use static_pods::StaticPods;
+use view::View;
+use volumes::Storage;
 
 pub use removal::cleanup_host;
 
@@ -143,27 +150,19 @@ struct Inner {
     config: Arc<AgentConfig>,
     runtime: Runtime,
     images: ImageStore,
-    network: NetworkSlot,
-    services: ServiceHandle,
-    local_volumes: Local,
-    volumes: Volumes,
-    volume_manager: VolumeManager,
-    csi: Arc<Csi>,
+    view: View,
+    net: Networking,
+    observer: Observer,
+    storage: Storage,
     devices: Devices,
     table: PodTable,
     pages: Pages,
-    state: ClusterState,
-    health: Health,
     ready: watch::Sender<bool>,
     host: HostInfo,
-    address: NodeAddress,
     session: SessionHandle,
     /// The HTTPS port, while it is served.
     server: Mutex<std::sync::Weak<Server>>,
-    drops: Drops,
-    flows: Flows,
-    events: EventSink,
-    static_problems: static_pods::Problems,
+    static_pods: StaticPods,
     /// What `run` takes.
     parts: Mutex<Option<Parts>>,
     /// Ends the rooms before the pods are removed.
@@ -182,7 +181,6 @@ struct Parts {
     link: Link,
     service: ServiceProxy,
     events: Events,
-    sink: EventSink,
     status: StatusPublisher,
     streams: StreamRequests,
     flows: FlowReader,
@@ -241,33 +239,13 @@ impl Agent {
         let (link, session, streams) =
             Link::build(link_config(&config), state.clone(), clock.clone())?;
         let (sink, events) = EventSink::new(&config.node_name, clock.clone());
-        let control_plane: Arc<dyn ControlPlane> = Arc::new(session.clone());
-        let local_volumes = Local::new(
-            Store::new(&config.data_dir),
-            &config.node_name,
-            state.clone(),
-            control_plane.clone(),
-            sink.clone(),
-        );
-        let health = Health::default();
-        let devices = Devices::build(devices::config(&config), state.clone(), health.clone())?;
-        let csi = Arc::new(Csi::new(
-            config.node_name.clone(),
-            config.kubelet_dir.clone(),
-            state.clone(),
-            control_plane.clone(),
-            clock.clone(),
-        ));
-        let volume_manager = VolumeManager::build(
-            volumes::manager_config(&config),
-            volumes::plugins(&config, local_volumes.clone(), csi.clone()),
-            state.clone(),
-            control_plane.clone(),
-            sink.clone(),
-            health.clone(),
-        )?;
-        let volumes = Volumes::build(volume_config(&config), state.clone(), control_plane, clock)?
-            .with_manager(volume_manager.clone());
+        let view = View {
+            state: state.clone(),
+            events: sink,
+            health: Health::default(),
+        };
+        let devices = Devices::build(devices::config(&config), state.clone(), view.health.clone())?;
+        let storage = Storage::build(&config, view.clone(), Arc::new(session.clone()))?;
         let address = NodeAddress::of(config.node_ip, config.towards);
         let address = address.with_second(config.is_dual_stack());
         let host = HostInfo::read(&config.data_dir, address.known());
@@ -284,17 +262,17 @@ impl Agent {
                 images_dir: config.images_dir(),
                 pods_memory: None,
                 runtime: runtime.clone(),
-                volumes: volumes.clone(),
+                volumes: storage.volumes.clone(),
             },
             images: images.clone(),
             table: table.clone(),
             status: status.clone(),
-            volumes: volume_manager.clone(),
+            volumes: storage.manager.clone(),
             metrics: Metrics::new(
                 &config.bpffs_dir,
                 state.clone(),
                 certificate::identity(&config),
-                volume_manager.clone(),
+                storage.manager.clone(),
             ),
             state: state.clone(),
             services: service.handle(),
@@ -302,36 +280,39 @@ impl Agent {
             clock: Clock::system(),
             started,
         });
+        let config = Arc::new(config);
         Ok(Self {
             inner: Arc::new(Inner {
-                config: Arc::new(config),
+                net: Networking {
+                    config: config.clone(),
+                    view: view.clone(),
+                    address,
+                    slot: NetworkSlot::default(),
+                    services: service.handle(),
+                },
+                observer: Observer {
+                    bpffs_dir: config.bpffs_dir.clone(),
+                    view: view.clone(),
+                    drops,
+                    flows,
+                },
+                config,
                 runtime,
                 images,
-                network: NetworkSlot::default(),
-                services: service.handle(),
-                local_volumes,
-                volumes,
-                volume_manager,
-                csi,
+                view,
+                storage,
                 table,
                 pages,
                 devices,
-                state,
-                health,
                 ready: watch::Sender::new(false),
                 host,
-                address,
                 session,
                 server: Mutex::default(),
-                drops,
-                flows,
-                events: sink.clone(),
-                static_problems: static_pods::Problems::default(),
+                static_pods: StaticPods::default(),
                 parts: Mutex::new(Some(Parts {
                     link,
                     service,
                     events,
-                    sink,
                     status,
                     streams,
                     flows: flow_reader,
@@ -381,25 +362,36 @@ impl Agent {
         let runtime_events = inner.runtime.events();
         let adopted = inner.runtime.adopt().await?;
         tracing::info!(pods = adopted.len(), "adopted running pods");
-        self.recover_logs(&adopted);
+        logs::recover(&inner.config, &adopted);
         let cri = self.build_cri(supervisor).await;
         // What an agent that was killed had prepared and never started.
         let mut live = inner.runtime.container_ids();
-        live.extend(crate::volume::image::live_ids(&inner.config.pods_dir()));
+        live.extend(pintle_volumes::pod::image::live_ids(
+            &inner.config.pods_dir(),
+        ));
         live.extend(cri.snapshots());
         if let Err(error) = inner.images.gc(&live).await {
             tracing::warn!(
-                error = crate::describe::chain(&error),
+                error = pintle_util::error::chain(&error),
                 "cannot collect unused images"
             );
         }
-        self.start_cri(cri, supervisor)?;
+        cri::start(&inner.config.run_dir, cri, supervisor)?;
         if inner.config.is_standalone() {
             return self.start_standalone(parts, supervisor);
         }
-        self.start_image_gc(supervisor);
-        inner.health.set("runtime", String::new());
-        self.start_static_pods(&parts.status, supervisor).await;
+        images::start_gc(inner.images.clone(), inner.view.clone(), supervisor);
+        inner.view.health.set("runtime", String::new());
+        let (config, view) = (inner.config.clone(), inner.view.clone());
+        let mirrors = Mirrors::new(
+            view.state.clone(),
+            inner.session.clone(),
+            parts.status.clone(),
+        );
+        inner
+            .static_pods
+            .start(config, view, mirrors, supervisor)
+            .await;
         supervisor.spawn("session", Kind::Essential, parts.link.run(shutdown.clone()));
         supervisor.spawn(
             "events",
@@ -416,27 +408,30 @@ impl Agent {
         );
         let (broadcast, news) = mpsc::unbounded_channel();
         self.start_resources(&parts.status, &broadcast, supervisor)?;
-        self.start_plugins(broadcast.clone(), supervisor);
-        self.start_network(&parts.service, supervisor, broadcast)?;
-        let service = parts.service.handle();
-        self.start_services(parts.service, supervisor);
-        self.start_observing(&service, parts.flows, supervisor);
-        let counting = Box::pin(parts.traffic.run());
-        let counting = shutdown.clone().run_until_cancelled_owned(counting);
-        supervisor.spawn("flow counts", Kind::Work, async move {
-            counting.await;
-        });
-        let rooms = Arc::new(self.rooms(&parts.sink, &parts.status, control_plane.clone(), &clock));
+        devices::start_plugins(
+            &inner.config,
+            inner.storage.csi.clone(),
+            inner.devices.clone(),
+            inner.table.clone(),
+            broadcast.clone(),
+            supervisor,
+        );
+        let net = &inner.net;
+        net.start_network(&parts.service, inner.runtime.clone(), supervisor, broadcast)?;
+        net.start_services(parts.service, supervisor);
+        inner.observer.start(&net.services, parts.flows, supervisor);
+        supervisor.spawn_cancellable("flow counts", Kind::Work, parts.traffic.run());
+        let handles = Arc::new(self.worker_handles(&parts.status, control_plane.clone(), &clock));
         let runtime = inner.runtime.clone();
         let inputs = Inputs {
-            changes: inner.state.subscribe_pods(),
+            changes: inner.view.state.subscribe_pods(),
             runtime: runtime_events,
             broadcast: news,
             list: Arc::new(move || runtime.list()),
         };
-        self.start_volumes(supervisor);
-        self.start_reclaiming(supervisor);
-        self.start_pods(Manager::new(rooms), inputs, supervisor);
+        inner.storage.start(supervisor);
+        let manager = Manager::new(handles, inner.view.health.clone());
+        self.start_pods(manager, inputs, supervisor);
         let streams = Streams::new(
             inner.runtime.clone(),
             inner.table.clone(),
@@ -449,62 +444,122 @@ impl Agent {
             Kind::Essential,
             streams.run(parts.streams, shutdown.clone()),
         );
-        self.start_heartbeat(&parts.sink, control_plane, supervisor, clock);
+        self.start_heartbeat(control_plane, supervisor, clock);
         Ok(())
     }
 
+    fn start_server(&self, supervisor: &Supervisor) -> Result<(), AgentError> {
+        let (inner, config) = (&self.inner, &self.inner.config);
+        let Some(port) = config.kubelet_port else {
+            return Ok(());
+        };
+        let (session, pages) = (Arc::new(inner.session.clone()), inner.pages.clone());
+        let server = Server::bind(port, &config.node_name, &config.ca_pem, session, pages)?;
+        let server = Arc::new(server);
+        *inner.server.lock() = Arc::downgrade(&server);
+        let serve = server.run(inner.view.state.clone());
+        supervisor.spawn_cancellable("kubelet port", Kind::Essential, serve);
+        Ok(())
+    }
+
+    /// What a node without a cluster runs besides CRI: the pod network, and the data path for host ports.
+    fn start_standalone(&self, parts: Parts, supervisor: &Supervisor) -> Result<(), AgentError> {
+        let inner = &self.inner;
+        inner.view.health.set("runtime", String::new());
+        inner.view.state.apply(&Delta {
+            revision: 1,
+            snapshot: true,
+            changes: Vec::new(),
+        });
+        let (no_workers, _) = mpsc::unbounded_channel();
+        let net = &inner.net;
+        net.start_network(
+            &parts.service,
+            inner.runtime.clone(),
+            supervisor,
+            no_workers,
+        )?;
+        net.start_services(parts.service, supervisor);
+        inner.observer.start(&net.services, parts.flows, supervisor);
+        let (mut health, ready) = (inner.view.health.watch(), inner.ready.clone());
+        let shutdown = supervisor.shutdown();
+        supervisor.spawn("ready", Kind::Work, async move {
+            let has_network = async { health.wait_for(HealthReport::has_network).await.is_ok() };
+            ready.send_replace(shutdown.run_until_cancelled(has_network).await == Some(true));
+        });
+        Ok(())
+    }
+
+    /// Adopts the sandboxes of CRI clients. The runtime must have adopted its shims.
+    async fn build_cri(&self, supervisor: &Supervisor) -> pintle_cri::Server {
+        let inner = &self.inner;
+        let config = pintle_cri::Config {
+            runtime: inner.runtime.clone(),
+            images: inner.images.clone(),
+            cdi: Cdi::new(inner.config.cdi_spec_dirs.clone()),
+            host: Arc::new(cri::Node::new(inner.net.clone(), inner.table.clone())),
+            version: inner.config.version.clone(),
+            shutdown: supervisor.shutdown(),
+        };
+        Box::pin(pintle_cri::Server::build(config)).await
+    }
+
     fn start_pods(&self, manager: Manager, inputs: Inputs, supervisor: &Supervisor) {
-        let (inner, shutdown) = (self.inner.clone(), supervisor.shutdown());
+        let (asked, shutdown) = (self.inner.stop_workers.clone(), supervisor.shutdown());
+        let stopped = self.inner.workers_stopped.clone();
         supervisor.spawn("pods", Kind::Essential, async move {
             let stop = shutdown.child_token();
             let mut run = Box::pin(manager.run(inputs, stop.clone()));
-            let ended = inner.stop_workers.run_until_cancelled(&mut run).await;
+            let ended = asked.run_until_cancelled(&mut run).await;
             if ended.is_none() {
                 stop.cancel();
                 run.await;
-                inner.workers_stopped.cancel();
+                stopped.cancel();
                 shutdown.cancelled().await;
             }
         });
     }
 
-    fn rooms(
+    fn worker_handles(
         &self,
-        events: &EventSink,
         status: &StatusPublisher,
         control_plane: Arc<dyn ControlPlane>,
         clock: &Clock,
-    ) -> Rooms {
+    ) -> Handles {
         let inner = &self.inner;
-        Rooms {
-            sandboxes: Arc::new(inner.runtime.clone()),
-            images: Arc::new(inner.images.clone()),
-            networks: Arc::new(inner.network.clone()),
-            volumes: inner.volumes.clone(),
-            devices: inner.devices.clone(),
-            status: status.clone(),
-            events: events.clone(),
-            control_plane,
-            state: inner.state.clone(),
-            clock: clock.clone(),
-            table: inner.table.clone(),
-            health: inner.health.clone(),
-            host: HostFacts {
-                address: inner.address.clone(),
-                resources: self.node_resources(),
+        Handles {
+            backends: Backends {
+                sandboxes: Arc::new(inner.runtime.clone()),
+                images: Arc::new(inner.images.clone()),
+                networks: Arc::new(inner.net.slot.clone()),
+                volumes: inner.storage.volumes.clone(),
+                devices: inner.devices.clone(),
+                confinement: inner.config.confinement(),
             },
-            pods_dir: inner.config.pods_dir(),
-            logs_dir: inner.config.logs_dir(),
-            log_dir: inner.config.log_dir.clone(),
-            confinement: Confinement::detect(&inner.config),
-            cluster_domain: inner.config.cluster_domain.clone(),
-            allowed_sysctls: inner.config.allowed_sysctls.clone(),
+            cluster: Cluster {
+                state: inner.view.state.clone(),
+                control_plane,
+                status: status.clone(),
+                events: inner.view.events.clone(),
+                clock: clock.clone(),
+            },
+            settings: Settings {
+                address: inner.net.address.clone(),
+                resources: self.node_resources(),
+                cluster_domain: inner.config.cluster_domain.clone(),
+                allowed_sysctls: inner.config.allowed_sysctls.clone(),
+            },
+            dirs: Directories {
+                pods_dir: inner.config.pods_dir(),
+                logs_dir: inner.config.logs_dir(),
+                log_dir: inner.config.log_dir.clone(),
+            },
+            table: inner.table.clone(),
         }
     }
 
     fn start_heartbeat(
         &self,
-        events: &EventSink,
         control_plane: Arc<dyn ControlPlane>,
         supervisor: &Supervisor,
         clock: Clock,
@@ -533,14 +588,14 @@ impl Agent {
                     ),
                     missing_controllers: missing,
                 },
-                address: inner.address.clone(),
+                address: inner.net.address.clone(),
                 periods: Periods::default(),
             },
-            inner.health.clone(),
+            inner.view.health.clone(),
             inner.images.clone(),
-            events.clone(),
+            inner.view.events.clone(),
             control_plane,
-            inner.state.clone(),
+            inner.view.state.clone(),
             clock,
         );
         let shutdown = supervisor.shutdown();
@@ -549,16 +604,12 @@ impl Agent {
             Kind::Essential,
             heartbeat.run(shutdown.clone()),
         );
-        let (mut report, ready) = (inner.health.watch(), inner.ready.clone());
-        supervisor.spawn("ready", Kind::Essential, async move {
-            loop {
-                let announced = report.borrow_and_update().announced;
-                ready.send_if_modified(|known| std::mem::replace(known, announced) != announced);
-                match shutdown.run_until_cancelled(report.changed()).await {
-                    Some(Ok(())) => {}
-                    _ => return,
-                }
-            }
+        let (mut report, ready) = (inner.view.health.watch(), inner.ready.clone());
+        supervisor.spawn_cancellable("ready", Kind::Essential, async move {
+            follow(&mut report, |it| {
+                ready.send_if_modified(|known| replace(known, it.announced) != it.announced);
+            })
+            .await;
         });
     }
 
@@ -574,161 +625,19 @@ impl Agent {
 
     /// The pod network, for containers of other runtimes.
     pub fn network(&self) -> NetworkSlot {
-        self.inner.network.clone()
+        self.inner.net.slot.clone()
     }
 
-    /// What `pintle status` prints about this node.
-    pub fn status(&self) -> Vec<Check> {
-        let inner = &self.inner;
-        let is_standalone = inner.config.is_standalone();
-        let mut checks = Vec::from_iter((!is_standalone).then(|| self.session_check()));
-        checks.extend(self.certificate_check());
-        checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
-        let report = inner.health.now();
-        for room in crate::node::health::ROOMS {
-            if is_standalone && room == "dns" {
-                continue;
-            }
-            let component = if room == "data path" {
-                "data path"
-            } else {
-                "node"
-            };
-            let (health, detail, hint) = match report.rooms.get(room) {
-                None => (
-                    CheckHealth::Degraded,
-                    "not ready yet".to_owned(),
-                    String::new(),
-                ),
-                Some(words) if words.is_empty() => {
-                    (CheckHealth::Ok, "ready".to_owned(), String::new())
-                }
-                Some(words) => (
-                    CheckHealth::Failed,
-                    words.clone(),
-                    "see the log of `pintle up`".to_owned(),
-                ),
-            };
-            checks.push(Check {
-                component: component.to_owned(),
-                name: room.to_owned(),
-                health: health.into(),
-                detail,
-                hint,
-            });
-        }
-        let missing = inner.runtime.cgroups().missing_controllers();
-        checks.push(if missing.is_empty() {
-            Check {
-                component: "node".to_owned(),
-                name: "resource limits".to_owned(),
-                health: CheckHealth::Ok.into(),
-                detail: "enforced".to_owned(),
-                hint: String::new(),
-            }
-        } else {
-            Check {
-                component: "node".to_owned(),
-                name: "resource limits".to_owned(),
-                health: CheckHealth::Degraded.into(),
-                detail: format!(
-                    "{} not on cgroup v2: limits are not enforced",
-                    missing.join(", ")
-                ),
-                hint: "boot with systemd.unified_cgroup_hierarchy=1 (or cgroup_no_v1=all)"
-                    .to_owned(),
-            }
-        });
-        if let Some(how) = inner.services.status().borrow().outside.clone() {
-            checks.push(Check {
-                component: "data path".to_owned(),
-                name: "clients outside".to_owned(),
-                health: CheckHealth::Ok.into(),
-                detail: format!("served {how}"),
-                hint: String::new(),
-            });
-        }
-        checks.extend(self.address_check());
-        checks.extend(shims::check(&inner.runtime.list_all()));
-        checks.extend(self.orphan_checks());
-        checks.extend(self.static_pod_checks());
-        checks.extend(self.data_path_checks());
-        if let Some(detail) = inner.network.get().and_then(|network| network.plugins()) {
-            checks.push(Check {
-                component: "node".to_owned(),
-                name: "pod network".to_owned(),
-                health: CheckHealth::Ok.into(),
-                detail,
-                hint: String::new(),
-            });
-        }
-        let containers = inner
-            .network
-            .get()
-            .map_or(0, |network| network.containers());
-        if containers > 0 {
-            checks.push(Check {
-                component: "node".to_owned(),
-                name: "containers".to_owned(),
-                health: CheckHealth::Ok.into(),
-                detail: format!("{containers} of other runtimes on the pod network"),
-                hint: String::new(),
-            });
-        }
-        if let Some(problem) = inner.network.get().and_then(|network| network.problem()) {
-            checks.push(Check {
-                component: "node".to_owned(),
-                name: "pod network".to_owned(),
-                health: CheckHealth::Degraded.into(),
-                detail: problem,
-                hint: String::new(),
-            });
-        }
-        checks
+    /// What the data path dropped lately, the oldest first; with `follow` also what it drops from then
+    /// on, for as long as somebody takes it.
+    pub fn drops(&self, follow: bool) -> mpsc::Receiver<Drop> {
+        self.inner.observer.drops(follow)
     }
 
-    /// The machine may have moved to a network that the cluster has for itself.
-    fn address_check(&self) -> Option<Check> {
-        let inner = &self.inner;
-        let own = LinkAddress::all(inner.address.known());
-        let config = &inner.config;
-        let ranges = [&config.cluster_cidr, &config.service_cidr];
-        let ranges = ranges.map(|text| network::ranges(text)).concat();
-        let (own, range) = LinkAddress::taken(&own, &ranges)?;
-        Some(Check {
-            component: "node".to_owned(),
-            name: "address".to_owned(),
-            health: CheckHealth::Degraded.into(),
-            detail: format!("{own} is inside the cluster CIDR {range}"),
-            hint: "the address may conflict with a pod or Service; move the node outside the pod and Service CIDRs"
-                .to_owned(),
-        })
-    }
-
-    fn session_check(&self) -> Check {
-        let inner = &self.inner;
-        let connected = inner.session.client().is_some();
-        let (health, detail, hint) = if connected {
-            let pods = inner.state.pods().len();
-            (
-                CheckHealth::Ok,
-                format!("connected, {pods} pods"),
-                String::new(),
-            )
-        } else {
-            (
-                CheckHealth::Failed,
-                format!("no session with {}", inner.config.servers.join(", ")),
-                "pods keep running; is the control plane up?".to_owned(),
-            )
-        };
-        Check {
-            component: "node".to_owned(),
-            name: "session".to_owned(),
-            health: health.into(),
-            detail,
-            hint,
-        }
+    /// Connections that the data path sees from the moment on that this answers; `None`: they cannot be followed, and
+    /// the log says why.
+    pub async fn flows(&self) -> Option<FlowStream> {
+        self.inner.observer.flows.follow().await
     }
 
     /// The pods of this node, as `pintle status` prints them.

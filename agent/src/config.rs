@@ -8,17 +8,19 @@ use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use crate::pod::confinement::Confinement;
+
 pub use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 use serde::{Deserialize, Serialize};
 
-use crate::dns::KeeperConfig;
 use crate::eviction::EvictionConfig;
 use crate::image::ImageConfig;
-use crate::network::PluginsConfig;
 use crate::node::allocatable::Reserved;
 use crate::node::shutdown::ShutdownPolicy;
-pub use crate::pod::logs::LogDir;
-pub use crate::volume::kubelet_dir::KubeletDir;
+use pintle_datapath::dns::KeeperConfig;
+use pintle_datapath::network::PluginsConfig;
+pub use pintle_volumes::kubelet_dir::KubeletDir;
+pub use pintle_volumes::logs::LogDir;
 
 /// Configuration of one node agent.
 #[derive(Clone, Debug)]
@@ -125,6 +127,11 @@ pub struct PodPlugins {
 }
 
 impl AgentConfig {
+    /// Detects the host's security modules.
+    pub(crate) fn confinement(&self) -> Confinement {
+        Confinement::detect(&self.agent_dir(), &self.instance_id, self.seccomp_default)
+    }
+
     /// What pods that plugins connect need.
     pub(crate) fn plugins(&self) -> PluginsConfig {
         let plugins = self.pod_plugins.as_ref();
@@ -174,7 +181,7 @@ impl AgentConfig {
         }
     }
 
-    /// Container logs: `<namespace>_<name>_<uid>/<container>/<restart>.log`; see [`crate::pod::logs`].
+    /// Container logs: `<namespace>_<name>_<uid>/<container>/<restart>.log`; see [`pintle_volumes::logs`].
     pub fn logs_dir(&self) -> PathBuf {
         self.agent_dir().join("logs")
     }

@@ -13,12 +13,14 @@
 //! - `pod_resources`: the API for monitoring agents.
 
 mod allocate;
+mod authority;
 mod checkpoint;
 mod edits;
 mod inventory;
 mod ledger;
 mod pod_resources;
 mod registration;
+mod server;
 #[cfg(test)]
 mod tests;
 
@@ -36,19 +38,18 @@ use tokio::time::Instant;
 pub use allocate::AllocateError;
 pub use checkpoint::CheckpointError;
 pub use edits::StartError;
-pub use inventory::Count;
 
-use crate::describe;
-use crate::node::Health;
-use crate::plugin::server::Server;
-use crate::plugin::watcher::Watcher;
+use crate::device::server::Server;
 use crate::pod::machine::terminal_phase;
-use crate::pod::worker::{Message, PodTable};
+use crate::pod::{Message, PodTable};
 use crate::runtime::cdi::Cdi;
-use crate::session::ClusterState;
-use crate::volume::kubelet_dir::{DEVICE_PLUGINS, KubeletDir, POD_RESOURCES};
 use inventory::Inventory;
 use ledger::Ledger;
+use pintle_util::error::chain;
+use pintle_view::ClusterState;
+use pintle_view::Health;
+use pintle_volumes::kubelet_dir::{DEVICE_PLUGINS, KubeletDir, POD_RESOURCES};
+use pintle_volumes::sockets::watcher::Watcher;
 use registration::Plugin;
 
 /// How often an expired resource is checked for pods that still request it.
@@ -178,7 +179,7 @@ impl Devices {
 
     async fn save_or_warn(&self) {
         if let Err(error) = self.save().await {
-            let error = describe::chain(&error);
+            let error = chain(&error);
             tracing::warn!(error, "the device checkpoint is out of date");
         }
     }

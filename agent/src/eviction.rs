@@ -27,7 +27,6 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-pub use monitor::Pressure;
 pub use threshold::{EvictionConfig, EvictionSettings};
 
 use self::disk::Scope;
@@ -35,13 +34,13 @@ use self::measure::Meter;
 use self::monitor::{Breach, MAX_INTERVAL, Monitor, Verdict};
 use self::rank::Notice;
 use self::threshold::Resource;
-use crate::describe;
 use crate::image::ImageStore;
-use crate::node::Health;
-use crate::pod::logs;
 use crate::pod::machine::Disruption;
-use crate::pod::worker::{Message, PodEntry, PodTable};
-use crate::status::EventSink;
+use crate::pod::{Message, PodEntry, PodTable};
+use pintle_util::error::chain;
+use pintle_view::EventSink;
+use pintle_view::Health;
+use pintle_volumes::logs;
 
 /// `status.reason` of an evicted pod, and the reason of its Event.
 pub const REASON: &str = "Evicted";
@@ -194,7 +193,7 @@ impl Evictor {
                 for entry in self.table.select(|entry| entry.is_released) {
                     let remove = move || logs::remove(&entry.log_dir);
                     if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
-                        let error = describe::chain(&error);
+                        let error = chain(&error);
                         tracing::warn!(error, "failed to remove the logs of a terminated pod");
                     }
                 }

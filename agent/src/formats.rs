@@ -1,155 +1,71 @@
-//! Format versions of the state that one agent leaves for the next.
-//!
-//! | state | files | version marker |
-//! |---|---|---|
-//! | pod records | `agent/pods/UID/{pod,state}.json` | `podRecords` in `agent/formats.json` |
-//! | IPAM | `agent/ipam/` | `ipam` in `agent/formats.json` |
-//! | checkpoint | `agent/state.log` | `checkpoint` in `agent/formats.json` |
-//! | volume records | `agent/mounts/` | `version` in each file |
-//! | shim state and protocol | `RUN_DIR/pods/ID/` | `format` in each `sandbox.json` |
-//! | device allocations | `agent/devices.json` | `version` in the file |
-//!
-//! A missing marker means version 1, which Pintle 0.1.0 wrote. Each sandbox has its own marker
-//! because shims of several releases run side by side after an upgrade. What a shim can do within
-//! one format is its [`protocol::REVISION`].
-//!
-//! The readers of this state discard what they cannot parse, as the remains of a crash. [`check`]
-//! therefore runs before any of them. When a change would make the previous release misread a
-//! format, raise its version, keep reading the older ones, and add fixtures beside `formats/v1`.
+//! `v1/` holds the files that Pintle 0.1.0 wrote for one running pod, with only the machine and
+//! boot IDs zeroed. Never regenerate them: they stand for the nodes that users upgrade.
 
-use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
-use pintle_shim::protocol::{self, SANDBOX_FILE};
-use serde::Deserialize;
+use pintle_shim::protocol::{SANDBOX_FILE, Sandbox, SandboxState};
+use pintle_view::checkpoint;
+use pintle_view::formats::check;
 
-use crate::durable;
+use crate::pod::record as pod_record;
 
-const FILE: &str = "formats.json";
-
-/// The versions that this build writes, by their key in [`FILE`].
-const CURRENT: [(&str, u64); 3] = [("checkpoint", 1), ("ipam", 1), ("podRecords", 1)];
-
-/// Why the node's state must not be used.
-#[derive(Debug, thiserror::Error)]
-pub enum FormatError {
-    /// A later release wrote the state.
-    #[error(
-        "unsupported {name} format version {found} in {path}: expected at most {supported}; \
-         hint: run the newer Pintle release that wrote it"
-    )]
-    Newer {
-        /// The format.
-        name: &'static str,
-        /// The file with the marker.
-        path: PathBuf,
-        /// The version on disk.
-        found: u64,
-        /// The latest version that this build reads.
-        supported: u64,
-    },
-    /// The versions are unknown.
-    #[error("failed to read format versions from {path}")]
-    Read {
-        /// The file or directory.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The versions were not recorded.
-    #[error("failed to write format versions to {path}")]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+fn v1(path: &str) -> PathBuf {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/src/formats/v1")).join(path)
 }
 
-/// Refuses a node with any state in a format newer than this build's. Changes nothing.
-pub fn check(agent_dir: &Path, run_dir: &Path) -> Result<(), FormatError> {
-    check_data(agent_dir)?;
-    check_shims(&run_dir.join("pods"))
+fn write_sandbox(run_dir: &Path, uid: &str, content: &[u8]) {
+    let dir = run_dir.join("pods").join(uid);
+    fs::create_dir_all(&dir).unwrap();
+    fs::write(dir.join(SANDBOX_FILE), content).unwrap();
 }
 
-/// Like [`check`] for the data directory alone. Returns the recorded versions.
-pub(crate) fn check_data(agent_dir: &Path) -> Result<BTreeMap<String, u64>, FormatError> {
-    let path = agent_dir.join(FILE);
-    let parsed = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    let recorded: BTreeMap<String, u64> = if_present(&path, parsed)?.unwrap_or_default();
-    for (name, supported) in CURRENT {
-        if let Some(&found) = recorded.get(name) {
-            refuse_newer(name, &path, found, supported)?;
-        }
-    }
-    Ok(recorded)
+#[test]
+fn version_1_shim_state_opens() {
+    let bytes = fs::read(v1("shim/sandbox.json")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    write_sandbox(dir.path(), "a", &bytes);
+    check(dir.path(), dir.path()).unwrap();
+    let sandbox: Sandbox = serde_json::from_slice(&bytes).unwrap();
+    assert_eq!((sandbox.format, sandbox.spec.name.as_str()), (1, "web"));
+
+    let bytes = fs::read(v1("shim/state.json")).unwrap();
+    let state: SandboxState = serde_json::from_slice(&bytes).unwrap();
+    assert_eq!(state.pod_uid, sandbox.spec.id);
+    assert_eq!(state.revision, None);
+    let exit_code = |name: &str| {
+        let container = state.containers.values().find(|it| it.name == name);
+        container.unwrap().exit.as_ref().map(|exit| exit.code)
+    };
+    assert_eq!((exit_code("init"), exit_code("main")), (Some(0), None));
 }
 
-/// Durably records this build's versions, before it writes any state. Keeps the entries of
-/// formats that it does not know.
-pub(crate) fn record(agent_dir: &Path) -> Result<(), FormatError> {
-    let recorded = check_data(agent_dir)?;
-    let mut versions = recorded.clone();
-    versions.extend(CURRENT.map(|(name, version)| (name.to_owned(), version)));
-    if versions == recorded {
-        return Ok(());
-    }
-    let path = agent_dir.join(FILE);
-    serde_json::to_vec(&versions)
-        .map_err(io::Error::from)
-        .and_then(|bytes| durable::replace(&path, &bytes))
-        .map_err(|source| FormatError::Write { path, source })
+#[test]
+fn version_1_pod_record_opens() {
+    let (pod, facts) = pod_record::read(&v1("record"));
+    assert_eq!(pod.unwrap().metadata.name.unwrap(), "web");
+    let facts = facts.unwrap();
+    assert_eq!(facts.ips[0].to_string(), "10.244.0.2");
+    assert!(facts.containers[0].exited().is_some());
+    assert!(facts.containers[1].running().unwrap().ready);
 }
 
-fn check_shims(sandboxes: &Path) -> Result<(), FormatError> {
-    /// The one field that every later version of the file keeps.
-    #[derive(Deserialize)]
-    struct Marker {
-        format: u64,
-    }
-
-    let entries = fs::read_dir(sandboxes).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    for entry in if_present(sandboxes, entries)?.unwrap_or_default() {
-        let path = entry.path().join(SANDBOX_FILE);
-        // A missing or torn file belongs to a shim that never started; adoption removes it.
-        if let Some(bytes) = if_present(&path, fs::read(&path))?
-            && let Ok(Marker { format }) = serde_json::from_slice(&bytes)
-        {
-            refuse_newer("shim", &path, format, protocol::FORMAT)?;
-        }
-    }
-    Ok(())
+#[test]
+fn version_1_checkpoint_opens() {
+    let state = checkpoint::read(&v1("checkpoint.bin")).unwrap();
+    let (recorded, _) = pod_record::read(&v1("record"));
+    let pod = state.pod("default/web").unwrap();
+    assert_eq!(pod.metadata.uid, recorded.unwrap().metadata.uid);
+    assert_eq!(state.services("default").len(), 1);
 }
 
-fn refuse_newer(
-    name: &'static str,
-    path: &Path,
-    found: u64,
-    supported: u64,
-) -> Result<(), FormatError> {
-    if found <= supported {
-        return Ok(());
-    }
-    Err(FormatError::Newer {
-        name,
-        path: path.to_owned(),
-        found,
-        supported,
-    })
+#[test]
+fn a_newer_shim_is_refused_but_a_torn_file_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    write_sandbox(dir.path(), "torn", br#"{"format":1,"sp"#);
+    fs::create_dir(dir.path().join("pods/empty")).unwrap();
+    check(dir.path(), dir.path()).unwrap();
+    write_sandbox(dir.path(), "newer", br#"{"format":2,"spec":["changed"]}"#);
+    let error = check(dir.path(), dir.path()).unwrap_err().to_string();
+    assert!(error.contains("shim format version 2 in"), "{error}");
 }
-
-fn if_present<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, FormatError> {
-    use io::ErrorKind::{NotADirectory, NotFound};
-    match read {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
-        Err(source) => Err(FormatError::Read {
-            path: path.to_owned(),
-            source,
-        }),
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -1,6 +1,6 @@
 //! Huge pages: the host's pools and the Node's capacity.
 //!
-//! [`cgroup`](crate::cgroup) enforces the limits, and [`volume`](crate::volume) mounts hugetlbfs.
+//! [`cgroup`](crate::cgroup) enforces the limits, and [`pintle_volumes`] mounts hugetlbfs.
 
 use k8s_openapi::api::core::v1::NodeStatus;
 use pintle_kube_types::Quantity;
@@ -28,11 +28,6 @@ pub fn advertise(pools: &HugePages, status: &mut NodeStatus) {
 
 fn bytes(amount: u64) -> Quantity {
     Quantity::from_units(i64::try_from(amount).unwrap_or(i64::MAX), Format::BinarySi)
-}
-
-/// A page size such as `2Mi` in bytes.
-pub fn page_size(text: &str) -> Option<u64> {
-    u64::try_from(Quantity::parse(text).ok()?.value()).ok()
 }
 
 #[cfg(test)]

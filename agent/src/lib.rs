@@ -1,4 +1,4 @@
-//! The node side: pods, images, network, services and DNS.
+//! The node side: the session and the pods, composed with the data path, volumes and runtime.
 //!
 //! State it owns: everything Pintle made on this host (shims, cgroups, veths, mounts, BPF
 //! maps, images), and the node's local copy of the cluster state it needs. State it
@@ -13,45 +13,51 @@
 //!                                   │ ClusterChange                              ▲
 //!                     ┌─────────────┼──────────────────┐                         │
 //!                     ▼             ▼                  ▼                         │
-//!                pod::manager    service (eBPF)      dns                         │
+//!                  manager       service (eBPF)      dns                         │
 //!                     │ one worker per pod                                       │
 //!                     ▼                                                          │
 //!                pod::machine ──actions──▶ image, network, volume, runtime, probe┘
 //!                (pure)       ◀──events──
 //! ```
 
-pub mod agent;
-pub mod clock;
-pub mod cni;
-pub mod config;
-pub mod device;
-mod directory_watch;
-pub mod dns;
-pub mod eviction;
-pub mod formats;
+// Layer: the host and the session
+pub mod host;
 pub mod huge_pages;
-pub mod network;
-pub mod node;
-pub mod observe;
-mod plugin;
-pub mod pod;
 pub mod preflight;
-pub mod probe;
-pub mod server;
-pub mod service;
 pub mod session;
-pub mod static_pod;
-pub mod stats;
-pub mod status;
-pub mod stream;
-pub mod supervisor;
+mod supervisor;
 pub mod sys;
-pub mod volume;
+
+// Layer: the model of a pod
+pub mod pod;
+
+// Layer: node services that read the pod table and message the workers
+pub mod device;
+pub mod eviction;
+pub mod node;
+pub mod probe;
+mod static_pod;
+pub mod status;
+
+// Layer: what the node serves
+pub mod server;
+pub mod stats;
+pub mod stream;
+
+// Layer: one worker for each pod, and their manager
+pub mod manager;
+pub mod worker;
+
+// Layer: composition
+pub mod agent;
+pub mod config;
+
+#[cfg(test)]
+mod formats;
 
 pub use agent::{Agent, AgentError, cleanup_host};
 pub use config::AgentConfig;
-pub use pintle_host::{describe, remove};
-use pintle_host::{durable, walk};
+pub use pintle_host::remove;
 pub use pintle_image as image;
 pub use pintle_runtime as runtime;
 pub use pintle_runtime::cgroup;

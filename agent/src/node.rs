@@ -4,9 +4,7 @@
 //! changes the Node's labels, status and Lease, and records its Events. Reacts next: the
 //! scheduler and the node life-cycle controller.
 //!
-//! - [`host`]: facts of the machine, read from the kernel.
 //! - [`link`]: its addresses, which the cluster's ranges must leave alone.
-//! - [`health`]: whether the rooms a Ready node needs are up.
 //! - [`object`]: facts and health → Node (pure).
 //! - [`allocatable`]: what is reserved, and what is left for pods (pure).
 //! - [`oom`]: reports that the machine ran out of memory.
@@ -16,9 +14,7 @@
 
 pub mod address;
 pub mod allocatable;
-pub mod health;
 pub mod heartbeat;
-pub mod host;
 pub mod link;
 pub mod object;
 pub mod oom;
@@ -26,7 +22,5 @@ pub mod process;
 pub mod shutdown;
 
 pub use address::NodeAddress;
-pub use health::{Health, HealthReport};
 pub use heartbeat::{Heartbeat, HeartbeatConfig, Periods};
-pub use host::HostInfo;
 pub use link::LinkAddress;

@@ -4,6 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
+use pintle_util::mountinfo::{self, Mount};
+
 /// What the checks found.
 #[derive(Clone, Debug)]
 pub struct Host {
@@ -24,7 +26,7 @@ pub enum PreflightError {
     #[error("cgroupParent {0}: not a cgroup v2 directory")]
     CgroupParent(PathBuf),
     /// The mount table cannot be read.
-    #[error("/proc/self/mounts cannot be read: is /proc mounted?")]
+    #[error("failed to read the mount table: is /proc mounted?")]
     Mounts(#[source] std::io::Error),
     /// The kernel refuses BPF.
     #[error(
@@ -53,17 +55,14 @@ pub fn cgroup_root(parent: Option<&Path>) -> Result<PathBuf, PreflightError> {
         }
         return Err(PreflightError::CgroupParent(parent.to_path_buf()));
     }
-    let mounts = std::fs::read_to_string("/proc/self/mounts").map_err(PreflightError::Mounts)?;
-    v2_mount(&mounts).ok_or(PreflightError::NoCgroupV2)
+    let mounts = mountinfo::read().map_err(PreflightError::Mounts)?;
+    v2_mount(mounts).ok_or(PreflightError::NoCgroupV2)
 }
 
-/// Mount point of the first cgroup2 file system of a mount table in proc(5)'s form.
-fn v2_mount(mounts: &str) -> Option<PathBuf> {
-    mounts.lines().find_map(|line| {
-        let mut words = line.split(' ');
-        let (_source, target, kind) = (words.next()?, words.next()?, words.next()?);
-        (kind == "cgroup2").then(|| PathBuf::from(target.replace("\\040", " ")))
-    })
+/// Mount point of the first cgroup2 file system.
+fn v2_mount(mounts: Vec<Mount>) -> Option<PathBuf> {
+    let found = mounts.into_iter().find(|it| it.fs_type == "cgroup2");
+    found.map(|it| it.point)
 }
 
 #[cfg(test)]
@@ -72,17 +71,18 @@ mod tests {
 
     #[test]
     fn finds_the_v2_mount_among_v1_ones() {
-        let hybrid = "tmpfs /sys/fs/cgroup tmpfs rw 0 0\n\
-                      cgroup /sys/fs/cgroup/cpu cgroup rw,cpu 0 0\n\
-                      cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
+        let v2_mount = |table: &str| v2_mount(mountinfo::parse(table.as_bytes()));
+        let hybrid = "2 1 0:1 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n\
+                      2 1 0:1 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
+                      2 1 0:1 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
         assert_eq!(
             v2_mount(hybrid),
             Some(PathBuf::from("/sys/fs/cgroup/unified"))
         );
         assert_eq!(
-            v2_mount("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\n"),
+            v2_mount("2 1 0:1 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n"),
             Some(PathBuf::from("/sys/fs/cgroup"))
         );
-        assert_eq!(v2_mount("proc /proc proc rw 0 0\n"), None);
+        assert_eq!(v2_mount("2 1 0:1 / /proc rw - proc proc rw\n"), None);
     }
 }

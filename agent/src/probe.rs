@@ -10,6 +10,7 @@
 pub mod check;
 pub mod dial;
 mod grpc;
+pub mod hooks;
 pub mod http;
 #[cfg(test)]
 mod tests;
@@ -20,9 +21,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 use k8s_openapi::jiff::Timestamp;
+use pintle_view::{Clock, clock};
 
-use crate::clock::Clock;
-use crate::pod::backoff;
 use crate::pod::machine::ProbeKind;
 
 pub use check::{Attempt, Target};
@@ -82,7 +82,7 @@ pub async fn run(
     let timeout = seconds(probe.timeout_seconds, 1);
     let initial = seconds(probe.initial_delay_seconds, 0);
     let mut threshold = Threshold::new(probe.success_threshold, probe.failure_threshold);
-    tokio::time::sleep(clock.until(backoff::add(started_at, initial))).await;
+    tokio::time::sleep(clock.until(clock::add(started_at, initial))).await;
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     let mut first = initial < period;

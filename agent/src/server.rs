@@ -21,6 +21,8 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use pintle_proto::admin::Check;
+use pintle_util::error::chain;
+use pintle_view::{ClusterState, ControlPlane};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -28,8 +30,6 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use crate::describe;
-use crate::session::{ClusterState, ControlPlane};
 use crate::stats::{PageError, Pages};
 use access::{Access, Refusal, User};
 use certificate::ServingCertificate;
@@ -191,7 +191,7 @@ impl Server {
                 "404 page not found: Pintle serves /healthz, /metrics, /pods and /stats/summary here, \
                  and logs, exec, attach and port-forward through the API server",
             ),
-            Err(error) => text(error.code(), &describe::chain(&error)),
+            Err(error) => text(error.code(), &chain(&error)),
         }
     }
 }

@@ -17,6 +17,7 @@ mod exposition;
 mod files;
 mod journey;
 mod kubelet;
+mod metrics;
 pub mod probes;
 mod query;
 mod rate;
@@ -27,6 +28,7 @@ mod summary;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod volumes;
 
 use std::sync::Arc;
 
@@ -40,16 +42,16 @@ use tokio::task::spawn_blocking;
 use self::query::JourneyQuery;
 pub use self::query::QueryError;
 use self::sampler::Sampler;
-use crate::clock::Clock;
 use crate::eviction::measure::Meter;
 use crate::image::ImageStore;
-use crate::observe::metrics::MetricsError;
-use crate::observe::{Metrics, Traffic};
-use crate::pod::worker::PodTable;
-use crate::service::ServiceHandle;
-use crate::session::ClusterState;
+use crate::pod::PodTable;
 use crate::status::StatusPublisher;
-use crate::volume::manager::VolumeManager;
+pub use metrics::{Metrics, MetricsError};
+use pintle_datapath::observe::Traffic;
+use pintle_datapath::service::ServiceHandle;
+use pintle_view::Clock;
+use pintle_view::ClusterState;
+use pintle_volumes::manager::VolumeManager;
 
 const JSON: &str = "application/json";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -6,13 +6,10 @@
 //!
 //! - [`pod_status`]: facts → `v1.PodStatus`, as the kubelet writes it (pure).
 //! - [`publisher`]: newest wins, sent when it differs.
-//! - [`events`]: Events with the agent as their source.
 
-pub mod events;
 pub mod pod_status;
 pub mod publisher;
 pub(crate) mod users;
 
-pub use events::{EventSink, Events};
 pub use pod_status::{HostAddresses, pod_status};
 pub use publisher::StatusPublisher;

@@ -14,16 +14,17 @@ pub mod logs;
 use bytes::Bytes;
 use pintle_cri::streaming::{exec, port_forward};
 use pintle_proto::node::open_stream::Target;
-use pintle_proto::node::{Channel, MetricsTarget, OpenStream, StreamFrame, stream_frame::Frame};
+use pintle_proto::node::stream_frame::Frame;
+use pintle_proto::node::{Channel, MetricsTarget, OpenStream, StreamFrame};
 use pintle_streaming::{Outcome, Sender};
+use pintle_util::error::chain;
+use pintle_view::Clock;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-use crate::clock::Clock;
-use crate::describe;
-use crate::pod::worker::{ContainerEntry, PodEntry, PodTable};
+use crate::pod::{ContainerEntry, PodEntry, PodTable};
 use crate::runtime::Runtime;
 use crate::session::SessionHandle;
 use crate::session::requests::StreamRequests;
@@ -194,7 +195,7 @@ impl Streams {
             Ok(page) => page,
             Err(error @ PageError::NotFound) => return Outcome::NotFound(error.to_string()),
             Err(PageError::Query(error)) => return Outcome::BadRequest(error.to_string()),
-            Err(error) => return Outcome::Internal(describe::chain(&error)),
+            Err(error) => return Outcome::Internal(chain(&error)),
         };
         let head = is_named.then(|| (Channel::Stderr, Bytes::from(page.content_type)));
         let chunks = page.body.chunks(CHUNK);
@@ -213,7 +214,7 @@ impl Streams {
             self.table.find(namespace, name)
         } else {
             // The API names a static pod by the UID of its mirror.
-            let is_static = |it: &(String, PodEntry)| crate::static_pod::is_static(&it.1.pod);
+            let is_static = |it: &(String, PodEntry)| pintle_view::static_pod::is_static(&it.1.pod);
             let own = self.table.get(uid).map(|pod| (uid.to_owned(), pod));
             own.or_else(|| self.table.find(namespace, name).filter(is_static))
         };

@@ -7,12 +7,13 @@
 
 use std::future::Future;
 
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// What the end of a task means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Runs until shutdown; ending earlier stops the agent.
     Essential,
     /// Ends when its work is done.
@@ -21,14 +22,14 @@ pub enum Kind {
 
 /// Starts tasks, and waits for them at the end.
 #[derive(Clone, Debug)]
-pub struct Supervisor {
+pub(crate) struct Supervisor {
     tracker: TaskTracker,
     shutdown: CancellationToken,
 }
 
 impl Supervisor {
     /// A supervisor whose tasks stop when `shutdown` is cancelled.
-    pub fn new(shutdown: CancellationToken) -> Self {
+    pub(crate) fn new(shutdown: CancellationToken) -> Self {
         Self {
             tracker: TaskTracker::new(),
             shutdown,
@@ -36,12 +37,12 @@ impl Supervisor {
     }
 
     /// The signal its tasks must obey.
-    pub fn shutdown(&self) -> CancellationToken {
+    pub(crate) fn shutdown(&self) -> CancellationToken {
         self.shutdown.clone()
     }
 
     /// Starts a task.
-    pub fn spawn<F>(&self, name: &'static str, kind: Kind, future: F)
+    pub(crate) fn spawn<F>(&self, name: &'static str, kind: Kind, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -57,8 +58,21 @@ impl Supervisor {
         });
     }
 
+    /// Starts a task that is dropped at shutdown.
+    pub(crate) fn spawn_cancellable(
+        &self,
+        name: &'static str,
+        kind: Kind,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let (shutdown, future) = (self.shutdown(), Box::pin(future));
+        self.spawn(name, kind, async move {
+            shutdown.run_until_cancelled(future).await;
+        });
+    }
+
     /// Waits until every task has ended; call after cancelling the shutdown token.
-    pub async fn drain(&self) {
+    pub(crate) async fn drain(&self) {
         self.tracker.close();
         self.tracker.wait().await;
     }
@@ -79,6 +93,19 @@ impl Drop for EndGuard {
                 "essential task ended early; the agent stops"
             );
             self.shutdown.cancel();
+        }
+    }
+}
+
+/// Calls `tell` with what there is, and again whenever that changes.
+pub(crate) async fn follow<T: Send + Sync>(
+    changes: &mut watch::Receiver<T>,
+    mut tell: impl FnMut(&T) + Send,
+) {
+    loop {
+        tell(&changes.borrow_and_update());
+        if changes.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -6,14 +6,10 @@
     reason = "kernel calls need it; nothing outside this module does"
 )]
 
+#[cfg(feature = "jemalloc")]
 mod allocator;
-pub(crate) mod bpf;
-pub(crate) mod clock;
-pub(crate) mod netns;
-pub(crate) mod packet;
-pub(crate) mod quota;
 mod writeback;
 
+#[cfg(feature = "jemalloc")]
 pub use allocator::keep_memory;
-pub use pintle_host::sys::{Terminal, watch};
 pub use writeback::write_out;

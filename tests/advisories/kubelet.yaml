@@ -10,19 +10,19 @@
 - id: CVE-2017-1002101
   summary: A symlink as a subPath mounts a host path.
   tests:
-    - agent/src/volume/subpath.rs::symlinks_stay_inside
-    - agent/src/volume/subpath.rs::only_small_regular_files_of_the_volume_are_read
+    - agent/volumes/src/subpath.rs::symlinks_stay_inside
+    - agent/volumes/src/subpath.rs::only_small_regular_files_of_the_volume_are_read
 - id: CVE-2017-1002102
   summary: Updating a ConfigMap or Secret volume deletes host files.
   tests:
-    - agent/src/volume/atomic.rs::an_update_deletes_nothing_through_a_symlink
-    - agent/src/volume.rs::only_what_the_agent_writes_is_kept_from_writers
+    - agent/volumes/src/pod/atomic.rs::an_update_deletes_nothing_through_a_symlink
+    - agent/volumes/src/pod.rs::only_what_the_agent_writes_is_kept_from_writers
 - id: CVE-2018-1002101
   summary: A volume's fields inject arguments into the mount command on Windows.
-  tests: [agent/src/volume/nfs.rs::a_server_is_never_an_option]
+  tests: [agent/volumes/src/nfs.rs::a_server_is_never_an_option]
 - id: CVE-2019-9946
   summary: A hostPort takes the traffic of a NodePort.
-  tests: [agent/src/service/host_ports.rs::a_services_node_port_is_no_pods]
+  tests: [agent/datapath/src/service/host_ports.rs::a_services_node_port_is_no_pods]
 - id: CVE-2019-11245
   summary: A container runs as root instead of the image's user if the image is already present.
   not_applicable: Every start reads the user from the stored image config, by the same code with or without a pull.
@@ -45,21 +45,21 @@
 - id: CVE-2020-8558
   summary: Neighbours reach services on the node's loopback address.
   tests:
-    - agent/src/service/datapath/tests/packets/fail_closed.rs::packets_do_not_reach_the_nodes_loopback_address
-    - agent/src/network/node/tests/policy/own_node.rs::a_host_port_on_loopback_is_only_for_the_node
+    - agent/datapath/src/service/datapath/tests/packets/fail_closed.rs::packets_do_not_reach_the_nodes_loopback_address
+    - agent/datapath/src/network/node/tests/policy/own_node.rs::a_host_port_on_loopback_is_only_for_the_node
   affected: true # For NodePorts and for hostPorts on a loopback address.
 - id: CVE-2020-8564
   summary: A malformed pull secret is written to the log.
   not_applicable: The parser of pull secrets discards its errors and logs nothing.
 - id: CVE-2020-10749
   summary: A pod's router advertisements redirect the node's IPv6 traffic.
-  tests: [agent/src/service/datapath/tests/packets/fail_closed.rs::router_advertisements_of_a_pod_are_dropped]
+  tests: [agent/datapath/src/service/datapath/tests/packets/fail_closed.rs::router_advertisements_of_a_pod_are_dropped]
 - id: CVE-2021-25736
   summary: kube-proxy on Windows forwards a load balancer's traffic to a local process.
   not_applicable: Pintle has no Windows nodes.
 - id: CVE-2021-25741
   summary: A subPath is exchanged with a symlink between its check and its mount.
-  tests: [agent/src/volume/subpath.rs::a_directory_exchanged_with_a_symlink_never_mounts_its_target]
+  tests: [agent/volumes/src/subpath.rs::a_directory_exchanged_with_a_symlink_never_mounts_its_target]
 - id: CVE-2021-25749
   summary: Windows containers evade runAsNonRoot.
   not_applicable: Pintle has no Windows nodes.

@@ -9,32 +9,32 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Service;
+use pintle_datapath::network::{LinkMonitor, Network};
+use pintle_datapath::service::Uplink;
 use pintle_kube_types::ANNOUNCED_BY;
 use pintle_kube_types::external::Reserved;
+use pintle_util::backoff::Backoff;
+use pintle_util::error::chain;
+use pintle_view::ClusterChange;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Inner;
-use crate::describe;
-use crate::network::{LinkMonitor, Network};
-use crate::service::Uplink;
-use crate::session::ClusterChange;
+use super::Networking;
 
-const FIRST_RETRY: Duration = Duration::from_millis(500);
-const LAST_RETRY: Duration = Duration::from_secs(10);
+const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 
 /// Follows them until nothing changes any more.
 pub(super) async fn follow(
-    inner: &Inner,
+    net: &Networking,
     network: &Network,
     mut uplinks: watch::Receiver<Option<Uplink>>,
 ) {
-    let mut changes = inner.state.subscribe_cluster();
+    let mut changes = net.view.state.subscribe_cluster();
     let mut by_service: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
-    let mut reserved = inner.services.reserved();
+    let mut reserved = net.services.reserved();
     let mut synced = false;
     let mut attempts = Attempts::default();
-    let mut links = LinkMonitor::open(&inner.config.instance_id)
+    let mut links = LinkMonitor::open(&net.config.instance_id)
         .inspect_err(|error| tracing::warn!(%error, "cannot hear of links that come and go"))
         .ok();
     loop {
@@ -49,7 +49,7 @@ pub(super) async fn follow(
             if let Err(error) = &result
                 && attempts.next_at().is_none()
             {
-                tracing::warn!("load balancers: {}", describe::chain(error));
+                tracing::warn!("load balancers: {}", chain(error));
             }
             attempts.record(wanted, result.is_ok(), Instant::now());
         }
@@ -68,7 +68,7 @@ pub(super) async fn follow(
         tokio::select! {
             change = changes.recv() => match change {
                 Some(ClusterChange::Service(key, service)) => {
-                    let own = service.map(|it| announced_here(&it, &inner.config.node_name));
+                    let own = service.map(|it| announced_here(&it, &net.config.node_name));
                     match own.filter(|own| !own.is_empty()) {
                         Some(own) => by_service.insert(key, own),
                         None => by_service.remove(&key),
@@ -135,8 +135,8 @@ impl Attempts {
 
     fn record(&mut self, announcement: Announcement, is_done: bool, now: Instant) {
         let wait = match self.failed {
-            Some((_, wait)) if announcement == self.last => (wait * 2).min(LAST_RETRY),
-            _ => FIRST_RETRY,
+            Some((_, wait)) if announcement == self.last => RETRY.after(wait),
+            _ => RETRY.first,
         };
         self.failed = (!is_done).then_some((now, wait));
         self.last = announcement;

@@ -1,9 +1,8 @@
 //! The expiry of the node's certificate in `pintle status`.
 
 use pintle_proto::admin::{Check, Health};
+use pintle_view::Clock;
 
-use super::Agent;
-use crate::clock::Clock;
 use crate::config::AgentConfig;
 use crate::session::identity::IdentityStore;
 
@@ -18,26 +17,24 @@ pub(super) fn identity(config: &AgentConfig) -> IdentityStore {
     )
 }
 
-impl Agent {
-    /// `None` without a certificate, when the session check fails.
-    pub(super) fn certificate_check(&self) -> Option<Check> {
-        let (_, validity) = identity(&self.inner.config).load().ok()??;
-        let now = Clock::system().now();
-        let (health, hint) = if !validity.holds(now) {
-            let hint = "it is not valid now: check the clock, or join again with a new token";
-            (Health::Failed, hint)
-        } else if now > validity.part(OVERDUE) {
-            let hint = "renewal is overdue: see the agent's log";
-            (Health::Degraded, hint)
-        } else {
-            (Health::Ok, "")
-        };
-        Some(Check {
-            component: "node".to_owned(),
-            name: "certificate".to_owned(),
-            health: health.into(),
-            detail: format!("expires {}", validity.until),
-            hint: hint.to_owned(),
-        })
-    }
+/// `None` without a certificate, when the session check fails.
+pub(super) fn check(config: &AgentConfig) -> Option<Check> {
+    let (_, validity) = identity(config).load().ok()??;
+    let now = Clock::system().now();
+    let (health, hint) = if !validity.holds(now) {
+        let hint = "it is not valid now: check the clock, or join again with a new token";
+        (Health::Failed, hint)
+    } else if now > validity.part(OVERDUE) {
+        let hint = "renewal is overdue: see the agent's log";
+        (Health::Degraded, hint)
+    } else {
+        (Health::Ok, "")
+    };
+    Some(Check {
+        component: "node".to_owned(),
+        name: "certificate".to_owned(),
+        health: health.into(),
+        detail: format!("expires {}", validity.until),
+        hint: hint.to_owned(),
+    })
 }

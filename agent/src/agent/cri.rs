@@ -11,19 +11,16 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use pintle_cri::{Config, Host, HostError, PodInfo, Server, v1};
-use pintle_proto::node::Delta;
-use tokio::sync::mpsc;
+use pintle_cri::{Host, HostError, PodInfo, Server, v1};
+use pintle_datapath::network::PodRequest;
+use pintle_view::{ClusterChange, HealthReport};
 
-use super::{Agent, AgentError, Inner, Parts};
-use crate::network::PodRequest;
-use crate::node::health::HealthReport;
+use super::{AgentError, Networking};
+use crate::pod::PodTable;
 use crate::pod::admission::Share;
 use crate::pod::confinement::Confinement;
 use crate::pod::seams::Networks;
 use crate::runtime::ContainerSpec;
-use crate::runtime::cdi::Cdi;
-use crate::session::ClusterChange;
 use crate::supervisor::{Kind, Supervisor};
 
 /// A sandbox asks for a host port that is taken.
@@ -34,67 +31,25 @@ struct PortInUse {
     user: String,
 }
 
-struct Node {
-    inner: Arc<Inner>,
+pub(super) struct Node {
+    net: Networking,
+    table: PodTable,
     confinement: Confinement,
     /// The sandboxes that have host ports, by ID.
     ports: Mutex<HashMap<String, Share>>,
 }
 
-impl Agent {
-    /// Adopts the sandboxes of CRI clients. The runtime must have adopted its shims.
-    pub(super) async fn build_cri(&self, supervisor: &Supervisor) -> Server {
-        let inner = &self.inner;
-        let config = Config {
-            runtime: inner.runtime.clone(),
-            images: inner.images.clone(),
-            cdi: Cdi::new(inner.config.cdi_spec_dirs.clone()),
-            host: Arc::new(Node {
-                inner: inner.clone(),
-                confinement: Confinement::detect(&inner.config),
-                ports: Mutex::default(),
-            }),
-            version: inner.config.version.clone(),
-            shutdown: supervisor.shutdown(),
-        };
-        Box::pin(Server::build(config)).await
-    }
-
-    pub(super) fn start_cri(&self, cri: Server, supervisor: &Supervisor) -> Result<(), AgentError> {
-        let run_dir = &self.inner.config.run_dir;
-        let listener = Server::listen(run_dir).map_err(|source| AgentError::CriSocket {
-            path: run_dir.join(pintle_cri::SOCKET),
-            source,
-        })?;
-        supervisor.spawn("cri", Kind::Essential, cri.run(listener));
-        Ok(())
-    }
-
-    /// What a node without a cluster runs besides CRI: the pod network, and the data path for host ports.
-    pub(super) fn start_standalone(
-        &self,
-        parts: Parts,
-        supervisor: &Supervisor,
-    ) -> Result<(), AgentError> {
-        let inner = &self.inner;
-        inner.health.set("runtime", String::new());
-        inner.state.apply(&Delta {
-            revision: 1,
-            snapshot: true,
-            changes: Vec::new(),
-        });
-        let (no_workers, _) = mpsc::unbounded_channel();
-        self.start_network(&parts.service, supervisor, no_workers)?;
-        self.start_services(parts.service, supervisor);
-        self.start_observing(&inner.services, parts.flows, supervisor);
-        let (mut health, ready) = (inner.health.watch(), inner.ready.clone());
-        let shutdown = supervisor.shutdown();
-        supervisor.spawn("ready", Kind::Work, async move {
-            let has_network = async { health.wait_for(HealthReport::has_network).await.is_ok() };
-            ready.send_replace(shutdown.run_until_cancelled(has_network).await == Some(true));
-        });
-        Ok(())
-    }
+pub(super) fn start(
+    run_dir: &Path,
+    cri: Server,
+    supervisor: &Supervisor,
+) -> Result<(), AgentError> {
+    let listener = Server::listen(run_dir).map_err(|source| AgentError::CriSocket {
+        path: run_dir.join(pintle_cri::SOCKET),
+        source,
+    })?;
+    supervisor.spawn("cri", Kind::Essential, cri.run(listener));
+    Ok(())
 }
 
 fn as_pod(id: &str, config: &v1::PodSandboxConfig, ips: &[IpAddr]) -> Pod {
@@ -131,6 +86,15 @@ fn as_pod(id: &str, config: &v1::PodSandboxConfig, ips: &[IpAddr]) -> Pod {
 }
 
 impl Node {
+    pub(super) fn new(net: Networking, table: PodTable) -> Self {
+        Self {
+            confinement: net.config.confinement(),
+            net,
+            table,
+            ports: Mutex::default(),
+        }
+    }
+
     /// Reserves a sandbox's host ports, unless another sandbox or a pod of the cluster has one of them.
     fn reserve(&self, id: &str, pod: &Pod) -> Result<(), PortInUse> {
         let own = Share::of(pod);
@@ -144,7 +108,7 @@ impl Node {
                 return Err(PortInUse { port, user });
             }
         }
-        for entry in self.inner.table.select(|it| !it.is_released) {
+        for entry in self.table.select(|it| !it.is_released) {
             if let Some(port) = own.port_conflict(&Share::of(&entry.pod)) {
                 let user = format!("pod {}/{}", entry.summary.namespace, entry.summary.name);
                 return Err(PortInUse { port, user });
@@ -171,7 +135,7 @@ impl Host for Node {
         if !request.ports.is_empty() {
             self.reserve(id, &pod)?;
         }
-        let network = self.inner.network.built().await?;
+        let network = self.net.slot.built().await?;
         let connected = network.attach(request, netns).await?;
         if let Some(warning) = connected.warning {
             tracing::warn!(id, "{warning}");
@@ -187,37 +151,37 @@ impl Host for Node {
         let pod = as_pod(id, config, ips);
         self.ports.lock().insert(id.to_owned(), Share::of(&pod));
         let change = ClusterChange::Pod(id.to_owned(), Some(Arc::new(pod)));
-        self.inner.services.apply(change);
+        self.net.services.apply(change);
     }
 
     async fn detach(&self, id: &str) -> Result<(), HostError> {
         if self.ports.lock().remove(id).is_some() {
             let change = ClusterChange::Pod(id.to_owned(), None);
-            self.inner.services.apply(change);
+            self.net.services.apply(change);
         }
-        Ok(self.inner.network.detach(id).await?)
+        Ok(self.net.slot.detach(id).await?)
     }
 
     async fn network_ready(&self) {
-        let mut health = self.inner.health.watch();
+        let mut health = self.net.view.health.watch();
         drop(health.wait_for(HealthReport::has_network).await);
     }
 
     fn network_problem(&self) -> Option<String> {
-        match self.inner.health.now().rooms.remove("network") {
+        match self.net.view.health.now().rooms.remove("network") {
             None => Some("the pod network is not ready yet".to_owned()),
             problem => problem.filter(|problem| !problem.is_empty()),
         }
     }
 
     fn pod_cidrs(&self) -> Vec<String> {
-        let assigned = || self.inner.state.node()?.spec.as_ref()?.pod_cidrs.clone();
-        let own = self.inner.config.pod_cidr.clone().map(|cidr| vec![cidr]);
+        let assigned = || self.net.view.state.node()?.spec.as_ref()?.pod_cidrs.clone();
+        let own = self.net.config.pod_cidr.clone().map(|cidr| vec![cidr]);
         own.or_else(assigned).unwrap_or_default()
     }
 
     fn pod(&self, uid: &str) -> Option<PodInfo> {
-        let pod = self.inner.table.get(uid)?.pod;
+        let pod = self.table.get(uid)?.pod;
         let ips = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();
         Some(PodInfo {
             labels: pod.metadata.labels.clone().unwrap_or_default(),

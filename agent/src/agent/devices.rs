@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use pintle_volumes::csi::Csi;
+use pintle_volumes::sockets::registration::Registration;
 use tokio::sync::mpsc;
 
-use super::Agent;
 use crate::config::AgentConfig;
-use crate::device::DevicesConfig;
-use crate::plugin::registration::Registration;
-use crate::pod::worker::Message;
+use crate::device::{Devices, DevicesConfig};
+use crate::pod::{Message, PodTable};
 use crate::runtime::cdi::Cdi;
 use crate::supervisor::{Kind, Supervisor};
 
@@ -20,25 +20,24 @@ pub(super) fn config(config: &AgentConfig) -> DevicesConfig {
     }
 }
 
-impl Agent {
-    pub(super) fn start_plugins(
-        &self,
-        workers: mpsc::UnboundedSender<Message>,
-        supervisor: &Supervisor,
-    ) {
-        let (inner, shutdown) = (&self.inner, supervisor.shutdown());
-        let registration = Registration {
-            kubelet_dir: inner.config.kubelet_dir.clone(),
-            handlers: vec![inner.csi.clone(), Arc::new(inner.devices.clone())],
-        };
-        let registration = Box::pin(registration.run());
-        let devices = Box::pin(inner.devices.clone().run(inner.table.clone(), workers));
-        supervisor.spawn("plugins", Kind::Essential, async move {
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                () = registration => {}
-                () = devices => {}
-            }
-        });
-    }
+pub(super) fn start_plugins(
+    config: &AgentConfig,
+    csi: Arc<Csi>,
+    devices: Devices,
+    table: PodTable,
+    workers: mpsc::UnboundedSender<Message>,
+    supervisor: &Supervisor,
+) {
+    let registration = Registration {
+        kubelet_dir: config.kubelet_dir.clone(),
+        handlers: vec![csi, Arc::new(devices.clone())],
+    };
+    let registration = Box::pin(registration.run());
+    let devices = Box::pin(devices.run(table, workers));
+    supervisor.spawn_cancellable("plugins", Kind::Essential, async move {
+        tokio::select! {
+            () = registration => {}
+            () = devices => {}
+        }
+    });
 }

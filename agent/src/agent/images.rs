@@ -2,30 +2,26 @@
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::Agent;
+use super::View;
+use crate::image::ImageStore;
 use crate::supervisor::{Kind, Supervisor};
 
-impl Agent {
-    pub(super) fn start_image_gc(&self, supervisor: &Supervisor) {
-        let (images, events) = (self.inner.images.clone(), self.inner.events.clone());
-        let state = self.inner.state.clone();
-        images.protect(move || {
-            state
-                .pods()
-                .iter()
-                .flat_map(|pod| references(pod))
-                .collect()
-        });
-        let (state, shutdown) = (self.inner.state.clone(), supervisor.shutdown());
-        supervisor.spawn("image gc", Kind::Essential, async move {
-            let collecting = images.collect_garbage(move |message| {
-                tracing::warn!("{message}");
-                let node = state.node();
-                events.node(node.as_deref(), true, "FreeDiskSpaceFailed", message);
-            });
-            shutdown.run_until_cancelled(collecting).await;
-        });
-    }
+pub(super) fn start_gc(images: ImageStore, view: View, supervisor: &Supervisor) {
+    let state = view.state.clone();
+    images.protect(move || {
+        state
+            .pods()
+            .iter()
+            .flat_map(|pod| references(pod))
+            .collect()
+    });
+    supervisor.spawn_cancellable("image gc", Kind::Essential, async move {
+        let report = move |message| {
+            tracing::warn!("{message}");
+            view.warn("FreeDiskSpaceFailed", message);
+        };
+        images.collect_garbage(report).await;
+    });
 }
 
 /// The images from which a pod may still start a container or mount a volume. A tag may have moved since the pod

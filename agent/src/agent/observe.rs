@@ -3,20 +3,25 @@
 //! Watches what the BPF programs drop and what their maps have no room for. Hands drops and connections to those who
 //! follow them, and makes Events. Who reacts next: `pintle net`, `pintle status` and `kubectl`.
 
+use std::path::PathBuf;
+
+use pintle_datapath::network::Network;
+use pintle_datapath::observe::crowding::{self, Crowded};
+use pintle_datapath::observe::denials::Denials;
+use pintle_datapath::observe::flows::FlowReader;
+use pintle_datapath::observe::names::FreshNames;
+use pintle_datapath::observe::{Drops, Flows, LiveMaps, Names};
+use pintle_datapath::service::{ServiceHandle, has_tcx, probe_ending};
 use pintle_proto::admin::{Check, Drop, Health as CheckHealth};
+use pintle_util::error::chain;
+use pintle_view::Clock;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
 
-use super::{Agent, Inner};
-use crate::clock::Clock;
-use crate::describe;
-use crate::observe::crowding::{self, Crowded};
-use crate::observe::denials::Denials;
-use crate::observe::flows::FlowReader;
-use crate::observe::names::FreshNames;
-use crate::observe::{FlowStream, LiveMaps, Names};
-use crate::service::{ServiceHandle, has_tcx, probe_ending};
-use crate::supervisor::{Kind, Supervisor};
+use super::View;
+use crate::stats::MetricsError;
+use crate::supervisor::{Kind, Supervisor, follow};
 
 /// Drops that may wait for who follows them.
 const WAITING: usize = 64;
@@ -26,70 +31,67 @@ const CROWDED: &str = "crowded data path maps";
 /// Of the Events of both.
 const MAP_FULL: &str = "DataPathMapFull";
 
-impl Agent {
+/// The handles of the tasks that observe the data path. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Observer {
+    pub(super) bpffs_dir: PathBuf,
+    pub(super) view: View,
+    pub(super) drops: Drops,
+    pub(super) flows: Flows,
+}
+
+impl Observer {
     /// Tells of drops, of full maps and, by `flows`, of connections. The node works without that.
-    pub(super) fn start_observing(
+    pub(super) fn start(
         &self,
         service: &ServiceHandle,
         flows: FlowReader,
         supervisor: &Supervisor,
     ) {
-        let inner = self.inner.clone();
-        let shutdown = supervisor.shutdown();
-        supervisor.spawn("drops", Kind::Work, async move {
-            let maps = match LiveMaps::open(&inner.config.bpffs_dir) {
+        let (view, dir, drops) = (
+            self.view.clone(),
+            self.bpffs_dir.clone(),
+            self.drops.clone(),
+        );
+        supervisor.spawn_cancellable("drops", Kind::Work, async move {
+            let maps = match LiveMaps::open(&dir) {
                 Ok(maps) => maps,
                 Err(error) => {
-                    tracing::warn!("drops are not told of: {}", describe::chain(&error));
+                    tracing::warn!("drops are not told of: {}", chain(&error));
                     return;
                 }
             };
-            let denials = Denials::new(inner.state.clone(), inner.events.clone());
-            let clock = Clock::system();
-            let run = inner.drops.clone().run(&maps, denials, &clock);
-            if let Some(Err(error)) = shutdown.run_until_cancelled(Box::pin(run)).await {
-                tracing::warn!("drops are not told of: {}", describe::chain(&error));
+            let denials = Denials::new(view.state, view.events);
+            if let Err(error) = drops.run(&maps, denials, &Clock::system()).await {
+                tracing::warn!("drops are not told of: {}", chain(&error));
             }
         });
-        let inner = self.inner.clone();
-        let shutdown = supervisor.shutdown();
-        supervisor.spawn("flows", Kind::Work, async move {
-            let clock = Clock::system();
-            let run = flows.run(&inner.config.bpffs_dir, &clock);
-            if let Some(Err(error)) = shutdown.run_until_cancelled(Box::pin(run)).await {
-                let error = describe::chain(&error);
+        let dir = self.bpffs_dir.clone();
+        supervisor.spawn_cancellable("flows", Kind::Work, async move {
+            if let Err(error) = flows.run(&dir, &Clock::system()).await {
+                let error = chain(&error);
                 tracing::warn!("connections cannot be followed: {error}");
             }
         });
-        let inner = self.inner.clone();
-        let shutdown = supervisor.shutdown();
-        let mut status = service.status();
-        supervisor.spawn("full maps", Kind::Work, async move {
-            let tell = follow(&mut status, |status| {
+        let (view, mut status) = (self.view.clone(), service.status());
+        supervisor.spawn_cancellable("full maps", Kind::Work, async move {
+            follow(&mut status, |status| {
                 let shortage = status.shortage.clone();
-                inner.health.set(MAPS, shortage.clone().unwrap_or_default());
+                view.health.set(MAPS, shortage.clone().unwrap_or_default());
                 if let Some(shortage) = shortage {
-                    let node = inner.state.node();
-                    let (events, node) = (&inner.events, node.as_deref());
-                    events.node(node, true, MAP_FULL, shortage);
+                    view.warn(MAP_FULL, shortage);
                 }
-            });
-            shutdown.run_until_cancelled(tell).await;
+            })
+            .await;
         });
-        let inner = self.inner.clone();
-        let shutdown = supervisor.shutdown();
-        supervisor.spawn("crowded maps", Kind::Work, async move {
-            let tell = tell_of_crowded(&inner);
-            shutdown.run_until_cancelled(tell).await;
-        });
+        let crowded = tell_of_crowded(self.view.clone(), self.bpffs_dir.clone());
+        supervisor.spawn_cancellable("crowded maps", Kind::Work, crowded);
     }
 
-    /// What the data path dropped lately, the oldest first; with `follow` also what it drops from then
-    /// on, for as long as somebody takes it.
-    pub fn drops(&self, follow: bool) -> mpsc::Receiver<Drop> {
+    pub(super) fn drops(&self, follow: bool) -> mpsc::Receiver<Drop> {
         let (send, receive) = mpsc::channel(WAITING);
-        let (newest, mut news) = self.inner.drops.follow();
-        let state = self.inner.state.clone();
+        let (newest, mut news) = self.drops.follow();
+        let state = self.view.state.clone();
         tokio::spawn(async move {
             let names = Names::of(&state);
             for seen in newest {
@@ -121,14 +123,8 @@ impl Agent {
         receive
     }
 
-    /// Connections that the data path sees from the moment on that this answers; `None`: they cannot be followed, and
-    /// the log says why.
-    pub async fn flows(&self) -> Option<FlowStream> {
-        self.inner.flows.follow().await
-    }
-
     /// What this kernel gives the data path, and how full the maps are.
-    pub(super) fn data_path_checks(&self) -> Vec<Check> {
+    pub(super) fn checks(&self, network: Option<&Network>) -> Vec<Check> {
         let check = |name: &str, health: CheckHealth, detail: String, hint: &str| Check {
             component: "data path".to_owned(),
             name: name.to_owned(),
@@ -142,8 +138,7 @@ impl Agent {
             "programs attached via clsact filters; TCX requires Linux 6.6"
         };
         let mut checks = vec![check("packets", CheckHealth::Ok, packets.to_owned(), "")];
-        let network = self.inner.network.get();
-        if let Some(has_netkit) = network.and_then(|network| network.has_netkit()) {
+        if let Some(has_netkit) = network.and_then(Network::has_netkit) {
             let pods = if has_netkit {
                 "new pods are connected by netkit"
             } else {
@@ -172,7 +167,7 @@ impl Agent {
                 "sysctl -w net.core.bpf_jit_enable=1",
             ));
         }
-        let report = self.inner.health.now();
+        let report = self.view.health.now();
         let words = |part: &str| report.rooms.get(part).filter(|words| !words.is_empty());
         for part in [super::network::POD_CIDRS, super::network::OWN_ADDRESSES] {
             let degraded = |detail| check(part, CheckHealth::Degraded, detail, "");
@@ -186,9 +181,9 @@ impl Agent {
             checks.push(check("maps", CheckHealth::Degraded, shortage.clone(), ""));
             return checks;
         }
-        let usage = LiveMaps::open(&self.inner.config.bpffs_dir).and_then(|maps| maps.usage());
+        let usage = LiveMaps::open(&self.bpffs_dir).and_then(|maps| maps.usage());
         let fullest = usage.ok().and_then(|usage| {
-            let fullness = |usage: &crate::observe::maps::MapUsage| {
+            let fullness = |usage: &pintle_datapath::observe::maps::MapUsage| {
                 usage.entries.saturating_mul(1_000) / usage.capacity.max(1)
             };
             usage.into_iter().max_by_key(fullness)
@@ -206,51 +201,40 @@ impl Agent {
 
 /// Events of NetworkPolicies that are not enforced in full, as when a map is full.
 pub(super) fn tell_of_policies(
-    inner: &Inner,
+    view: View,
     mut problems: watch::Receiver<Option<String>>,
     tasks: &Supervisor,
 ) {
-    let (state, events) = (inner.state.clone(), inner.events.clone());
-    let shutdown = tasks.shutdown();
-    tasks.spawn("policy problems", Kind::Work, async move {
+    tasks.spawn_cancellable("policy problems", Kind::Work, async move {
         let tell = follow(&mut problems, |problem| {
             if let Some(problem) = problem {
-                let node = state.node();
                 let message = format!("network policies are not enforced in full: {problem}");
-                events.node(node.as_deref(), true, "NetworkPolicyNotEnforced", message);
+                view.warn("NetworkPolicyNotEnforced", message);
             }
         });
-        shutdown.run_until_cancelled(tell).await;
+        tell.await;
     });
 }
 
 /// Events of maps that connections leave hardly any room: they refuse nothing, so nobody hears of it.
-async fn tell_of_crowded(inner: &Inner) {
+async fn tell_of_crowded(view: View, bpffs_dir: PathBuf) {
     let mut crowded = Crowded::default();
     loop {
         tokio::time::sleep(crowding::INTERVAL).await;
-        let maps = match crowding::look(inner.config.bpffs_dir.clone()).await {
+        let dir = bpffs_dir.clone();
+        let read =
+            async { Ok::<_, MetricsError>(spawn_blocking(move || crowding::read(&dir)).await??) };
+        let maps = match read.await {
             Ok(maps) => maps,
             Err(error) => {
-                let error = describe::chain(&error);
+                let error = chain(&error);
                 tracing::warn!("nobody can tell how much room connections have: {error}");
                 continue;
             }
         };
         for news in crowded.note(&maps) {
-            let node = inner.state.node();
-            inner.events.node(node.as_deref(), true, MAP_FULL, news);
+            view.warn(MAP_FULL, news);
         }
-        inner.health.set(CROWDED, crowded.words());
-    }
-}
-
-/// Calls `tell` with what there is, and again whenever that changes.
-async fn follow<T: Send + Sync>(changes: &mut watch::Receiver<T>, mut tell: impl FnMut(&T) + Send) {
-    loop {
-        tell(&changes.borrow_and_update());
-        if changes.changed().await.is_err() {
-            return;
-        }
+        view.health.set(CROWDED, crowded.words());
     }
 }

@@ -6,20 +6,25 @@
 use std::path::Path;
 use std::time::Duration;
 
+use pintle_datapath::{dns, network, service};
+use pintle_util::error::chain;
+use pintle_view::formats;
+use pintle_volumes::plugin::blocking;
+use pintle_volumes::{manager, mounted, propagation};
 use tokio::task::JoinSet;
 
 use super::{Agent, AgentError, cgroup_root, runtime_config, volume_config};
 use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
-use crate::describe;
 use crate::runtime::{ContainerStatus, Runtime, SandboxState};
-use crate::volume::{manager, mounted, propagation};
-use crate::{dns, formats, network, service};
 
 /// SIGTERM.
 const TERM: i32 = 15;
 /// Grace of containers when the whole node goes.
 const GRACE: Duration = Duration::from_secs(10);
+
+/// How long `pintle down` waits for the plugins before it unmounts without them.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Told each step.
 pub(super) type Progress<'a> = &'a (dyn Fn(String) + Send + Sync);
@@ -37,6 +42,49 @@ impl Agent {
             tracing::debug!("the agent is gone");
         }
         remove(&inner.config, &inner.runtime, progress).await
+    }
+
+    /// Stops the pods that have volumes and releases those, while the drivers' pods and the session
+    /// still run.
+    async fn release_volumes(&self, progress: Progress<'_>) {
+        let inner = &self.inner;
+        let manager = &inner.storage.manager;
+        if !*inner.running.borrow() || manager.is_empty() {
+            return;
+        }
+        // Workers would restart the containers, or report their pods as completed.
+        inner.stop_workers.cancel();
+        let workers = tokio::time::timeout(RELEASE_TIMEOUT, inner.workers_stopped.cancelled());
+        if workers.await.is_err() {
+            return;
+        }
+        let (mut sandboxes, pods) = (inner.runtime.list(), manager.pods());
+        sandboxes.retain(|sandbox| pods.contains(&sandbox.spec.pod_uid));
+        progress(format!("unmounting the volumes of {} pods", pods.len()));
+        stop_all(&inner.runtime, sandboxes).await;
+        let released = async {
+            for uid in pods {
+                // That also ends a container that was just being created.
+                if let Err(error) = inner.runtime.remove_sandbox(&uid).await {
+                    return Err(chain(&error));
+                }
+                let volumes = inner.storage.volumes.clone();
+                let unmounted = blocking(move || Ok(volumes.unmount_sub_paths(&uid))).await;
+                if let Ok(Err(error)) = unmounted {
+                    return Err(chain(&error));
+                }
+            }
+            manager.release_all().await;
+            // Otherwise the volumes could not be detached from this node.
+            let mut health = inner.view.health.watch();
+            drop(health.wait_for(|it| !it.has_stored_volumes).await);
+            Ok(())
+        };
+        match tokio::time::timeout(RELEASE_TIMEOUT, released).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(error, "failed to release the volumes"),
+            Err(_) => tracing::warn!("timed out waiting for the volumes to be released"),
+        }
     }
 }
 
@@ -82,7 +130,7 @@ async fn remove(
     Ok(by_plugins?)
 }
 
-pub(super) async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
+async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
     let mut stops = JoinSet::new();
     for sandbox in sandboxes {
         for container in sandbox.containers {
@@ -95,7 +143,7 @@ pub(super) async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
                     .stop_container(&uid, &container.id, TERM, GRACE)
                     .await;
                 if let Err(error) = stopped {
-                    tracing::debug!(uid, error = describe::chain(&error), "stop");
+                    tracing::debug!(uid, error = chain(&error), "stop");
                 }
             });
         }
@@ -104,7 +152,7 @@ pub(super) async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
 }
 
 fn remove_directory(path: &Path) {
-    if let Err(error) = crate::remove::tree(path) {
+    if let Err(error) = pintle_host::remove::tree(path) {
         tracing::warn!(path = %path.display(), %error, "cannot remove");
     }
 }

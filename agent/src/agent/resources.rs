@@ -3,16 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pintle_util::error::chain;
+use pintle_view::resources::{self, NodeResources};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
-use super::{Agent, AgentError};
+use super::{Agent, AgentError, View};
 use crate::cgroup::CgroupTree;
-use crate::describe;
+use crate::config::AgentConfig;
 use crate::eviction::Evictor;
 use crate::eviction::measure::Meter;
-use crate::node::{host, oom};
-use crate::pod::resources::{self, NodeResources};
-use crate::pod::worker::{Message, PodTable};
+use crate::host;
+use crate::node::oom;
+use crate::pod::{Message, PodTable};
+use crate::runtime::Runtime;
 use crate::status::StatusPublisher;
 use crate::supervisor::{Kind, Supervisor};
 
@@ -43,22 +47,34 @@ impl Agent {
                 images_dir: inner.config.images_dir(),
                 pods_memory: limits.memory_max,
                 runtime: inner.runtime.clone(),
-                volumes: inner.volumes.clone(),
+                volumes: inner.storage.volumes.clone(),
             }),
             table: inner.table.clone(),
             images: inner.images.clone(),
-            health: inner.health.clone(),
-            events: inner.events.clone(),
+            health: inner.view.health.clone(),
+            events: inner.view.events.clone(),
             workers: workers.clone(),
         };
         let weights = weigh_burstable(inner.table.clone(), self.node_resources(), cgroups);
-        spawn(supervisor, "qos", weights);
+        supervisor.spawn_cancellable("qos", Kind::Essential, weights);
         let storage_limits = evictor.clone().enforce_limits();
-        spawn(supervisor, "storage limits", storage_limits);
-        spawn(supervisor, "eviction", evictor.enforce_thresholds());
-        spawn(supervisor, "system OOM", oom::watch(inner.events.clone()));
-        let node_shutdown = self.clone().await_shutdown(status.clone(), workers.clone());
-        spawn(supervisor, "node shutdown", node_shutdown);
+        supervisor.spawn_cancellable("storage limits", Kind::Essential, storage_limits);
+        supervisor.spawn_cancellable("eviction", Kind::Essential, evictor.enforce_thresholds());
+        supervisor.spawn_cancellable(
+            "system OOM",
+            Kind::Essential,
+            oom::watch(inner.view.events.clone()),
+        );
+        let node_shutdown = NodeShutdown {
+            config: inner.config.clone(),
+            view: inner.view.clone(),
+            runtime: inner.runtime.clone(),
+            table: inner.table.clone(),
+            status: status.clone(),
+            workers: workers.clone(),
+            pods_stopped: inner.pods_stopped.clone(),
+        };
+        supervisor.spawn_cancellable("node shutdown", Kind::Essential, node_shutdown.run());
         Ok(())
     }
 
@@ -87,32 +103,40 @@ impl Agent {
             // Its sandboxes are for their CRI client to stop.
             return;
         }
-        self.inner.health.set_shutting_down();
+        self.inner.view.health.set_shutting_down();
         let stopped = self.inner.pods_stopped.cancelled();
         let stopped = tokio::time::timeout(self.shutdown_timeout(), stopped);
         if stopped.await.is_err() {
             tracing::warn!("timed out stopping the pods");
         }
     }
+}
 
-    async fn await_shutdown(
-        self,
-        status: StatusPublisher,
-        workers: mpsc::UnboundedSender<Message>,
-    ) {
-        let inner = &self.inner;
-        let mut health = inner.health.watch();
+/// The task that stops the pods when the machine shuts down.
+struct NodeShutdown {
+    config: Arc<AgentConfig>,
+    view: View,
+    runtime: Runtime,
+    table: PodTable,
+    status: StatusPublisher,
+    workers: mpsc::UnboundedSender<Message>,
+    pods_stopped: CancellationToken,
+}
+
+impl NodeShutdown {
+    async fn run(self) {
+        let mut health = self.view.health.watch();
         if health.wait_for(|it| it.is_shutting_down).await.is_err() {
             return;
         }
         tracing::info!("the machine is shutting down; stopping pods");
         let message = "Shutdown manager detected shutdown event".to_owned();
-        inner.events.node(None, false, "Shutdown", message);
-        let policy = &inner.config.resources.shutdown;
-        policy.stop_pods(&inner.table, &workers).await;
+        self.view.events.node(None, false, "Shutdown", message);
+        let policy = &self.config.resources.shutdown;
+        policy.stop_pods(&self.table, &self.workers).await;
         let flushed = async {
-            for entry in inner.table.select(|_| true) {
-                status.flushed(entry.uid()).await;
+            for entry in self.table.select(|_| true) {
+                self.status.flushed(entry.uid()).await;
             }
             health.wait_for(|it| !it.announced).await.map(drop)
         };
@@ -120,30 +144,18 @@ impl Agent {
             tracing::warn!("timed out sending the last statuses");
         }
         // Shims of 0.1.0 ignore SIGTERM and would delay the shutdown.
-        let sandboxes = inner.runtime.list();
+        let sandboxes = self.runtime.list();
         let removals = sandboxes.iter();
-        let removals = removals.map(|it| inner.runtime.remove_sandbox(&it.spec.pod_uid));
+        let removals = removals.map(|it| self.runtime.remove_sandbox(&it.spec.pod_uid));
         let results = futures_util::future::join_all(removals).await;
         for error in results.into_iter().filter_map(Result::err) {
-            let error = describe::chain(&error);
+            let error = chain(&error);
             tracing::warn!(error, "failed to remove a sandbox");
         }
         tracing::info!("all pods are stopped");
-        inner.pods_stopped.cancel();
+        self.pods_stopped.cancel();
         std::future::pending::<()>().await;
     }
-}
-
-/// Runs a task that never returns until the agent stops.
-fn spawn(
-    supervisor: &Supervisor,
-    name: &'static str,
-    task: impl Future<Output = ()> + Send + 'static,
-) {
-    let (shutdown, task) = (supervisor.shutdown(), Box::pin(task));
-    supervisor.spawn(name, Kind::Essential, async move {
-        shutdown.run_until_cancelled(task).await;
-    });
 }
 
 async fn weigh_burstable(table: PodTable, node: NodeResources, cgroups: CgroupTree) {
@@ -160,7 +172,7 @@ async fn weigh_burstable(table: PodTable, node: NodeResources, cgroups: CgroupTr
         if applied.replace(shares) != Some(shares)
             && let Err(error) = cgroups.weigh_burstable(shares)
         {
-            let error = describe::chain(&error);
+            let error = chain(&error);
             tracing::warn!(error, "failed to set the CPU weight of Burstable pods");
         }
     }

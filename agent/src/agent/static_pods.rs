@@ -1,52 +1,48 @@
 //! Runs the two tasks of static pods, and reports their problems in the log, as Events and in `pintle status`.
 
+use std::sync::Arc;
+
 use pintle_proto::admin::{Check, Health};
+use pintle_view::{Clock, ClusterState};
 use tokio::sync::watch;
 
-use super::{Agent, Inner};
-use crate::clock::Clock;
+use super::View;
+use crate::config::AgentConfig;
 use crate::static_pod::directory::Directory;
 use crate::static_pod::mirror::Mirrors;
-use crate::status::StatusPublisher;
 use crate::supervisor::{Kind, Supervisor};
 
-/// The current problems, one line each.
-#[derive(Debug, Default)]
-pub(super) struct Problems {
+/// Their current problems, one line each.
+#[derive(Clone, Debug, Default)]
+pub(super) struct StaticPods {
     manifests: watch::Sender<Vec<String>>,
     mirrors: watch::Sender<Vec<String>>,
 }
 
-impl Agent {
+impl StaticPods {
     /// Returns once the static pods are in the node's state, so that nothing takes one that runs for deleted.
-    pub(super) async fn start_static_pods(
+    pub(super) async fn start(
         &self,
-        status: &StatusPublisher,
+        config: Arc<AgentConfig>,
+        view: View,
+        mirrors: Mirrors,
         supervisor: &Supervisor,
     ) {
-        let (inner, shutdown) = (self.inner.clone(), supervisor.shutdown());
-        let mut scanned = inner.static_problems.manifests.subscribe();
-        let mirrors = Mirrors::new(inner.state.clone(), inner.session.clone(), status.clone());
-        supervisor.spawn("static pods", Kind::Essential, async move {
-            let problems = &inner.static_problems;
-            let tasks = async {
-                tokio::select! {
-                    _ = follow(&inner) => {}
-                    () = mirrors.run(&problems.mirrors) => {}
-                    () = report(&inner, &problems.manifests, "InvalidStaticPod") => {}
-                    () = report(&inner, &problems.mirrors, "FailedMirrorPod") => {}
-                }
-            };
-            shutdown.run_until_cancelled(Box::pin(tasks)).await;
+        let (problems, mut scanned) = (self.clone(), self.manifests.subscribe());
+        supervisor.spawn_cancellable("static pods", Kind::Essential, async move {
+            tokio::select! {
+                _ = follow(config, &view.state, &problems.manifests) => {}
+                () = mirrors.run(&problems.mirrors) => {}
+                () = report(&view, &problems.manifests, "InvalidStaticPod") => {}
+                () = report(&view, &problems.mirrors, "FailedMirrorPod") => {}
+            }
         });
-        supervisor
-            .shutdown()
-            .run_until_cancelled(scanned.changed())
-            .await;
+        let shutdown = supervisor.shutdown();
+        shutdown.run_until_cancelled(scanned.changed()).await;
     }
 
-    pub(super) fn static_pod_checks(&self) -> Vec<Check> {
-        let Problems { manifests, mirrors } = &self.inner.static_problems;
+    pub(super) fn checks(&self) -> Vec<Check> {
+        let Self { manifests, mirrors } = self;
         let hints = [
             (
                 manifests,
@@ -72,8 +68,11 @@ impl Agent {
 }
 
 /// Ends only if a scan panics.
-async fn follow(inner: &Inner) -> Result<(), tokio::task::JoinError> {
-    let config = inner.config.clone();
+async fn follow(
+    config: Arc<AgentConfig>,
+    state: &ClusterState,
+    problems: &watch::Sender<Vec<String>>,
+) -> Result<(), tokio::task::JoinError> {
     let open = tokio::task::spawn_blocking(move || {
         let (path, node) = (config.static_pod_path.clone(), config.node_name.clone());
         Directory::open(path, node, &config.pods_dir())
@@ -83,23 +82,20 @@ async fn follow(inner: &Inner) -> Result<(), tokio::task::JoinError> {
         let scan;
         let read = move || (directory.scan(Clock::system().now()), directory);
         (scan, directory) = tokio::task::spawn_blocking(read).await?;
-        inner.state.set_static_pods(scan.pods);
-        inner.static_problems.manifests.send_replace(scan.problems);
+        state.set_static_pods(scan.pods);
+        problems.send_replace(scan.problems);
         directory.changed().await;
     }
 }
 
 /// Reports each problem when it appears.
-async fn report(inner: &Inner, problems: &watch::Sender<Vec<String>>, reason: &str) {
+async fn report(view: &View, problems: &watch::Sender<Vec<String>>, reason: &str) {
     let (mut problems, mut known) = (problems.subscribe(), Vec::new());
     loop {
         let current = problems.borrow_and_update().clone();
         for problem in current.iter().filter(|it| !known.contains(*it)) {
             tracing::warn!("static pods: {problem}");
-            let node = inner.state.node();
-            inner
-                .events
-                .node(node.as_deref(), true, reason, problem.clone());
+            view.warn(reason, problem.clone());
         }
         known = current;
         if problems.changed().await.is_err() {

@@ -1,32 +1,25 @@
-//! The volume manager with its plugins, and the release of volumes by `pintle down`.
+//! The volume manager with its plugins.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pintle_proto::admin::{Check, Health};
+use pintle_util::error::chain;
+use pintle_view::{Clock, ControlPlane};
+use pintle_volumes::csi::Csi;
+use pintle_volumes::disk::Disk;
+use pintle_volumes::host_path::HostPath;
+use pintle_volumes::local::{Local, Store};
+use pintle_volumes::manager::{ManagerConfig, VolumeManager};
+use pintle_volumes::nfs::Nfs;
+use pintle_volumes::plugin::VolumePlugin;
+use pintle_volumes::{VolumeError, Volumes};
 
-use super::removal::{Progress, stop_all};
-use super::{Agent, volume_config};
+use super::{View, volume_config};
 use crate::config::AgentConfig;
-use crate::describe;
 use crate::supervisor::{Kind, Supervisor};
-use crate::volume::csi::Csi;
-use crate::volume::disk::Disk;
-use crate::volume::host_path::HostPath;
-use crate::volume::local::Local;
-use crate::volume::manager::ManagerConfig;
-use crate::volume::nfs::Nfs;
-use crate::volume::plugin::{VolumePlugin, blocking};
-
-/// How long `pintle down` waits for the plugins before it unmounts without them.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The plugins; the first that supports a volume provides it.
-pub(super) fn plugins(
-    config: &AgentConfig,
-    local: Local,
-    csi: Arc<Csi>,
-) -> Vec<Arc<dyn VolumePlugin>> {
+fn plugins(config: &AgentConfig, local: Local, csi: Arc<Csi>) -> Vec<Arc<dyn VolumePlugin>> {
     let dir = &config.kubelet_dir;
     vec![
         Arc::new(local),
@@ -47,22 +40,55 @@ pub(super) fn manager_config(config: &AgentConfig) -> ManagerConfig {
     }
 }
 
-impl Agent {
-    pub(super) fn start_volumes(&self, supervisor: &Supervisor) {
-        let node_info = self.inner.csi.clone().run(supervisor.shutdown());
-        supervisor.spawn("csi", Kind::Essential, node_info);
-        let (manager, shutdown) = (self.inner.volume_manager.clone(), supervisor.shutdown());
-        supervisor.spawn("volumes", Kind::Essential, async move {
-            shutdown.run_until_cancelled(manager.run()).await;
-        });
+/// The node's volumes, and the plugins that have tasks of their own.
+pub(super) struct Storage {
+    pub(super) volumes: Volumes,
+    pub(super) manager: VolumeManager,
+    pub(super) csi: Arc<Csi>,
+    local: Local,
+}
+
+impl Storage {
+    pub(super) fn build(
+        config: &AgentConfig,
+        view: View,
+        api: Arc<dyn ControlPlane>,
+    ) -> Result<Self, VolumeError> {
+        let View {
+            state,
+            events,
+            health,
+        } = view;
+        let (name, store) = (&config.node_name, Store::new(&config.data_dir));
+        let local = Local::new(store, name, state.clone(), api.clone(), events.clone());
+        let (dir, clock) = (config.kubelet_dir.clone(), Clock::system());
+        let csi = Csi::new(name.clone(), dir, state.clone(), api.clone(), clock.clone());
+        let csi = Arc::new(csi);
+        let manager = VolumeManager::build(
+            manager_config(config),
+            plugins(config, local.clone(), csi.clone()),
+            state.clone(),
+            api.clone(),
+            events,
+            health,
+        )?;
+        let volumes = Volumes::build(volume_config(config), state, api, clock)?;
+        Ok(Self {
+            volumes: volumes.with_manager(manager.clone()),
+            manager,
+            csi,
+            local,
+        })
     }
 
-    pub(super) fn start_reclaiming(&self, supervisor: &Supervisor) {
-        let (manager, shutdown) = (self.inner.volume_manager.clone(), supervisor.shutdown());
-        let (local, uses) = (self.inner.local_volumes.clone(), manager.changes());
-        supervisor.spawn("reclaim", Kind::Essential, async move {
-            let reclaim = Box::pin(local.reclaim(|name| manager.is_in_use(name), uses));
-            shutdown.run_until_cancelled(reclaim).await;
+    pub(super) fn start(&self, supervisor: &Supervisor) {
+        let node_info = self.csi.clone().run(supervisor.shutdown());
+        supervisor.spawn("csi", Kind::Essential, node_info);
+        let (manager, local) = (self.manager.clone(), self.local.clone());
+        supervisor.spawn_cancellable("volumes", Kind::Essential, manager.clone().run());
+        let uses = manager.changes();
+        supervisor.spawn_cancellable("reclaim", Kind::Essential, async move {
+            Box::pin(local.reclaim(|name| manager.is_in_use(name), uses)).await;
         });
     }
 
@@ -76,54 +102,11 @@ impl Agent {
             hint: hint.to_owned(),
         };
         let hint = "delete the directory, or create a PersistentVolume of its name";
-        match self.inner.local_volumes.orphans() {
+        match self.local.orphans() {
             Ok(orphans) => (orphans.iter())
                 .map(|orphan| check(format!("no PersistentVolume for {orphan}"), hint))
                 .collect(),
-            Err(error) => vec![check(describe::chain(&error), "")],
-        }
-    }
-
-    /// Stops the pods that have volumes and releases those, while the drivers' pods and the session
-    /// still run.
-    pub(super) async fn release_volumes(&self, progress: Progress<'_>) {
-        let inner = &self.inner;
-        let manager = &inner.volume_manager;
-        if !*inner.running.borrow() || manager.is_empty() {
-            return;
-        }
-        // Workers would restart the containers, or report their pods as completed.
-        inner.stop_workers.cancel();
-        let workers = tokio::time::timeout(RELEASE_TIMEOUT, inner.workers_stopped.cancelled());
-        if workers.await.is_err() {
-            return;
-        }
-        let (mut sandboxes, pods) = (inner.runtime.list(), manager.pods());
-        sandboxes.retain(|sandbox| pods.contains(&sandbox.spec.pod_uid));
-        progress(format!("unmounting the volumes of {} pods", pods.len()));
-        stop_all(&inner.runtime, sandboxes).await;
-        let released = async {
-            for uid in pods {
-                // That also ends a container that was just being created.
-                if let Err(error) = inner.runtime.remove_sandbox(&uid).await {
-                    return Err(describe::chain(&error));
-                }
-                let volumes = inner.volumes.clone();
-                let unmounted = blocking(move || Ok(volumes.unmount_sub_paths(&uid))).await;
-                if let Ok(Err(error)) = unmounted {
-                    return Err(describe::chain(&error));
-                }
-            }
-            manager.release_all().await;
-            // Otherwise the volumes could not be detached from this node.
-            let mut health = inner.health.watch();
-            drop(health.wait_for(|it| !it.has_stored_volumes).await);
-            Ok(())
-        };
-        match tokio::time::timeout(RELEASE_TIMEOUT, released).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(error, "failed to release the volumes"),
-            Err(_) => tracing::warn!("timed out waiting for the volumes to be released"),
+            Err(error) => vec![check(chain(&error), "")],
         }
     }
 }

@@ -12,12 +12,12 @@ use pintle_proto::deviceplugin::{
     AllocateRequest, ContainerAllocateRequest, ContainerPreferredAllocationRequest,
     PreferredAllocationRequest,
 };
+use pintle_volumes::sockets::client::call;
 
 use super::inventory::Link;
 use super::ledger::{self, Grant, Picker, Request, Shortage};
 use super::registration::Plugin;
 use super::{CheckpointError, DeviceSet, Devices};
-use crate::plugin::client::call;
 
 /// The limit of each call. The kubelet has none.
 const CALL_TIMEOUT: Duration = Duration::from_mins(2);

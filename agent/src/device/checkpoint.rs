@@ -5,11 +5,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pintle_util::atomic::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::Devices;
 use super::ledger::Ledger;
-use crate::durable;
 
 const VERSION: u64 = 1;
 
@@ -94,7 +94,7 @@ impl Devices {
             if *written != bytes {
                 // A failed write may have replaced the file.
                 written.clear();
-                durable::replace(&path, &bytes)?;
+                atomic::write(&path, &bytes, 0o600, Durability::Full)?;
                 *written = bytes;
             }
             Ok(())

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use pintle_proto::deviceplugin::{ContainerAllocateResponse, PreStartContainerRequest};
 use pintle_shim::spec::{ContainerSpec, Device, Mount};
+use pintle_volumes::sockets::client::call;
 use serde::{Deserialize, Serialize};
 
 use super::Devices;
 use super::ledger::Grant;
-use crate::plugin::client::call;
 use crate::runtime::cdi::CdiError;
 
 /// The kubelet's `KubeletPreStartContainerRPCTimeoutInSecs`.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_proto::deviceplugin::Device;
+use pintle_view::health::Count;
 use tokio::time::Instant;
 
 use super::DeviceSet;
@@ -12,15 +13,6 @@ use super::DeviceSet;
 /// How long a resource outlives its plugin (the kubelet's `endpointStopGracePeriod`).
 pub(super) const GRACE_PERIOD: Duration = Duration::from_mins(5);
 const HEALTHY: &str = "Healthy";
-
-/// A resource in the Node's status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Count {
-    /// All devices.
-    pub capacity: usize,
-    /// The healthy ones.
-    pub allocatable: usize,
-}
 
 /// Whether a resource has a plugin.
 pub(super) enum Link<P> {

@@ -10,7 +10,7 @@ use pintle_proto::podresources::{
 use tonic::{Request, Response, Status};
 
 use super::{DeviceSet, Devices};
-use crate::pod::worker::{PodEntry, PodTable};
+use crate::pod::{PodEntry, PodTable};
 
 pub(super) struct Lister {
     pub(super) devices: Devices,

@@ -13,6 +13,10 @@ use pintle_proto::deviceplugin::device_plugin_client::DevicePluginClient;
 use pintle_proto::deviceplugin::registration_server::Registration;
 use pintle_proto::deviceplugin::{DevicePluginOptions, Empty, RegisterRequest};
 use pintle_proto::registration::PluginInfo;
+use pintle_util::error::chain;
+use pintle_volumes::sockets::client::{self, CallError, call};
+use pintle_volumes::sockets::registration::{Handler, Registered};
+use pintle_volumes::sockets::watcher::Socket;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -20,10 +24,6 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::{CheckpointError, Devices};
-use crate::describe;
-use crate::plugin::client::{self, CallError, call};
-use crate::plugin::registration::{Handler, Registered};
-use crate::plugin::watcher::Socket;
 
 const VERSION: &str = "v1beta1";
 /// A plugin may register before it listens; the kubelet dials this long too.
@@ -45,7 +45,7 @@ enum RegisterError {
     Options(CallError),
     #[error("another process serves {0}, and would allocate the same devices")]
     Foreign(PathBuf),
-    #[error("{}", describe::chain(.0))]
+    #[error("{}", chain(.0))]
     Checkpoint(CheckpointError),
 }
 

@@ -9,13 +9,14 @@ use std::os::unix::fs::MetadataExt;
 use pintle_kube_codec::Codec;
 use pintle_proto::node::{Change, Delta, Resource};
 use pintle_shim::spec::ContainerSpec;
+use pintle_view::health::Count;
+use pintle_volumes::kubelet_dir::REGISTRY;
+use pintle_volumes::sockets::registration::Registration;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::plugin::registration::Registration;
-use crate::volume::kubelet_dir::REGISTRY;
 use device_plugin::{Plugin as TestPlugin, connect};
 
 const GPU: &str = "example.com/gpu";

@@ -4,10 +4,10 @@
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use pintle_kube_types::quantity::Quantity;
+use pintle_view::resources;
 
 use super::rank::Usage;
 use super::threshold::Resource;
-use crate::pod::resources;
 
 /// Whether the pod's disk usage must be measured.
 pub fn has_any(pod: &Pod) -> bool {

@@ -3,15 +3,16 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use pintle_volumes::Volumes;
+
 use super::cgroup;
 use super::disk::{Scope, Trees};
 use super::monitor::{Observation, Observations};
 use super::rank::Usage;
 use super::threshold::{Resource, Signal};
-use crate::node::host;
-use crate::pod::worker::PodEntry;
+use crate::host;
+use crate::pod::PodEntry;
 use crate::runtime::{Runtime, stats};
-use crate::volume::Volumes;
 
 /// Where the node's resources are measured.
 #[derive(Debug)]

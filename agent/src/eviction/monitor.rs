@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use pintle_view::health::Pressure;
+
 use super::threshold::{EvictionConfig, Resource, Signal, Threshold};
 
 /// The kubelet's monitoring interval.
@@ -26,30 +28,6 @@ pub struct Observation {
 
 /// The signals that could be read.
 pub type Observations = BTreeMap<Signal, Observation>;
-
-/// The node's pressure conditions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pressure {
-    /// `MemoryPressure`.
-    pub memory: bool,
-    /// `DiskPressure`.
-    pub disk: bool,
-    /// `PIDPressure`.
-    pub pids: bool,
-}
-
-impl Pressure {
-    /// The types of the conditions that hold.
-    pub fn conditions(self) -> Vec<&'static str> {
-        let all = [
-            ("MemoryPressure", self.memory),
-            ("DiskPressure", self.disk),
-            ("PIDPressure", self.pids),
-        ];
-        let holding = all.into_iter().filter(|(_, holds)| *holds);
-        holding.map(|(name, _)| name).collect()
-    }
-}
 
 /// A threshold that has been met for its grace period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,10 +8,11 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements, Taint};
 use pintle_kube_types::placement::tolerates;
 use pintle_kube_types::quantity::Quantity;
 use pintle_shim::spec::QosClass;
+use pintle_view::health::Pressure;
+use pintle_view::resources::{self, CRITICAL_PRIORITY, priority};
 
-use super::monitor::{Breach, Pressure};
+use super::monitor::Breach;
 use super::threshold::Resource;
-use crate::pod::resources::{self, CRITICAL_PRIORITY, priority};
 
 /// How much of one resource a pod uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct Usage {
 
 /// Whether the pod is static, or `system-cluster-critical` or higher, and therefore never evicted.
 pub fn is_critical(pod: &Pod) -> bool {
-    priority(pod) >= CRITICAL_PRIORITY || crate::static_pod::is_static(pod)
+    priority(pod) >= CRITICAL_PRIORITY || pintle_view::static_pod::is_static(pod)
 }
 
 /// The index of the pod to evict. Pods without statistics come first, then those above their

@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_codec::Codec;
+use pintle_view::health::Pressure;
+use pintle_view::resources::CRITICAL_PRIORITY;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::monitor::{Breach, MAX_INTERVAL, MIN_INTERVAL, Monitor, Observation, Observations};
 use super::rank::{self, Usage};
 use super::threshold::{Amount, Resource, Signal, Threshold};
-use super::{EvictionConfig, EvictionSettings, Pressure, limits};
-use crate::pod::resources::CRITICAL_PRIORITY;
+use super::{EvictionConfig, EvictionSettings, limits};
 
 const MIB: u64 = 1 << 20;
 

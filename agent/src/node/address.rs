@@ -8,8 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-
-use crate::service::Uplink;
+use pintle_datapath::service::Uplink;
 
 /// The address. Cheap to clone; clones are the same address.
 #[derive(Clone, Debug)]

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use pintle_kube_types::quantity::{Format, Quantity};
 use pintle_shim::spec::Resources;
+use pintle_view::resources::{self, NodeResources};
 
-use super::host::HostInfo;
 use crate::eviction::EvictionConfig;
 use crate::eviction::threshold::Signal;
-use crate::pod::resources::{self, NodeResources};
+use crate::host::HostInfo;
 
 /// Resources that pods do not get.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

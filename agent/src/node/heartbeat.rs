@@ -9,18 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus};
+use pintle_view::{Clock, ClusterState, ControlPlane, EventSink, Health, RequestError};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::address::NodeAddress;
-use super::health::Health;
 use super::object::{self, NodeFacts};
-use crate::clock::Clock;
 use crate::huge_pages;
 use crate::image::ImageStore;
-use crate::session::{ClusterState, ControlPlane, RequestError};
-use crate::status::EventSink;
 
 const LEASE_DURATION_SECONDS: u32 = 40;
 /// A Lease is renewed by this part later, at most.

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
-
-use crate::network::{IpRange, balanced_addresses};
+use pintle_datapath::netlink::balanced_addresses;
+use pintle_kube_types::cidr::IpNet;
 
 /// An address of this machine. As text, `192.0.2.7/24 on eth0`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,9 +52,9 @@ impl LinkAddress {
     }
 
     /// The one that lies in one of these ranges, and that range.
-    pub fn taken(own: &[Self], ranges: &[IpRange]) -> Option<(Self, IpRange)> {
+    pub fn taken(own: &[Self], ranges: &[IpNet]) -> Option<(Self, IpNet)> {
         ranges.iter().find_map(|range| {
-            let taken = own.iter().find(|own| range.contains(own.address))?;
+            let taken = own.iter().find(|own| range.contains(&own.address))?;
             Some((taken.clone(), *range))
         })
     }

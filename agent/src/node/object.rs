@@ -10,10 +10,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::node_features;
+use pintle_view::HealthReport;
 
 use super::allocatable::Reserved;
-use super::health::HealthReport;
-use super::host::HostInfo;
+use crate::host::HostInfo;
 
 /// Images named in the status, at most (the kubelet's `nodeStatusMaxImages`).
 const IMAGES: usize = 50;
@@ -394,7 +394,7 @@ mod tests {
             find(&made, "Ready").map(|c| c.status.as_str()),
             Some("False")
         );
-        for room in super::super::health::ROOMS {
+        for room in pintle_view::health::ROOMS {
             report.rooms.insert(room, String::new());
         }
         let later = status(&facts, &report, vec![], Some(&made), at);

@@ -5,10 +5,9 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use pintle_view::EventSink;
 use rustix::fs::{Mode, OFlags, SeekFrom};
 use tokio::io::Interest;
-
-use crate::status::EventSink;
 
 /// A read of /dev/kmsg fails unless the buffer holds a whole record.
 const MAX_RECORD: usize = 8192;

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_view::resources::{CRITICAL_PRIORITY, priority};
 use tokio::sync::mpsc;
 
 use crate::pod::machine::Disruption;
-use crate::pod::resources::{CRITICAL_PRIORITY, priority};
-use crate::pod::worker::{Message, PodEntry, PodTable};
+use crate::pod::{Message, PodEntry, PodTable};
 
 /// Time beyond a group's grace period: containers keep 2 s after a slow hook, and must be reaped.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ impl ShutdownPolicy {
             .as_ref()
             .and_then(|it| it.restart_policy.as_deref());
         // Nothing would replace a static pod.
-        (self.fails_pods && !crate::static_pod::is_static(pod)) || policy == Some("Never")
+        (self.fails_pods && !pintle_view::static_pod::is_static(pod)) || policy == Some("Never")
     }
 
     fn disruption(&self, pod: &Pod) -> Disruption {

@@ -24,7 +24,7 @@ pub struct Rejection {
 }
 
 impl Rejection {
-    pub(super) fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
+    pub(crate) fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
         Self {
             reason: reason.into(),
             message: message.into(),
@@ -76,8 +76,7 @@ impl Share {
             return Self::default();
         };
         let json = spec.to_json_value().unwrap_or_default();
-        let mut total = resource_list::pod_total(&json, "requests");
-        resource_list::add(&mut total, &resource_list::parse(&json["overhead"]));
+        let total = resource_list::pod_requests(&json);
         let requests = total
             .iter()
             .map(|(name, quantity)| (name.clone(), amount(name, quantity)))

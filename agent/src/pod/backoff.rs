@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
-use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use k8s_openapi::jiff::Timestamp;
+use pintle_util::backoff;
+use pintle_view::clock::{add, elapsed};
 use serde::{Deserialize, Serialize};
 
-/// First wait.
-pub const INITIAL: Duration = Duration::from_secs(10);
-/// Longest wait.
-pub const MAXIMUM: Duration = Duration::from_mins(5);
+const WAIT: backoff::Backoff = backoff::Backoff::from_millis(10_000, 300_000);
 /// After this long without a failure the count starts anew.
 pub const RESET: Duration = Duration::from_mins(10);
 
@@ -40,34 +39,11 @@ impl Backoff {
     /// Notes a new try at `now`. The wait since `failed_at` does not count towards a reset (`Backoff.Next`).
     pub fn advance(&mut self, failed_at: Timestamp, now: Timestamp) {
         self.delay = if self.due(failed_at).is_none() {
-            INITIAL
+            WAIT.first
         } else {
-            (self.delay * 2).min(MAXIMUM)
+            WAIT.after(self.delay)
         };
         self.updated = Some(now);
-    }
-}
-
-/// `at + by`, saturating.
-pub fn add(at: Timestamp, by: Duration) -> Timestamp {
-    SignedDuration::try_from(by)
-        .ok()
-        .and_then(|by| at.checked_add(by).ok())
-        .unwrap_or(Timestamp::MAX)
-}
-
-/// Time from `from` to `to`; zero when that is negative.
-pub fn elapsed(from: Timestamp, to: Timestamp) -> Duration {
-    Duration::try_from(to.duration_since(from)).unwrap_or(Duration::ZERO)
-}
-
-/// A wait as Go prints a `time.Duration` of whole seconds: `10s`, `2m40s`, `5m0s`.
-pub fn go_seconds(wait: Duration) -> String {
-    let seconds = wait.as_secs();
-    if seconds < 60 {
-        format!("{seconds}s")
-    } else {
-        format!("{}m{}s", seconds / 60, seconds % 60)
     }
 }
 
@@ -89,16 +65,9 @@ mod tests {
             at = due;
         }
         assert_eq!(waits, [10, 20, 40, 80, 160, 300, 300]);
-        let much_later = add(at, Duration::from_secs(601) + MAXIMUM);
+        let much_later = add(at, Duration::from_secs(601) + WAIT.max);
         assert_eq!(backoff.due(much_later), None);
         backoff.advance(much_later, much_later);
-        assert_eq!(backoff.delay(), INITIAL);
-    }
-
-    #[test]
-    fn prints_as_go_does() {
-        for (seconds, text) in [(10, "10s"), (80, "1m20s"), (160, "2m40s"), (300, "5m0s")] {
-            assert_eq!(go_seconds(Duration::from_secs(seconds)), text);
-        }
+        assert_eq!(backoff.delay(), WAIT.first);
     }
 }

@@ -12,14 +12,12 @@ use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, IdRange, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
     default_masked_paths, default_readonly_paths,
 };
+use pintle_view::pod::{HOST_NAME_MAX, is_host_network, kernel_host_name};
+use pintle_view::resources::{self, NodeResources};
 
 use super::environment::expand_command;
-use super::resources::{self, NodeResources};
 use super::support::{self, Unsupported};
 use crate::image::process;
-
-/// Longest host name.
-const HOST_NAME_MAX: usize = 63;
 
 /// Why a container cannot be configured; Displayed as the waiting message.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -50,35 +48,6 @@ pub enum BuildError {
         /// User of the image.
         user: String,
     },
-}
-
-/// Host name of a pod, and its fully qualified name where it has a subdomain
-/// (the kubelet's `GeneratePodHostNameAndDomain`).
-pub fn host_names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
-    let spec = pod.spec.as_ref();
-    let overridden = spec.and_then(|spec| spec.hostname_override.clone());
-    let mut name = overridden
-        .clone()
-        .or_else(|| spec?.hostname.clone())
-        .filter(|name| !name.is_empty())
-        .or_else(|| pod.metadata.name.clone())
-        .unwrap_or_default();
-    name.truncate(HOST_NAME_MAX);
-    let name = name.trim_end_matches(['-', '.']).to_owned();
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let qualified = spec
-        .and_then(|spec| spec.subdomain.as_deref())
-        .filter(|subdomain| !subdomain.is_empty() && overridden.is_none())
-        .map(|subdomain| format!("{name}.{subdomain}.{namespace}.svc.{cluster_domain}"));
-    (name, qualified)
-}
-
-/// The name in a pod's UTS namespace.
-pub fn kernel_host_name(pod: &Pod, cluster_domain: &str) -> String {
-    let (name, qualified) = host_names(pod, cluster_domain);
-    let as_fqdn = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn);
-    // One that is too long fails the sandbox: see `check_host_name`.
-    qualified.filter(|_| as_fqdn == Some(true)).unwrap_or(name)
 }
 
 /// Refuses an FQDN that the kernel would not take as a host name, in the kubelet's words.
@@ -131,14 +100,6 @@ pub fn sandbox(
         log_dir,
         ..SandboxSpec::default()
     }
-}
-
-/// Whether the pod uses the node's network.
-pub fn is_host_network(pod: &Pod) -> bool {
-    pod.spec
-        .as_ref()
-        .and_then(|spec| spec.host_network)
-        .unwrap_or(false)
 }
 
 /// What the worker knows about a container's run besides the spec.
@@ -275,7 +236,7 @@ fn command(
 }
 
 /// Makes an exec error name the program as the pod spells it: `$(NAME)` may have expanded to a Secret's value.
-pub(super) fn unexpand(error: &mut CallError, container: &Container, image: &ImageConfiguration) {
+pub(crate) fn unexpand(error: &mut CallError, container: &Container, image: &ImageConfiguration) {
     if let CallError::Exec { program, message } = error {
         let words = command(container, image.config().as_ref(), &[]).unwrap_or_default();
         let written = words.into_iter().next().unwrap_or_default();
@@ -369,6 +330,8 @@ fn no_new_privs(security: Option<&SecurityContext>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use pintle_view::pod::host_names;
+
     use super::*;
     use serde_json::json;
 

@@ -6,7 +6,7 @@ pub mod apparmor;
 mod cri;
 mod selinux;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSecurityContext, SecurityContext};
 use pintle_shim::spec::{ContainerSpec, Seccomp};
@@ -15,10 +15,9 @@ use self::apparmor::{AppArmor, AppArmorError};
 use self::selinux::SeLinux;
 pub use self::selinux::SeLinuxError;
 use super::admission::Rejection;
-use crate::config::AgentConfig;
-use crate::describe;
-use crate::status::EventSink;
-use crate::volume::Volumes;
+use pintle_util::error::chain;
+use pintle_view::EventSink;
+use pintle_volumes::Volumes;
 
 /// Why a container cannot be confined as its spec asks.
 #[derive(Debug, thiserror::Error)]
@@ -42,11 +41,11 @@ pub struct Confinement {
 
 impl Confinement {
     /// Finds out which modules the host has enabled.
-    pub fn detect(config: &AgentConfig) -> Self {
+    pub fn detect(agent_dir: &Path, instance_id: &str, seccomp_default: bool) -> Self {
         Self {
-            seccomp_dir: config.agent_dir().join("seccomp"),
-            seccomp_default: config.seccomp_default,
-            apparmor: AppArmor::detect(&config.instance_id),
+            seccomp_dir: agent_dir.join("seccomp"),
+            seccomp_default,
+            apparmor: AppArmor::detect(instance_id),
             selinux: SeLinux::detect(),
         }
     }
@@ -78,7 +77,7 @@ impl Confinement {
                 Ok(name) => Some(name),
                 Err(AppArmorError::NoParser) => None,
                 Err(error) => {
-                    events.pod_warning(pod, "AppArmorUnavailable", describe::chain(&error));
+                    events.pod_warning(pod, "AppArmorUnavailable", chain(&error));
                     None
                 }
             },

@@ -5,16 +5,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Container, EnvVarSource, FileKeySelector, ObjectFieldSelector, Pod,
-    ResourceFieldSelector, Secret, Service,
+    ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret, Service,
 };
 use pintle_host::budget::{Budget, Exceeded};
+use pintle_volumes::downward::{Downward, DownwardError, expand, field_value, resource_value};
 
-use super::{env_file, resources};
+use super::env_file;
 use crate::image::process::Variables;
 
 /// Bytes of an environment or a command line: the most that execve(2) ever accepts. References can
@@ -60,15 +59,9 @@ pub enum EnvironmentError {
         /// The key.
         key: String,
     },
-    /// A field path that means nothing here.
-    #[error("unsupported fieldPath: {0}")]
-    FieldPath(String),
-    /// A `resourceFieldRef` names a container that the pod lacks.
-    #[error("container {0} not found")]
-    NoContainer(String),
-    /// A resource that means nothing here.
-    #[error("unsupported container resource: {0}")]
-    Resource(String),
+    /// A `fieldRef` or `resourceFieldRef` has no value.
+    #[error(transparent)]
+    Downward(#[from] DownwardError),
     /// A value cannot be passed to execve(2). The message is that of runc's `prepareEnv`.
     #[error("invalid environment variable {0:?}: contains nul byte (\\x00)")]
     Nul(String),
@@ -85,17 +78,6 @@ pub trait Sources {
     fn secret(&self, name: &str) -> Option<Arc<Secret>>;
     /// A file in one of the pod's volumes.
     fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>>;
-}
-
-/// What the downward API can tell about a pod besides its spec.
-#[derive(Clone, Debug, Default)]
-pub struct Downward {
-    /// Addresses of the pod.
-    pub pod_ips: Vec<IpAddr>,
-    /// Addresses of the node.
-    pub host_ips: Vec<IpAddr>,
-    /// The node's resources.
-    pub node: super::resources::NodeResources,
 }
 
 /// Environment of a container in the order of its definition. Service variables come first and
@@ -194,10 +176,10 @@ fn value_from(
 ) -> Result<Option<String>, EnvironmentError> {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     if let Some(field) = &source.field_ref {
-        return field_value(pod, field, downward).map(Some);
+        return Ok(Some(field_value(pod, field, downward)?));
     }
     if let Some(field) = &source.resource_field_ref {
-        return resource_value(pod, container, field, downward).map(Some);
+        return Ok(Some(resource_value(pod, container, field, downward)?));
     }
     if let Some(reference) = &source.config_map_key_ref {
         let optional = reference.optional.unwrap_or(false);
@@ -275,107 +257,6 @@ fn file_value(
     Ok(value)
 }
 
-/// A field of the pod, as text (fieldpath.go and kubelet_pods.go).
-pub fn field_value(
-    pod: &Pod,
-    field: &ObjectFieldSelector,
-    downward: &Downward,
-) -> Result<String, EnvironmentError> {
-    let meta = &pod.metadata;
-    let spec = pod.spec.as_ref();
-    let path = field.field_path.as_str();
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    let addresses = |list: &[IpAddr]| {
-        list.iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(",")
-    };
-    let first = |list: &[IpAddr]| list.first().map(ToString::to_string).unwrap_or_default();
-    if let Some((list, key)) = subscript(path) {
-        let map = match list {
-            "metadata.labels" => &meta.labels,
-            "metadata.annotations" => &meta.annotations,
-            _ => return Err(EnvironmentError::FieldPath(path.to_owned())),
-        };
-        return Ok(map
-            .as_ref()
-            .and_then(|map| map.get(key))
-            .cloned()
-            .unwrap_or_default());
-    }
-    Ok(match path {
-        "metadata.name" => text(&meta.name),
-        "metadata.namespace" => text(&meta.namespace),
-        "metadata.uid" => text(&meta.uid),
-        "metadata.labels" => lines(meta.labels.as_ref()),
-        "metadata.annotations" => lines(meta.annotations.as_ref()),
-        "spec.nodeName" => spec
-            .and_then(|spec| spec.node_name.clone())
-            .unwrap_or_default(),
-        "spec.serviceAccountName" => spec
-            .and_then(|spec| spec.service_account_name.clone())
-            .unwrap_or_default(),
-        "status.hostIP" => first(&downward.host_ips),
-        "status.hostIPs" => addresses(&downward.host_ips),
-        "status.podIP" => first(&downward.pod_ips),
-        "status.podIPs" => addresses(&downward.pod_ips),
-        _ => return Err(EnvironmentError::FieldPath(path.to_owned())),
-    })
-}
-
-/// `metadata.labels['key']`.
-fn subscript(path: &str) -> Option<(&str, &str)> {
-    let (list, rest) = path.split_once("['")?;
-    Some((list, rest.strip_suffix("']")?))
-}
-
-/// Labels or annotations in a file: `key="escaped value"` per line.
-fn lines(map: Option<&BTreeMap<String, String>>) -> String {
-    map.into_iter()
-        .flatten()
-        .map(|(key, value)| format!("{key}={}", quote(value)))
-        .collect::<Vec<_>>()
-        .join("\n")
-}
-
-/// Go's `strconv.Quote`, which `fieldpath.FormatMap` applies and readers of the file undo.
-fn quote(text: &str) -> String {
-    let escape = |letter: char| match letter {
-        '"' | '\\' | '\t' | '\n' | '\r' => letter.escape_default().to_string(),
-        ' '..='~' => letter.to_string(),
-        '\x07' => "\\a".to_owned(),
-        '\x08' => "\\b".to_owned(),
-        '\x0b' => "\\v".to_owned(),
-        '\x0c' => "\\f".to_owned(),
-        _ if letter.is_ascii() => format!("\\x{:02x}", u32::from(letter)),
-        // After a string's first character, Rust escapes only what is not printable.
-        _ if format!("a{letter}").escape_debug().count() == 2 => letter.to_string(),
-        _ if letter <= '\u{ffff}' => format!("\\u{:04x}", u32::from(letter)),
-        _ => format!("\\U{:08x}", u32::from(letter)),
-    };
-    format!("\"{}\"", text.chars().map(escape).collect::<String>())
-}
-
-/// A request or limit of a container, in units of the divisor, rounded up.
-pub fn resource_value(
-    pod: &Pod,
-    own: &Container,
-    field: &ResourceFieldSelector,
-    downward: &Downward,
-) -> Result<String, EnvironmentError> {
-    let container = match field.container_name.as_deref() {
-        None | Some("") => own,
-        Some(name) if name == own.name => own,
-        Some(name) => (resources::all_containers(pod).find(|it| it.name == name))
-            .ok_or_else(|| EnvironmentError::NoContainer(name.to_owned()))?,
-    };
-    let plan = resources::plan(pod, &downward.node);
-    let value = plan.downward(container, &field.resource, field.divisor.as_ref());
-    let value = value.ok_or_else(|| EnvironmentError::Resource(field.resource.clone()))?;
-    Ok(value.to_string())
-}
-
 /// `KUBERNETES_SERVICE_HOST` and the like (envvars.go). The Services of the pod's namespace
 /// when `links`, and `kubernetes` of `default` unless one of them has that name (`getServiceEnvVarMap`).
 fn service_variables(namespace: &str, services: &[Arc<Service>], links: bool) -> Variables {
@@ -440,35 +321,6 @@ fn service_variables(namespace: &str, services: &[Arc<Service>], links: bool) ->
     result
 }
 
-/// Replaces `$(NAME)` where NAME is known; `$$` is a dollar (third_party/forked/golang/expansion).
-pub fn expand<'a>(
-    text: &str,
-    budget: &mut Budget,
-    lookup: impl Fn(&str) -> Option<&'a str>,
-) -> Result<String, Exceeded> {
-    let mut result = String::with_capacity(text.len());
-    let mut push = |part: &str| budget.spend(part.len()).map(|()| result.push_str(part));
-    // Searching this end for `)` again at each `$(` would be quadratic.
-    let unclosed = text.rsplit(')').next().unwrap_or_default().len();
-    let mut rest = text;
-    while let Some((literal, after)) = rest.split_once('$') {
-        push(literal)?;
-        let inner = after.strip_prefix('(').filter(|it| it.len() > unclosed);
-        if let Some((name, after)) = inner.and_then(|inner| inner.split_once(')')) {
-            match lookup(name) {
-                Some(value) => push(value)?,
-                None => push(&format!("$({name})"))?,
-            }
-            rest = after;
-        } else {
-            push("$")?;
-            rest = after.strip_prefix('$').unwrap_or(after);
-        }
-    }
-    push(rest)?;
-    Ok(result)
-}
-
 /// Expands the words of a command. Of variables with one name, the last counts.
 pub fn expand_command<'a>(
     words: &[String],
@@ -486,7 +338,6 @@ pub fn expand_command<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
     use serde_json::json;
 
     #[derive(Default)]
@@ -525,7 +376,7 @@ mod tests {
         let downward = Downward {
             pod_ips: vec!["10.244.0.7".parse().unwrap()],
             host_ips: vec!["192.0.2.1".parse().unwrap()],
-            node: crate::pod::resources::NodeResources {
+            node: pintle_view::resources::NodeResources {
                 allocatable_cpu: 2000,
                 allocatable_memory: 1 << 30,
                 ..Default::default()
@@ -534,10 +385,6 @@ mod tests {
         let container = pod.spec.clone().unwrap().containers.remove(0);
         environment(&pod, &container, services, &downward, maps)
             .map(|list| list.into_iter().collect())
-    }
-
-    fn expand<'a>(text: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
-        super::expand(text, &mut Budget::new("text", SIZE_LIMIT), lookup).unwrap()
     }
 
     #[test]
@@ -559,43 +406,6 @@ mod tests {
             let words = vec!["$(A)".to_owned(); count];
             let expanded = expand_command(&words, [("A", large.as_str())].into_iter());
             assert_eq!(expanded.is_ok(), fits);
-        }
-    }
-
-    #[test]
-    fn expansion_rules() {
-        let values = [("A", "1"), ("B", "two")];
-        let look = |name: &str| {
-            values
-                .iter()
-                .find(|(known, _)| *known == name)
-                .map(|(_, value)| *value)
-        };
-        for (text, expected) in [
-            ("$(A)", "1"),
-            ("x$(A)y$(B)", "x1ytwo"),
-            ("$$(A)", "$(A)"),
-            ("$$$(A)", "$1"),
-            ("$(C)", "$(C)"),
-            ("$A", "$A"),
-            ("$(A", "$(A"),
-            ("$()$(A)$($$", "$()1$($"),
-            ("$", "$"),
-            ("cost: $$5", "cost: $5"),
-        ] {
-            assert_eq!(expand(text, look), expected, "{text}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn text_without_dollars_stays(text in "[^$]*") {
-            prop_assert_eq!(expand(&text, |_| None), text);
-        }
-
-        #[test]
-        fn expansion_never_panics(text in ".*") {
-            let _ = expand(&text, |_| Some("v"));
         }
     }
 
@@ -736,20 +546,6 @@ mod tests {
                 assert_eq!(made.get("KUBERNETES_SERVICE_HOST"), Some(expected));
                 both.reverse();
             }
-        }
-    }
-
-    #[test]
-    fn annotations_are_quoted_as_in_go() {
-        let printable = "it's ü e\u{301} 日本 🙂";
-        for (value, expected) in [
-            (printable, printable),
-            ("\"\\\t\r\n", r#"\"\\\t\r\n"#),
-            ("\0\x07\x08\x0b\x0c\x1b\x7f", r"\x00\a\b\v\f\x1b\x7f"),
-            ("\u{a0}\u{200d}\u{e0001}", r"\u00a0\u200d\U000e0001"),
-        ] {
-            let map = BTreeMap::from([("k".to_owned(), value.to_owned())]);
-            assert_eq!(lines(Some(&map)), format!("k=\"{expected}\""));
         }
     }
 

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use k8s_openapi::jiff::Timestamp;
 use parking_lot::Mutex;
+use pintle_view::pod::key;
 use serde::Serialize;
 
 use super::machine::{Action, ContainerFacts, Event, Life, Machine, Role, Termination};
-use super::manager::key;
 
 const MAX_ERROR_BYTES: usize = 256;
 
@@ -41,7 +41,7 @@ pub(crate) struct Timeline {
 /// A part of a pod's start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     Admission,
     Volumes,
     Sandbox,
@@ -77,7 +77,7 @@ struct Span {
 
 impl Journeys {
     /// The journey of a pod, which begins if the pod is new. `received` is `None` if an earlier agent had the pod.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &self,
         pod: &Pod,
         received: impl FnOnce() -> Option<Timestamp>,
@@ -95,13 +95,13 @@ impl Journeys {
         journey
     }
 
-    pub(super) fn of(&self, pod: &Pod) -> Option<Journey> {
+    pub(crate) fn of(&self, pod: &Pod) -> Option<Journey> {
         let journey = self.0.lock().get(&key(&pod.metadata))?.clone();
         let is_same = pod.metadata.uid.as_ref() == Some(&journey.0.lock().uid);
         is_same.then_some(journey)
     }
 
-    pub(super) fn remove(&self, key: &str) {
+    pub(crate) fn remove(&self, key: &str) {
         self.0.lock().remove(key);
     }
 
@@ -129,20 +129,20 @@ impl Journey {
     }
 
     /// An attempt at a phase of the whole pod begins.
-    pub(super) fn begin(&self, phase: Phase, now: Timestamp) {
+    pub(crate) fn begin(&self, phase: Phase, now: Timestamp) {
         self.record(|timeline| timeline.begin(phase, "", now));
     }
 
-    pub(super) fn end(&self, phase: Phase, now: Timestamp) {
+    pub(crate) fn end(&self, phase: Phase, now: Timestamp) {
         self.record(|timeline| timeline.end(phase, "", now));
     }
 
-    pub(super) fn fail(&self, phase: Phase, error: &str) {
+    pub(crate) fn fail(&self, phase: Phase, error: &str) {
         self.record(|timeline| timeline.fail(phase, "", error));
     }
 
     /// Notes whether the image of a container was already present.
-    pub(super) fn set_cached(&self, container: &str, cached: bool) {
+    pub(crate) fn set_cached(&self, container: &str, cached: bool) {
         self.record(|timeline| {
             if let Some(span) = timeline.unfinished(Phase::Pull, container) {
                 span.cached = Some(cached);
@@ -151,7 +151,7 @@ impl Journey {
     }
 
     /// The worker is about to perform an action.
-    pub(super) fn action(&self, action: &Action, machine: &Machine, now: Timestamp) {
+    pub(crate) fn action(&self, action: &Action, machine: &Machine, now: Timestamp) {
         let is_own = |name: &str| {
             let mut all = machine.facts().containers.iter();
             all.any(|it| it.name == name && it.role != Role::Ephemeral)
@@ -174,7 +174,7 @@ impl Journey {
     }
 
     /// The machine is about to take an event.
-    pub(super) fn event(&self, event: &Event, machine: &Machine, now: Timestamp) {
+    pub(crate) fn event(&self, event: &Event, machine: &Machine, now: Timestamp) {
         let run = |id: &str| {
             let mut all = machine.facts().containers.iter();
             all.find(|it| it.is_alive() && machine.run_id(&it.name, it.attempt) == id)
@@ -212,7 +212,7 @@ impl Journey {
     }
 
     /// The worker has computed a status.
-    pub(super) fn status(&self, status: &PodStatus, now: Timestamp) {
+    pub(crate) fn status(&self, status: &PodStatus, now: Timestamp) {
         self.record(|timeline| {
             let mut conditions = status.conditions.iter().flatten();
             if conditions.any(|it| it.type_ == "Ready" && it.status == "True") {

@@ -36,10 +36,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Probe};
 use k8s_openapi::jiff::Timestamp;
+use pintle_util::backoff::Backoff;
+use pintle_view::{Announcement, clock};
 use sha2::{Digest, Sha256};
 
 pub use disrupt::Disruption;
-pub use event::{Action, Announcement, Event, ImageFailure, ProbeKind, StartFailure, Termination};
+pub use event::{Action, Event, ImageFailure, ProbeKind, StartFailure, Termination};
 pub use facts::{
     ContainerFacts, Facts, Failure, Finalize, Image, Life, Role, Running, Sandbox, Step, Stop,
     Teardown,
@@ -52,8 +54,7 @@ use self::resize::Resizing;
 use super::backoff;
 
 /// Waits between tries of a failed step: 1 s doubling to 16 s.
-const STEP_RETRY: Duration = Duration::from_secs(1);
-const STEP_RETRY_MAX: Duration = Duration::from_secs(16);
+const STEP_RETRY: Backoff = Backoff::from_millis(1_000, 16_000);
 /// Wait before a container that could not be configured or created is tried again.
 const FAILURE_RETRY: Duration = Duration::from_secs(10);
 /// How long `ErrImagePull` is shown before it becomes `ImagePullBackOff`.
@@ -173,7 +174,7 @@ impl Machine {
     fn deadline(&self) -> Option<Timestamp> {
         let seconds = self.spec()?.active_deadline_seconds?;
         let seconds = u64::try_from(seconds).unwrap_or_default();
-        Some(backoff::add(
+        Some(clock::add(
             self.facts.start_time,
             Duration::from_secs(seconds),
         ))
@@ -197,7 +198,7 @@ impl Machine {
             roles.push(Role::Main);
             self.specs.push(container.clone());
         }
-        for container in super::resources::ephemeral_containers(&pod) {
+        for container in pintle_view::resources::ephemeral_containers(&pod) {
             roles.push(Role::Ephemeral);
             self.specs.push(container);
         }
@@ -246,7 +247,7 @@ impl Machine {
                 });
             }
             Some(stop) => {
-                let total = backoff::elapsed(stop.since, now) + grace;
+                let total = clock::elapsed(stop.since, now) + grace;
                 stop.grace = stop.grace.min(total);
             }
         }
@@ -444,6 +445,5 @@ fn new_container(spec: &Container, role: Role) -> ContainerFacts {
 
 /// When a step that failed for the `failures`-th time is tried again.
 fn retry_at(now: Timestamp, failures: u32) -> Timestamp {
-    let wait = STEP_RETRY * 2u32.saturating_pow(failures.saturating_sub(1).min(8));
-    backoff::add(now, wait.min(STEP_RETRY_MAX))
+    clock::add(now, STEP_RETRY.delay(failures.saturating_sub(1)))
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_codec::Codec;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use pintle_util::atomic::{self, Durability};
 
 use super::machine::Facts;
 
@@ -118,7 +118,7 @@ pub fn list(pods_dir: &Path) -> Result<Vec<String>, RecordError> {
 
 /// Removes a directory and all in it; one that is not there is removed already.
 pub fn remove(directory: &Path) -> Result<(), RecordError> {
-    crate::remove::tree(directory).map_err(|source| RecordError::Directory {
+    pintle_host::remove::tree(directory).map_err(|source| RecordError::Directory {
         operation: "remove",
         path: directory.to_path_buf(),
         source,
@@ -153,26 +153,15 @@ fn load<T: Codec>(path: &Path) -> Option<T> {
     }
 }
 
-/// Atomically moves `new` to `path`. Ext4 starts disk I/O within a rename that overwrites a file, which can take
-/// milliseconds; it does not for an exchange.
-fn replace(new: &Path, path: &Path) -> io::Result<()> {
-    match renameat_with(CWD, new, CWD, path, RenameFlags::EXCHANGE) {
-        Ok(()) => std::fs::remove_file(new),
-        // There is no old record, or the file system cannot exchange.
-        Err(_) => std::fs::rename(new, path),
-    }
-}
-
 fn write<T: Codec>(path: &Path, value: &T) -> Result<(), RecordError> {
     let content = value.to_json().map_err(|source| RecordError::Encode {
         path: path.to_path_buf(),
         source,
     })?;
-    let temporary = path.with_extension("new");
-    std::fs::write(&temporary, content)
-        .and_then(|()| replace(&temporary, path))
-        .map_err(|source| RecordError::Write {
+    atomic::write(path, &content, 0o666, Durability::NoWriteback).map_err(|source| {
+        RecordError::Write {
             path: path.to_path_buf(),
             source,
-        })
+        }
+    })
 }

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Pod;
+use pintle_datapath::network::{
+    Attachment, Network, NetworkError, PodNetwork, PodRequest, RequestError,
+};
 use pintle_kube_types::external::Reserved;
+use pintle_util::error::chain;
 use tokio::sync::watch;
 
-use crate::describe;
 use crate::image::{ImageError, ImageRecord, ImageStore, PullRequest};
-use crate::network::{Attachment, Network, NetworkError, PodNetwork, PodRequest, RequestError};
 pub use crate::runtime::CommandResult;
 use crate::runtime::{
     ContainerInfo, ContainerSpec, Exit, Resources, RootfsSpec, Runtime, RuntimeError, Sandbox,
@@ -265,13 +267,13 @@ impl NetworkSlot {
         };
         for attachment in disconnected {
             if let Err(error) = network.disconnect_container(attachment).await {
-                let error = describe::chain(&error);
+                let error = chain(&error);
                 tracing::warn!(error, "a container's address is kept until the next start");
             }
         }
         for uid in detached {
             if let Err(error) = network.detach(&uid).await {
-                let error = describe::chain(&error);
+                let error = chain(&error);
                 tracing::warn!(uid, error, "a pod's address is kept until the next start");
             }
         }
@@ -347,14 +349,14 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
-    use crate::network::NetworkConfig;
+    use pintle_datapath::network::NetworkConfig;
 
     /// A pod of an earlier agent ends after the network was reconciled with the pods there are
     /// and before it is handed out.
     #[test]
     fn a_pod_that_ends_before_the_network_is_there_gives_its_address_back() {
         if !nix::unistd::geteuid().is_root() {
-            crate::service::testing::skip("not root");
+            pintle_view::testing::skip("not root");
             return;
         }
         let state = tempfile::tempdir().unwrap();

@@ -8,8 +8,7 @@ mod tests;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use pintle_kube_codec::Codec;
-
-use super::resources::all_containers;
+use pintle_view::resources::all_containers;
 
 /// A field that is set and cannot be honoured.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +85,7 @@ fn check_volume(spec: &PodSpec, index: usize, volume: &Volume) -> Result<(), Uns
         || volume.empty_dir.is_some()
         || volume.host_path.is_some()
         || volume.image.is_some()
-        || crate::volume::manager::is_managed(volume)
+        || pintle_volumes::manager::is_managed(volume)
         || volume.projected.is_some()
         || volume.secret.is_some();
     if is_supported {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_util::error::chain;
+use pintle_view::clock::go_seconds;
 
 use super::http::{self, HttpRequest, Response};
 use super::{dial, grpc};
-use crate::describe;
-use crate::pod::backoff::go_seconds;
 use crate::pod::environment::expand_command;
 use crate::pod::machine::ProbeKind;
 use crate::pod::seams::Sandboxes;
@@ -151,7 +151,7 @@ async fn try_once(
         let request = HttpRequest::new(action, target, "probe")?;
         return Ok(match http::get(&request, timeout).await {
             Ok(response) => judge(response),
-            Err(error) => Attempt::Failure(describe::chain(&error)),
+            Err(error) => Attempt::Failure(chain(&error)),
         });
     }
     if let Some(action) = &probe.tcp_socket {
@@ -191,7 +191,7 @@ async fn command(target: &Target, command: &[String], timeout: Duration) -> Atte
         .run_in(&target.pod_uid, &target.container_id, &expanded, timeout)
         .await;
     match result {
-        Err(error) => Attempt::Error(describe::chain(&error)),
+        Err(error) => Attempt::Error(chain(&error)),
         Ok(result) => match result.code {
             Some(0) => Attempt::Success,
             Some(_) => Attempt::Failure(result.output),

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
+use pintle_util::error::chain;
+use pintle_view::clock::go_seconds;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Endpoint;
@@ -10,8 +12,6 @@ use tonic::{Code, Status};
 
 use super::KUBELET_VERSION;
 use super::check::Attempt;
-use crate::describe;
-use crate::pod::backoff::go_seconds;
 
 /// Pause between connection attempts, gRPC's base back-off.
 const RECONNECT: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(super) async fn check(address: &str, service: String, timeout: Duration) -> 
         .and_then(|endpoint| endpoint.user_agent(format!("kube-probe/{KUBELET_VERSION}")));
     let endpoint = match endpoint {
         Ok(endpoint) => endpoint,
-        Err(error) => return Attempt::Error(describe::chain(&error)),
+        Err(error) => return Attempt::Error(chain(&error)),
     };
     let connect = async {
         loop {
@@ -57,7 +57,7 @@ pub(super) async fn check(address: &str, service: String, timeout: Duration) -> 
     let call = async {
         let mut client = tonic::client::Grpc::new(channel);
         let ready = client.ready().await;
-        ready.map_err(|error| Status::unavailable(describe::chain(&error)))?;
+        ready.map_err(|error| Status::unavailable(chain(&error)))?;
         let codec = tonic_prost::ProstCodec::<HealthRequest, HealthResponse>::default();
         let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
         let request = tonic::Request::new(HealthRequest { service });

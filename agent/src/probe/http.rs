@@ -12,13 +12,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::HTTPGetAction;
+use pintle_util::error::chain;
 use tokio::io::{AsyncRead, AsyncWrite};
 use url::{Position, Url};
 
 use super::KUBELET_VERSION;
 use super::check::{Target, TargetError};
 use super::dial::{self, DialError};
-use crate::describe;
 
 /// Bytes of a response body that are read.
 const BODY_LIMIT: usize = 10 * 1024;
@@ -344,8 +344,8 @@ async fn read_body(mut body: Incoming) -> Result<String, String> {
         match frame {
             Ok(frame) => content.extend(frame.into_data().unwrap_or_default()),
             // Many servers end a body without TLS's close_notify, which Go accepts.
-            Err(error) if describe::chain(&error).contains("close_notify") => break,
-            Err(error) => return Err(describe::chain(&error)),
+            Err(error) if chain(&error).contains("close_notify") => break,
+            Err(error) => return Err(chain(&error)),
         }
     }
     content.truncate(BODY_LIMIT);

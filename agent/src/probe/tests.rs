@@ -10,8 +10,8 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::pod::hooks;
 use crate::pod::seams::{Cgroup, CommandResult, Sandboxes};
+use crate::probe::hooks;
 use crate::runtime::{
     ContainerInfo, ContainerSpec, Exit, Resources, RuntimeError, Sandbox, SandboxSpec, SandboxState,
 };

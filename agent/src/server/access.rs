@@ -13,14 +13,13 @@ use http::{HeaderMap, Method};
 use k8s_openapi::api::authentication::v1::TokenReview;
 use k8s_openapi::api::authorization::v1::SubjectAccessReview;
 use parking_lot::Mutex;
+use pintle_view::{ApiObject, ApiRequest, ControlPlane, Verb};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
-
-use crate::session::{ApiObject, ApiRequest, ControlPlane, Verb};
 
 /// How long a valid token or a permission is cached, and so how long a revocation can take.
 const GRANTED_TTL: Duration = Duration::from_mins(1);

@@ -5,7 +5,6 @@
 //! is never stored.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
@@ -15,6 +14,9 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::RwLock;
 use pintle_proto::admin::{Check, Health};
+use pintle_util::backoff::Backoff;
+use pintle_util::error::chain;
+use pintle_view::{Clock, ClusterState, ControlPlane, PodChange, RequestError};
 use rcgen::{CertificateParams, KeyPair};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -22,19 +24,14 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 
-use crate::clock::Clock;
-use crate::describe;
 use crate::session::identity::{self, Validity};
-use crate::session::{ClusterState, ControlPlane, PodChange, RequestError};
 
 /// The longest validity that is approved automatically.
 const TTL_SECONDS: i32 = 24 * 60 * 60;
 /// The part of the validity after which the certificate is renewed.
 const DUE: std::ops::Range<f64> = 0.5..0.7;
-const FIRST_POLL: Duration = Duration::from_millis(20);
-const MAX_POLL: Duration = Duration::from_mins(1);
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const MAX_RETRY: Duration = Duration::from_mins(5);
+const POLL: Backoff = Backoff::from_millis(20, 60_000);
+const RETRY: Backoff = Backoff::from_millis(1_000, 300_000);
 
 #[derive(Debug, thiserror::Error)]
 enum IssueError {
@@ -140,7 +137,7 @@ impl ServingCertificate {
 
     /// Never returns.
     async fn renew(&self, names: &[String]) {
-        let mut retry = FIRST_RETRY;
+        let mut retry = RETRY.first;
         loop {
             self.control_plane.connected().await;
             match Box::pin(self.issue(names)).await {
@@ -150,23 +147,23 @@ impl ServingCertificate {
                         current: Some((key, validity)),
                         problem: None,
                     };
-                    retry = FIRST_RETRY;
+                    retry = RETRY.first;
                     let due = validity.part(rand::random_range(DUE));
                     // At least once, or a clock that is ahead would flood the API with requests. The timer stands
                     // still while the machine is suspended.
                     loop {
-                        tokio::time::sleep(MAX_RETRY).await;
+                        tokio::time::sleep(RETRY.max).await;
                         if Clock::system().now() >= due {
                             break;
                         }
                     }
                 }
                 Err(error) => {
-                    let problem = describe::chain(&error);
+                    let problem = chain(&error);
                     tracing::warn!("{problem}");
                     self.state.write().problem = Some(problem);
                     tokio::time::sleep(retry).await;
-                    retry = (retry * 2).min(MAX_RETRY);
+                    retry = RETRY.after(retry);
                 }
             }
         }
@@ -209,10 +206,10 @@ impl ServingCertificate {
 
     /// Polls a request until it is decided: the session has no watch of this kind.
     async fn issued(&self, name: &str) -> Result<Vec<u8>, IssueError> {
-        let (start, mut pause) = (Instant::now(), FIRST_POLL);
+        let (start, mut pause) = (Instant::now(), POLL.first);
         loop {
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_POLL);
+            pause = POLL.after(pause);
             let request: CertificateSigningRequest = self.control_plane.get(None, name).await?;
             let status = request.status.unwrap_or_default();
             if let Some(pem) = status.certificate.filter(|pem| !pem.0.is_empty()) {
@@ -225,7 +222,7 @@ impl ServingCertificate {
                     message: refusal.message.unwrap_or_default(),
                 });
             }
-            if start.elapsed() > MAX_POLL {
+            if start.elapsed() > POLL.max {
                 let problem = format!("CertificateSigningRequest {name} is pending");
                 self.state.write().problem = Some(problem);
             }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use pintle_util::atomic::{self, Durability};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use x509_parser::pem::parse_x509_pem;
 
@@ -303,7 +304,7 @@ fn remove(path: PathBuf) -> Result<(), IdentityError> {
 
 /// Replaces a file as a whole, durably; readable by its owner only.
 pub(super) fn write(path: &Path, content: &[u8]) -> Result<(), IdentityError> {
-    crate::durable::replace(path, content).map_err(|source| IdentityError::Write {
+    atomic::write(path, content, 0o600, Durability::Full).map_err(|source| IdentityError::Write {
         path: path.to_path_buf(),
         source,
     })

@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 use pintle_proto::node::JoinRequest;
 use pintle_proto::node::join_client::JoinClient;
 use pintle_proto::token::JoinToken;
+use pintle_util::error::chain;
 use tonic::Code;
 
 use super::channel::{self, ChannelError};
 use super::identity::{self, Identity, IdentityError, IdentityStore, UnsignedKey};
 use super::membership::{Membership, MembershipError};
 use super::pin::{Finding, PinnedCa};
-use crate::describe;
 
 /// A server has this long to answer.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -130,7 +130,7 @@ pub async fn join(config: &JoinConfig, agent_dir: &Path) -> Result<Membership, J
             if let Some(unsigned) = unsigned.filter(|_| is_refusal(status.code()))
                 && let Err(error) = unsigned.forget()
             {
-                tracing::warn!("{}", describe::chain(&error));
+                tracing::warn!("{}", chain(&error));
             }
             return Err(JoinError::Refused(status.message().to_owned()));
         }

@@ -17,6 +17,11 @@ use pintle_proto::node::{
     agent_message, response, server_message,
 };
 use pintle_proto::pieces::Joined;
+use pintle_util::backoff::Backoff;
+use pintle_util::error::chain;
+use pintle_view::checkpoint::{Checkpoint, CheckpointError};
+use pintle_view::desired::RESOURCES;
+use pintle_view::{Clock, ClusterState, RequestError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -25,17 +30,13 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::channel::{self, ChannelError};
-use super::checkpoint::{Checkpoint, CheckpointError};
-use super::desired::{ClusterState, RESOURCES};
 use super::identity::{self, Identity, IdentityError, IdentityStore, Validity};
 use super::membership::{Membership, MembershipError};
 use super::renewal;
-use super::requests::{Pending, RequestError, SessionHandle, StreamRequests};
+use super::requests::{Pending, SessionHandle, StreamRequests};
 use super::servers::Servers;
-use crate::clock::Clock;
 
-const FIRST_BACKOFF: Duration = Duration::from_millis(50);
-const LAST_BACKOFF: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::from_millis(50, 5_000);
 
 /// Why the session broke or did not come about.
 #[derive(Debug, thiserror::Error)]
@@ -181,9 +182,9 @@ impl Link {
     /// Keeps a session until `shutdown`.
     pub async fn run(mut self, shutdown: CancellationToken) {
         if let Err(error) = self.checkpoint.compact(&self.state) {
-            tracing::warn!("{}", crate::describe::chain(&error));
+            tracing::warn!("{}", chain(&error));
         }
-        let mut backoff = FIRST_BACKOFF;
+        let mut backoff = BACKOFF.first;
         loop {
             let mut began = None;
             let ended = shutdown
@@ -193,8 +194,8 @@ impl Link {
             self.fail_waiting();
             let Some(Err(error)) = ended else { return };
             // One that breaks as soon as it begins is a failure like any other.
-            if began.is_some_and(|began: Instant| began.elapsed() >= LAST_BACKOFF) {
-                backoff = FIRST_BACKOFF;
+            if began.is_some_and(|began: Instant| began.elapsed() >= BACKOFF.max) {
+                backoff = BACKOFF.first;
                 self.servers.works();
             }
             report(&error, backoff);
@@ -209,7 +210,7 @@ impl Link {
             {
                 return;
             }
-            backoff = (backoff * 2).min(LAST_BACKOFF);
+            backoff = BACKOFF.after(backoff);
         }
     }
 
@@ -346,7 +347,7 @@ impl Link {
         {
             membership.servers.clone_from(addresses);
             if let Err(error) = membership.save(directory) {
-                tracing::warn!("{}", crate::describe::chain(&error));
+                tracing::warn!("{}", chain(&error));
             }
         }
         if self.servers.set(addresses.clone()) {
@@ -452,17 +453,11 @@ impl Incoming {
 }
 
 fn report(error: &LinkError, backoff: Duration) {
-    let mut causes = String::new();
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        causes.push_str(": ");
-        causes.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    if backoff <= FIRST_BACKOFF {
-        tracing::debug!("{error}{causes}");
+    let error = chain(error);
+    if backoff <= BACKOFF.first {
+        tracing::debug!("{error}");
     } else {
-        tracing::warn!("{error}{causes}; trying again");
+        tracing::warn!("{error}; trying again");
     }
 }
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use pintle_proto::node::RenewRequest;
 use pintle_proto::node::join_client::JoinClient;
+use pintle_util::error::chain;
+use pintle_view::Clock;
 use tonic::transport::Channel;
 
 use super::identity::{self, Identity, IdentityError, IdentityStore, Validity};
-use crate::clock::Clock;
-use crate::describe;
 
 /// Between these parts of its life a certificate is renewed; where, is left to chance, so that
 /// nodes that joined together do not all ask at once.
@@ -65,7 +65,7 @@ pub(super) async fn renew(
                 tracing::info!(node = node_name, until = %validity.until, "certificate renewed");
                 return validity;
             }
-            Err(error) => tracing::warn!("{}", describe::chain(&error)),
+            Err(error) => tracing::warn!("{}", chain(&error)),
         }
         tokio::time::sleep(retry).await;
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use pintle_host::directory_watch::DirectoryWatch;
+use pintle_view::static_pod::{FILE, annotation, is_static};
 use tokio::time::timeout;
 
 use super::manifest::{self, ManifestError};
-use super::{FILE, annotation, is_static};
-use crate::directory_watch::DirectoryWatch;
 use crate::pod::record;
 
 /// The API's limit for a request, which the mirror pod must fit in.
@@ -190,5 +190,5 @@ impl Directory {
 }
 
 fn key(pod: &Pod) -> String {
-    crate::pod::manager::key(&pod.metadata)
+    pintle_view::pod::key(&pod.metadata)
 }

@@ -9,11 +9,10 @@ use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::{self, KindSchema};
 use pintle_kube_types::validation::{meta, pod as rules};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, defaults, json, names};
+use pintle_view::resources::{CRITICAL_PRIORITY, all_containers};
+use pintle_view::static_pod::{FILE, HASH, MIRROR, SEEN, SOURCE};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-
-use super::{FILE, HASH, MIRROR, SEEN, SOURCE};
-use crate::pod::resources::{CRITICAL_PRIORITY, all_containers};
 
 static POD: LazyLock<KindSchema> = LazyLock::new(KindSchema::of::<Pod>);
 

@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use pintle_util::backoff::Backoff;
+use pintle_view::static_pod::{MIRROR, annotation};
+use pintle_view::{ClusterState, ControlPlane as _, RequestError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{MIRROR, annotation};
 use crate::pod::machine::terminal_phase;
-use crate::session::{ClusterState, ControlPlane as _, RequestError, SessionHandle};
+use crate::session::SessionHandle;
 use crate::status::StatusPublisher;
 
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LAST_RETRY: Duration = Duration::from_secs(30);
+const RETRY: Backoff = Backoff::from_millis(1_000, 30_000);
 /// The pause before a deleted mirror pod is recreated. `kubectl delete` waits until no pod has the name, and hangs if it
 /// misses that moment.
 const RECREATE_DELAY: Duration = Duration::from_secs(2);
@@ -142,12 +143,12 @@ impl Mirrors {
                 Some(last) if Instant::now() < last.due => last,
                 None if matches!(&step, Step::Create(uid) if had_mirror.contains(uid)) => Attempt {
                     step,
-                    pause: FIRST_RETRY,
+                    pause: RETRY.first,
                     due: Instant::now() + RECREATE_DELAY,
                     problem: None,
                 },
                 last => {
-                    let pause = last.map_or(FIRST_RETRY, |it| LAST_RETRY.min(it.pause * 2));
+                    let pause = last.map_or(RETRY.first, |it| RETRY.after(it.pause));
                     let problem = self.write(&key, &step, own.as_deref(), &node).await;
                     let due = Instant::now() + pause;
                     Attempt {

@@ -4,17 +4,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::PodStatus;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use pintle_kube_codec::Codec;
 use pintle_proto::node::{Change, Delta, Resource};
+use pintle_view::ClusterState;
+use pintle_view::static_pod::{FILE, HASH, MIRROR, SEEN, SOURCE, is_mirror, is_static};
 use serde_json::{Value, json};
 
 use super::directory::{Directory, Scan};
+use super::manifest;
 use super::mirror::{Step, step};
-use super::*;
 use crate::pod::machine::Machine;
 use crate::pod::record::Record;
-use crate::session::ClusterState;
 
 const WEB: &str = "\
 apiVersion: v1
@@ -313,6 +314,6 @@ fn a_mirror_is_replaced_unless_it_is_a_live_copy() {
     assert_eq!(step(Some(&own), Some(&failed)), delete);
     own.status.clone_from(&failed.status);
     assert_eq!(step(Some(&own), Some(&failed)), None);
-    mirror.metadata.deletion_timestamp = Some(crate::clock::Clock::system().time());
+    mirror.metadata.deletion_timestamp = Some(pintle_view::Clock::system().time());
     assert_eq!(step(Some(&own), Some(&mirror)), delete);
 }

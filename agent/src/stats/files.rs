@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::Volume;
+use pintle_volumes::plugin::{ClaimStats, Stats};
 
 use super::sampler::{Pod, Snapshot};
 use crate::eviction::disk::Scope;
 use crate::eviction::measure::Meter;
-use crate::volume::plugin::{ClaimStats, Stats};
 
 /// A file system, or the part of it that a directory uses.
 #[derive(Clone, Debug, Default)]

@@ -2,12 +2,12 @@
 //!
 //! The API server merges the nodes' pages into the journey of a workload.
 
+use pintle_datapath::service::ServiceBackends;
 use serde::Serialize;
 
 use super::Sources;
 use super::query::{JourneyQuery, Part};
 use crate::pod::journey::Timeline;
-use crate::service::ServiceBackends;
 
 /// Services per request to the synchroniser, which writes no maps while it answers.
 const CHUNK: usize = 256;

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pintle_datapath::link_names::is_own_link;
 use tokio::sync::Mutex;
 use tokio::task::JoinError;
 
 use super::rate::{MIN_WINDOW, Rate, Rates, Sample};
-use crate::network::is_own_link;
-use crate::pod::worker::{PodEntry, PodTable};
+use crate::pod::{PodEntry, PodTable};
 use crate::runtime::stats::{self, Interface, Usage};
 use crate::runtime::{Runtime, SandboxState};
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde_json::json;
 
 use super::PageError;
-use crate::pod::worker::PodTable;
+use crate::pod::PodTable;
 
 /// The states of proc_net(5): `TCP_LISTEN`, and `TCP_CLOSE` for a UDP socket that is not connected.
 const LISTENING: &str = "0A";

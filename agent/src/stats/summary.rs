@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::files::{Files, PodFiles, Space};
 use super::sampler::{Container, Measured, Pod, Snapshot};
-use crate::node::host;
+use crate::host;
 use crate::runtime::stats::{Interface, Pressure, Stall};
 
 fn time(nanos: i64) -> String {

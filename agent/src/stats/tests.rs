@@ -9,7 +9,7 @@ use super::files::{Files, PodFiles, Space};
 use super::rate::Rate;
 use super::sampler::{Container, Measured, Pod, Snapshot};
 use super::{cadvisor, resource, summary, usage};
-use crate::pod::worker::PodEntry;
+use crate::pod::PodEntry;
 use crate::runtime::stats::{BlockIo, Interface};
 
 const TIME: &str = "1970-01-01T00:01:40Z";

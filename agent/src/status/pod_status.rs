@@ -8,15 +8,15 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::qos::QosClass;
 use pintle_kube_types::resize;
+use pintle_view::clock;
 
 use crate::pod::admission::REJECTED;
-use crate::pod::backoff;
 use crate::pod::machine::{
     ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, RESTARTING_ALL, Role,
     Step, Termination, terminal_phase,
 };
-use crate::pod::resources::qos_name;
 use crate::pod::support;
 
 /// Bytes of termination messages, divided equally among a pod's containers (`normalizeStatus`).
@@ -75,7 +75,7 @@ pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> Po
                 .status
                 .as_ref()
                 .and_then(|status| status.qos_class.clone())
-                .unwrap_or_else(|| qos_name(machine.pod()).to_owned()),
+                .unwrap_or_else(|| QosClass::of(machine.pod()).as_str().to_owned()),
         ),
         ..PodStatus::default()
     };
@@ -269,7 +269,7 @@ fn container_status(
             if *announced && !machine.must_end() {
                 let message = format!(
                     "back-off {} restarting failed container={} pod={}",
-                    backoff::go_seconds(container.backoff.delay()),
+                    clock::go_seconds(container.backoff.delay()),
                     container.name,
                     full_name(machine)
                 );

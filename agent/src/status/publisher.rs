@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PodStatus;
 use parking_lot::Mutex;
+use pintle_view::{ControlPlane, RequestError};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::session::{ControlPlane, RequestError};
 
 /// Wait after a write that failed for another reason than the session.
 const RETRY: Duration = Duration::from_millis(500);

@@ -17,7 +17,7 @@ use tokio::io::unix::AsyncFd;
 use super::Sender;
 use super::backlog::read_entry;
 use super::logs::{CHUNK, PARTS, Printer, part};
-use crate::pod::worker::PodTable;
+use crate::pod::PodTable;
 
 /// Follows one log.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Follow {
         }
         Ok(Self {
             log: log.to_path_buf(),
-            events: crate::sys::watch(events, Interest::READABLE)?,
+            events: pintle_host::sys::watch(events, Interest::READABLE)?,
             table,
             uid: uid.to_owned(),
             container: container.to_owned(),

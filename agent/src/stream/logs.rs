@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use pintle_proto::node::{Channel, LogsTarget};
+use pintle_view::Clock;
 use tokio::task::spawn_blocking;
 
 use super::backlog::Backlog;
 use super::follow::Follow;
 use super::{Outcome, Sender};
-use crate::clock::Clock;
-use crate::pod::worker::{ContainerEntry, PodEntry, PodTable};
+use crate::pod::{ContainerEntry, PodEntry, PodTable};
 
 /// Rotated parts that there may be.
 pub(super) const PARTS: u32 = 16;

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use pintle_agent::clock::Clock;
+use pintle_agent::host::HostInfo;
 use pintle_agent::image::ImageStore;
+use pintle_agent::manager::{Inputs, Manager};
 use pintle_agent::node::allocatable::Reserved;
 use pintle_agent::node::object::NodeFacts;
-use pintle_agent::node::{
-    Health, Heartbeat, HeartbeatConfig, HostInfo, NodeAddress, Periods, health,
-};
-use pintle_agent::pod::manager::{Inputs, Manager};
-use pintle_agent::pod::worker::{HostFacts, PodTable, Rooms};
+use pintle_agent::node::{Heartbeat, HeartbeatConfig, NodeAddress, Periods};
+use pintle_agent::pod::PodTable;
 use pintle_agent::session::join::{JoinConfig, join};
-use pintle_agent::session::{ClusterState, ControlPlane, Link, LinkConfig};
-use pintle_agent::status::{EventSink, StatusPublisher};
-use pintle_agent::volume::{VolumeConfig, Volumes};
+use pintle_agent::session::{Link, LinkConfig};
+use pintle_agent::status::StatusPublisher;
+use pintle_agent::worker::{Backends, Cluster, Directories, Handles, Settings};
 use pintle_proto::token::JoinToken;
+use pintle_view::{Clock, ClusterState, ControlPlane, EventSink, Health, health};
+use pintle_volumes::{VolumeConfig, Volumes};
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -96,39 +96,44 @@ impl Machine {
             cluster_dns: membership.cluster_dns.parse().context("the DNS address")?,
         };
         let sandboxes = Arc::new(HollowSandboxes::default());
-        let rooms = Rooms {
-            sandboxes: sandboxes.clone(),
-            images: Arc::new(HollowImages::build()?),
-            networks: Arc::new(HollowNetworks::new(state.clone())),
-            volumes: Volumes::build(
-                volumes,
-                state.clone(),
-                control_plane.clone(),
-                fleet.clock.clone(),
-            )?,
-            devices: pintle_agent::device::Devices::default(),
-            status: status.clone(),
-            events: sink.clone(),
-            control_plane: control_plane.clone(),
-            state: state.clone(),
-            clock: fleet.clock.clone(),
-            table: PodTable::default(),
-            health: health.clone(),
-            host: HostFacts {
+        let handles = Handles {
+            backends: Backends {
+                sandboxes: sandboxes.clone(),
+                images: Arc::new(HollowImages::build()?),
+                networks: Arc::new(HollowNetworks::new(state.clone())),
+                volumes: Volumes::build(
+                    volumes,
+                    state.clone(),
+                    control_plane.clone(),
+                    fleet.clock.clone(),
+                )?,
+                devices: pintle_agent::device::Devices::default(),
+                confinement: pintle_agent::pod::confinement::Confinement::default(),
+            },
+            cluster: Cluster {
+                state: state.clone(),
+                control_plane: control_plane.clone(),
+                status: status.clone(),
+                events: sink.clone(),
+                clock: fleet.clock.clone(),
+            },
+            settings: Settings {
                 address: NodeAddress::fixed(address),
-                resources: pintle_agent::pod::resources::NodeResources {
+                resources: pintle_view::resources::NodeResources {
                     memory: MEMORY,
                     allocatable_cpu: CPUS * 1000,
                     allocatable_memory: MEMORY,
                     ..Default::default()
                 },
+                cluster_domain: membership.cluster_domain,
+                allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),
             },
-            pods_dir: dir.join("pods"),
-            log_dir: pintle_agent::config::LogDir::new(&dir.join("var-log")),
-            logs_dir: dir.join("logs"),
-            confinement: pintle_agent::pod::confinement::Confinement::default(),
-            cluster_domain: membership.cluster_domain,
-            allowed_sysctls: pintle_agent::config::SysctlAllowlist::default(),
+            dirs: Directories {
+                pods_dir: dir.join("pods"),
+                logs_dir: dir.join("logs"),
+                log_dir: pintle_agent::config::LogDir::new(&dir.join("var-log")),
+            },
+            table: PodTable::default(),
         };
         let heartbeat = Heartbeat::new(
             HeartbeatConfig {
@@ -163,7 +168,9 @@ impl Machine {
                 broadcast,
                 list: Arc::new(move || sandboxes.list()),
             };
-            Manager::new(Arc::new(rooms)).run(inputs, shutdown).await;
+            Manager::new(Arc::new(handles), health.clone())
+                .run(inputs, shutdown)
+                .await;
         });
         Ok(Self {
             name: name.to_owned(),

@@ -11,13 +11,13 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use pintle_agent::image::{ImageError, ImageRecord, PullRequest};
-use pintle_agent::network::PodNetwork;
 use pintle_agent::pod::seams::{AttachError, Cgroup, CommandResult, Images, Networks, Sandboxes};
 use pintle_agent::runtime::{
     ContainerInfo, ContainerSpec, ContainerState, ContainerStatus, Exit, Resources, RootfsSpec,
     RuntimeError, Sandbox, SandboxSpec, SandboxState,
 };
-use pintle_agent::session::ClusterState;
+use pintle_datapath::network::PodNetwork;
+use pintle_view::ClusterState;
 use serde_json::json;
 
 /// Sandboxes that are only written down.

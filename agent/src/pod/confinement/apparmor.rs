@@ -1,9 +1,8 @@
 //! AppArmor: the profile that a container asks for, and this instance's `RuntimeDefault` profile.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::process::Stdio;
+use std::{fs, io};
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
 use tokio::io::AsyncWriteExt;
@@ -82,7 +81,7 @@ pub(super) fn requested<'a>(
 }
 
 pub(super) fn admit(pod: &Pod, is_enabled: bool) -> Result<(), AppArmorError> {
-    for container in crate::pod::resources::all_containers(pod) {
+    for container in pintle_view::resources::all_containers(pod) {
         let profile = requested(pod, container)?;
         if !is_enabled && profile.is_some_and(|it| it != Profile::Unconfined) {
             return Err(AppArmorError::Disabled);

@@ -3,10 +3,10 @@
 use k8s_openapi::api::core::v1::SELinuxOptions;
 use pintle_cri::Profile;
 use pintle_shim::spec::ContainerSpec;
+use pintle_util::error::chain;
 
 use super::apparmor::{self, AppArmorError};
 use super::{Confinement, ConfinementError, selinux};
-use crate::describe;
 
 impl Confinement {
     /// Completes the spec of a CRI client's container.
@@ -26,7 +26,7 @@ impl Confinement {
             _ if spec.privileged => None,
             (Some(Profile::RuntimeDefault), Some(host)) => Some(host.load().await?),
             (None, Some(host)) => (host.load().await)
-                .inspect_err(|error| tracing::warn!("{}", describe::chain(error)))
+                .inspect_err(|error| tracing::warn!("{}", chain(error)))
                 .ok(),
         };
         let options = request.selinux.clone().unwrap_or_default();

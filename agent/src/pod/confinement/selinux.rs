@@ -1,16 +1,14 @@
 //! SELinux: the labels of a container with `seLinuxOptions`, and of its volumes.
 
-use std::fs;
-use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use k8s_openapi::api::core::v1::{Container, Pod, SELinuxOptions};
 use pintle_shim::spec::{Mount, SeLinuxLabels};
+use pintle_volumes::labelling::Labelling;
 use rustix::fs::{CWD, Mode, OFlags, XattrFlags};
 use sha2::{Digest, Sha256};
-
-use crate::volume::labelling::Labelling;
 
 const ATTRIBUTE: &str = "security.selinux";
 /// Number of MCS categories.
@@ -198,7 +196,7 @@ fn relabel(root: &Path, label: &str) -> io::Result<()> {
         return Ok(set(&root)?);
     }
     let mut result = Ok(());
-    let errors = crate::walk::tree(fs::File::open(path(&root))?.into(), |file| {
+    let errors = pintle_host::walk::tree(fs::File::open(path(&root))?.into(), |file| {
         result = result.and_then(|()| set(file));
         Ok(())
     });
@@ -208,6 +206,7 @@ fn relabel(root: &Path, label: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use pintle_kube_codec::Codec;
+    use rustix::mount::MountPropagationFlags;
     use serde_json::json;
 
     use super::*;
@@ -215,7 +214,16 @@ mod tests {
     #[test]
     fn volumes_are_relabelled_or_refused_by_kind_and_policy() {
         const LABEL: &str = "system_u:object_r:container_file_t:s0:c1,c2";
-        crate::volume::mounted::in_mount_namespace(|root| {
+        if !nix::unistd::geteuid().is_root() {
+            return pintle_view::testing::skip("not root");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().to_owned();
+        let in_mount_namespace = std::thread::spawn(move || {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+            let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
+            rustix::mount::mount_change("/", private).unwrap();
+            pintle_volumes::mounted::ensure_tmpfs(&root, None, None).unwrap();
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .build()
                 .unwrap();
@@ -271,6 +279,7 @@ mod tests {
                 assert_eq!(outcome, expected, "case {index}");
             }
         });
+        in_mount_namespace.join().unwrap();
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
+use pintle_view::Announcement;
 use serde::{Deserialize, Serialize};
 
 use crate::pod::admission::Rejection;
@@ -244,19 +245,6 @@ pub enum Action {
     RemoveData,
     /// Record an Event.
     Announce(Announcement),
-}
-
-/// An Event about the pod.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Announcement {
-    /// `Warning` instead of `Normal`.
-    pub warning: bool,
-    /// Reason, e.g. `Started`.
-    pub reason: &'static str,
-    /// The words.
-    pub message: String,
-    /// Field path of the container it is about.
-    pub field_path: Option<String>,
 }
 
 /// Why there is no image.

@@ -15,13 +15,13 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::{resize, resource_list};
+use pintle_view::resources::allocation::{Allocation, RESIZABLE, differs};
+use pintle_view::resources::effective_limit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Action, ContainerFacts, Life, Machine, Step, retry_at};
 use crate::pod::admission::Rejection;
-use crate::pod::allocation::{Allocation, RESIZABLE, differs};
-use crate::pod::resources::effective_limit;
 
 /// The recorded part of a resize.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -1,9 +1,10 @@
 //! While the pod is to run: prepare, start, restart.
 
 use k8s_openapi::jiff::Timestamp;
+use pintle_view::clock;
 
 use super::{Action, Image, Life, Machine, Role, Step};
-use crate::pod::backoff::{self, Backoff};
+use crate::pod::backoff::Backoff;
 
 impl Machine {
     pub(super) fn step_run(&mut self, now: Timestamp, out: &mut Vec<Action>) {
@@ -368,7 +369,7 @@ impl Machine {
 }
 
 fn backoff_max(first: Timestamp, second: Timestamp) -> Timestamp {
-    if backoff::elapsed(first, second).is_zero() {
+    if clock::elapsed(first, second).is_zero() {
         first
     } else {
         second

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
+use pintle_view::clock;
+use pintle_view::static_pod::is_static;
 
 use super::{Action, Finalize, Life, Machine, Role, Teardown};
-use crate::pod::backoff;
-use crate::static_pod::is_static;
 
 /// The shortest grace period of a pod (`calculateEffectiveGracePeriod`).
 const MIN_GRACE: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ impl Machine {
         let Some((since, until)) = self.grace_period() else {
             return;
         };
-        let (total, grace) = (backoff::elapsed(since, until), backoff::elapsed(now, until));
+        let (total, grace) = (clock::elapsed(since, until), clock::elapsed(now, until));
         let ordinary_alive = self
             .facts
             .containers
@@ -123,7 +123,7 @@ impl Machine {
         stops
             .map(|stop| (stop.since, stop.grace))
             .chain(self.facts.completed_at.map(|at| (at, self.spec_grace())))
-            .map(|(since, grace)| (since, backoff::add(since, grace)))
+            .map(|(since, grace)| (since, clock::add(since, grace)))
             .reduce(|a, b| (a.0.min(b.0), a.1.min(b.1)))
     }
 

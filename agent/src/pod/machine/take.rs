@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
+use pintle_view::clock;
 
 use super::{
     Action, Event, FAILURE_RETRY, FINALIZE_RETRY, Failure, Finalize, Image, ImageFailure, Life,
@@ -83,7 +84,7 @@ impl Machine {
             Event::FinalizeFailed => {
                 if self.facts.finalize == Finalize::Working {
                     self.facts.finalize = Finalize::Failed {
-                        retry_at: backoff::add(now, FINALIZE_RETRY),
+                        retry_at: clock::add(now, FINALIZE_RETRY),
                     };
                 }
             }
@@ -281,13 +282,10 @@ impl Machine {
         container.failure = None;
         let (announce_at, retry) = if reason == ImageFailure::Pull {
             container.pull_backoff.advance(now, now);
-            let shown = backoff::add(now, PULL_ERROR_SHOWN);
-            (
-                Some(shown),
-                backoff::add(now, container.pull_backoff.delay()),
-            )
+            let shown = clock::add(now, PULL_ERROR_SHOWN);
+            (Some(shown), clock::add(now, container.pull_backoff.delay()))
         } else {
-            (None, backoff::add(now, FAILURE_RETRY))
+            (None, clock::add(now, FAILURE_RETRY))
         };
         container.image = Image::Failed {
             reason,
@@ -415,7 +413,7 @@ impl Machine {
         container.failure = Some(Failure {
             reason,
             message: message.clone(),
-            retry_at: backoff::add(now, FAILURE_RETRY),
+            retry_at: clock::add(now, FAILURE_RETRY),
         });
         container.life = if reason == StartFailure::Run {
             // The run counts: it ended before it began, and is restarted by policy.

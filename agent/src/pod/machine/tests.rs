@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use k8s_openapi::jiff::Timestamp;
+use pintle_view::clock;
 use serde_json::{Value, json};
 
 use super::*;
@@ -86,7 +87,7 @@ impl Bench {
     }
 
     fn pass(&mut self, seconds: u64) {
-        self.now = backoff::add(self.now, Duration::from_secs(seconds));
+        self.now = clock::add(self.now, Duration::from_secs(seconds));
         self.event(Event::Tick);
     }
 
@@ -160,7 +161,7 @@ impl Bench {
     /// Waits for the next timer and answers all actions; returns the seconds waited.
     fn await_timer(&mut self) -> u64 {
         let due = self.machine.next_timer().unwrap_or(self.now);
-        let seconds = backoff::elapsed(self.now, due).as_secs();
+        let seconds = clock::elapsed(self.now, due).as_secs();
         self.pass(seconds);
         self.answer_all();
         seconds

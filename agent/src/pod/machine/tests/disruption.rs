@@ -1,5 +1,7 @@
 //! Eviction and node shutdown.
 
+use pintle_view::clock;
+
 use super::*;
 
 fn disrupt(bench: &mut Bench, seconds: u64, disruption: Disruption) {
@@ -94,7 +96,7 @@ fn sidecars_stop_waiting_when_the_grace_period_ends() {
         let mut bench = with_sidecars();
         disrupt(&mut bench, 20, disruption);
         bench.event(Event::Spec(deleted(bench.machine.pod(), 600)));
-        let due = backoff::add(bench.now, Duration::from_secs(20));
+        let due = clock::add(bench.now, Duration::from_secs(20));
         assert_eq!(bench.machine.next_timer(), Some(due));
         bench.pass(20);
         assert_eq!(stops(&bench), [("web", 20), ("one", 0), ("two", 0)]);

@@ -1,11 +1,12 @@
 //! Whatever happens, in whatever order: what must always hold.
 
 use k8s_openapi::api::core::v1::ResourceRequirements;
+use pintle_view::clock;
+use pintle_view::resources::allocation::{differs, is_same};
 use proptest::prelude::*;
 
 use super::*;
 use crate::pod::admission::Rejection;
-use crate::pod::allocation::{differs, is_same};
 
 /// A step of a random life.
 #[derive(Clone, Debug)]
@@ -333,7 +334,7 @@ impl World {
             }),
             Step::Retry => self.event(Event::Retry),
             Step::Pass(seconds) => {
-                self.bench.now = backoff::add(self.bench.now, Duration::from_secs(seconds));
+                self.bench.now = clock::add(self.bench.now, Duration::from_secs(seconds));
                 self.event(Event::Tick);
             }
             Step::Debug => {

@@ -1,5 +1,7 @@
 //! Containers that end, and whether they run again.
 
+use pintle_view::clock;
+
 use super::*;
 
 #[test]
@@ -57,7 +59,7 @@ fn crash_loops_wait_longer_each_time() {
         assert_eq!(bench.state("web"), "waiting:CrashLoopBackOff");
         assert_eq!(bench.reasons(), ["BackOff"]);
         let due = bench.machine.next_timer().unwrap();
-        waits.push(backoff::elapsed(bench.now, due).as_secs());
+        waits.push(clock::elapsed(bench.now, due).as_secs());
         bench.now = due;
         bench.event(Event::Tick);
         bench.answer_all();

@@ -1,5 +1,7 @@
 //! From a new Pod to running containers.
 
+use pintle_view::clock;
+
 use super::*;
 
 #[test]
@@ -166,7 +168,7 @@ fn pulls_back_off_and_say_so() {
         );
         assert!(bench.reasons().contains(&"BackOff"));
         let due = bench.machine.next_timer().unwrap();
-        waits.push(backoff::elapsed(failed, due).as_secs());
+        waits.push(clock::elapsed(failed, due).as_secs());
         bench.now = due;
         bench.event(Event::Tick);
         assert!(
@@ -371,6 +373,6 @@ fn the_start_time_outlives_the_record() {
     let bench = Bench::running(json!({}));
     let mut pod = Pod::clone(bench.machine.pod());
     pod.status = Some(bench.status());
-    let machine = Machine::new(Arc::new(pod), backoff::add(bench.now, backoff::RESET));
+    let machine = Machine::new(Arc::new(pod), clock::add(bench.now, backoff::RESET));
     assert_eq!(machine.facts().start_time, bench.now);
 }

@@ -1,0 +1,133 @@
+//! The node's lines of `pintle status`.
+
+use pintle_proto::admin::{Check, Health};
+
+use super::{Agent, certificate, network, shims};
+use crate::node::LinkAddress;
+
+impl Agent {
+    /// What `pintle status` prints about this node.
+    pub fn status(&self) -> Vec<Check> {
+        let inner = &self.inner;
+        let is_standalone = inner.config.is_standalone();
+        let mut checks = Vec::from_iter((!is_standalone).then(|| self.session_check()));
+        checks.extend(certificate::check(&inner.config));
+        checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
+        let report = inner.view.health.now();
+        for room in pintle_view::health::ROOMS {
+            if is_standalone && room == "dns" {
+                continue;
+            }
+            let component = if room == "data path" {
+                "data path"
+            } else {
+                "node"
+            };
+            let (health, detail, hint) = match report.rooms.get(room) {
+                None => (Health::Degraded, "not ready yet".to_owned(), ""),
+                Some(words) if words.is_empty() => (Health::Ok, "ready".to_owned(), ""),
+                Some(words) => (Health::Failed, words.clone(), "see the log of `pintle up`"),
+            };
+            checks.push(check(component, room, health, detail, hint));
+        }
+        let missing = inner.runtime.cgroups().missing_controllers();
+        checks.push(if missing.is_empty() {
+            check(
+                "node",
+                "resource limits",
+                Health::Ok,
+                "enforced".to_owned(),
+                "",
+            )
+        } else {
+            check(
+                "node",
+                "resource limits",
+                Health::Degraded,
+                format!(
+                    "{} not on cgroup v2: limits are not enforced",
+                    missing.join(", ")
+                ),
+                "boot with systemd.unified_cgroup_hierarchy=1 (or cgroup_no_v1=all)",
+            )
+        });
+        if let Some(how) = inner.net.services.status().borrow().outside.clone() {
+            checks.push(check(
+                "data path",
+                "clients outside",
+                Health::Ok,
+                format!("served {how}"),
+                "",
+            ));
+        }
+        checks.extend(self.address_check());
+        checks.extend(shims::check(&inner.runtime.list_all()));
+        checks.extend(inner.storage.orphan_checks());
+        checks.extend(inner.static_pods.checks());
+        checks.extend(inner.observer.checks(inner.net.slot.get().as_deref()));
+        if let Some(detail) = inner.net.slot.get().and_then(|network| network.plugins()) {
+            checks.push(check("node", "pod network", Health::Ok, detail, ""));
+        }
+        let containers = inner
+            .net
+            .slot
+            .get()
+            .map_or(0, |network| network.containers());
+        if containers > 0 {
+            checks.push(check(
+                "node",
+                "containers",
+                Health::Ok,
+                format!("{containers} of other runtimes on the pod network"),
+                "",
+            ));
+        }
+        if let Some(problem) = inner.net.slot.get().and_then(|network| network.problem()) {
+            checks.push(check("node", "pod network", Health::Degraded, problem, ""));
+        }
+        checks
+    }
+
+    /// The machine may have moved to a network that the cluster has for itself.
+    fn address_check(&self) -> Option<Check> {
+        let inner = &self.inner;
+        let own = LinkAddress::all(inner.net.address.known());
+        let config = &inner.config;
+        let ranges = [&config.cluster_cidr, &config.service_cidr];
+        let ranges = ranges.map(|text| network::ranges(text)).concat();
+        let (own, range) = LinkAddress::taken(&own, &ranges)?;
+        Some(check(
+            "node",
+            "address",
+            Health::Degraded,
+            format!("{own} is inside the cluster CIDR {range}"),
+            "the address may conflict with a pod or Service; move the node outside the pod and Service CIDRs",
+        ))
+    }
+
+    fn session_check(&self) -> Check {
+        let inner = &self.inner;
+        let connected = inner.session.client().is_some();
+        let (health, detail, hint) = if connected {
+            let pods = inner.view.state.pods().len();
+            (Health::Ok, format!("connected, {pods} pods"), "")
+        } else {
+            (
+                Health::Failed,
+                format!("no session with {}", inner.config.servers.join(", ")),
+                "pods keep running; is the control plane up?",
+            )
+        };
+        check("node", "session", health, detail, hint)
+    }
+}
+
+fn check(component: &str, name: &str, health: Health, detail: String, hint: &str) -> Check {
+    Check {
+        component: component.to_owned(),
+        name: name.to_owned(),
+        health: health.into(),
+        detail,
+        hint: hint.to_owned(),
+    }
+}

@@ -1,0 +1,96 @@
+//! Admits resizes. One that does not fit stays queued, and is checked again whenever a pod or the Node changes.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use pintle_shim::spec::QosClass;
+use pintle_view::resources;
+use pintle_view::resources::allocation::Allocation;
+
+use super::admit::is_terminated;
+use super::{Manager, tell};
+use crate::pod::Message;
+use crate::pod::admission::{self, Share};
+
+impl Manager {
+    /// Queues a pod whose spec differs from its allocation, or withdraws it. A pod keeps its place in the queue.
+    pub(super) fn queue_resize(&mut self, pod: &Arc<Pod>) {
+        let is_wanted = (self.workers.get(uid(pod))).is_some_and(|it| !it.allocation.matches(pod))
+            && pod.metadata.deletion_timestamp.is_none()
+            && !is_terminated(pod);
+        let queued = (self.resizes.iter()).position(|it| it.metadata.uid == pod.metadata.uid);
+        match (queued, is_wanted) {
+            (Some(index), true) => self.resizes[index] = pod.clone(),
+            (Some(index), false) => drop(self.resizes.remove(index)),
+            (None, true) => self.resizes.push(pod.clone()),
+            (None, false) => {}
+        }
+    }
+
+    /// Decides on the queued resizes, once all pods and the Node's allocatable resources are known.
+    pub(super) fn admit_resizes(&mut self) {
+        if self.resizes.is_empty() || !self.synced {
+            return;
+        }
+        let Some(node) = self.handles.cluster.state.node() else {
+            return;
+        };
+        if node
+            .status
+            .as_ref()
+            .is_none_or(|it| it.allocatable.is_none())
+        {
+            return;
+        }
+        // A resize that grows one request and shrinks another may make room for an earlier one.
+        loop {
+            let queued = self.in_order();
+            let before = queued.len();
+            let mut kept = Vec::new();
+            for (pod, new, old) in queued {
+                let others = self.other_shares(&pod);
+                let refusal = admission::check_resize(&new, &old, &node, &others).err();
+                let Some(handle) = self.workers.get_mut(uid(&pod)) else {
+                    continue;
+                };
+                if refusal.is_some() {
+                    kept.push(uid(&pod).to_owned());
+                } else {
+                    (handle.share, handle.allocation) = (Some(new), Allocation::desired(&pod));
+                }
+                let desired = pod;
+                tell(handle, Message::Resize { desired, refusal });
+            }
+            self.resizes
+                .retain(|pod| kept.iter().any(|it| it == uid(pod)));
+            if kept.len() == before {
+                return;
+            }
+        }
+    }
+
+    /// The queued pods with their new and old shares, in the kubelet's order: those that do not grow, then by
+    /// priority, by QoS class, and by the time that they have waited.
+    fn in_order(&self) -> Vec<(Arc<Pod>, Share, Share)> {
+        let with_shares = self.resizes.iter().filter_map(|pod| {
+            let handle = self.workers.get(uid(pod))?;
+            let current = self.handles.cluster.state.pod(&handle.key);
+            current.filter(|it| it.metadata.uid == pod.metadata.uid)?;
+            Some((pod.clone(), Share::of(pod), handle.share.clone()?))
+        });
+        let mut queued: Vec<_> = with_shares.collect();
+        queued.sort_by_key(|(pod, new, old)| {
+            let is_guaranteed = resources::qos(pod) == QosClass::Guaranteed;
+            (
+                new.exceeds(old),
+                Reverse((resources::priority(pod), is_guaranteed)),
+            )
+        });
+        queued
+    }
+}
+
+fn uid(pod: &Pod) -> &str {
+    pod.metadata.uid.as_deref().unwrap_or_default()
+}

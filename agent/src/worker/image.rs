@@ -1,0 +1,282 @@
+//! Getting a container's image by its pull policy.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_util::error::chain;
+use pintle_view::{Announcement, ClusterState};
+use pintle_volumes::pod::image::ImageVolume;
+use pintle_volumes::{VolumeError, Volumes};
+
+use super::{Backends, Cluster, Handles};
+use crate::image::{ImageError, PullRequest, RegistryLogin};
+use crate::pod::journey::Journey;
+use crate::pod::machine::{Event, ImageFailure};
+use crate::pod::seams::Images;
+
+/// Makes sure the image is there, and those of the container's `image` volumes; the answer for the machine.
+pub(super) async fn ensure(
+    handles: Arc<Handles>,
+    pod: Arc<Pod>,
+    container: Container,
+    field_path: Option<String>,
+    journey: Journey,
+) -> Event {
+    let name = container.name.clone();
+    let both = async {
+        let reference = container.image.as_deref().unwrap_or_default();
+        let policy = container.image_pull_policy.as_deref();
+        let (image_id, cached) = obtain(
+            &handles.backends,
+            &handles.cluster,
+            &pod,
+            reference,
+            policy,
+            field_path.clone(),
+        )
+        .await?;
+        for volume in handles.backends.volumes.image_volumes(&pod, &container) {
+            resolve(
+                &handles.backends,
+                &handles.cluster,
+                &pod,
+                &volume,
+                field_path.clone(),
+            )
+            .await?;
+        }
+        journey.set_cached(&container.name, cached);
+        Ok(image_id)
+    };
+    match both.await {
+        Ok(image_id) => Event::ImageReady {
+            container: name,
+            image_id,
+        },
+        Err((reason, message)) => Event::ImageFailed {
+            container: name,
+            reason,
+            message,
+        },
+    }
+}
+
+/// Mounts the `image` volumes of a container.
+pub(super) async fn mount_volumes(
+    backends: &Backends,
+    cluster: &Cluster,
+    pod: &Pod,
+    container: &Container,
+) -> Result<(), String> {
+    for volume in backends.volumes.image_volumes(pod, container) {
+        // The image may have been removed since it was resolved.
+        let resolved = Box::pin(resolve(backends, cluster, pod, &volume, None)).await;
+        resolved.map_err(|(_, message)| message)?;
+        let name = volume.name.clone();
+        mount_pinned(&*backends.images, volume)
+            .await
+            .map_err(|error| format!("failed to mount image volume {name:?}: {}", chain(&error)))?;
+    }
+    Ok(())
+}
+
+/// Gets the image of a volume, once for the lifetime of the pod.
+async fn resolve(
+    backends: &Backends,
+    cluster: &Cluster,
+    pod: &Pod,
+    volume: &ImageVolume,
+    field_path: Option<String>,
+) -> Result<(), (ImageFailure, String)> {
+    let pinned = volume.pinned();
+    let is_present = |image: &str| backends.images.lookup(image).is_some();
+    if volume.is_mounted() || pinned.as_deref().is_some_and(is_present) {
+        return Ok(());
+    }
+    let reference = volume.source.reference.as_deref().unwrap_or_default();
+    let policy = volume.source.pull_policy.as_deref();
+    let failed = |(reason, message): (ImageFailure, String)| {
+        let name = &volume.name;
+        (
+            reason,
+            format!("image volume {name:?} ({reference:?}): {message}"),
+        )
+    };
+    let image = obtain(backends, cluster, pod, reference, policy, field_path).await;
+    volume
+        .pin(pinned.as_deref(), &image.map_err(failed)?.0)
+        .map_err(|error| failed((ImageFailure::Inspect, chain(&error))))
+}
+
+/// The image's ID, and whether the image was already present.
+async fn obtain(
+    backends: &Backends,
+    cluster: &Cluster,
+    pod: &Pod,
+    reference: &str,
+    policy: Option<&str>,
+    field_path: Option<String>,
+) -> Result<(String, bool), (ImageFailure, String)> {
+    let policy = policy.unwrap_or_else(|| default_policy(reference));
+    let announce = |reason: &'static str, message: String| {
+        cluster.events.pod(
+            pod,
+            Announcement {
+                warning: false,
+                reason,
+                message,
+                field_path: field_path.clone(),
+            },
+        );
+    };
+    let (logins, missing_secrets) = logins(&cluster.state, pod);
+    let request = PullRequest {
+        reference: reference.to_owned(),
+        logins,
+    };
+    if policy != "Always" {
+        if let Some(record) = backends.images.lookup(reference)
+            && backends.images.may_use(&record, &request)
+        {
+            announce(
+                "Pulled",
+                format!(
+                    "Container image \"{reference}\" already present on machine and can be accessed by the pod"
+                ),
+            );
+            return Ok((record.image_ref(reference), true));
+        }
+        if policy == "Never" {
+            return Err((
+                ImageFailure::NeverPull,
+                format!("Container image \"{reference}\" is not present with pull policy of Never"),
+            ));
+        }
+    }
+    if !missing_secrets.is_empty() {
+        let warning = Announcement {
+            warning: true,
+            reason: "FailedToRetrieveImagePullSecret",
+            message: format!(
+                "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+                missing_secrets.join(", ")
+            ),
+            field_path: None,
+        };
+        cluster.events.pod(pod, warning);
+    }
+    announce("Pulling", format!("Pulling image \"{reference}\""));
+    let started = cluster.clock.now();
+    match backends.images.pull(request).await {
+        Ok(record) => {
+            let took = go_duration(cluster.clock.since(started));
+            announce(
+                "Pulled",
+                format!(
+                    "Successfully pulled image \"{reference}\" in {took} ({took} including waiting). Image size: {} bytes.",
+                    record.size
+                ),
+            );
+            Ok((record.image_ref(reference), false))
+        }
+        Err(error) => {
+            let reason = match &error {
+                ImageError::InvalidReference { .. } => ImageFailure::InvalidName,
+                _ => ImageFailure::Pull,
+            };
+            Err((reason, error.message()))
+        }
+    }
+}
+
+/// Always for `:latest` or no tag, else `IfNotPresent`.
+fn default_policy(reference: &str) -> &'static str {
+    if reference.contains('@') {
+        return "IfNotPresent";
+    }
+    let last = reference.rsplit('/').next().unwrap_or(reference);
+    match last.split_once(':') {
+        None | Some((_, "latest")) => "Always",
+        Some(_) => "IfNotPresent",
+    }
+}
+
+/// A duration as Go prints it, to the millisecond: `812ms`, `1.204s`, `1m2.5s`.
+pub(super) fn go_duration(duration: std::time::Duration) -> String {
+    let millis = duration.as_millis();
+    if millis < 1000 {
+        return format!("{millis}ms");
+    }
+    let (minutes, rest) = (millis / 60_000, millis % 60_000);
+    let mut seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
+    seconds.truncate(seconds.trim_end_matches('0').trim_end_matches('.').len());
+    if minutes > 0 {
+        format!("{minutes}m{seconds}s")
+    } else {
+        format!("{seconds}s")
+    }
+}
+
+/// Logins of the pod's `imagePullSecrets`, and the names of the Secrets that do not exist.
+fn logins(state: &ClusterState, pod: &Pod) -> (Vec<RegistryLogin>, Vec<String>) {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let (mut logins, mut missing) = (Vec::new(), Vec::new());
+    let specs = pod.spec.iter();
+    for reference in specs.flat_map(|spec| spec.image_pull_secrets.iter().flatten()) {
+        match state.secret(namespace, &reference.name) {
+            Some(secret) => logins.extend(RegistryLogin::of_secret(&secret)),
+            None if reference.name.is_empty() => {}
+            None => missing.push(reference.name.clone()),
+        }
+    }
+    (logins, missing)
+}
+
+async fn mount_pinned(images: &dyn Images, volume: ImageVolume) -> Result<(), VolumeError> {
+    if volume.is_mounted() {
+        return Ok(());
+    }
+    let reference = volume.pinned().unwrap_or_default();
+    let image = images.lookup(&reference);
+    let image = image.ok_or(ImageError::NotFound { reference })?;
+    let layers = images.prepare(&volume.id, &image.id).await?;
+    volume.mount(layers).await
+}
+
+/// Lets the image store free the layers of a pod's volumes, which must be unmounted. Idempotent.
+pub(super) async fn release_volumes(
+    images: &dyn Images,
+    volumes: &Volumes,
+    uid: &str,
+) -> Result<(), ImageError> {
+    for id in volumes.image_ids(uid) {
+        images.release(&id).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn policies() {
+        for (reference, policy) in [
+            ("nginx", "Always"),
+            ("nginx:latest", "Always"),
+            ("nginx:1.27", "IfNotPresent"),
+            ("localhost:5000/nginx", "Always"),
+            ("nginx@sha256:00", "IfNotPresent"),
+        ] {
+            assert_eq!(default_policy(reference), policy, "{reference}");
+        }
+    }
+
+    #[test]
+    fn durations() {
+        for (millis, text) in [(5, "5ms"), (1200, "1.2s"), (2000, "2s"), (62_500, "1m2.5s")] {
+            assert_eq!(go_duration(Duration::from_millis(millis)), text);
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Starting one run of a container.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret};
+use pintle_shim::protocol::CallError;
+use pintle_shim::spec::{ContainerSpec, NamespaceMode};
+use pintle_util::error::chain;
+use pintle_view::{ClusterState, EventSink};
+use pintle_volumes::downward::Downward;
+use pintle_volumes::pod::{file_work, may_hang};
+use pintle_volumes::{Volumes, logs, subpath};
+
+use super::exits::at;
+use super::{Backends, Handles, listen};
+use crate::pod::build::{self, Run};
+use crate::pod::confinement::Confinement;
+use crate::pod::env_file;
+use crate::pod::environment::{self, Sources};
+use crate::pod::machine::{Event, StartFailure};
+use crate::runtime::{ContainerStatus, ISOLATING_REVISION, RuntimeError};
+
+/// What is to be started.
+pub(super) struct Start {
+    pub(super) pod: Arc<Pod>,
+    pub(super) container: Container,
+    pub(super) id: String,
+    pub(super) attempt: u32,
+    pub(super) image_id: String,
+    pub(super) downward: Downward,
+    /// The run whose PID namespace an ephemeral container joins.
+    pub(super) target: Option<String>,
+}
+
+struct NamespaceSources<'a> {
+    state: &'a ClusterState,
+    volumes: &'a Volumes,
+    pod: &'a Pod,
+    namespace: &'a str,
+}
+
+impl Sources for NamespaceSources<'_> {
+    fn config_map(&self, name: &str) -> Option<Arc<ConfigMap>> {
+        self.state.config_map(self.namespace, name)
+    }
+
+    fn secret(&self, name: &str) -> Option<Arc<Secret>> {
+        self.state.secret(self.namespace, name)
+    }
+
+    fn file(&self, volume: &str, path: &str) -> io::Result<Vec<u8>> {
+        let uid = self.pod.metadata.uid.as_deref().unwrap_or_default();
+        let directory = self.volumes.path(self.pod, uid, volume);
+        let unknown = || io::Error::other(format!("cannot find the volume {volume:?}"));
+        let directory = directory.ok_or_else(unknown)?;
+        subpath::read(&directory, Path::new(path), env_file::SIZE_LIMIT)
+    }
+}
+
+/// Starts it; the answer for the machine.
+pub(super) async fn start(handles: Arc<Handles>, start: Start) -> Event {
+    let (container, id) = (start.container.name.clone(), start.id.clone());
+    match run(&handles, start).await {
+        Ok(started_at) => Event::ContainerStarted {
+            container,
+            id,
+            started_at: at(started_at),
+        },
+        Err((reason, message)) => Event::ContainerFailed {
+            container,
+            id,
+            reason,
+            message,
+        },
+    }
+}
+
+async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, String)> {
+    let pod = &start.pod;
+    let uid = pod.metadata.uid.clone().unwrap_or_default();
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let config_error = |message: String| (StartFailure::Config, message);
+    let image = handles
+        .backends
+        .images
+        .lookup(&start.image_id)
+        .ok_or_else(|| {
+            (
+                StartFailure::Create,
+                format!("image {} is no longer on the node", start.image_id),
+            )
+        })?;
+    let mut services = handles.cluster.state.services(namespace);
+    if namespace != "default" {
+        services.extend(handles.cluster.state.services("default"));
+    }
+    let sources = NamespaceSources {
+        state: &handles.cluster.state,
+        volumes: &handles.backends.volumes,
+        pod,
+        namespace,
+    };
+    let mut environment =
+        environment::environment(pod, &start.container, &services, &start.downward, &sources)
+            .map_err(|error| config_error(error.to_string()))?;
+    (handles.backends.devices).extend_environment(&uid, &start.container.name, &mut environment);
+    super::image::mount_volumes(&handles.backends, &handles.cluster, pod, &start.container)
+        .await
+        .map_err(|message| (StartFailure::Create, message))?;
+    let mounts = {
+        let (volumes, pod) = (handles.backends.volumes.clone(), pod.clone());
+        let (container, attempt) = (start.container.clone(), start.attempt);
+        let (ips, environment) = (start.downward.pod_ips.clone(), environment.clone());
+        file_work(may_hang(&pod), move || {
+            volumes.mounts(&pod, &container, attempt, &ips, &environment)
+        })
+        .await
+        .map_err(|error| config_error(chain(&error)))?
+    };
+    let rootfs = handles
+        .backends
+        .images
+        .prepare(&start.id, &image.id)
+        .await
+        .map_err(|error| (StartFailure::Create, chain(&error)))?;
+    let hostname = handles.backends.volumes.hostname(pod);
+    let log = (handles.dirs.create_logs(pod))
+        .map_err(|message| (StartFailure::Create, message))?
+        .join(&start.container.name)
+        .join(format!("{}.log", start.attempt));
+    let mut spec = build::container(
+        pod,
+        &start.container,
+        Run {
+            id: &start.id,
+            attempt: start.attempt,
+            image: start.container.image.as_deref().unwrap_or_default(),
+            config: &image.config,
+            rootfs,
+            environment,
+            mounts,
+            log_path: log.clone(),
+            node: handles.settings.resources,
+            hostname: &hostname,
+        },
+    )
+    .map_err(|error| config_error(error.to_string()))?;
+    spec.pid_namespace = start.target.clone().map(NamespaceMode::Target);
+    (handles
+        .backends
+        .volumes
+        .complete(pod, &start.container, &mut spec))
+    .map_err(|error| config_error(error.to_string()))?;
+    handles
+        .backends
+        .confinement
+        .apply(
+            pod,
+            &start.container,
+            &mut spec,
+            &handles.backends.volumes,
+            &handles.cluster.events,
+        )
+        .await
+        .map_err(|error| (StartFailure::Create, chain(&error)))?;
+    let shim = handles
+        .backends
+        .sandboxes
+        .sandbox(&uid)
+        .and_then(|state| state.sandbox);
+    if shim.as_ref().is_some_and(|shim| shim.revision == 1) {
+        omit_newer_defaults(&handles.cluster.events, pod, &start.container, &mut spec);
+    }
+    if shim
+        .as_ref()
+        .is_some_and(|shim| shim.revision < ISOLATING_REVISION)
+    {
+        // The container restarts with only the check of the image's `USER`. `pintle status` lists the pod.
+        spec.user.non_root = false;
+    }
+    Box::pin(handles.backends.devices.complete(&uid, &mut spec))
+        .await
+        .map_err(|error| config_error(error.to_string()))?;
+    match handles
+        .backends
+        .sandboxes
+        .create_container(&uid, spec)
+        .await
+    {
+        Ok(info) => {
+            logs::link(&handles.dirs.logs_dir, &log, &start.id);
+            if let Some(shim) = shim {
+                listen::wait(pod, &start.container, &services, shim.shim_pid).await;
+            }
+            Ok(info.started_at)
+        }
+        // An earlier agent started it and did not live to hear of it.
+        Err(RuntimeError::Refused(CallError::Exists { .. })) => {
+            started_already(&handles.backends, &uid, &start.id)
+        }
+        Err(mut error) => {
+            if let RuntimeError::Refused(refusal) = &mut error {
+                build::unexpand(refusal, &start.container, &image.config);
+            }
+            // A volatile overlay can be mounted only once, so the retry needs new directories.
+            if let Err(error) = handles.backends.images.release(&start.id).await {
+                let error = chain(&error);
+                tracing::warn!(
+                    error,
+                    "failed to remove the root file system of a failed start"
+                );
+            }
+            Err((classify(&error), chain(&error)))
+        }
+    }
+}
+
+/// A failure that runc would meet ends the run as a `StartError`. The kubelet retries those of containerd's
+/// `CreateContainer`, which resolves the user, the profiles and the target, without counting a run.
+fn classify(error: &RuntimeError) -> StartFailure {
+    // Running shims of earlier releases identify a step only by these names.
+    const CREATE_STEPS: [&str; 9] = [
+        "set user",
+        "read /etc/passwd",
+        "read /etc/group",
+        "set seccomp filter",
+        "set AppArmor profile",
+        "join the target's namespace",
+        // These refuse an invalid image, as the lookup of the user does.
+        "mount /proc",
+        "mount /sys",
+        "mount /dev",
+    ];
+    match error {
+        RuntimeError::Refused(CallError::Setup { step, .. })
+            if CREATE_STEPS.contains(&step.as_str()) =>
+        {
+            StartFailure::Create
+        }
+        RuntimeError::Refused(CallError::Setup { .. } | CallError::Exec { .. })
+        | RuntimeError::Cgroup { .. }
+        | RuntimeError::OutOfMemory(_) => StartFailure::Run,
+        _ => StartFailure::Create,
+    }
+}
+
+/// Lets a container restart as it ran under 0.1.0, whose shim the pod still has. The runtime refuses
+/// whatever else that shim lacks.
+fn omit_newer_defaults(
+    events: &EventSink,
+    pod: &Pod,
+    container: &Container,
+    spec: &mut ContainerSpec,
+) {
+    let has_volumes = !std::mem::take(&mut spec.image_volumes).is_empty();
+    let has_profile = !Confinement::names_apparmor_profile(pod, container)
+        && spec.apparmor_profile.take().is_some();
+    if has_volumes || has_profile {
+        let message = format!(
+            "container {} runs without image VOLUME directories and the default AppArmor profile \
+             because Pintle 0.1.0 started its pod; recreate the pod to apply them",
+            container.name
+        );
+        events.pod_warning(pod, "OutdatedShim", message);
+    }
+}
+
+fn started_already(
+    backends: &Backends,
+    uid: &str,
+    id: &str,
+) -> Result<i64, (StartFailure, String)> {
+    backends
+        .sandboxes
+        .sandbox(uid)
+        .into_iter()
+        .flat_map(|state| state.containers)
+        .find(|container| container.id == id && container.state == ContainerStatus::Running)
+        .map(|container| container.started_at)
+        .ok_or_else(|| {
+            (
+                StartFailure::Run,
+                "the container exists and does not run".to_owned(),
+            )
+        })
+}

@@ -1,0 +1,98 @@
+//! The changes that subscribers of the node's copy of the cluster receive.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+
+/// A change of the cluster state that the service data path and DNS follow.
+///
+/// A subscription starts with everything that exists, then `Synced`, then changes as they
+/// come. After a break of the session the changes missed arrive the same way; objects that
+/// went away arrive as `None`. Keys are `namespace/name`.
+#[derive(Clone, Debug)]
+pub enum ClusterChange {
+    /// A Service appeared or changed, or is gone.
+    Service(String, Option<Arc<Service>>),
+    /// An EndpointSlice appeared or changed, or is gone.
+    EndpointSlice(String, Option<Arc<EndpointSlice>>),
+    /// A pod of this node appeared or changed, or is gone.
+    Pod(String, Option<Arc<Pod>>),
+    /// This node is in another zone than before, or in none; nothing is said of none at first.
+    Zone(Option<String>),
+    /// Everything known so far has been sent.
+    Synced,
+    /// A subscriber drops this when the changes before it are in effect.
+    Barrier(tokio::sync::mpsc::Sender<std::convert::Infallible>),
+}
+
+/// A change of what NetworkPolicies are compiled from; a subscription works as that of
+/// [`ClusterChange`].
+#[derive(Clone, Debug)]
+pub enum PolicyChange {
+    /// A NetworkPolicy appeared or changed, or is gone.
+    Policy(String, Option<Arc<NetworkPolicy>>),
+    /// The labels of a namespace. Told of only while there are policies, as are peers.
+    Namespace(String, Option<Arc<Namespace>>),
+    /// A pod of any node: its labels, addresses and named ports.
+    Peer(String, Option<Arc<Pod>>),
+    /// This node and all others, when any has changed.
+    Nodes(Option<Arc<Node>>, Vec<Arc<Node>>),
+    /// A pod of this node appeared or changed, or is gone.
+    Pod(String, Option<Arc<Pod>>),
+    /// Everything known so far has been sent.
+    Synced,
+}
+
+/// A change of what volumes are set up from. It names the object; the getters of `ClusterState` return its present
+/// state, or `None` if it is gone. A subscription starts with everything that exists, except Secrets.
+#[derive(Clone, Debug)]
+pub enum StorageChange {
+    /// A PersistentVolumeClaim, by `namespace/name`.
+    Claim(String),
+    /// A PersistentVolume, by name.
+    Volume(String),
+    /// A VolumeAttachment of this node, by name.
+    Attachment(String),
+    /// A CSIDriver, by name.
+    Driver(String),
+    /// This node's CSINode.
+    CsiNode,
+    /// A Secret of a pod or volume, by `namespace/name`.
+    Secret(String),
+    /// A pod of this node appeared or changed, or its object is gone.
+    Pod(String, Option<Arc<Pod>>),
+    /// `ClusterState::storage_support` changed, never to `Unknown`. It follows the changes of the same batch.
+    Support(StorageSupport),
+}
+
+/// What the absence of a storage object from the local copy means.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StorageSupport {
+    /// No server has sent its state since the agent started. The copy is the checkpoint, which may be stale.
+    #[default]
+    Unknown,
+    /// The server predates storage. The copy keeps the storage objects it had, which may be stale.
+    OldServer,
+    /// The copy has everything the server knew at its last batch. Kinds are watched independently, so an object may
+    /// still arrive shortly after the pod that uses it.
+    Synced,
+}
+
+/// A change of the state that the pod manager and the node room follow; a subscription
+/// works as that of [`ClusterChange`].
+#[derive(Clone, Debug)]
+pub enum PodChange {
+    /// A pod of this node appeared or changed, or its object is gone.
+    Pod(String, Option<Arc<Pod>>),
+    /// A Secret that some pod here uses changed.
+    Secret(String),
+    /// A ConfigMap that some pod here uses changed.
+    ConfigMap(String),
+    /// This node's own object.
+    Node(Option<Arc<Node>>),
+    /// The control plane has said what is so now, and all of it has been sent. Until then there is what an
+    /// earlier session left: pods may be gone since.
+    Synced,
+}

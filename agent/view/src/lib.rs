@@ -1,0 +1,31 @@
+//! The node's view of the cluster, which the agent, the data path and the volumes share.
+//!
+//! The agent's session fills [`ClusterState`] and implements [`ControlPlane`]. Everything else on the node subscribes
+//! to that state, and reports through [`EventSink`] and [`Health`]. This crate knows no session and no pod worker.
+
+// Layer: time, format versions and pure functions of objects
+mod change;
+pub mod clock;
+pub mod formats;
+pub mod pod;
+pub mod resources;
+pub mod static_pod;
+
+// Layer: what the node reports
+mod events;
+pub mod health;
+pub mod requests;
+
+// Layer: the copy of the cluster, in memory and on disk
+pub mod checkpoint;
+pub mod desired;
+
+// Layer: test support
+pub mod testing;
+
+pub use change::{ClusterChange, PodChange, PolicyChange, StorageChange, StorageSupport};
+pub use clock::Clock;
+pub use desired::ClusterState;
+pub use events::{Announcement, EventSink, Events};
+pub use health::{Health, HealthReport};
+pub use requests::{ApiObject, ApiRequest, ControlPlane, RequestError, Verb};

@@ -1,0 +1,60 @@
+//! A pod's names, and accessors of its spec. Pure.
+
+use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+/// `namespace/name`.
+pub fn key(meta: &ObjectMeta) -> String {
+    format!(
+        "{}/{}",
+        meta.namespace.as_deref().unwrap_or_default(),
+        meta.name.as_deref().unwrap_or_default()
+    )
+}
+
+/// Longest host name.
+pub const HOST_NAME_MAX: usize = 63;
+
+/// Host name of a pod, and its fully qualified name where it has a subdomain
+/// (the kubelet's `GeneratePodHostNameAndDomain`).
+pub fn host_names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
+    let spec = pod.spec.as_ref();
+    let overridden = spec.and_then(|spec| spec.hostname_override.clone());
+    let mut name = overridden
+        .clone()
+        .or_else(|| spec?.hostname.clone())
+        .filter(|name| !name.is_empty())
+        .or_else(|| pod.metadata.name.clone())
+        .unwrap_or_default();
+    name.truncate(HOST_NAME_MAX);
+    let name = name.trim_end_matches(['-', '.']).to_owned();
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let qualified = spec
+        .and_then(|spec| spec.subdomain.as_deref())
+        .filter(|subdomain| !subdomain.is_empty() && overridden.is_none())
+        .map(|subdomain| format!("{name}.{subdomain}.{namespace}.svc.{cluster_domain}"));
+    (name, qualified)
+}
+
+/// The name in a pod's UTS namespace.
+pub fn kernel_host_name(pod: &Pod, cluster_domain: &str) -> String {
+    let (name, qualified) = host_names(pod, cluster_domain);
+    let as_fqdn = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn);
+    // One that is too long fails the sandbox: see `check_host_name`.
+    qualified.filter(|_| as_fqdn == Some(true)).unwrap_or(name)
+}
+
+/// Whether the pod uses the node's network.
+pub fn is_host_network(pod: &Pod) -> bool {
+    pod.spec
+        .as_ref()
+        .and_then(|spec| spec.host_network)
+        .unwrap_or(false)
+}
+
+/// `spec.volumes`.
+pub fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    pod.spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten())
+}

@@ -1,0 +1,231 @@
+//! `local` PersistentVolumes: a directory or a block device that an administrator provides.
+//!
+//! A directory, or a device in `Block` mode, is bind-mounted for each pod. A device in `Filesystem`
+//! mode is mounted once at the staging path, and formatted first if `blkid` finds nothing on it.
+
+use std::ffi::OsStr;
+use std::io::Read;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
+
+use crate::bind::{self, failed};
+use crate::helper::Helper;
+use crate::kubelet_dir::KubeletDir;
+use crate::plugin::{
+    Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
+    blocking, pod_volume_dir,
+};
+
+const DEFAULT_FS_TYPE: &str = "ext4";
+/// The status of `blkid` when it recognizes nothing, and also when it cannot read the device.
+const NOTHING_FOUND: i32 = 2;
+
+/// The plugin.
+#[derive(Debug)]
+pub struct Disk(pub KubeletDir);
+
+fn definition(source: &Source) -> Option<&LocalVolumeSource> {
+    source.persistent()?.local.as_ref()
+}
+
+fn path(volume: &Volume) -> PathBuf {
+    definition(&volume.source).map_or("", |it| &it.path).into()
+}
+
+/// Whether the volume's path is a block device. Fails if it is of the wrong kind.
+async fn is_device(volume: &Volume) -> Result<bool, PluginError> {
+    let (path, is_block) = (path(volume), volume.source.is_block());
+    blocking(move || {
+        let shown = path.display();
+        let problem = match std::fs::metadata(&path).map(|it| it.file_type()) {
+            Ok(kind) if kind.is_block_device() => return Ok(true),
+            Ok(kind) if kind.is_dir() && !is_block => return Ok(false),
+            Ok(_) if is_block => "is not a block device",
+            Ok(_) => "is neither a directory nor a block device",
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => "does not exist",
+            Err(error) => return Err(failed(format!("stat {shown}"))(error)),
+        };
+        Err(PluginError::Failed(format!("path \"{shown}\" {problem}")))
+    })
+    .await
+}
+
+/// The file system on a device; `None` if the device is blank.
+async fn probe(device: &Path) -> Result<Option<String>, PluginError> {
+    let blkid = Helper::find("blkid", "util-linux")?;
+    let mut args = ["-p", "-o", "export", "--"].map(OsStr::new).to_vec();
+    args.push(device.as_ref());
+    let output = blkid.output(&args).await?;
+    if output.status.code() == Some(NOTHING_FOUND) && output.stderr.is_empty() {
+        return Ok(None);
+    }
+    if !output.status.success() {
+        return Err(blkid.failure(&output));
+    }
+    contents(device, &String::from_utf8_lossy(&output.stdout))
+}
+
+/// Reads the report of `blkid`. A partition has `PART_ENTRY_*` tags even when it is blank.
+fn contents(device: &Path, report: &str) -> Result<Option<String>, PluginError> {
+    let tag = |name: &str| report.lines().find_map(|line| line.strip_prefix(name));
+    match (tag("TYPE="), tag("PTTYPE=")) {
+        (None, Some(table)) => Err(PluginError::Failed(format!(
+            "{} has a {table} partition table and is not formatted; hint: use a partition",
+            device.display()
+        ))),
+        (fs_type, _) => Ok(fs_type.map(str::to_owned)),
+    }
+}
+
+async fn format(device: &Path, fs_type: &str) -> Result<(), PluginError> {
+    let package = format!("the tools for {fs_type}");
+    let mkfs = Helper::find(&format!("mkfs.{fs_type}"), &package)?;
+    // A device that is unreadable, or claimed by the kernel for RAID or LVM, only looks blank.
+    let path = device.to_owned();
+    blocking(move || {
+        let mut options = std::fs::File::options();
+        let file = options.read(true).custom_flags(libc::O_EXCL).open(&path);
+        file.and_then(|mut file| file.read_exact(&mut vec![0; 64 << 10]))
+            .map_err(failed(format_args!("read {}", path.display())))
+    })
+    .await?;
+    tracing::info!(device = %device.display(), fs_type, "formatting a blank device");
+    let mut args: Vec<&OsStr> = Vec::new();
+    if fs_type.starts_with("ext") {
+        args.extend(["-F", "-m0"].map(OsStr::new));
+    }
+    args.push(device.as_ref());
+    mkfs.run(&args).await
+}
+
+#[async_trait]
+impl VolumePlugin for Disk {
+    fn name(&self) -> &'static str {
+        "kubernetes.io/local-volume"
+    }
+
+    fn supports(&self, source: &Source) -> bool {
+        definition(source).is_some()
+    }
+
+    fn plan(&self, source: &Source, pod: &Pod) -> Result<Plan, PluginError> {
+        let LocalVolumeSource { path, fs_type } = definition(source).cloned().unwrap_or_default();
+        if !path.starts_with('/') {
+            return Err(PluginError::Failed(format!(
+                "invalid path {path:?}: expected an absolute path"
+            )));
+        }
+        let fs_type = fs_type.unwrap_or_default();
+        if !fs_type.chars().all(|it| it.is_ascii_alphanumeric()) {
+            return Err(PluginError::Failed(format!(
+                "invalid fsType {fs_type:?}: expected letters and digits"
+            )));
+        }
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let unique_name = source.unique_name(self.name(), pod);
+        Ok(Plan {
+            staging_path: Some(self.0.path().join("plugins").join(&unique_name)),
+            unique_name,
+            attachable: false,
+            target: Target::Managed(pod_volume_dir(self.0.path(), uid, self.name(), source)),
+        })
+    }
+
+    fn applies_fs_group_once(&self) -> bool {
+        true
+    }
+
+    async fn stage(&self, volume: &Volume, first: &Publication) -> Result<(), PluginError> {
+        let staging = volume.staging_path.clone().unwrap_or_default();
+        if !is_device(volume).await? || volume.source.is_block() || bind::is_mounted(&staging)? {
+            return Ok(());
+        }
+        let device = path(volume);
+        let wanted = definition(&volume.source).and_then(|it| it.fs_type.clone());
+        let wanted = wanted.filter(|it| !it.is_empty());
+        let fs_type = match (probe(&device).await?, wanted) {
+            (Some(_), Some(fs_type)) | (Some(fs_type), None) => fs_type,
+            (None, _) if first.read_only => {
+                return Err(PluginError::Failed(format!(
+                    "cannot mount unformatted disk {} as it is in read-only mode",
+                    device.display()
+                )));
+            }
+            (None, wanted) => {
+                let fs_type = wanted.unwrap_or_else(|| DEFAULT_FS_TYPE.to_owned());
+                format(&device, &fs_type).await?;
+                fs_type
+            }
+        };
+        // Not read-only for `first` alone: the next pod may write.
+        let options = volume.source.joined_options(false);
+        let mut args = ["-t", &fs_type, "-o", &options].map(OsStr::new).to_vec();
+        args.extend([device.as_os_str(), staging.as_os_str()]);
+        Helper::find("mount", "util-linux")?.run(&args).await
+    }
+
+    async fn unstage(&self, volume: &Volume) -> Result<(), PluginError> {
+        let staging = volume.staging_path.clone().unwrap_or_default();
+        blocking(move || bind::unmount(&staging)).await
+    }
+
+    async fn publish(
+        &self,
+        volume: &Volume,
+        publication: &Publication,
+        _pod: &Pod,
+    ) -> Result<Published, PluginError> {
+        let (mut source, mut options) = (path(volume), Vec::new());
+        if !is_device(volume).await? {
+            options = volume.source.mount_options().to_vec();
+        } else if !volume.source.is_block() {
+            source = volume.staging_path.clone().unwrap_or_default();
+            // The pod would write to the node's own disk.
+            if !bind::is_mounted(&source)? {
+                let message = format!("{} is no longer mounted", source.display());
+                return Err(PluginError::Failed(message));
+            }
+        }
+        let (target, read_only) = (publication.target.clone(), publication.read_only);
+        blocking(move || bind::publish(&source, target.path(), read_only, &options)).await?;
+        Ok(Published {
+            apply_fs_group: true,
+            republish_after: None,
+        })
+    }
+
+    async fn unpublish(&self, _: &Volume, publication: &Publication) -> Result<(), PluginError> {
+        let target = publication.target.clone();
+        blocking(move || bind::unmount(target.path())).await
+    }
+
+    async fn stats(
+        &self,
+        volume: &Volume,
+        publication: &Publication,
+    ) -> Result<Option<Stats>, PluginError> {
+        if volume.source.is_block() {
+            return Ok(None);
+        }
+        let target = publication.target.clone();
+        blocking(move || bind::file_system_stats(target.path()).map(Some)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_device_without_any_signature_is_blank() {
+        let contents = |report| contents(Path::new("/dev/x"), report);
+        assert_eq!(contents("DEVNAME=/dev/x\nPART_ENTRY_TYPE=0x83\n"), Ok(None));
+        let ext3 = contents("SEC_TYPE=ext2\nTYPE=ext3\n");
+        assert_eq!(ext3, Ok(Some("ext3".to_owned())));
+        let error = contents("PTTYPE=gpt\n").unwrap_err().to_string();
+        assert!(error.starts_with("/dev/x has a gpt partition table"));
+    }
+}

@@ -1,0 +1,155 @@
+//! Why a volume cannot be set up.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use pintle_host::budget::Exceeded;
+use pintle_view::RequestError;
+
+use crate::downward::DownwardError;
+use crate::plugin;
+
+/// Why a volume cannot be set up; Displayed in the `FailedMount` Event.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    /// One of the volumes.
+    #[error("MountVolume.SetUp failed for volume \"{volume}\" ")]
+    Volume {
+        /// Its name.
+        volume: String,
+        /// Why.
+        source: Box<VolumeError>,
+    },
+    /// A ConfigMap or Secret is missing.
+    #[error("{kind} \"{name}\" not found")]
+    NotFound {
+        /// `configmap` or `secret`.
+        kind: &'static str,
+        /// Its name.
+        name: String,
+    },
+    /// It lacks a key.
+    #[error("references non-existent {kind} key: {key}")]
+    NoKey {
+        /// `config` or `secret`.
+        kind: &'static str,
+        /// The key.
+        key: String,
+    },
+    /// A path that leads out of the volume.
+    #[error("path {path:?} is not allowed in a volume")]
+    Path {
+        /// As given.
+        path: String,
+    },
+    /// A `subPath` cannot be mounted.
+    #[error("failed to prepare subPath for volumeMount \"{volume}\" of container \"{container}\"")]
+    SubPath {
+        /// The volume's name.
+        volume: String,
+        /// The container's name.
+        container: String,
+        /// Why.
+        source: Box<VolumeError>,
+    },
+    /// Variables of a `subPathExpr` are unset or empty.
+    #[error("missing value for {0}")]
+    MissingValue(String),
+    /// The downward API does not know.
+    #[error(transparent)]
+    Downward(#[from] DownwardError),
+    /// The spec expands to more than its limit.
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
+    /// The type check of a host path.
+    #[error("hostPath type check failed: {path} is not a {wanted}")]
+    HostPath {
+        /// The path.
+        path: PathBuf,
+        /// What it should be.
+        wanted: &'static str,
+    },
+    /// The medium of an `emptyDir` cannot be used.
+    #[error(transparent)]
+    Medium(#[from] MediumError),
+    /// The image of an `image` volume cannot be used.
+    #[error(transparent)]
+    Image(#[from] pintle_image::ImageError),
+    /// No plugin.
+    #[error("no volume plugin matched: {kind} volumes are not supported by Pintle")]
+    Unsupported {
+        /// Which source.
+        kind: &'static str,
+    },
+    /// A mount of a volume that the pod does not have.
+    #[error("volumeMounts[].name \"{name}\" matches no volume")]
+    NoVolume {
+        /// The name.
+        name: String,
+    },
+    /// A container is to start without one of its persistent volumes.
+    #[error("cannot find volume \"{0}\" to mount into container")]
+    NotMounted(String),
+    /// Mounts cannot propagate through a host path.
+    #[error(
+        "path {path:?} is mounted on {mount:?} but it is not a shared mount; \
+         hint: run `mount --make-rshared` on it"
+    )]
+    NotShared {
+        /// The host path.
+        path: PathBuf,
+        /// The mount that holds it.
+        mount: PathBuf,
+    },
+    /// A volume's record is in an unsupported format.
+    #[error(transparent)]
+    Format(Box<pintle_view::formats::FormatError>),
+    /// An operation that plugins share.
+    #[error(transparent)]
+    Plugin(#[from] plugin::PluginError),
+    /// No token.
+    #[error("failed to fetch token")]
+    Token(#[source] RequestError),
+    /// A file operation.
+    #[error("cannot {operation} {path}")]
+    File {
+        /// What.
+        operation: &'static str,
+        /// Where.
+        path: PathBuf,
+        /// What the kernel said.
+        source: io::Error,
+    },
+    /// The background thread that does file operations died.
+    #[error("the file operations were aborted")]
+    Aborted,
+}
+
+impl VolumeError {
+    pub(crate) fn file<'a>(
+        operation: &'static str,
+        path: &'a Path,
+    ) -> impl FnOnce(io::Error) -> Self + 'a {
+        move |source| Self::File {
+            operation,
+            path: path.to_path_buf(),
+            source,
+        }
+    }
+}
+
+/// Why an `emptyDir` cannot have its medium, in the kubelet's words.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MediumError {
+    /// Neither the disk, memory nor huge pages.
+    #[error("unknown storage medium {0:?}")]
+    Unknown(String),
+    /// The pod requests no huge pages, or none of this size.
+    #[error(
+        "medium {0}: hugePages storage requested, but there is no resource request for huge pages"
+    )]
+    NotRequested(String),
+    /// The medium names no size, and the pod requests several.
+    #[error("medium: {0} can't be used if container requests multiple huge page sizes")]
+    Ambiguous(String),
+}

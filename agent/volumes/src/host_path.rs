@@ -1,0 +1,107 @@
+//! `hostPath` PersistentVolumes. The pod gets the path itself, so there is nothing to undo.
+
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod};
+use pintle_util::error::chain;
+
+use crate::VolumeError;
+use crate::directory::{make_directory, set_mode};
+use crate::kubelet_dir::KubeletDir;
+use crate::plugin::{
+    Plan, PluginError, Publication, Published, Source, Target, Volume, VolumePlugin, blocking,
+};
+
+/// The plugin.
+#[derive(Debug)]
+pub struct HostPath(pub KubeletDir);
+
+fn definition(source: &Source) -> Option<&HostPathVolumeSource> {
+    source.persistent()?.host_path.as_ref()
+}
+
+#[async_trait]
+impl VolumePlugin for HostPath {
+    fn name(&self) -> &'static str {
+        "kubernetes.io/host-path"
+    }
+
+    fn supports(&self, source: &Source) -> bool {
+        definition(source).is_some()
+    }
+
+    fn plan(&self, source: &Source, pod: &Pod) -> Result<Plan, PluginError> {
+        source.refuse_block("hostPath")?;
+        if !source.mount_options().is_empty() {
+            let message = "mount options are not supported for this volume type";
+            return Err(PluginError::Failed(message.to_owned()));
+        }
+        let path = definition(source).map_or("", |it| &it.path);
+        Ok(Plan {
+            unique_name: source.unique_name(self.name(), pod),
+            attachable: false,
+            staging_path: None,
+            target: Target::Host(self.0.to_host(Path::new(path))),
+        })
+    }
+
+    async fn publish(
+        &self,
+        volume: &Volume,
+        publication: &Publication,
+        _pod: &Pod,
+    ) -> Result<Published, PluginError> {
+        let source = definition(&volume.source).cloned().unwrap_or_default();
+        let target = publication.target.clone();
+        blocking(move || {
+            host_path(target.path(), &source).map_err(|error| PluginError::Failed(chain(&error)))
+        })
+        .await?;
+        Ok(Published::default())
+    }
+
+    async fn unpublish(&self, _: &Volume, _: &Publication) -> Result<(), PluginError> {
+        Ok(())
+    }
+}
+
+pub(crate) fn host_path(path: &Path, source: &HostPathVolumeSource) -> Result<(), VolumeError> {
+    let kind = std::fs::metadata(path).ok().map(|meta| meta.file_type());
+    let check = |holds: bool, wanted: &'static str| {
+        if holds {
+            Ok(())
+        } else {
+            Err(VolumeError::HostPath {
+                path: path.to_path_buf(),
+                wanted,
+            })
+        }
+    };
+    let is = |test: fn(&std::fs::FileType) -> bool| kind.as_ref().is_some_and(test);
+    match source.type_.as_deref().unwrap_or_default() {
+        "DirectoryOrCreate" => {
+            if kind.is_none() {
+                make_directory(path, 0o755)?;
+                return Ok(());
+            }
+            check(is(std::fs::FileType::is_dir), "directory")
+        }
+        "Directory" => check(is(std::fs::FileType::is_dir), "directory"),
+        "FileOrCreate" => {
+            if kind.is_none() {
+                std::fs::write(path, "").map_err(VolumeError::file("create", path))?;
+                return set_mode(path, 0o644);
+            }
+            check(is(std::fs::FileType::is_file), "file")
+        }
+        "File" => check(is(std::fs::FileType::is_file), "file"),
+        "Socket" => check(is(std::fs::FileType::is_socket), "socket"),
+        "CharDevice" => check(is(std::fs::FileType::is_char_device), "character device"),
+        "BlockDevice" => check(is(std::fs::FileType::is_block_device), "block device"),
+        // As the container runtimes do: what is not there becomes a directory.
+        _ if kind.is_none() => make_directory(path, 0o755),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,45 @@
+//! Volumes and the files every container gets.
+//!
+//! Owns `agent/pods/<uid>/volumes` (what may stay on disk) and `run-dir/volumes/<uid>` (what
+//! must not: Secrets, tokens, memory). Watches the ConfigMaps and Secrets of its pods through
+//! the node's view; changes files and mounts. Reacts next: the pod worker, which starts
+//! containers on them, and programs that re-read their configuration.
+
+// Layer: directories of the host, kernel calls and the plugin interface
+pub mod downward;
+pub mod kubelet_dir;
+pub mod logs;
+mod ownership;
+pub mod plugin;
+mod sys;
+mod token;
+
+// Layer: files and mounts
+mod bind;
+mod directory;
+mod error;
+mod helper;
+mod hugetlbfs;
+pub mod labelling;
+pub mod mounted;
+pub mod propagation;
+pub mod subpath;
+
+// Layer: the kubelet's plugin protocol, which device plugins use too
+pub mod sockets;
+
+// Layer: volume plugins
+pub mod csi;
+pub mod disk;
+pub mod host_path;
+pub mod local;
+pub mod nfs;
+
+// Layer: one task for each persistent volume
+pub mod manager;
+
+// Layer: all volumes of a pod
+pub mod pod;
+
+pub use error::{MediumError, VolumeError};
+pub use pod::{Prepared, VolumeConfig, Volumes};

@@ -1,0 +1,206 @@
+//! The node's half of the built-in class: one directory per volume, limited by a project quota.
+//!
+//! The directory is created at first use, and the PersistentVolume is annotated before any pod sees
+//! it. From then on a missing directory is an error. [`Local::reclaim`] deletes the data. Who reacts
+//! next: the pod, and the provisioner, which reads the annotation.
+
+mod project;
+mod reclaim;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
+use pintle_util::error::chain;
+use pintle_view::{ClusterState, ControlPlane, EventSink, RequestError};
+use serde_json::json;
+
+use crate::plugin::{
+    Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
+    blocking,
+};
+use store::Limit;
+pub use store::{Entry, Store, StoreError};
+
+/// The plugin of the built-in class. Cheap to clone.
+#[derive(Clone)]
+pub struct Local {
+    store: Store,
+    node_name: Arc<str>,
+    state: ClusterState,
+    control_plane: Arc<dyn ControlPlane>,
+    events: EventSink,
+}
+
+impl Local {
+    /// The plugin for the volumes in `store`.
+    pub fn new(
+        store: Store,
+        node_name: &str,
+        state: ClusterState,
+        control_plane: Arc<dyn ControlPlane>,
+        events: EventSink,
+    ) -> Self {
+        Self {
+            store,
+            node_name: node_name.into(),
+            state,
+            control_plane,
+            events,
+        }
+    }
+
+    /// The name of the volume's directory, if this node can provide the volume.
+    fn directory_name<'a>(&self, volume: &'a PersistentVolume) -> Result<&'a str, PluginError> {
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        let source = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
+        // Equal names keep two objects from sharing a directory that one of them could delete.
+        if source.is_none_or(|source| source.volume_handle != name)
+            || name.contains('/')
+            || matches!(name, "" | "." | "..")
+        {
+            return Err(PluginError::Failed(format!(
+                "invalid volumeHandle: expected the volume's name {name:?}"
+            )));
+        }
+        if storage::local_node(volume) != Some(&*self.node_name) {
+            return Err(PluginError::Failed(format!(
+                "volume {name} is not on this node: its annotation {LOCAL_NODE} is not {:?}",
+                self.node_name
+            )));
+        }
+        Ok(name)
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Store, &str) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, PluginError> {
+        let (store, name) = (self.store.clone(), name.to_owned());
+        let failed = |error: StoreError| PluginError::Failed(chain(&error));
+        blocking(move || work(&store, &name).map_err(failed)).await
+    }
+
+    /// Creates the directory if the volume is new, and applies the volume's size.
+    async fn prepare(&self, volume: &Volume, user: &Publication) -> Result<(), PluginError> {
+        let Source::Persistent(recorded) = &volume.source else {
+            let message = format!("{LOCAL_DRIVER} has no inline volumes");
+            return Err(PluginError::Failed(message));
+        };
+        let name = self.directory_name(recorded)?;
+        let cached = self.state.persistent_volume(name);
+        let known = || std::iter::once(&**recorded).chain(cached.as_deref());
+        let bytes = known().map(storage::capacity).max().unwrap_or_default();
+        // The local copy may predate the annotation, so only the server can say that a volume is new.
+        let is_new = !known().any(is_created) && {
+            let stored = self.control_plane.get::<PersistentVolume>(None, name);
+            !is_created(&stored.await.map_err(request_failed("read"))?)
+        };
+        let claim = user.claim.as_deref().unwrap_or_default();
+        let key = format!("{}/{claim}", user.namespace);
+        let prepare = move |store: &Store, name: &str| {
+            store.prepare(name, &key, bytes.unsigned_abs(), is_new)
+        };
+        let limit = self.on_disk(name, prepare).await?;
+        if is_new {
+            let patch = json!({"metadata": {
+                "uid": recorded.metadata.uid,
+                "annotations": {LOCAL_CREATED: "true"},
+            }});
+            self.control_plane
+                .patch::<PersistentVolume>(None, name, &patch, None)
+                .await
+                .map_err(request_failed("annotate"))?;
+        }
+        if (limit == Limit::Lapsed || (is_new && limit == Limit::Unsupported))
+            && let Some(claim) = self.state.claim(&user.namespace, claim)
+        {
+            let message = format!(
+                "The size of volume {name} is not enforced: the file system of {} on node {} has no project quotas",
+                self.store.data(name).display(),
+                self.node_name
+            );
+            self.events
+                .warning(&*claim, "VolumeSizeNotEnforced", message);
+        }
+        Ok(())
+    }
+}
+
+fn is_created(volume: &PersistentVolume) -> bool {
+    storage::annotation(&volume.metadata, LOCAL_CREATED).is_some()
+}
+
+fn request_failed(action: &'static str) -> impl FnOnce(RequestError) -> PluginError {
+    move |error| PluginError::Failed(format!("failed to {action} the PersistentVolume: {error}"))
+}
+
+#[async_trait]
+impl VolumePlugin for Local {
+    fn name(&self) -> &'static str {
+        LOCAL_DRIVER
+    }
+
+    fn supports(&self, source: &Source) -> bool {
+        let csi = source.persistent().and_then(|spec| spec.csi.as_ref());
+        csi.is_some_and(|csi| csi.driver == LOCAL_DRIVER)
+    }
+
+    fn plan(&self, source: &Source, _pod: &Pod) -> Result<Plan, PluginError> {
+        match source {
+            Source::Persistent(volume)
+                if !source.is_block() && source.mount_options().is_empty() =>
+            {
+                let name = self.directory_name(volume)?;
+                Ok(Plan {
+                    unique_name: storage::unique_name(LOCAL_DRIVER, name),
+                    attachable: false,
+                    staging_path: None,
+                    target: Target::Host(self.store.data(name)),
+                })
+            }
+            _ => Err(PluginError::Failed(format!(
+                "volumeMode Block and mountOptions are not supported by {LOCAL_DRIVER}"
+            ))),
+        }
+    }
+
+    fn applies_fs_group_once(&self) -> bool {
+        true
+    }
+
+    async fn publish(
+        &self,
+        volume: &Volume,
+        publication: &Publication,
+        _pod: &Pod,
+    ) -> Result<Published, PluginError> {
+        self.prepare(volume, publication).await?;
+        Ok(Published {
+            apply_fs_group: true,
+            republish_after: None,
+        })
+    }
+
+    async fn unpublish(&self, _: &Volume, _: &Publication) -> Result<(), PluginError> {
+        Ok(())
+    }
+
+    async fn expand(
+        &self,
+        volume: &Volume,
+        publication: &Publication,
+        _bytes: u64,
+    ) -> Result<(), PluginError> {
+        self.prepare(volume, publication).await
+    }
+
+    async fn stats(&self, volume: &Volume, _: &Publication) -> Result<Option<Stats>, PluginError> {
+        self.on_disk(volume.source.name(), Store::stats).await
+    }
+}

@@ -1,0 +1,153 @@
+//! Deletes the data of released volumes, and reports directories that have no PersistentVolume.
+//!
+//! Watches this node's built-in volumes. Only an object that exists can cause a deletion: one may be
+//! absent because a snapshot was restored or the node has joined another cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use pintle_kube_types::storage::{self, LOCAL_DRIVER, LOCAL_FINALIZER};
+use pintle_view::{StorageChange, StorageSupport};
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::{Entry, Local, Store, StoreError};
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// What became of a volume that is to be deleted.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// Nothing more to do until the object changes.
+    Done,
+    Retry,
+}
+
+impl Local {
+    /// Reclaims volumes until it is dropped. A volume waits while `is_in_use` holds for its unique
+    /// name, as after a pod was force-deleted; `uses` changes when that may have ended.
+    pub async fn reclaim(
+        self,
+        is_in_use: impl Fn(&str) -> bool + Send + Sync,
+        mut uses: watch::Receiver<()>,
+    ) {
+        let mut changes = self.state.subscribe_storage();
+        let (mut pending, mut failed) = (BTreeSet::new(), BTreeSet::new());
+        let mut retry_at = Instant::now();
+        loop {
+            tokio::select! {
+                change = changes.recv() => match change {
+                    Some(StorageChange::Volume(name)) => match self.state.persistent_volume(&name) {
+                        Some(volume) if self.is_condemned(&volume) => {
+                            pending.insert(name);
+                        }
+                        Some(_) => {
+                            pending.remove(&name);
+                        }
+                        None => {
+                            pending.remove(&name);
+                            let entry = self.on_disk(&name, |store, name| Ok(store.entry(name)));
+                            self.report(entry.await.ok().flatten());
+                        }
+                    },
+                    Some(StorageChange::Support(StorageSupport::Synced)) => {
+                        let this = self.clone();
+                        match self.on_disk("", move |_, _| this.orphans()).await {
+                            Ok(orphans) => self.report(orphans),
+                            Err(error) => tracing::warn!(%error, "failed to list volumes"),
+                        }
+                    }
+                    Some(_) => continue,
+                    None => return,
+                },
+                Ok(()) = uses.changed(), if !pending.is_empty() => {}
+                () = sleep_until(retry_at), if !failed.is_empty() => pending.append(&mut failed),
+            }
+            for name in std::mem::take(&mut pending) {
+                if is_in_use(&storage::unique_name(LOCAL_DRIVER, &name)) {
+                    pending.insert(name);
+                } else if Box::pin(self.delete(&name)).await == Outcome::Retry {
+                    if failed.is_empty() {
+                        retry_at = Instant::now() + RETRY_DELAY;
+                    }
+                    failed.insert(name);
+                }
+            }
+        }
+    }
+
+    /// The volumes on disk that the cluster does not know; none until a server has sent its state. Blocks.
+    pub fn orphans(&self) -> Result<Vec<Entry>, StoreError> {
+        if self.state.storage_support() != StorageSupport::Synced {
+            return Ok(Vec::new());
+        }
+        let mut entries = self.store.list()?;
+        entries.retain(|entry| self.state.persistent_volume(&entry.name).is_none());
+        Ok(entries)
+    }
+
+    fn report(&self, orphans: impl IntoIterator<Item = Entry>) {
+        for orphan in orphans {
+            let message = format!("Keeping data that has no PersistentVolume: {orphan}");
+            tracing::warn!("{message}");
+            let node = self.state.node();
+            self.events
+                .node(node.as_deref(), true, "OrphanedVolume", message);
+        }
+    }
+
+    fn is_condemned(&self, volume: &PersistentVolume) -> bool {
+        let (Some(spec), Some(status)) = (&volume.spec, &volume.status) else {
+            return false;
+        };
+        let mut finalizers = volume.metadata.finalizers.iter().flatten();
+        let claim = (spec.claim_ref.as_ref()).and_then(|claim| claim.uid.as_deref());
+        status.phase.as_deref() == Some("Released")
+            && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
+            && claim.is_some_and(|uid| !uid.is_empty())
+            && volume.metadata.deletion_timestamp.is_some()
+            && finalizers.any(|finalizer| finalizer == LOCAL_FINALIZER)
+            && storage::local_node(volume) == Some(&*self.node_name)
+    }
+
+    /// Deletes a volume's data and then its finalizer.
+    pub(super) async fn delete(&self, name: &str) -> Outcome {
+        // The local copy may be a checkpoint from before the policy was changed to Retain.
+        self.control_plane.connected().await;
+        let volume: PersistentVolume = match self.control_plane.get(None, name).await {
+            Ok(volume) if self.is_condemned(&volume) => volume,
+            Err(error) if self.state.persistent_volume(name).is_some() => {
+                tracing::debug!(name, %error, "failed to read a released volume");
+                return Outcome::Retry;
+            }
+            _ => return Outcome::Done,
+        };
+        // A volume with an invalid handle has never had a directory.
+        if self.directory_name(&volume).is_ok()
+            && let Err(error) = self.on_disk(name, Store::delete).await
+        {
+            self.events
+                .warning(&volume, "VolumeFailedDelete", error.to_string());
+            return Outcome::Retry;
+        }
+        let finalizers = volume.metadata.finalizers.iter().flatten();
+        let others: Vec<_> = finalizers.filter(|it| *it != LOCAL_FINALIZER).collect();
+        let patch = json!({"metadata": {
+            "resourceVersion": volume.metadata.resource_version,
+            "finalizers": others,
+        }});
+        let patched = self
+            .control_plane
+            .patch::<PersistentVolume>(None, name, &patch, None);
+        match patched.await {
+            // After a conflict, the change that caused it brings the volume back.
+            Err(error) if !error.is_gone() => {
+                tracing::warn!(name, %error, "failed to remove the finalizer of a deleted volume");
+                Outcome::Retry
+            }
+            _ => Outcome::Done,
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! The built-in volumes on disk. Every call blocks.
+//!
+//! ```text
+//! DATA_DIR/volumes/NAME/volume.json   the record, written after `data` is durable
+//!                       data/         what pods see
+//!                       deleted/      `data` while it is being deleted, so no pod sees half of it
+//! DATA_DIR/agent/volumes-disk         exists if `volumes` has been a disk of its own
+//! ```
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use pintle_host::remove;
+use pintle_kube_types::quantity::{Format, Quantity};
+use pintle_util::atomic::{self, Durability};
+use serde::{Deserialize, Serialize};
+
+use super::project;
+use crate::plugin::Stats;
+use crate::sys::quota;
+
+const RECORD: &str = "volume.json";
+const DATA: &str = "data";
+const DELETED: &str = "deleted";
+
+/// Why an operation on a volume's directory failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// The volume was in use before, and its directory is gone.
+    #[error(
+        "the volume's data is missing from {}: mount its disk or restore the directory, or delete the claim to start with an empty volume",
+        .0.display()
+    )]
+    Lost(PathBuf),
+    /// The volumes were on a disk of their own, which is not there.
+    #[error(
+        "the disk of {} is not mounted: mount it, or remove {} if it is gone for good",
+        root.display(), note.display()
+    )]
+    NoDisk {
+        /// The volumes' directory.
+        root: PathBuf,
+        /// The file that records that it had a disk.
+        note: PathBuf,
+    },
+    /// A system call failed.
+    #[error("failed to {action} {}", path.display())]
+    File {
+        /// The operation.
+        action: &'static str,
+        /// Its file.
+        path: PathBuf,
+        /// The kernel's error.
+        source: io::Error,
+    },
+}
+
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+    move |source| StoreError::File {
+        action,
+        path: path.to_owned(),
+        source,
+    }
+}
+
+/// What a directory belongs to, for when there is no API object to ask.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// Name of the PersistentVolume.
+    pub(super) volume: String,
+    /// `namespace/name` of the claim that used it last.
+    pub(super) claim: String,
+    pub(super) bytes: u64,
+    /// ID of its project quota.
+    pub(super) project: Option<u32>,
+}
+
+/// Whether a volume's size is enforced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Limit {
+    Enforced,
+    Unsupported,
+    /// It was enforced before, but the file system now has no project quotas.
+    Lapsed,
+}
+
+/// A volume found on disk. It displays as its claim, size and path.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// Name of the PersistentVolume.
+    pub name: String,
+    path: PathBuf,
+    record: Option<Record>,
+}
+
+impl std::fmt::Display for Entry {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let path = self.path.to_string_lossy();
+        let path = path.escape_debug();
+        let Some(record) = &self.record else {
+            return write!(out, "unknown claim at {path}");
+        };
+        let bytes = i64::try_from(record.bytes).unwrap_or(i64::MAX);
+        let format = if bytes % 1000 == 0 && bytes % (1 << 20) != 0 {
+            Format::DecimalSi
+        } else {
+            Format::BinarySi
+        };
+        let size = Quantity::from_units(bytes, format);
+        let claim = record.claim.escape_debug();
+        write!(out, "claim {claim} ({size}) at {path}")
+    }
+}
+
+/// The directory that holds a node's built-in volumes.
+#[derive(Clone, Debug)]
+pub struct Store {
+    root: PathBuf,
+}
+
+impl Store {
+    /// The volumes of the instance with this data directory.
+    pub fn new(data_dir: &Path) -> Self {
+        Self {
+            root: data_dir.join("volumes"),
+        }
+    }
+
+    /// All volumes, by name.
+    pub fn list(&self) -> Result<Vec<Entry>, StoreError> {
+        let mut names: Vec<OsString> = match fs::read_dir(&self.root) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries
+                .and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect())
+                .map_err(failed("read", &self.root))?,
+        };
+        names.sort();
+        let names = names.iter().filter_map(|name| name.to_str());
+        Ok(names.filter_map(|name| self.entry(name)).collect())
+    }
+
+    /// One volume, unless nothing of it is on disk.
+    pub(super) fn entry(&self, name: &str) -> Option<Entry> {
+        let path = self.root.join(name);
+        let parts = [RECORD, DATA, DELETED];
+        parts
+            .iter()
+            .any(|part| path.join(part).exists())
+            .then(|| Entry {
+                name: name.to_owned(),
+                record: self.record(name).ok().flatten(),
+                path,
+            })
+    }
+
+    /// The directory that pods see.
+    pub(super) fn data(&self, name: &str) -> PathBuf {
+        self.root.join(name).join(DATA)
+    }
+
+    /// `None` also for a damaged record or that of a copied volume: the data is usable without one.
+    fn record(&self, name: &str) -> Result<Option<Record>, StoreError> {
+        let path = self.root.join(name).join(RECORD);
+        match fs::read(&path) {
+            Ok(bytes) => {
+                let record = serde_json::from_slice::<Record>(&bytes).ok();
+                Ok(record.filter(|record| record.volume == name))
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("read", &path)(error)),
+        }
+    }
+
+    fn save(&self, record: &Record) -> Result<(), StoreError> {
+        let path = self.root.join(&record.volume).join(RECORD);
+        serde_json::to_vec(record)
+            .map_err(io::Error::from)
+            .and_then(|bytes| atomic::write(&path, &bytes, 0o600, Durability::Full))
+            .map_err(failed("write", &path))
+    }
+
+    /// Fails if the volumes had a disk of their own and now have none: what is absent is then not gone.
+    fn check_disk(&self) -> Result<(), StoreError> {
+        let (root, note) = (&self.root, self.root.with_file_name("agent/volumes-disk"));
+        let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+        let has_disk = remove::is_mount_point(root).map_err(failed("inspect", root))?
+            || device(root).is_some_and(|own| Some(own) != root.parent().and_then(device));
+        match (has_disk, note.exists()) {
+            (true, false) => {
+                atomic::write(&note, b"", 0o600, Durability::Full).map_err(failed("write", &note))
+            }
+            (false, true) => Err(StoreError::NoDisk {
+                root: root.clone(),
+                note,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes a volume ready for a pod and limits it to `bytes`. Its directory is created only if it
+    /// `is_new`: no pod has ever used it.
+    pub(super) fn prepare(
+        &self,
+        name: &str,
+        claim: &str,
+        bytes: u64,
+        is_new: bool,
+    ) -> Result<Limit, StoreError> {
+        self.check_disk()?;
+        let (data, old) = (self.data(name), self.record(name)?);
+        if is_new && old.is_none() {
+            self.create(name).map_err(failed("create", &data))?;
+        }
+        let directory = match File::open(&data) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(StoreError::Lost(data));
+            }
+            opened => opened.map_err(failed("open", &data))?,
+        };
+        let quota_failed = || failed("set the project quota of", &data);
+        let is_enforced = quota::is_enforced(directory.as_fd()).map_err(quota_failed())?;
+        let mut record = Record {
+            volume: name.to_owned(),
+            claim: claim.to_owned(),
+            bytes,
+            project: old.as_ref().and_then(|old| old.project),
+        };
+        // Held until the limit marks the ID as taken.
+        let mut reservation = None;
+        if is_enforced && record.project.is_none() {
+            let (id, guard) = project::allocate(&directory, name).map_err(quota_failed())?;
+            (record.project, reservation) = (Some(id), Some(guard));
+        }
+        if old.as_ref() != Some(&record) {
+            self.save(&record)?;
+        }
+        match record.project {
+            Some(id) if is_enforced => {
+                quota::set_limit(directory.as_fd(), id, bytes).map_err(quota_failed())?;
+                drop(reservation);
+                project::assign(&directory, &data, id).map_err(quota_failed())?;
+                Ok(Limit::Enforced)
+            }
+            Some(_) => Ok(Limit::Lapsed),
+            None => Ok(Limit::Unsupported),
+        }
+    }
+
+    fn create(&self, name: &str) -> io::Result<()> {
+        let data = self.data(name);
+        // The parents keep other users of the host out; any user of a pod may write.
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&data)?;
+        fs::set_permissions(&data, Permissions::from_mode(0o777))?;
+        (data.ancestors().take(4)).try_for_each(|directory| File::open(directory)?.sync_all())
+    }
+
+    /// Deletes a volume durably. Succeeds if nothing of it is left.
+    pub(super) fn delete(&self, name: &str) -> Result<(), StoreError> {
+        self.check_disk()?;
+        let path = self.root.join(name);
+        let directory = match File::open(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            opened => opened.map_err(failed("open", &path))?,
+        };
+        let project = self.record(name)?.and_then(|record| record.project);
+        let deleted = path.join(DELETED);
+        let steps = || {
+            remove::tree(&deleted)?;
+            match fs::rename(path.join(DATA), &deleted) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                renamed => renamed?,
+            }
+            directory.sync_all()?;
+            remove::tree(&deleted)?;
+            if let Some(id) = project
+                && quota::is_enforced(directory.as_fd())?
+            {
+                quota::set_limit(directory.as_fd(), id, 0)?;
+            }
+            remove::tree(&path)?;
+            File::open(&self.root)?.sync_all()
+        };
+        steps().map_err(failed("delete", &path))
+    }
+
+    /// A volume's usage. Without a project quota this walks all its files.
+    pub(super) fn stats(&self, name: &str) -> Result<Option<Stats>, StoreError> {
+        let Some(record) = self.record(name)? else {
+            return Ok(None);
+        };
+        let data = self.data(name);
+        let measure = || {
+            let directory = File::open(&data)?;
+            let (used, inodes) = match record.project {
+                Some(id) if quota::is_enforced(directory.as_fd())? => {
+                    let usage = quota::usage(directory.as_fd(), id)?;
+                    (usage.bytes, usage.inodes)
+                }
+                _ => project::count(&data),
+            };
+            let disk = rustix::fs::statvfs(&self.root)?;
+            let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+            io::Result::Ok(Stats {
+                capacity_bytes: Some(record.bytes),
+                used_bytes: Some(used),
+                available_bytes: Some(record.bytes.saturating_sub(used).min(free)),
+                inodes: Some(inodes.saturating_add(disk.f_ffree)),
+                inodes_used: Some(inodes),
+                inodes_free: Some(disk.f_ffree),
+                abnormal: None,
+            })
+        };
+        measure().map(Some).map_err(failed("measure", &data))
+    }
+}

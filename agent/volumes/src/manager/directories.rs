@@ -1,0 +1,61 @@
+//! The staging and target paths in the kubelet directory. Nothing here removes recursively.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use parking_lot::Mutex;
+use pintle_util::error::chain;
+
+use super::ManagerConfig;
+use crate::bind::{self, failed, uncertain};
+use crate::plugin::PluginError;
+use crate::{kubelet_dir, propagation};
+
+/// Keeps an empty parent from being removed while another volume creates a directory in it.
+static PARENTS: Mutex<()> = Mutex::new(());
+
+/// Creates a directory, with the kubelet directory on a shared mount above it.
+pub(super) fn create(config: &ManagerConfig, directory: &Path) -> Result<(), PluginError> {
+    if bind::is_mounted(directory)? {
+        return Ok(());
+    }
+    propagation::share_kubelet_dir(&config.kubelet_dir, &config.memory_dir)
+        .map_err(|error| PluginError::Failed(chain(&error)))?;
+    let _parents = PARENTS.lock();
+    kubelet_dir::create(directory).map_err(failed(format_args!("create {}", directory.display())))
+}
+
+/// Unmounts a path, then removes it and its parents as far as they are empty.
+pub(super) fn remove(config: &ManagerConfig, path: &Path) -> Result<(), PluginError> {
+    bind::unmount(path)?;
+    let removed = fs::symlink_metadata(path).and_then(|found| {
+        if found.is_dir() {
+            fs::remove_dir(path)
+        } else if found.is_file() && found.len() > 0 {
+            Err(ErrorKind::DirectoryNotEmpty.into())
+        } else {
+            fs::remove_file(path)
+        }
+    });
+    match removed {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+            tracing::warn!(path = %path.display(), "kept an unmounted volume path that has data");
+        }
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Err(uncertain(format!("remove {}", path.display()))(error));
+        }
+        _ => {}
+    }
+    let _parents = PARENTS.lock();
+    for parent in path.ancestors().skip(1) {
+        // `pods` and `plugins` stay: drivers have them mounted.
+        let inner = parent.strip_prefix(config.kubelet_dir.path());
+        if !inner.is_ok_and(|inner| inner.components().count() > 1)
+            || fs::remove_dir(parent).is_err_and(|error| error.kind() != ErrorKind::NotFound)
+        {
+            break;
+        }
+    }
+    Ok(())
+}

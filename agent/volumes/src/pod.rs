@@ -1,0 +1,458 @@
+//! The volumes of a pod, and the files that every container gets.
+
+mod atomic;
+mod files;
+mod hosts;
+pub mod image;
+mod nested;
+mod payload;
+mod persistent;
+mod resolv;
+mod token;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod, Volume, VolumeMount};
+use k8s_openapi::jiff::Timestamp;
+use pintle_host::budget::Budget;
+use pintle_image::process::clean;
+use pintle_shim::spec::Mount;
+use pintle_view::pod::volumes;
+use pintle_view::{Clock, ClusterState, ControlPlane, resources};
+
+use crate::directory::{make_directory, make_empty};
+use crate::downward::{Downward, expand};
+use crate::host_path::host_path;
+use crate::kubelet_dir::KubeletDir;
+use crate::logs::LogDir;
+use crate::manager::{self, VolumeManager};
+use crate::ownership::fs_group;
+use crate::{VolumeError, hugetlbfs, mounted, plugin, subpath};
+use payload::Payload;
+
+/// The directory of a pod's subPath mounts, beside its volumes in memory.
+const SUB_PATHS: &str = ".subpaths";
+
+/// What the room is told once.
+#[derive(Clone, Debug)]
+pub struct VolumeConfig {
+    /// `agent/pods`.
+    pub pods_dir: PathBuf,
+    /// `run-dir/volumes`, in memory.
+    pub memory_dir: PathBuf,
+    /// Where host paths below `/var/lib/kubelet` really are.
+    pub kubelet_dir: KubeletDir,
+    /// Where the container logs in `/var/log` really are.
+    pub log_dir: LogDir,
+    /// Domain of cluster names.
+    pub cluster_domain: String,
+    /// Where pods ask for names.
+    pub cluster_dns: IpAddr,
+}
+
+impl VolumeConfig {
+    fn to_host(&self, path: &Path) -> PathBuf {
+        (self.log_dir.to_host(path)).unwrap_or_else(|| self.kubelet_dir.to_host(path))
+    }
+}
+
+/// Volumes of all pods. Cheap to clone.
+#[derive(Clone)]
+pub struct Volumes {
+    config: Arc<VolumeConfig>,
+    state: ClusterState,
+    control_plane: Arc<dyn ControlPlane>,
+    clock: Clock,
+    manager: Option<VolumeManager>,
+}
+
+impl std::fmt::Debug for Volumes {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .debug_struct("Volumes")
+            .field("config", &self.config)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What preparing found out.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Prepared {
+    /// When a token must be renewed by preparing again.
+    pub refresh_at: Option<Timestamp>,
+}
+
+impl Volumes {
+    /// The room; makes its directory in memory.
+    pub fn build(
+        config: VolumeConfig,
+        state: ClusterState,
+        control_plane: Arc<dyn ControlPlane>,
+        clock: Clock,
+    ) -> Result<Self, VolumeError> {
+        mounted::ensure_memory(&config.memory_dir)?;
+        Ok(Self {
+            config: Arc::new(config),
+            state,
+            control_plane,
+            clock,
+            manager: None,
+        })
+    }
+
+    /// Directory of a pod.
+    pub fn pod_dir(&self, uid: &str) -> PathBuf {
+        self.config.pods_dir.join(uid)
+    }
+
+    /// Sets up all volumes of a pod, or brings them up to date. Idempotent.
+    pub async fn prepare(&self, pod: &Pod, downward: &Downward) -> Result<Prepared, VolumeError> {
+        let tokens = token::fetch(self, pod).await?;
+        let refresh_at = tokens.values().filter_map(|token| token.refresh_at).min();
+        let (room, pod, downward) = (self.clone(), pod.clone(), downward.clone());
+        let may_hang = may_hang(&pod);
+        file_work(may_hang, move || room.set_up(&pod, &downward, &tokens)).await?;
+        Ok(Prepared { refresh_at })
+    }
+
+    fn set_up(
+        &self,
+        pod: &Pod,
+        downward: &Downward,
+        tokens: &token::Tokens,
+    ) -> Result<(), VolumeError> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        make_directory(&self.pod_dir(uid), 0o750)?;
+        let mut budget = payload::budget();
+        for volume in volumes(pod) {
+            self.set_up_one(pod, uid, volume, downward, tokens, &mut budget)
+                .map_err(|source| VolumeError::Volume {
+                    volume: volume.name.clone(),
+                    source: Box::new(source),
+                })?;
+        }
+        Ok(())
+    }
+
+    fn set_up_one(
+        &self,
+        pod: &Pod,
+        uid: &str,
+        volume: &Volume,
+        downward: &Downward,
+        tokens: &token::Tokens,
+        budget: &mut Budget,
+    ) -> Result<(), VolumeError> {
+        if let Some(source) = &volume.empty_dir {
+            return self.empty_dir(pod, uid, &volume.name, source, downward);
+        }
+        if let Some(source) = &volume.host_path {
+            let path = self.config.to_host(Path::new(&source.path));
+            (self.config.kubelet_dir.prepare_for(&path))
+                .map_err(VolumeError::file("create", &path))?;
+            return host_path(&path, source);
+        }
+        if manager::is_managed(volume) && self.manager.is_some() {
+            return Ok(());
+        }
+        if volume.image.is_some() {
+            // Mounted when a container that uses it starts.
+            return Ok(());
+        }
+        let payload = payload::of_volume(pod, volume, &self.state, downward, tokens, budget)?;
+        let Some(payload) = payload else {
+            return Err(VolumeError::Unsupported {
+                kind: payload::kind(volume),
+            });
+        };
+        self.write(pod, uid, &volume.name, &payload)
+    }
+
+    fn write(
+        &self,
+        pod: &Pod,
+        uid: &str,
+        name: &str,
+        payload: &Payload,
+    ) -> Result<(), VolumeError> {
+        let directory = self.memory_path(uid, name);
+        make_directory(&directory, 0o777)?;
+        let stamp = self.clock.now().as_nanosecond().to_string();
+        atomic::write(&directory, payload, fs_group(pod), &stamp).map(drop)
+    }
+
+    fn empty_dir(
+        &self,
+        pod: &Pod,
+        uid: &str,
+        name: &str,
+        source: &EmptyDirVolumeSource,
+        downward: &Downward,
+    ) -> Result<(), VolumeError> {
+        let directory = self.path(pod, uid, name).unwrap_or_default();
+        let group = fs_group(pod);
+        if source.medium.as_deref() == Some("Memory") {
+            make_directory(&directory, 0o777)?;
+            let size =
+                resources::plan(pod, &downward.node).memory_volume(source.size_limit.as_ref());
+            return mounted::ensure_tmpfs(&directory, size, group);
+        }
+        if source.medium.as_deref().is_some_and(|it| !it.is_empty()) {
+            let requested = resources::plan(pod, &downward.node).huge_pages();
+            return hugetlbfs::ensure(pod, &requested, source, &directory);
+        }
+        make_empty(&directory, group)
+    }
+
+    fn memory_path(&self, uid: &str, name: &str) -> PathBuf {
+        self.config.memory_dir.join(uid).join(name)
+    }
+
+    /// Where a volume of a pod lies on the host.
+    pub fn path(&self, pod: &Pod, uid: &str, name: &str) -> Option<PathBuf> {
+        let volume = volumes(pod).find(|volume| volume.name == name)?;
+        if let Some(source) = &volume.host_path {
+            return Some(self.config.to_host(Path::new(&source.path)));
+        }
+        if let Some(mounted) = self.managed(pod, name).ok()? {
+            return Some(mounted.path);
+        }
+        match &volume.empty_dir {
+            Some(source) if source.medium.as_deref() != Some("Memory") => {
+                Some(self.pod_dir(uid).join("volumes").join(name))
+            }
+            _ => Some(self.memory_path(uid, name)),
+        }
+    }
+
+    /// The mounts of a container: its volumes and the files every container gets. What the
+    /// agent writes itself and keeps up to date is read-only for everyone else.
+    pub fn mounts(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        attempt: u32,
+        pod_ips: &[IpAddr],
+        environment: &[(String, String)],
+    ) -> Result<Vec<Mount>, VolumeError> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let mut mounts = self.file_mounts(pod, uid, container, attempt, pod_ips)?;
+        for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
+            let is_read_only = (self.managed(pod, &mount.name)?).is_some_and(|it| it.read_only);
+            let source = self.mount_source(pod, uid, container, index, mount, environment)?;
+            // The kubelet's `makeMounts` makes a relative path absolute.
+            let target = Path::new("/").join(&mount.mount_path);
+            mounts.retain(|known| known.target != target);
+            mounts.push(Mount {
+                propagation: self.propagation(pod, mount, &source)?,
+                source,
+                target,
+                readonly: mount.read_only.unwrap_or(false)
+                    || is_read_only
+                    || is_payload(pod, &mount.name),
+                ..Mount::default()
+            });
+        }
+        // Mounts on top of mounts come later.
+        mounts.sort_by_cached_key(|mount| clean(&mount.target).components().count());
+        let payloads: Vec<PathBuf> = volumes(pod)
+            .filter(|volume| is_payload(pod, &volume.name))
+            .map(|volume| self.memory_path(uid, &volume.name))
+            .collect();
+        nested::make_mount_points(&mounts, &payloads)?;
+        Ok(mounts)
+    }
+
+    fn mount_source(
+        &self,
+        pod: &Pod,
+        uid: &str,
+        container: &Container,
+        index: usize,
+        mount: &VolumeMount,
+        environment: &[(String, String)],
+    ) -> Result<PathBuf, VolumeError> {
+        let volume = self
+            .path(pod, uid, &mount.name)
+            .ok_or_else(|| VolumeError::NoVolume {
+                name: mount.name.clone(),
+            })?;
+        let look = |name: &str| {
+            environment
+                .iter()
+                .find(|(known, _)| known == name)
+                .map(|(_, value)| value.as_str())
+        };
+        let (inner, written) = match (&mount.sub_path, &mount.sub_path_expr) {
+            (Some(path), _) if !path.is_empty() => (path.clone(), path),
+            (_, Some(text)) if !text.is_empty() => (expand_sub_path(text, look)?, text),
+            _ => return Ok(volume),
+        };
+        let private = self
+            .config
+            .memory_dir
+            .join(uid)
+            .join(SUB_PATHS)
+            .join(&container.name)
+            .join(index.to_string());
+        let bound = subpath::bind(&volume, &inner, written, &private);
+        bound.map_err(|source| VolumeError::SubPath {
+            volume: mount.name.clone(),
+            container: container.name.clone(),
+            source: Box::new(source),
+        })?;
+        Ok(private)
+    }
+
+    /// File in which a run of a container leaves its last words.
+    pub fn termination_log(&self, uid: &str, container: &str, attempt: u32) -> PathBuf {
+        self.pod_dir(uid)
+            .join("containers")
+            .join(container)
+            .join(format!("{attempt}.termination-log"))
+    }
+
+    /// Removes the volumes of a pod: mounts, then files, then waits until its persistent volumes are
+    /// unpublished. Idempotent.
+    pub async fn release(&self, pod: &Pod, uid: &str) -> Result<(), VolumeError> {
+        let memory = self.config.memory_dir.join(uid);
+        let disk = self.pod_dir(uid).join("volumes");
+        file_work(may_hang(pod), move || {
+            for directory in [memory, disk] {
+                mounted::unmount_below(&directory)?;
+                pintle_host::remove::tree(&directory)
+                    .map_err(VolumeError::file("remove", &directory))?;
+            }
+            Ok(())
+        })
+        .await?;
+        if let Some(manager) = &self.manager {
+            manager.release(pod).await;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a pod has a volume that may be on a network file system.
+pub fn may_hang(pod: &Pod) -> bool {
+    volumes(pod).any(|volume| volume.host_path.is_some() || manager::is_managed(volume))
+}
+
+/// Runs file operations off the runtime's threads, and outside its blocking pool if they [`may_hang`].
+pub async fn file_work<T: Send + 'static>(
+    may_hang: bool,
+    work: impl FnOnce() -> Result<T, VolumeError> + Send + 'static,
+) -> Result<T, VolumeError> {
+    if may_hang {
+        return plugin::blocking(move || Ok(work())).await?;
+    }
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|_error: tokio::task::JoinError| VolumeError::Aborted)?
+}
+
+/// Whether a volume's files are the agent's own: ConfigMaps, Secrets, the downward API.
+fn is_payload(pod: &Pod, name: &str) -> bool {
+    volumes(pod).any(|volume| {
+        volume.name == name
+            && volume.host_path.is_none()
+            && volume.empty_dir.is_none()
+            && !manager::is_managed(volume)
+    })
+}
+
+/// Expands a `subPathExpr`. An empty variable would silently select another directory.
+fn expand_sub_path<'a>(
+    text: &str,
+    look: impl Fn(&str) -> Option<&'a str>,
+) -> Result<String, VolumeError> {
+    let missing = std::cell::RefCell::new(std::collections::BTreeSet::new());
+    let mut budget = Budget::new("the subPathExpr", libc::PATH_MAX as u64);
+    let path = expand(text, &mut budget, |name| {
+        look(name).filter(|value| !value.is_empty()).or_else(|| {
+            missing.borrow_mut().insert(name.to_owned());
+            None
+        })
+    })?;
+    let missing: Vec<String> = missing.into_inner().into_iter().collect();
+    if missing.is_empty() {
+        Ok(path)
+    } else {
+        Err(VolumeError::MissingValue(missing.join(", ")))
+    }
+}
+
+/// The names of the ConfigMaps and Secrets that a pod's volumes are made of.
+pub fn references(pod: &Pod) -> BTreeMap<&'static str, Vec<String>> {
+    let mut names: BTreeMap<&'static str, Vec<String>> = BTreeMap::new();
+    for volume in volumes(pod) {
+        let projected = volume
+            .projected
+            .iter()
+            .flat_map(|projected| projected.sources.iter().flatten());
+        let maps = volume
+            .config_map
+            .iter()
+            .map(|source| source.name.clone())
+            .chain(
+                projected
+                    .clone()
+                    .filter_map(|source| source.config_map.as_ref())
+                    .map(|source| source.name.clone()),
+            );
+        names.entry("ConfigMap").or_default().extend(maps);
+        let secrets = volume
+            .secret
+            .iter()
+            .filter_map(|source| source.secret_name.clone())
+            .chain(
+                projected
+                    .filter_map(|source| source.secret.as_ref())
+                    .map(|source| source.name.clone()),
+            );
+        names.entry("Secret").or_default().extend(secrets);
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sub_path_expression_needs_all_its_variables() {
+        let look = |name: &str| match name {
+            "POD" => Some("web"),
+            "EMPTY" => Some(""),
+            _ => None,
+        };
+        assert_eq!(expand_sub_path("logs/$(POD)", look).unwrap(), "logs/web");
+        let error = expand_sub_path("$(UNSET)/$(POD)/$(EMPTY)", look).unwrap_err();
+        assert_eq!(error.to_string(), "missing value for EMPTY, UNSET");
+    }
+
+    #[test]
+    fn only_what_the_agent_writes_is_kept_from_writers() {
+        let pod: Pod = serde_json::from_value(serde_json::json!({
+            "spec": {"containers": [], "volumes": [
+                {"name": "config", "configMap": {"name": "c"}},
+                {"name": "secret", "secret": {"secretName": "s"}},
+                {"name": "labels", "downwardAPI": {"items": []}},
+                {"name": "all", "projected": {"sources": []}},
+                {"name": "scratch", "emptyDir": {}},
+                {"name": "memory", "emptyDir": {"medium": "Memory"}},
+                {"name": "host", "hostPath": {"path": "/srv"}},
+                {"name": "claim", "persistentVolumeClaim": {"claimName": "c"}},
+            ]}
+        }))
+        .unwrap();
+        for name in ["config", "secret", "labels", "all"] {
+            assert!(is_payload(&pod, name), "{name}");
+        }
+        for name in ["scratch", "memory", "host", "claim", "absent"] {
+            assert!(!is_payload(&pod, name), "{name}");
+        }
+    }
+}
