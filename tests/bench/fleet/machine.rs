@@ -157,6 +157,7 @@ impl Machine {
         tasks.spawn(events.run(control_plane.clone(), shutdown.clone()));
         tasks.spawn(status.run(control_plane, shutdown.clone()));
         tasks.spawn(heartbeat.run(shutdown.clone()));
+        let manager = Manager::new(Arc::new(handles), health.clone());
         tasks.spawn(async move {
             // Nothing here ends by itself, nothing is told to all, no stream is served.
             let (_ends, runtime) = broadcast::channel(1);
@@ -168,9 +169,7 @@ impl Machine {
                 broadcast,
                 list: Arc::new(move || sandboxes.list()),
             };
-            Manager::new(Arc::new(handles), health.clone())
-                .run(inputs, shutdown)
-                .await;
+            manager.run(inputs, shutdown).await;
         });
         Ok(Self {
             name: name.to_owned(),
