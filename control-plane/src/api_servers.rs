@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use pintle_api::server::ApiServer;
+use pintle_apiserver::ApiServer;
 use pintle_client::{Client, InformerEvent, InformerEvents, Kind, object_key};
 use pintle_datastore::{Datastore, Watcher};
 use pintle_etcd::{EtcdListen, Registration};

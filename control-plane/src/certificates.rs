@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
-use pintle_api::server::ApiServer;
+use pintle_apiserver::ApiServer;
 use pintle_pki::{ADMIN_USER, MemberCertificate, Pki, clock};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;

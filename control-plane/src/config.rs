@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pintle_api::server::DefaultTolerations;
+use pintle_api::config::DefaultTolerations;
 use pintle_controllers::NodeLife;
 use pintle_datastore::{EtcdAddress, EtcdTls};
 use pintle_etcd::EtcdListen;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use pintle_api::auth::front_proxy::FrontProxyError;
-use pintle_api::server::ApiError;
+use pintle_apiserver::ApiError;
 use pintle_pki::PkiError;
 use pintle_pki::service_account::TokenError;
 use pintle_store::StoreError;

@@ -28,7 +28,7 @@ use crate::cidr::ClusterCidr;
 use crate::config::is_dns_subdomain;
 
 static KINDS: LazyLock<Vec<Arc<Resource>>> =
-    LazyLock::new(|| pintle_api::kinds::registry().resources().cloned().collect());
+    LazyLock::new(|| pintle_apiserver::registry().resources().cloned().collect());
 
 /// Bodies and queries of the Kubernetes API: objects of any kind, patches of them, selectors. The
 /// first byte picks a kind; a zero byte ends the object and begins a patch.

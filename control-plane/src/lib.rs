@@ -60,7 +60,7 @@ pub use config::{ControlPlaneConfig, DatastoreConfig, GivenRange, Joins};
 pub use error::{BuildError, RunError};
 pub use pintle_api::audit;
 pub use pintle_api::auth::jwt::JwtAuthenticators;
-pub use pintle_api::server::DefaultTolerations;
+pub use pintle_api::config::DefaultTolerations;
 pub use pintle_controllers::NodeLife;
 pub use pintle_datastore::{EtcdAddress, EtcdTls};
 pub use pintle_etcd::EtcdListen;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use pintle_api::auth::UserInfo;
 use pintle_api::clock::SystemClock;
-use pintle_api::server::{ApiConfig, ApiServer, DefaultTolerations};
+use pintle_api::config::{ApiConfig, DefaultTolerations};
 use pintle_api::storage::encryption::Keyring;
+use pintle_apiserver::ApiServer;
 use pintle_client::Client;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_pki::service_account::ServiceAccountTokens;

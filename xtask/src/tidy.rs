@@ -49,6 +49,19 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "pintle-apiserver",
+        &[
+            "pintle-api",
+            "pintle-datastore",
+            "pintle-store",
+            "pintle-client",
+            "pintle-kube-codec",
+            "pintle-kube-types",
+            "pintle-cel",
+            "pintle-structural",
+        ],
+    ),
+    (
         "pintle-controllers",
         &["pintle-client", "pintle-kube-codec", "pintle-kube-types"],
     ),
@@ -84,6 +97,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-store",
             "pintle-datastore",
             "pintle-api",
+            "pintle-apiserver",
             "pintle-controllers",
             "pintle-scheduler",
             "pintle-proto",

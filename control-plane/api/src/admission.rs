@@ -13,40 +13,14 @@ use crate::registry::{Attributes, Context};
 use crate::request::options::{DeleteOptions, WriteOptions};
 use crate::storage::persist::Effects;
 
-pub(crate) mod addresses;
-pub(crate) mod certificate;
 pub mod configurations;
-pub(crate) mod devices;
-pub(crate) mod escalation;
-pub mod expression;
-pub(crate) mod ingress_class;
-pub(crate) mod limit_ranger;
 pub mod matching;
-pub(crate) mod namespace;
-pub(crate) mod node;
 mod ownership;
-pub(crate) mod pod;
-pub(crate) mod pod_group;
-pub(crate) mod pod_node;
-pub(crate) mod pod_security;
-pub(crate) mod policy;
-pub(crate) mod policy_dns;
-pub(crate) mod priority;
-mod references;
 mod reinvocation;
 pub mod request;
-pub(crate) mod resource_quota;
-pub(crate) mod runtime_class;
-pub(crate) mod service_account;
-pub(crate) mod service_addresses;
-pub(crate) mod storage;
-pub(crate) mod webhook;
 
 pub(crate) use ownership::Ownership;
 pub use reinvocation::Reinvocation;
-
-/// Marks the API's copy of a static pod.
-pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// The operation being admitted. A patch is an update, or a create if it creates the object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,7 +84,7 @@ pub struct Review<'a> {
     pub(crate) ownership: Ownership<'a>,
     namespace_object: OnceLock<Object>,
     /// Held until the transaction ends, to serialize writes whose conditions would conflict.
-    pub(crate) lock: Option<tokio::sync::OwnedMutexGuard<()>>,
+    pub lock: Option<tokio::sync::OwnedMutexGuard<()>>,
 }
 
 impl<'a> Review<'a> {
@@ -211,7 +185,7 @@ pub trait Plugin: Send + Sync {
 }
 
 /// The plugins, in order.
-pub(crate) struct Admission(pub(crate) Vec<Box<dyn Plugin>>);
+pub struct Admission(pub Vec<Box<dyn Plugin>>);
 
 impl Admission {
     pub(crate) async fn mutate(
@@ -269,7 +243,7 @@ impl Admission {
 }
 
 /// The name an object will be refused under: its own, or what it will be generated from.
-fn display_name(object: &Object) -> &str {
+pub fn display_name(object: &Object) -> &str {
     object
         .name()
         .filter(|name| !name.is_empty())

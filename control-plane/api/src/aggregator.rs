@@ -20,7 +20,6 @@ use tokio_util::task::TaskTracker;
 
 use self::backend::Backend;
 use self::priority::Priority;
-use crate::kinds::apiregistration::api_service::{AVAILABLE, is_builtin};
 use crate::pipeline::Core;
 use crate::request::path::percent_decode;
 use crate::storage::lister::Lister;
@@ -32,13 +31,24 @@ mod priority;
 mod probe;
 pub(crate) mod proxy;
 mod register;
-pub(crate) mod transport;
+pub mod transport;
+
+pub use openapi::Extension;
+
+/// The type of an APIService's only condition.
+pub const AVAILABLE: &str = "Available";
+/// The reason and message of an APIService without a Service.
+pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always available");
+/// The group and version that are built in until an APIService replaces them.
+pub const METRICS: (&str, &str) = ("metrics.k8s.io", "v1beta1");
 
 /// The extension servers, as this server sees them.
-pub(crate) struct Aggregator {
+pub struct Aggregator {
     core: Arc<Core>,
     lister: Lister,
     tasks: TaskTracker,
+    /// Whether a group is built in, so that no Service may serve it.
+    is_builtin: fn(&str) -> bool,
     /// By the name of the APIService.
     backends: RwLock<BTreeMap<String, Arc<Backend>>>,
     /// By the name of the APIService; lacks local ones with the default priority.
@@ -50,13 +60,19 @@ pub(crate) struct Aggregator {
 
 impl Aggregator {
     /// Returns once the stored APIServices are routed; their first probes run in the background.
-    pub(crate) async fn start(core: Arc<Core>, lister: Lister, tasks: TaskTracker) -> Arc<Self> {
+    pub async fn start(
+        core: Arc<Core>,
+        lister: Lister,
+        tasks: TaskTracker,
+        is_builtin: fn(&str) -> bool,
+    ) -> Arc<Self> {
         let services = lister.informer::<APIService>();
         services.synced().await;
         let this = Arc::new(Self {
             core,
             lister,
             tasks,
+            is_builtin,
             backends: RwLock::default(),
             priorities: RwLock::default(),
             version: watch::Sender::new(0),
@@ -88,10 +104,11 @@ impl Aggregator {
         let name = service.metadata.name.as_deref().unwrap_or_default();
         let (version, group) = name.split_once('.').unwrap_or_default();
         // Validation refuses a built-in group, but a later release may add the group.
-        let remote = spec.filter(|spec| spec.service.is_some() && !is_builtin(group));
+        let remote = spec.filter(|spec| spec.service.is_some() && !(self.is_builtin)(group));
         let priority = spec.map(Priority::of);
-        let priority =
-            priority.filter(|it| remote.is_some() || *it != Priority::local(group, version));
+        let priority = priority.filter(|it| {
+            remote.is_some() || *it != Priority::local(group, version, self.is_builtin)
+        });
         let previous = match priority {
             Some(priority) => self.priorities.write().insert(name.to_owned(), priority),
             None => self.priorities.write().remove(name),

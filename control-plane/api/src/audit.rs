@@ -26,9 +26,10 @@ mod record;
 pub use file::LogFile;
 pub use policy::{Policy, PolicyError};
 pub(crate) use record::{
-    Record, annotate, annotate_content, authorized, impersonated, inherit, request_body,
-    request_object, response_list, response_object, scope,
+    Record, authorized, impersonated, inherit, request_body, request_object, response_list,
+    response_object, scope,
 };
+pub use record::{annotate, annotate_content};
 
 /// The header that names a request's events. A client may choose the value.
 pub(crate) const ID: HeaderName = HeaderName::from_static("audit-id");
@@ -57,7 +58,7 @@ pub struct OpenError {
 }
 
 /// The policy and the log of one server.
-pub(crate) struct Audit {
+pub struct Audit {
     policy: Policy,
     log: Log,
     clock: SharedClock,
@@ -67,7 +68,8 @@ pub(crate) struct Audit {
 }
 
 impl Audit {
-    pub(crate) fn open(config: &AuditConfig, clock: SharedClock) -> Result<Arc<Self>, OpenError> {
+    /// Opens the log and starts its writer.
+    pub fn open(config: &AuditConfig, clock: SharedClock) -> Result<Arc<Self>, OpenError> {
         let (path, log) = match config.file.clone() {
             None => ("-".into(), Log::start(file::write_stdout)),
             Some(file) => {
@@ -95,7 +97,7 @@ impl Audit {
     }
 
     /// Completes the requests that are still in flight, and waits until every event is written.
-    pub(crate) async fn flush(self: Arc<Self>) {
+    pub async fn flush(self: Arc<Self>) {
         let open: Vec<_> = self.open.lock().values().cloned().collect();
         for record in open.iter().filter_map(Weak::upgrade) {
             record.complete();

@@ -14,6 +14,6 @@ pub mod front_proxy;
 pub mod graph;
 pub mod impersonate;
 pub mod jwt;
-pub(crate) mod node;
+pub mod node;
 pub mod pkcs10;
 pub mod rbac;

@@ -83,7 +83,7 @@ pub struct ApiConfig {
 
 impl ApiConfig {
     /// The CIDRs of ClusterIPs, in canonical form.
-    pub(crate) fn service_cidrs(&self) -> Vec<ipnet::IpNet> {
+    pub fn service_cidrs(&self) -> Vec<ipnet::IpNet> {
         self.service_cidr
             .split(',')
             .filter_map(|cidr| Some(cidr.parse::<ipnet::IpNet>().ok()?.trunc()))

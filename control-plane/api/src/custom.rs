@@ -42,7 +42,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const HISTORY_TTL: Duration = Duration::from_mins(1);
 
 /// The established CRDs, and their descriptors in the registry.
-pub(crate) struct Definitions {
+pub struct Definitions {
     this: Weak<Self>,
     storage: Arc<Storage>,
     registry: Arc<SharedRegistry>,
@@ -76,7 +76,7 @@ fn cache(storage: &Storage) -> Arc<ResourceCache> {
 
 impl Definitions {
     /// Registers the CRDs that the watch cache holds.
-    pub(crate) fn load(
+    pub fn load(
         storage: Arc<Storage>,
         registry: Arc<SharedRegistry>,
         outbound: Outbound,
@@ -99,7 +99,7 @@ impl Definitions {
     }
 
     /// Applies changes as they come, so that watches end and controllers learn of new resources.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let hub = self.storage.hub();
         let mut cursor = cache(&self.storage).cursor();
         let mut revision = cursor.snapshot().revision;

@@ -23,16 +23,21 @@ use self::config::{Config, Schema};
 use self::controller::Objects;
 use self::pacer::{Paced, Pacer};
 use self::queue_set::{Overflow, QueueSet, Rejection, Ticket};
-use crate::auth::authorize::Access;
+use crate::access::Access;
 use crate::storage::persist::Storage;
 
 mod config;
 mod controller;
+pub mod defaults;
 mod metrics;
 mod pacer;
 mod queue_set;
 
 pub(crate) use metrics::Metrics;
+
+pub(crate) const GROUP: &str = "flowcontrol.apiserver.k8s.io";
+pub(crate) const SCHEMAS: &str = "flowschemas";
+pub(crate) const LEVELS: &str = "prioritylevelconfigurations";
 
 /// How long a request keeps seats that others are waiting for.
 const LEASE: Duration = Duration::from_secs(2);
@@ -50,7 +55,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 type Seats = QueueSet<oneshot::Sender<()>>;
 
 /// The flow control of one server.
-pub(crate) struct FlowControl {
+pub struct FlowControl {
     /// Locked before `seats`, so that a request arrives at a level that exists.
     config: RwLock<Config>,
     seats: Mutex<Seats>,
@@ -95,8 +100,8 @@ impl FlowControl {
         *config = new;
     }
 
-    #[cfg(test)]
-    pub(crate) fn set_lease(&self, lease: Duration) {
+    /// Changes how long a request keeps seats that others are waiting for.
+    pub fn set_lease(&self, lease: Duration) {
         self.seats.lock().set_lease(lease);
     }
 

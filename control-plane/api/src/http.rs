@@ -20,41 +20,52 @@ use metrics::Labels;
 use pintle_kube_types::status::Status;
 
 use self::info::RequestInfo;
-use crate::aggregator::Aggregator;
+use crate::access::Access;
+use crate::aggregator::{Aggregator, Extension};
 use crate::audit::{self, Record};
 use crate::auth::authenticate::{
     GROUP_UNAUTHENTICATED, PeerCertificate, USER_ANONYMOUS, bearer_token, is_open,
 };
-use crate::auth::authorize::Access;
 use crate::auth::{UserInfo, impersonate};
+use crate::discovery;
 use crate::flow_control::{self, Class, FlowControl};
 use crate::pipeline::Core;
+use crate::registry::Registry;
 use crate::request::negotiate;
 use crate::request::path::ResourcePath;
-use crate::{discovery, openapi};
 
 mod compress;
 mod health;
 mod info;
 mod list;
-pub(crate) mod metrics;
+pub mod metrics;
 mod protobuf;
 mod resource;
 mod respond;
 mod watch;
 
+/// Serves a path below `/openapi`, or returns `None` if there is no such document.
+pub type OpenApi = fn(&Registry, &[Extension], &Parts) -> Option<Response<Body>>;
+
 /// The pipeline with the state that only HTTP requests have.
-pub(crate) struct Frontend {
+pub struct Frontend {
     core: Arc<Core>,
     aggregator: Arc<Aggregator>,
-    pub(crate) metrics: metrics::Metrics,
-    pub(crate) flow_control: Arc<FlowControl>,
+    openapi: OpenApi,
+    /// What `/metrics` serves.
+    pub metrics: metrics::Metrics,
+    /// API Priority and Fairness.
+    pub flow_control: Arc<FlowControl>,
 }
 
 impl Frontend {
-    pub(crate) fn new(core: Arc<Core>, aggregator: Arc<Aggregator>) -> Self {
-        let mut metrics = metrics::Metrics::default();
-        core.webhook_metrics.register(&mut metrics.registry);
+    /// Adds the metrics of flow control and the audit log to `metrics`.
+    pub fn new(
+        core: Arc<Core>,
+        aggregator: Arc<Aggregator>,
+        openapi: OpenApi,
+        mut metrics: metrics::Metrics,
+    ) -> Self {
         let flow_control = FlowControl::new(&core.storage);
         let collector = flow_control::Metrics(flow_control.clone());
         metrics.registry.register_collector(Box::new(collector));
@@ -64,6 +75,7 @@ impl Frontend {
         Self {
             core,
             aggregator,
+            openapi,
             metrics,
             flow_control,
         }
@@ -71,7 +83,7 @@ impl Frontend {
 }
 
 /// The API as an axum router.
-pub(crate) fn router(frontend: Arc<Frontend>) -> Router {
+pub fn router(frontend: Arc<Frontend>) -> Router {
     Router::new().fallback(handle).with_state(frontend)
 }
 
@@ -182,7 +194,7 @@ async fn admit(
         let (access, bytes) = (info.access(&user), || info.response_bytes(&frontend.core));
         frontend.flow_control.admit(&access, bytes, class).await?
     };
-    let accepts_gzip = openapi::accepts_gzip(&parts.headers);
+    let accepts_gzip = negotiate::accepts_gzip(&parts.headers);
     let handler = pin!(route(frontend, user, path, parts, body));
     let mut response = permit.run(handler).await?;
     if accepts_gzip {
@@ -226,11 +238,9 @@ async fn route(
     }
     let registry = core.registry.snapshot();
     if parts.uri.path().starts_with("/openapi/") {
-        let extensions = aggregator.openapi();
+        let (serve, extensions) = (frontend.openapi, aggregator.openapi());
         // The first request after many new definitions takes seconds.
-        let served = tokio::task::spawn_blocking(move || {
-            openapi::serve_merged(&registry, &extensions, &parts)
-        });
+        let served = tokio::task::spawn_blocking(move || serve(&registry, &extensions, &parts));
         let response = served.await.map_err(Status::internal_error)?;
         return Ok(response.unwrap_or_else(respond::page_not_found));
     }

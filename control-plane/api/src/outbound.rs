@@ -3,6 +3,7 @@
 //! A client speaks HTTP/1.1, follows no redirects and keeps idle connections for reuse. A Service's pods are
 //! reached through their node's agent, so the server needs no route to them.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +13,13 @@ use axum::body::Body;
 use base64::Engine as _;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use pintle_kube_types::Object;
 use serde_json::Value;
 use tokio_rustls::rustls::client::ResolvesClientCert;
 
 use crate::storage::lister::Lister;
 use crate::stream::NodeProxy;
-use crate::table::format::text;
+use crate::table::format::{object_list, object_text, text};
 
 mod pool;
 mod resolve;
@@ -98,8 +100,7 @@ pub enum Error {
 impl Error {
     /// The innermost cause of an error of the connection.
     fn transport(error: &(dyn std::error::Error + 'static)) -> Self {
-        let cause = std::iter::successors(Some(error), |error| error.source()).last();
-        let cause = cause.unwrap_or(error);
+        let cause = pintle_util::error::root_cause(error);
         match cause
             .downcast_ref::<std::io::Error>()
             .map(std::io::Error::kind)
@@ -119,7 +120,8 @@ pub struct Outbound {
 }
 
 impl Outbound {
-    pub(crate) fn new(lister: Lister, nodes: Arc<dyn NodeProxy>) -> Self {
+    /// Resolves Services with `lister` and reaches their pods through `nodes`.
+    pub fn new(lister: Lister, nodes: Arc<dyn NodeProxy>) -> Self {
         Self { lister, nodes }
     }
 
@@ -273,4 +275,21 @@ fn success(response: Response<Bytes>) -> Result<Bytes, Error> {
     }
     let shown = String::from_utf8_lossy(&body[..body.len().min(SHOWN_BYTES)]);
     Err(Error::Status(status.as_u16(), shown.trim().to_owned()))
+}
+
+/// The pod's global unicast addresses, the primary one first.
+pub fn pod_ips(pod: &Object) -> impl Iterator<Item = IpAddr> {
+    let others = object_list(pod, "/status/podIPs")
+        .iter()
+        .map(|entry| text(entry, "/ip"));
+    std::iter::once(object_text(pod, "/status/podIP"))
+        .chain(others)
+        .filter_map(|ip| Some(ip.parse::<IpAddr>().ok()?.to_canonical()))
+        .filter(|ip| {
+            let is_link_local = match ip {
+                IpAddr::V4(ip) => ip.is_link_local(),
+                IpAddr::V6(ip) => ip.is_unicast_link_local(),
+            };
+            !(is_link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
+        })
 }

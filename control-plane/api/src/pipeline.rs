@@ -10,9 +10,10 @@ use pintle_datastore::Datastore;
 use pintle_kube_types::status::Status;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::{Admission, webhook};
+use crate::access::Access;
+use crate::admission::Admission;
 use crate::audit::Audit;
-use crate::auth::authorize::{Access, Authorizers};
+use crate::auth::authorize::Authorizers;
 use crate::clock::SharedClock;
 use crate::config::ApiConfig;
 use crate::custom::Definitions;
@@ -24,16 +25,14 @@ use crate::storage::hub::{Entry, Hub};
 use crate::storage::persist::Storage;
 
 mod apply;
-pub(crate) mod conform;
 mod connect;
-pub(crate) mod delete;
+pub mod delete;
 mod manager;
 mod prepare;
 mod read;
 pub(crate) mod scale;
-mod unstructured;
 mod versions;
-pub(crate) mod write;
+pub mod write;
 
 pub(crate) use delete::Deletion;
 
@@ -47,29 +46,40 @@ pub(crate) struct Page {
 }
 
 /// The API without HTTP.
-pub(crate) struct Core {
-    pub(crate) config: ApiConfig,
-    pub(crate) registry: Arc<SharedRegistry>,
-    pub(crate) custom: Arc<Definitions>,
-    pub(crate) storage: Arc<Storage>,
-    pub(crate) authorizers: Authorizers,
-    pub(crate) admission: Admission,
-    pub(crate) webhook_metrics: webhook::Metrics,
-    pub(crate) outbound: Outbound,
-    pub(crate) audit: Option<Arc<Audit>>,
-    pub(crate) shutdown: CancellationToken,
+pub struct Core {
+    /// The server's configuration.
+    pub config: ApiConfig,
+    /// The served resources.
+    pub registry: Arc<SharedRegistry>,
+    /// Keeps the custom resources in `registry`.
+    pub custom: Arc<Definitions>,
+    /// The store and its watch cache.
+    pub storage: Arc<Storage>,
+    /// The authorizer chain.
+    pub authorizers: Authorizers,
+    /// The admission chain.
+    pub admission: Admission,
+    /// Makes HTTPS clients.
+    pub outbound: Outbound,
+    /// The audit log, if there is one.
+    pub audit: Option<Arc<Audit>>,
+    /// Ends watches and background tasks.
+    pub shutdown: CancellationToken,
 }
 
 impl Core {
-    pub(crate) fn store(&self) -> &Datastore {
+    /// The datastore.
+    pub fn store(&self) -> &Datastore {
         &self.config.store
     }
 
-    pub(crate) fn clock(&self) -> &SharedClock {
+    /// The clock that stamps objects.
+    pub fn clock(&self) -> &SharedClock {
         &self.config.clock
     }
 
-    pub(crate) fn shutdown(&self) -> &CancellationToken {
+    /// Cancelled when the server stops.
+    pub fn shutdown(&self) -> &CancellationToken {
         &self.shutdown
     }
 

@@ -19,11 +19,11 @@ mod subresource;
 mod versioned;
 
 pub use attributes::Attributes;
-pub(crate) use attributes::Verb;
+pub use attributes::Verb;
 use group::Group;
 pub(crate) use group::version_order;
 pub use resource::Resource;
-pub(crate) use resource::STANDARD as STANDARD_VERBS;
+pub use resource::STANDARD as STANDARD_VERBS;
 pub use subresource::{
     Action, Connect, Context, GET_PATCH_UPDATE, Handler, Part, ScalePaths, Subresource,
 };
@@ -121,12 +121,7 @@ impl Registry {
     }
 
     /// The resource that a request is for, or 404.
-    pub(crate) fn find(
-        &self,
-        group: &str,
-        version: &str,
-        plural: &str,
-    ) -> Result<Arc<Resource>, Status> {
+    pub fn find(&self, group: &str, version: &str, plural: &str) -> Result<Arc<Resource>, Status> {
         self.lookup(group, version, plural)
             .ok_or_else(Status::no_such_resource)
     }
@@ -162,7 +157,8 @@ pub struct SharedRegistry {
 }
 
 impl SharedRegistry {
-    pub(crate) fn new(registry: Registry) -> Self {
+    /// Starts with `registry` as the current snapshot.
+    pub fn new(registry: Registry) -> Self {
         Self {
             current: RwLock::new(Arc::new(registry)),
             changed: watch::Sender::new(()),

@@ -5,4 +5,4 @@ pub mod negotiate;
 pub mod options;
 pub mod path;
 pub mod protobuf;
-pub(crate) mod warnings;
+pub mod warnings;

@@ -19,6 +19,6 @@ pub mod lister;
 pub mod persist;
 pub mod projection;
 pub mod stored;
-pub(crate) mod timeline;
+pub mod timeline;
 pub mod value;
 pub mod watch;

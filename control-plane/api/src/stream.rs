@@ -16,7 +16,7 @@ mod log;
 mod metrics;
 mod options;
 mod port_forward;
-pub(crate) mod proxy;
+pub mod proxy;
 mod remote;
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use pintle_proto::node::open_stream::Target;
 pub use pintle_streaming::NodeStream;
 use pintle_streaming::{failure_of, truncated, upgrade, websocket};
 
-pub(crate) use metrics::page;
+pub use metrics::page;
 
 /// Opens streams to nodes; implemented by the node-session server.
 #[async_trait]

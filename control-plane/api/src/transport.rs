@@ -50,10 +50,32 @@ impl InProcess {
         attributes: &Attributes,
         describe: impl FnOnce(&Record),
     ) -> Option<Arc<Record>> {
-        let record = self.0.audit.as_ref()?.begin_in_process(attributes)?;
+        let audit = self.0.audit.as_ref()?;
+        let record = audit.begin_in_process(&attributes.access(), || request_uri(attributes))?;
         describe(&record);
         Some(record)
     }
+}
+
+/// The path that the request would have over HTTP.
+fn request_uri(attributes: &Attributes) -> String {
+    let resource = &attributes.resource;
+    let version = resource.api_version();
+    let namespace = attributes.namespace.as_deref();
+    let segments = [
+        Some(if resource.group.is_empty() {
+            "/api"
+        } else {
+            "/apis"
+        }),
+        Some(version.as_str()),
+        namespace.and(Some("namespaces")),
+        namespace,
+        Some(&*resource.plural),
+        attributes.name.as_deref(),
+        attributes.subresource.as_deref(),
+    ];
+    segments.into_iter().flatten().collect::<Vec<_>>().join("/")
 }
 
 /// Runs a write behind its client's fence and within its audit record.

@@ -28,9 +28,10 @@ use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
 };
 use pintle_api::clock::SystemClock;
-use pintle_api::server::{ApiConfig, ApiServer, DefaultTolerations, VersionInfo};
+use pintle_api::config::{ApiConfig, DefaultTolerations, VersionInfo};
 use pintle_api::storage::fence::Fence;
 use pintle_api::stream::{NodeProxy, NodeStream};
+use pintle_apiserver::ApiServer;
 use pintle_client::{
     Client, DeleteParams, InformerEvent, Kind, ListParams, Patch, PropagationPolicy, UserInfo,
 };

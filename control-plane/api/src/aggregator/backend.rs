@@ -9,8 +9,8 @@ use pintle_kube_types::Status;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::Extension;
 use super::discovery::ApiResource;
-use crate::openapi::Extension;
 use crate::outbound::{Client, Destination, Tls};
 use crate::pipeline::Core;
 

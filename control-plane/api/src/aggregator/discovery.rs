@@ -174,7 +174,7 @@ impl Aggregator {
         let priorities = self.priorities.read();
         let priority = |group: &str, version: &str| {
             let declared = priorities.get(&format!("{version}.{group}")).copied();
-            declared.unwrap_or_else(|| Priority::local(group, version))
+            declared.unwrap_or_else(|| Priority::local(group, version, self.is_builtin))
         };
         let mut groups: Vec<_> = groups.into_iter().collect();
         groups.sort_by_cached_key(|(group, versions)| {

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use super::Aggregator;
-use crate::openapi::Extension;
 use crate::request::path::Query;
 
 pub(super) const V3_PATH: &str = "/openapi/v3";
@@ -23,6 +22,19 @@ pub(super) enum Error {
     Reference(Value),
     #[error("invalid schema: {0}")]
     Schema(&'static str),
+}
+
+/// The documents of one aggregated group and version.
+#[derive(Debug, Clone, Default)]
+pub struct Extension {
+    /// `/apis/GROUP/VERSION`.
+    pub path: String,
+    /// Set if the server has a v3 document, which the aggregator proxies.
+    pub v3_hash: Option<String>,
+    /// `paths` and `definitions` for the v2 document, as JSON; empty for none.
+    pub v2: Bytes,
+    /// Changes with `v2`.
+    pub v2_hash: String,
 }
 
 impl Aggregator {

@@ -2,8 +2,6 @@
 
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIServiceSpec;
 
-use crate::kinds::apiregistration::api_service::is_builtin;
-
 /// The group of APIService itself, which has no APIService.
 pub(super) const OWN_GROUP: &str = "apiregistration.k8s.io";
 
@@ -23,7 +21,7 @@ impl Priority {
     }
 
     /// Kubernetes' priority of a built-in or custom group and version.
-    pub(super) fn local(group: &str, version: &str) -> Self {
+    pub(super) fn local(group: &str, version: &str, is_builtin: fn(&str) -> bool) -> Self {
         let (group, version) = match (group, version) {
             // No APIService may shadow the name with which it is deleted.
             (OWN_GROUP, _) => (i32::MAX, 15),

@@ -11,18 +11,23 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Informer, InformerEvent, InformerEvents, Kind};
+use pintle_util::backoff::Backoff;
 
+use super::Extension;
 use super::backend::{Backend, Failure};
 use super::{Aggregator, discovery, openapi};
 use crate::auth::{GROUP_MASTERS, UserInfo, front_proxy};
 use crate::discovery::content_hash;
-use crate::openapi::Extension;
 
 /// For each request of a probe, and for a client's discovery request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const PERIOD: Duration = Duration::from_secs(30);
 /// The least time between two probes, and the first delay of the backoff.
 const MIN_PERIOD: Duration = Duration::from_millis(250);
+const RETRY: Backoff = Backoff {
+    first: MIN_PERIOD,
+    max: PERIOD,
+};
 /// The second attempt may reach another endpoint.
 const ATTEMPTS: usize = 2;
 const MAX_DOCUMENT_BYTES: usize = 16 << 20;
@@ -69,7 +74,7 @@ impl Probe {
                 backoff = MIN_PERIOD;
                 PERIOD
             } else {
-                backoff = PERIOD.min(backoff * 2);
+                backoff = RETRY.after(backoff);
                 backoff
             };
             tokio::time::sleep(MIN_PERIOD).await;

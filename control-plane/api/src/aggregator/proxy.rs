@@ -12,7 +12,7 @@ use pintle_kube_types::{FieldSelector, Status};
 
 use super::backend::Backend;
 use super::{Aggregator, openapi, probe};
-use crate::auth::authorize::Access;
+use crate::access::Access;
 use crate::auth::{UserInfo, front_proxy};
 use crate::outbound;
 use crate::request::path::{Query, percent_decode};

@@ -15,8 +15,8 @@ use pintle_kube_types::{GroupVersionResource, Status};
 
 use super::Aggregator;
 use super::priority::{OWN_GROUP, Priority};
-use crate::kinds::apiregistration::api_service::{AVAILABLE, LOCAL, is_builtin};
-use crate::kinds::metrics;
+use super::{AVAILABLE, LOCAL};
+use crate::aggregator::METRICS;
 
 /// `onstart` for a built-in group and `true` for a custom one. Other APIServices are the user's.
 const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
@@ -37,7 +37,7 @@ enum Write {
 
 impl Aggregator {
     /// Keeps the objects current until the future is dropped.
-    pub(crate) async fn register(&self, client: &Client) {
+    pub async fn register(&self, client: &Client) {
         let config_map = async {
             loop {
                 if let Err(status) = self.keep_config_map(client).await {
@@ -109,7 +109,7 @@ impl Aggregator {
         let served = registry.resources().map(|it| (&*it.group, &*it.version));
         let mut missing: BTreeSet<_> = served.filter(|(group, _)| *group != OWN_GROUP).collect();
         // Its name stays free, or `helm install` and `kubectl create` of metrics-server would fail.
-        missing.remove(&(metrics::GROUP, metrics::VERSION));
+        missing.remove(&METRICS);
         let stored = self.lister.informer::<APIService>().list();
         let mut writes = Vec::new();
         for service in &stored {
@@ -120,7 +120,8 @@ impl Aggregator {
             let label = labels.and_then(|labels| labels.get(AUTOMANAGED));
             let is_managed = label.is_some_and(|value| value == "true" || value == "onstart");
             let is_local = |spec: &APIServiceSpec| {
-                spec.service.is_none() && Priority::of(spec) == Priority::local(group, version)
+                spec.service.is_none()
+                    && Priority::of(spec) == Priority::local(group, version, self.is_builtin)
             };
             if is_managed && !is_served {
                 if service.metadata.deletion_timestamp.is_none() {
@@ -128,14 +129,16 @@ impl Aggregator {
                 }
             } else if is_managed && !service.spec.as_ref().is_some_and(is_local) {
                 writes.push(Write::Update(APIService {
-                    spec: local(group, version).spec,
+                    spec: local(group, version, self.is_builtin).spec,
                     ..APIService::clone(service)
                 }));
             } else {
                 writes.extend(self.with_new_status(name, service).map(Write::Status));
             }
         }
-        let new = missing.into_iter().map(|(group, it)| local(group, it));
+        let new = missing
+            .into_iter()
+            .map(|(group, it)| local(group, it, self.is_builtin));
         writes.extend(new.map(Write::Create));
         writes
     }
@@ -179,8 +182,8 @@ impl Aggregator {
     }
 }
 
-fn local(group: &str, version: &str) -> APIService {
-    let priority = Priority::local(group, version);
+fn local(group: &str, version: &str, is_builtin: fn(&str) -> bool) -> APIService {
+    let priority = Priority::local(group, version, is_builtin);
     let label = if is_builtin(group) { "onstart" } else { "true" };
     APIService {
         metadata: ObjectMeta {

@@ -41,13 +41,14 @@ const WATCH_DURATION: Duration = Duration::from_mins(30);
 const RELIST_PAUSE: Duration = Duration::from_secs(2);
 
 /// Sends a request to the pipeline if the registry has its resource, else to its APIService.
-pub(crate) struct Aggregated {
+pub struct Aggregated {
     local: InProcess,
     aggregator: Arc<Aggregator>,
 }
 
 impl Aggregated {
-    pub(crate) fn new(aggregator: Arc<Aggregator>) -> Self {
+    /// A transport for local and aggregated groups.
+    pub fn new(aggregator: Arc<Aggregator>) -> Self {
         Self {
             local: InProcess(aggregator.core.clone()),
             aggregator,

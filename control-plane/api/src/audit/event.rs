@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ::http::request::Parts;
+use pintle_client::user::UserInfo;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::PeerAddress;
 use super::policy::{API_VERSION, Level, Stage};
-use crate::auth::UserInfo;
-use crate::auth::authorize::Access;
+use crate::access::Access;
 
 /// Longer headers are cut.
 const MAX_HEADER_BYTES: usize = 1024;

@@ -8,7 +8,7 @@ use pintle_kube_types::{ErrorList, FieldError, Path, names};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::auth::authorize::Access;
+use crate::access::Access;
 
 pub(super) const API_VERSION: &str = "audit.k8s.io/v1";
 
@@ -131,7 +131,8 @@ impl Policy {
         }
     }
 
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    /// Parses and validates a Policy in YAML.
+    pub fn parse(text: &str) -> Result<Self, String> {
         let document: Document = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
             .map_err(|error| error.render_with_formatter(&serde_saphyr::UserMessageFormatter))?;
         if document.api_version != API_VERSION || document.kind != "Policy" {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ::http::request::Parts;
 use parking_lot::Mutex;
+use pintle_client::user::UserInfo;
 use pintle_kube_types::{Object, Status};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
@@ -14,10 +15,8 @@ use serde_json::{Value, json};
 use super::Audit;
 use super::event::Event;
 use super::policy::{Level, Stage, Treatment};
-use crate::auth::UserInfo;
-use crate::auth::authorize::{Access, Decision};
+use crate::access::{Access, Decision};
 use crate::clock::rfc3339_micro;
-use crate::registry::{Attributes, Resource};
 use crate::storage::hub::Entry;
 use crate::storage::stored::Stored;
 
@@ -89,26 +88,11 @@ impl Audit {
     /// Begins the record of a write by an in-process client, if the policy selects it.
     pub(crate) fn begin_in_process(
         self: &Arc<Self>,
-        attributes: &Attributes,
+        access: &Access<'_>,
+        uri: impl FnOnce() -> String,
     ) -> Option<Arc<Record>> {
-        let record = self.record(&attributes.access(), |event| {
-            let resource = &attributes.resource;
-            let version = resource.api_version();
-            let namespace = attributes.namespace.as_deref();
-            let segments = [
-                Some(if resource.group.is_empty() {
-                    "/api"
-                } else {
-                    "/apis"
-                }),
-                Some(version.as_str()),
-                namespace.and(Some("namespaces")),
-                namespace,
-                Some(&*resource.plural),
-                attributes.name.as_deref(),
-                attributes.subresource.as_deref(),
-            ];
-            event.request_uri = segments.into_iter().flatten().collect::<Vec<_>>().join("/");
+        let record = self.record(access, |event| {
+            event.request_uri = uri();
             event.audit_id = super::new_id();
             IN_PROCESS.clone_into(&mut event.user_agent);
         })?;
@@ -252,7 +236,7 @@ fn edit(change: impl FnOnce(&mut Event)) {
 }
 
 /// Adds an annotation. The first value of a key stays.
-pub(crate) fn annotate(key: &str, value: impl Display) {
+pub fn annotate(key: &str, value: impl Display) {
     edit(|event| {
         let entry = event.annotations.entry(key.to_owned());
         entry.or_insert_with(|| value.to_string());
@@ -260,7 +244,7 @@ pub(crate) fn annotate(key: &str, value: impl Display) {
 }
 
 /// Adds an annotation that quotes the object, unless the level keeps objects out of the log.
-pub(crate) fn annotate_content<T: Display>(key: &str, value: impl FnOnce() -> T) {
+pub fn annotate_content<T: Display>(key: &str, value: impl FnOnce() -> T) {
     if current().is_some_and(|record| record.treatment.level >= Level::Request) {
         annotate(key, value());
     }
@@ -304,12 +288,17 @@ pub(crate) fn response_object(stored: &Stored) {
     }
 }
 
-pub(crate) fn response_list(resource: &Resource, metadata: &Value, entries: &[Arc<Entry>]) {
+pub(crate) fn response_list(
+    api_version: &str,
+    kind: &str,
+    metadata: &Value,
+    entries: &[Arc<Entry>],
+) {
     #[derive(serde::Serialize)]
     #[serde(rename_all = "camelCase")]
     struct List<'a> {
         kind: &'a str,
-        api_version: String,
+        api_version: &'a str,
         metadata: &'a Value,
         items: Vec<Option<Box<RawValue>>>,
     }
@@ -321,8 +310,8 @@ pub(crate) fn response_list(resource: &Resource, metadata: &Value, entries: &[Ar
         return annotate(TRUNCATED, "true");
     }
     let list = List {
-        kind: &resource.list_kind,
-        api_version: resource.api_version(),
+        kind,
+        api_version,
         metadata,
         items: entries.iter().map(|it| record.json(&it.stored())).collect(),
     };

@@ -78,7 +78,7 @@ pub struct Graph {
 
 impl Graph {
     /// The graph of this server, once its informers have listed.
-    pub(crate) async fn synced(lister: &Lister) -> Self {
+    pub async fn synced(lister: &Lister) -> Self {
         let graph = Self {
             pods: lister.informer(),
             claims: lister.informer(),

@@ -10,8 +10,9 @@ use pintle_kube_types::status::Status;
 
 use super::authenticate::{GROUP_UNAUTHENTICATED, USER_ANONYMOUS};
 use super::{GROUP_AUTHENTICATED, GROUP_SERVICE_ACCOUNTS, SERVICE_ACCOUNT_PREFIX};
+use crate::access::Access;
 use crate::auth::UserInfo;
-use crate::auth::authorize::{Access, Authorizers};
+use crate::auth::authorize::Authorizers;
 use crate::request::path::percent_decode;
 
 const USER: &str = "impersonate-user";

@@ -25,7 +25,8 @@ const NOT_BEFORE_LEEWAY: jiff::SignedDuration = jiff::SignedDuration::from_mins(
 
 /// Why a token of a configured issuer is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TokenError {
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum TokenError {
     #[error(
         "oidc: invalid header: expected alg RS256, RS384, RS512, PS256, PS384, PS512, ES256 or ES384, and no crit"
     )]
@@ -88,12 +89,12 @@ impl JwtAuthenticators {
     }
 
     /// The audience that a TokenReview reports: these tokens are valid for the API alone.
-    pub(crate) fn api_audience(&self) -> &str {
+    pub fn api_audience(&self) -> &str {
         &self.api_audience
     }
 
     /// `None` unless the token claims a configured issuer.
-    pub(crate) async fn authenticate(
+    pub async fn authenticate(
         &self,
         token: &str,
         now: Timestamp,

@@ -4,20 +4,20 @@ use async_trait::async_trait;
 use pintle_client::from_object;
 use pintle_kube_types::{Object, storage};
 
+use crate::access::{Access, Decision};
 use crate::auth::UserInfo;
-use crate::auth::authorize::{Access, Authorizer, Decision, RuleSet};
+use crate::auth::authorize::{Authorizer, RuleSet};
 use crate::auth::graph::{Graph, Target};
 use crate::storage::lister::Lister;
 
 /// Namespace of the nodes' Leases.
-pub(crate) const LEASES: &str = "kube-node-lease";
+pub const LEASES: &str = "kube-node-lease";
 
 /// Why a node is refused the CSINode of another.
-pub(crate) const OWN_CSI_NODE: &str =
-    "can only access CSINode with the same name as the requesting node";
+pub const OWN_CSI_NODE: &str = "can only access CSINode with the same name as the requesting node";
 
 /// Authorizes nodes' agents by the pods bound to them.
-pub(crate) struct NodeAuthorizer(pub(crate) Lister);
+pub struct NodeAuthorizer(pub Lister);
 
 #[async_trait]
 impl Authorizer for NodeAuthorizer {
@@ -222,7 +222,7 @@ async fn storage_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result
 }
 
 /// Whether a PersistentVolume is of the built-in class and lives on the node.
-pub(crate) fn holds(node: &str, volume: &Object) -> bool {
+pub fn holds(node: &str, volume: &Object) -> bool {
     from_object(volume).is_ok_and(|volume| storage::local_node(&volume) == Some(node))
 }
 

@@ -44,7 +44,7 @@ pub struct CertificateRequest {
 
 impl CertificateRequest {
     /// Parses the `spec.request` of a CertificateSigningRequest.
-    pub(crate) fn of(object: &Object) -> Result<Self, RequestError> {
+    pub fn of(object: &Object) -> Result<Self, RequestError> {
         let encoded = object.str_at(&["spec", "request"]).unwrap_or_default();
         Self::parse(
             &STANDARD

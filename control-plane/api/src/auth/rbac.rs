@@ -12,21 +12,24 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde_json::Value;
 
 use self::index::Index;
+use crate::access::{Access, Decision};
 use crate::auth::UserInfo;
-use crate::auth::authorize::{Access, Authorizer, Decision, RuleSet, aggregate};
+use crate::auth::authorize::{Authorizer, RuleSet, aggregate};
 use crate::storage::hub::{Change, Cursor, Entry};
 use crate::storage::key;
 use crate::storage::persist::Storage;
 
-pub(crate) mod defaults;
+pub mod defaults;
 mod index;
 pub mod rule;
 
-pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
+/// The API group of roles and bindings.
+pub const GROUP: &str = "rbac.authorization.k8s.io";
 /// Without a quorum, the local state decides after this long.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) struct Rbac {
+/// The RBAC authorizer.
+pub struct Rbac {
     storage: Arc<Storage>,
     state: RwLock<State>,
 }
@@ -39,7 +42,8 @@ struct State {
 }
 
 impl Rbac {
-    pub(crate) fn new(storage: Arc<Storage>) -> Self {
+    /// Indexes the roles and bindings in the watch cache.
+    pub fn new(storage: Arc<Storage>) -> Self {
         let hub = storage.hub();
         let mut state = State {
             index: Index::default(),
@@ -178,12 +182,12 @@ fn apply(index: &mut Index, entry: &Entry, present: bool) {
 }
 
 /// The items of an optional JSON list.
-pub(crate) fn items(list: Option<&Value>) -> &[Value] {
+pub fn items(list: Option<&Value>) -> &[Value] {
     list.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// The items of an optional JSON list of strings; as in Go, null is the empty string.
-pub(crate) fn strings(list: Option<&Value>) -> Vec<String> {
+pub fn strings(list: Option<&Value>) -> Vec<String> {
     items(list)
         .iter()
         .map(|item| item.as_str().unwrap_or_default().to_owned())

@@ -7,12 +7,12 @@ use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
 use serde_json::Value;
 
+use super::defaults::{self, CATCH_ALL};
 use super::metrics::Stats;
 use super::pacer::Lane;
 use super::queue_set::{Limits, Overflow};
-use crate::auth::authorize::Access;
+use crate::access::Access;
 use crate::auth::{SERVICE_ACCOUNT_PREFIX, UserInfo};
-use crate::kinds::flowcontrol::defaults::{self, CATCH_ALL};
 
 /// Kubernetes' `--max-requests-inflight` plus `--max-mutating-requests-inflight`.
 const SERVER_SEATS: u32 = 600;

@@ -12,9 +12,9 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
 use super::FlowControl;
+use super::defaults::{self, AUTO_UPDATE};
+use super::{GROUP, LEVELS, SCHEMAS};
 use crate::clock::rfc3339;
-use crate::kinds::flowcontrol::defaults::{self, AUTO_UPDATE};
-use crate::kinds::flowcontrol::{GROUP, LEVELS, SCHEMAS};
 use crate::storage::hub::Change;
 use crate::storage::key;
 use crate::storage::persist::{Effects, Storage};
@@ -166,7 +166,7 @@ async fn write(storage: &Storage, objects: Vec<Object>) -> Result<(), Status> {
 
 impl FlowControl {
     /// Writes the default objects before the server handles its first request.
-    pub(crate) async fn bootstrap(&self, storage: &Storage) -> Result<(), Status> {
+    pub async fn bootstrap(&self, storage: &Storage) -> Result<(), Status> {
         let now = rfc3339(storage.now());
         write(storage, Objects::read(storage).restorations(&now)).await?;
         storage.catch_up().await?;
@@ -175,7 +175,7 @@ impl FlowControl {
     }
 
     /// Runs until the watch cache closes.
-    pub(crate) async fn run(self: Arc<Self>, storage: Arc<Storage>) {
+    pub async fn run(self: Arc<Self>, storage: Arc<Storage>) {
         let cache = |plural| storage.hub().resource(&key::resource(GROUP, plural));
         let [mut schemas, mut levels] = [SCHEMAS, LEVELS].map(|plural| cache(plural).cursor());
         let mut next_restore = Instant::now();

@@ -117,7 +117,6 @@ impl<W> QueueSet<W> {
         self.lease
     }
 
-    #[cfg(test)]
     pub(super) fn set_lease(&mut self, lease: Duration) {
         (self.lease, self.next_expiry) = (lease, None);
     }

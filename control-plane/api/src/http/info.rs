@@ -7,9 +7,9 @@ use ::http::request::Parts;
 use pintle_kube_types::FieldSelector;
 
 use super::{Frontend, resource};
+use crate::access::Access;
 use crate::aggregator::proxy::Aggregated;
 use crate::auth::UserInfo;
-use crate::auth::authorize::Access;
 use crate::pipeline::Core;
 use crate::registry::Verb;
 use crate::request::path::{Query, ResourcePath};

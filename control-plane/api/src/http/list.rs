@@ -66,7 +66,12 @@ async fn list(
     metadata: &Value,
     items: Vec<Arc<Entry>>,
 ) -> Result<Response<Body>, Status> {
-    crate::audit::response_list(resource, metadata, &items);
+    crate::audit::response_list(
+        &resource.api_version(),
+        &resource.list_kind,
+        metadata,
+        &items,
+    );
     if let Some(encoder) = Encoder::of(&resource.schema, wanted.form) {
         // The envelope begins with the length of the whole list.
         let mut messages = Vec::with_capacity(items.len());

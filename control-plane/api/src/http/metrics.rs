@@ -73,8 +73,9 @@ impl Labels {
 }
 
 /// The API's metrics.
-pub(crate) struct Metrics {
-    pub(super) registry: Registry,
+pub struct Metrics {
+    /// Other components register their metrics here.
+    pub registry: Registry,
     requests: Family<CodeLabels, Counter>,
     durations: Family<Labels, Histogram>,
     watches: Gauge,
@@ -214,7 +215,8 @@ impl Metrics {
             .observe(took.as_secs_f64());
     }
 
-    pub(crate) fn set_certificate_expiry(&self, name: &'static str, unix_seconds: i64) {
+    /// Publishes when a certificate of this server expires.
+    pub fn set_certificate_expiry(&self, name: &'static str, unix_seconds: i64) {
         let labels = [("certificate", name)];
         self.certificates.get_or_create(&labels).set(unix_seconds);
     }

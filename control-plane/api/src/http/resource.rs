@@ -16,8 +16,8 @@ use super::respond::Wanted;
 use super::{list, respond, watch};
 use crate::audit;
 use crate::auth::UserInfo;
+use crate::conform::conform;
 use crate::http::Frontend;
-use crate::pipeline::conform::conform;
 use crate::pipeline::{Deletion, scale};
 use crate::registry::{Action, Attributes, Registry, Resource, Verb};
 use crate::request::options::{

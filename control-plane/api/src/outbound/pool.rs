@@ -16,9 +16,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::pod_ips;
 use super::resolve::{Endpoint, Resolver, unreadable};
 use super::{Error, Tls, tls};
-use crate::kinds::core::proxy::pod_ips;
 use crate::stream::proxy::{self, Backend};
 
 const MAX_IDLE: usize = 25;

@@ -4,10 +4,10 @@ use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::patch::apply;
 use pintle_kube_types::status::Status;
 
-use super::conform::{check_name, conform};
 use super::manager::Manager;
-use super::unstructured;
 use super::write::Missing;
+use crate::conform::unstructured;
+use crate::conform::{check_name, conform};
 use crate::pipeline::Core;
 use crate::registry::Attributes;
 use crate::request::body;

@@ -81,6 +81,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use crate::auth::UserInfo;
+    use crate::registry::strategy::Plain;
 
     fn object(value: Value) -> Object {
         Object::from_value(value).expect("an object")
@@ -117,9 +118,9 @@ mod tests {
     }
 
     fn update_deployment(action: Option<&Action>, new: &mut Object, old: &Object) {
-        let resource = crate::kinds::registry()
-            .lookup("apps", "v1", "deployments")
-            .unwrap();
+        let resource =
+            Resource::of::<k8s_openapi::api::apps::v1::Deployment>(Plain, &crate::table::DEFAULT);
+        let resource = resource.with_generation().with_status();
         let caller = Caller {
             user: &UserInfo::apiserver(),
             now: Timestamp::UNIX_EPOCH,

@@ -12,10 +12,10 @@ use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, LabelSelector, Object, Path, schema};
 use serde_json::{Value, json};
 
-use super::conform::{check_fields, check_name};
 use super::manager::Manager;
 use super::write::{Missing, ParsedPatch};
 use crate::admission::Review;
+use crate::conform::{check_fields, check_name};
 use crate::pipeline::Core;
 use crate::registry::strategy::keep_metadata;
 use crate::registry::{Attributes, ScalePaths};

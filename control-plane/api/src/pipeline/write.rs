@@ -6,14 +6,14 @@ use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names, patch, schema};
 use serde_json::{Value, json};
 
-use super::conform::{
+use super::manager::Manager;
+use crate::access::Access;
+use crate::admission::{Options, Ownership, Review};
+use crate::clock::rfc3339;
+use crate::conform::{
     canonical, check_kind, check_name, check_namespace, conform_patched, normalise,
     restore_unchanged,
 };
-use super::manager::Manager;
-use crate::admission::{Options, Ownership, Review};
-use crate::auth::authorize::Access;
-use crate::clock::rfc3339;
 use crate::pipeline::{Core, prepare, scale, versions};
 use crate::registry::strategy::{Change, random_suffix};
 use crate::registry::{Action, Attributes, Handler, Resource};
@@ -24,7 +24,7 @@ use crate::storage::stored::Stored;
 /// Names tried for `generateName`.
 const GENERATED_NAMES: usize = 8;
 /// Decisions taken anew because somebody else wrote in between.
-pub(crate) const ATTEMPTS: usize = 64;
+pub const ATTEMPTS: usize = 64;
 
 impl Core {
     /// Creates an object, or passes it to the handler of a subresource or virtual kind.

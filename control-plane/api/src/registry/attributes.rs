@@ -5,15 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pintle_kube_types::Status;
 
+use crate::access::Access;
 use crate::auth::UserInfo;
-use crate::auth::authorize::Access;
 use crate::registry::{Action, Resource};
 use crate::storage::key;
 use crate::storage::persist::{Current, Storage};
 
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+#[allow(missing_docs, reason = "the verbs of the Kubernetes API")]
+pub enum Verb {
     Get,
     List,
     Watch,
@@ -42,12 +43,18 @@ impl Verb {
 /// Who wants to do what to which object.
 #[derive(Debug, Clone)]
 pub struct Attributes {
-    pub(crate) user: Arc<UserInfo>,
-    pub(crate) verb: Verb,
-    pub(crate) resource: Arc<Resource>,
-    pub(crate) subresource: Option<String>,
-    pub(crate) namespace: Option<String>,
-    pub(crate) name: Option<String>,
+    /// The caller.
+    pub user: Arc<UserInfo>,
+    /// What is requested.
+    pub verb: Verb,
+    /// The descriptor of the resource.
+    pub resource: Arc<Resource>,
+    /// The subresource, if the request names one.
+    pub subresource: Option<String>,
+    /// `None` at the cluster scope.
+    pub namespace: Option<String>,
+    /// `None` for a collection.
+    pub name: Option<String>,
 }
 
 impl Attributes {

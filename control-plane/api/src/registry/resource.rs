@@ -19,7 +19,8 @@ use crate::storage::fields::SelectableField;
 use crate::storage::key;
 use crate::table::{Printer, Projected, Table};
 
-pub(crate) const STANDARD: &[&str] = &[
+/// The verbs of a stored resource.
+pub const STANDARD: &[&str] = &[
     "create",
     "delete",
     "deletecollection",
@@ -62,22 +63,25 @@ pub struct Resource {
     pub schema: KindSchema,
     /// The kind's own rules.
     pub strategy: Box<dyn Strategy>,
-    pub(crate) table: Box<dyn Table>,
-    pub(crate) fields: Arc<[SelectableField]>,
+    /// The columns of `kubectl get`.
+    pub table: Box<dyn Table>,
+    /// The fields that selectors may name.
+    pub fields: Arc<[SelectableField]>,
     /// Serves a kind that is not stored.
     pub(crate) action: Option<Action>,
     pub(crate) generation: bool,
     pub(crate) unconditional_update: bool,
     pub(crate) create_on_update: bool,
     pub(crate) returns_deleted: bool,
-    pub(crate) ttl: Option<Duration>,
+    /// How long after a write an object expires.
+    pub ttl: Option<Duration>,
     /// Set if the objects are stored in another version.
-    pub(crate) converter: Option<Arc<Converter>>,
+    pub converter: Option<Arc<Converter>>,
     pub(crate) deprecation: Option<String>,
     /// Cancelled when the descriptor leaves the registry.
     pub(crate) retired: CancellationToken,
     /// Prefix of the objects' keys in the store.
-    pub(crate) prefix: String,
+    pub prefix: String,
 }
 
 impl std::fmt::Debug for Resource {

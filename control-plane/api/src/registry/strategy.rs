@@ -204,7 +204,7 @@ fn with_transition_times(object: &Object, errors: &mut ErrorList) -> Object {
 }
 
 /// A five-letter suffix for generated names.
-pub(crate) fn random_suffix() -> String {
+pub fn random_suffix() -> String {
     hash::suffix(&rand::random::<[u8; 5]>())
 }
 

@@ -44,7 +44,8 @@ impl Resource {
         Ok(current)
     }
 
-    pub(crate) fn evolution(&self) -> Option<&dyn Evolution> {
+    /// The conversion between the versions of a custom resource.
+    pub fn evolution(&self) -> Option<&dyn Evolution> {
         self.converter.as_ref()?.conversion.evolution()
     }
 

@@ -120,6 +120,19 @@ impl Clause {
     }
 }
 
+/// Whether the response may be compressed with gzip.
+pub fn accepts_gzip(request: &HeaderMap) -> bool {
+    request
+        .get_all(::http::header::ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .any(|coding| {
+            let mut parts = coding.split(';').map(str::trim);
+            parts.next() == Some("gzip") && parts.next() != Some("q=0")
+        })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

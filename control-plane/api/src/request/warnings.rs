@@ -12,7 +12,7 @@ tokio::task_local! {
 }
 
 /// Adds warnings to the response. In-process requests have none.
-pub(crate) fn add(warnings: Vec<String>) {
+pub fn add(warnings: Vec<String>) {
     if !warnings.is_empty() {
         let added = WARNINGS.try_with(|all| all.borrow_mut().extend(warnings));
         added.unwrap_or_default();

@@ -55,7 +55,7 @@ type View = (Weak<Converter>, Option<Arc<Entry>>);
 
 /// The conversion of one served version.
 #[derive(Debug)]
-pub(crate) struct Converter {
+pub struct Converter {
     pub(crate) conversion: Box<dyn Conversion>,
     pub(crate) stored: String,
     pub(crate) served: String,
@@ -101,7 +101,7 @@ impl Converter {
     }
 
     /// Replaces entries with their served version.
-    pub(crate) async fn serve(self: &Arc<Self>, entries: &mut [Arc<Entry>]) -> Result<(), Status> {
+    pub async fn serve(self: &Arc<Self>, entries: &mut [Arc<Entry>]) -> Result<(), Status> {
         /// Bound the memory of decoded objects, and the size of a request to a webhook.
         const BATCH: usize = 500;
         const BATCH_BYTES: usize = 2 << 20;

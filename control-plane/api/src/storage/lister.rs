@@ -23,7 +23,8 @@ pub struct Lister {
 }
 
 impl Lister {
-    pub(crate) fn new(storage: Arc<Storage>, informers: Informers) -> Self {
+    /// Reads from `storage` and from informers over its watch cache.
+    pub fn new(storage: Arc<Storage>, informers: Informers) -> Self {
         Self { storage, informers }
     }
 
@@ -117,10 +118,13 @@ impl Lister {
 }
 
 /// Feeds informers from the watch cache.
-pub(crate) struct HubSource {
-    pub(crate) hub: Arc<Hub>,
-    pub(crate) tasks: TaskTracker,
-    pub(crate) shutdown: CancellationToken,
+pub struct HubSource {
+    /// The watch cache.
+    pub hub: Arc<Hub>,
+    /// Tracks the tasks that feed informers.
+    pub tasks: TaskTracker,
+    /// Ends those tasks.
+    pub shutdown: CancellationToken,
 }
 
 impl Source for HubSource {

@@ -33,9 +33,12 @@ const ADMISSION: &str = ".admissionregistration.k8s.io/";
 /// An object read from the store, to decide on.
 #[derive(Debug, Clone)]
 pub struct Current {
-    pub(crate) key: Bytes,
-    pub(crate) value: Encoded,
-    pub(crate) revision: u64,
+    /// Its key in the store.
+    pub key: Bytes,
+    /// Its encoded form.
+    pub value: Encoded,
+    /// The revision of its last write.
+    pub revision: u64,
 }
 
 impl Current {
@@ -52,8 +55,10 @@ impl Current {
 /// Further conditions and operations of an object's transaction.
 #[derive(Debug, Default)]
 pub struct Effects {
-    pub(crate) compares: Vec<Compare>,
-    pub(crate) ops: Vec<Op>,
+    /// Conditions of the transaction.
+    pub compares: Vec<Compare>,
+    /// Further writes.
+    pub ops: Vec<Op>,
 }
 
 impl Effects {
@@ -77,7 +82,8 @@ pub struct Storage {
 const FRESH: Duration = Duration::from_secs(3);
 
 impl Storage {
-    pub(crate) fn new(store: Datastore, hub: Arc<Hub>, clock: SharedClock) -> Self {
+    /// `hub` must follow `store`.
+    pub fn new(store: Datastore, hub: Arc<Hub>, clock: SharedClock) -> Self {
         Self {
             store,
             hub,

@@ -25,7 +25,8 @@ impl Stored {
         }
     }
 
-    pub(crate) fn of(object: &Object, revision: u64) -> Self {
+    /// Encodes `object` as it would be stored at `revision`.
+    pub fn of(object: &Object, revision: u64) -> Self {
         Self::new(Encoded::encode(object), revision)
     }
 
@@ -79,7 +80,8 @@ impl Stored {
         }
     }
 
-    pub(crate) fn revision(&self) -> u64 {
+    /// Its `resourceVersion`.
+    pub fn revision(&self) -> u64 {
         self.revision
     }
 

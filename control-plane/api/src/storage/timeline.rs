@@ -14,15 +14,17 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 pub(crate) use self::clock::{Arrival, CommitClock};
-pub(crate) use self::endpoints::{ReadyEndpoints, Slice};
-pub(crate) use self::pod::{Conditions, PodSteps};
-pub(crate) use self::workload::WorkloadSteps;
+pub use self::endpoints::{ReadyEndpoints, Slice};
+pub use self::pod::{Conditions, PodSteps};
+pub use self::workload::WorkloadSteps;
 use super::hub::Entry;
 
-pub(crate) const PODS: &str = "/registry/pods/";
-pub(crate) const ENDPOINT_SLICES: &str = "/registry/endpointslices.discovery.k8s.io/";
+/// The key prefix of pods.
+pub const PODS: &str = "/registry/pods/";
+/// The key prefix of EndpointSlices.
+pub const ENDPOINT_SLICES: &str = "/registry/endpointslices.discovery.k8s.io/";
 /// The key prefixes of the kinds that own pods.
-pub(crate) const WORKLOADS: [&str; 7] = [
+pub const WORKLOADS: [&str; 7] = [
     "/registry/cronjobs.batch/",
     "/registry/daemonsets.apps/",
     "/registry/deployments.apps/",
@@ -34,7 +36,7 @@ pub(crate) const WORKLOADS: [&str; 7] = [
 
 /// Whether and when something happened. The greatest of several steps says when all of them had happened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Step {
+pub enum Step {
     /// At these microseconds since the Unix epoch.
     At(i64),
     /// At an unknown time.
@@ -55,15 +57,18 @@ impl Step {
 
 /// The steps of one object, up to one revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Timeline {
+pub enum Timeline {
+    /// Of a pod.
     Pod(PodSteps),
+    /// Of a kind in [`WORKLOADS`].
     Workload(WorkloadSteps),
+    /// Of an EndpointSlice.
     Endpoints(ReadyEndpoints),
 }
 
 impl Timeline {
     /// The timeline of a cached object; `None` if its kind has none.
-    pub(crate) fn of(entry: &Entry) -> Option<Arc<Self>> {
+    pub fn of(entry: &Entry) -> Option<Arc<Self>> {
         if let Some(recorded) = &entry.timeline {
             return Some(recorded.clone());
         }
@@ -121,7 +126,7 @@ impl Kind {
 }
 
 /// Decodes the few fields that `T` names, and skips the others without allocating.
-pub(crate) fn project<'a, T: Deserialize<'a>>(entry: &'a Entry) -> Option<T> {
+pub fn project<'a, T: Deserialize<'a>>(entry: &'a Entry) -> Option<T> {
     let decoded = serde_json::from_str(entry.value().text()?);
     let log = |error: &serde_json::Error| {
         tracing::warn!(key = %entry.object_key(), %error, "failed to decode a stored object");

@@ -48,17 +48,20 @@ impl ObjectEvent {
 #[derive(Debug, Clone)]
 pub struct Filter {
     /// Length of the resource's key prefix.
-    pub(crate) prefix: usize,
-    pub(crate) selectable: Arc<[SelectableField]>,
+    pub prefix: usize,
+    /// The fields that `fields` may name.
+    pub selectable: Arc<[SelectableField]>,
     pub(crate) converter: Option<Arc<Converter>>,
     /// Ends watches when the resource's descriptor is replaced or removed.
     pub(crate) retired: CancellationToken,
     /// Prefix of the keys: the resource's, or that of one of its namespaces.
-    pub(crate) scope: String,
+    pub scope: String,
     /// Whether `scope` is the key of the one object that is selected.
     pub(crate) exact: bool,
-    pub(crate) labels: Option<LabelSelector>,
-    pub(crate) fields: Option<FieldSelector>,
+    /// The label selector.
+    pub labels: Option<LabelSelector>,
+    /// The field selector on stored objects.
+    pub fields: Option<FieldSelector>,
     /// Replaces `fields` where the selector applies to converted objects.
     pub(crate) served_fields: Option<FieldSelector>,
 }

@@ -19,7 +19,7 @@ const MAX_BYTES: usize = 64 << 20;
 ///
 /// The agent sends the media type on stderr. Version 0.1.0, as the agent or as a relaying server, drops the path:
 /// the result is then `/metrics`, without a media type.
-pub(crate) async fn page(
+pub async fn page(
     proxy: &dyn NodeProxy,
     node: &str,
     path: &str,

@@ -35,23 +35,23 @@ const HOP_BY_HOP: [&str; 9] = [
 ];
 
 /// The destination of a proxied request.
-pub(crate) struct Backend {
-    pub(crate) pod: Object,
-    pub(crate) address: SocketAddr,
-    pub(crate) tls: bool,
+pub struct Backend {
+    /// The pod, which names its node.
+    pub pod: Object,
+    /// Its IP address and port.
+    pub address: SocketAddr,
+    /// Whether it speaks HTTPS.
+    pub tls: bool,
 }
 
 /// Forwards a request for `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy[/PATH]`.
-pub(crate) async fn serve(
+pub async fn serve(
     nodes: &dyn NodeProxy,
     backend: &Backend,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     exchange(nodes, backend, request).await.map_err(|error| {
-        let mut cause: &dyn std::error::Error = &*error;
-        while let Some(source) = cause.source() {
-            cause = source;
-        }
+        let cause = pintle_util::error::root_cause(&*error);
         Status::service_unavailable(format!("error trying to reach service: {cause}"))
     })
 }

@@ -9,12 +9,12 @@ use pintle_kube_types::object::Object;
 use serde_json::{Map, Value};
 
 /// What stands for a value that does not exist.
-pub(crate) const NONE: &str = "<none>";
+pub const NONE: &str = "<none>";
 /// What stands for a value nobody reported.
-pub(crate) const UNKNOWN: &str = "<unknown>";
+pub const UNKNOWN: &str = "<unknown>";
 
 /// Time since a moment, in at most two units.
-pub(crate) fn human_duration(seconds: i64) -> String {
+pub fn human_duration(seconds: i64) -> String {
     // A clock that runs a second behind is tolerated.
     if seconds < -1 {
         return "<invalid>".to_owned();
@@ -50,12 +50,12 @@ pub(crate) fn human_duration(seconds: i64) -> String {
 }
 
 /// A `metav1.Time` or `MicroTime`.
-pub(crate) fn parse_time(text: Option<&str>) -> Option<Timestamp> {
+pub fn parse_time(text: Option<&str>) -> Option<Timestamp> {
     text?.parse().ok()
 }
 
 /// Time since a moment; `<unknown>` for none.
-pub(crate) fn since(time: Option<Timestamp>, now: Timestamp) -> String {
+pub fn since(time: Option<Timestamp>, now: Timestamp) -> String {
     time.map_or_else(
         || UNKNOWN.to_owned(),
         |time| human_duration(now.duration_since(time).as_secs()),
@@ -63,17 +63,17 @@ pub(crate) fn since(time: Option<Timestamp>, now: Timestamp) -> String {
 }
 
 /// The Age column.
-pub(crate) fn age(object: &Object, now: Timestamp) -> Value {
+pub fn age(object: &Object, now: Timestamp) -> Value {
     since(parse_time(object.creation_timestamp()), now).into()
 }
 
 /// The Name column.
-pub(crate) fn name(object: &Object) -> Value {
+pub fn name(object: &Object) -> Value {
     object.name().unwrap_or_default().into()
 }
 
 /// Text at a path, empty when there is none.
-pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
+pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value
         .pointer(pointer)
         .and_then(Value::as_str)
@@ -81,7 +81,7 @@ pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
 }
 
 /// Text of an object at a path, empty when there is none.
-pub(crate) fn object_text<'a>(object: &'a Object, pointer: &str) -> &'a str {
+pub fn object_text<'a>(object: &'a Object, pointer: &str) -> &'a str {
     object
         .pointer(pointer)
         .and_then(Value::as_str)
@@ -89,7 +89,7 @@ pub(crate) fn object_text<'a>(object: &'a Object, pointer: &str) -> &'a str {
 }
 
 /// A number of an object at a path, 0 when there is none.
-pub(crate) fn object_number(object: &Object, pointer: &str) -> i64 {
+pub fn object_number(object: &Object, pointer: &str) -> i64 {
     object
         .pointer(pointer)
         .and_then(Value::as_i64)
@@ -97,7 +97,7 @@ pub(crate) fn object_number(object: &Object, pointer: &str) -> i64 {
 }
 
 /// The list of an object at a path, empty when there is none.
-pub(crate) fn object_list<'a>(object: &'a Object, pointer: &str) -> &'a [Value] {
+pub fn object_list<'a>(object: &'a Object, pointer: &str) -> &'a [Value] {
     object
         .pointer(pointer)
         .and_then(Value::as_array)
@@ -106,12 +106,12 @@ pub(crate) fn object_list<'a>(object: &'a Object, pointer: &str) -> &'a [Value] 
 }
 
 /// The text, or what stands for its absence.
-pub(crate) fn or<'a>(text: &'a str, absent: &'a str) -> &'a str {
+pub fn or<'a>(text: &'a str, absent: &'a str) -> &'a str {
     if text.is_empty() { absent } else { text }
 }
 
 /// `a=1,b=2`; `<none>` for an empty map.
-pub(crate) fn labels(map: Option<&Map<String, Value>>) -> String {
+pub fn labels(map: Option<&Map<String, Value>>) -> String {
     let mut pairs: Vec<String> = map
         .into_iter()
         .flatten()
@@ -122,7 +122,7 @@ pub(crate) fn labels(map: Option<&Map<String, Value>>) -> String {
 }
 
 /// A `metav1.LabelSelector` as a selector's text: requirements in the order of keys.
-pub(crate) fn label_selector(selector: Option<&Value>) -> String {
+pub fn label_selector(selector: Option<&Value>) -> String {
     let Some(selector) = selector.filter(|s| !s.is_null()) else {
         return NONE.to_owned();
     };
@@ -159,7 +159,7 @@ pub(crate) fn label_selector(selector: Option<&Value>) -> String {
 }
 
 /// At most three, then how many more; `absent` when there are none.
-pub(crate) fn first_three(items: &[String], absent: &str) -> String {
+pub fn first_three(items: &[String], absent: &str) -> String {
     const MAX: usize = 3;
     if items.is_empty() {
         return absent.to_owned();
@@ -173,7 +173,7 @@ pub(crate) fn first_three(items: &[String], absent: &str) -> String {
 }
 
 /// Names and images of a pod template's containers.
-pub(crate) fn containers_and_images(object: &Object) -> (String, String) {
+pub fn containers_and_images(object: &Object) -> (String, String) {
     let containers = object_list(object, "/spec/template/spec/containers");
     let all = |field: &str| {
         containers
@@ -186,7 +186,7 @@ pub(crate) fn containers_and_images(object: &Object) -> (String, String) {
 }
 
 /// The number of entries of a map.
-pub(crate) fn entries(object: &Object, pointer: &str) -> usize {
+pub fn entries(object: &Object, pointer: &str) -> usize {
     object
         .pointer(pointer)
         .and_then(Value::as_object)

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Match;
 use crate::admission::Review;
-use crate::pipeline::conform::{canonical, check_fields, check_kind, conform, normalise};
+use crate::conform::{canonical, check_fields, check_kind, conform, normalise};
 use crate::registry::{Action, Resource};
 use crate::request::options::FieldValidation;
 

@@ -11,7 +11,7 @@ use super::{GROUP, items};
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// The objects that `defaults.txt` describes.
-pub(crate) fn objects() -> Vec<Object> {
+pub fn objects() -> Vec<Object> {
     let mut lines = include_str!("defaults.txt")
         .lines()
         .filter(|line| !line.is_empty() && !line.trim_start().starts_with('#'))
@@ -79,7 +79,7 @@ fn empty(kind: &'static str, namespace: Option<&str>, name: &str) -> Object {
 }
 
 /// Parses one rule line of `defaults.txt`.
-pub(crate) fn parse_rule(line: &str) -> Rule {
+pub fn parse_rule(line: &str) -> Rule {
     let line = match line.trim() {
         "events" => "create,patch,update core,events.k8s.io events",
         line => line,
@@ -115,7 +115,7 @@ pub(crate) fn parse_rule(line: &str) -> Rule {
 }
 
 /// Adds what `stored` lacks of `default`, unless it opted out. Additions by users stay.
-pub(crate) fn reconcile(stored: &mut Object, default: &Object) {
+pub fn reconcile(stored: &mut Object, default: &Object) {
     if stored.annotation(AUTOUPDATE) == Some("false") {
         return;
     }

@@ -6,26 +6,31 @@ use pintle_kube_types::Object;
 use serde::Serialize;
 
 use super::{items, strings};
-use crate::auth::authorize::Access;
+use crate::access::Access;
 
 /// A PolicyRule. It has either resources or non-resource URLs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rule {
-    pub(crate) verbs: Vec<String>,
+    /// `verbs`.
+    pub verbs: Vec<String>,
+    /// `apiGroups`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) api_groups: Vec<String>,
+    pub api_groups: Vec<String>,
+    /// `resources`, each `RESOURCE` or `RESOURCE/SUBRESOURCE`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) resources: Vec<String>,
+    pub resources: Vec<String>,
+    /// `resourceNames`; empty for all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) resource_names: Vec<String>,
+    pub resource_names: Vec<String>,
+    /// `nonResourceURLs`.
     #[serde(rename = "nonResourceURLs", skip_serializing_if = "Vec::is_empty")]
-    pub(crate) urls: Vec<String>,
+    pub urls: Vec<String>,
 }
 
 impl Rule {
     /// The rules of a Role or ClusterRole.
-    pub(crate) fn of_role(role: &Object) -> Vec<Self> {
+    pub fn of_role(role: &Object) -> Vec<Self> {
         items(role.0.get("rules"))
             .iter()
             .map(|rule| Self {
@@ -82,7 +87,7 @@ impl Rule {
     ///
     /// A rule grants the product of its lists, which can be huge. Values that the same held rules cover are
     /// therefore checked together.
-    pub(crate) fn uncovered(&self, held: &[Self]) -> Vec<Self> {
+    pub fn uncovered(&self, held: &[Self]) -> Vec<Self> {
         let held: Vec<&Self> = held.iter().collect();
         let missing_verbs = |held: &[&Self]| -> Vec<String> {
             let verbs = self.verbs.iter();

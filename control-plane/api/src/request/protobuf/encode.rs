@@ -403,6 +403,3 @@ impl<'de> Visitor<'de> for Writer<'_> {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -10,11 +10,11 @@ use crate::storage::hub::Entry;
 
 /// The ready pods of a slice, sorted by UID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ReadyEndpoints(Vec<(Uuid, Step)>);
+pub struct ReadyEndpoints(Vec<(Uuid, Step)>);
 
 /// The fields of an EndpointSlice that say which pods are ready, and where.
 #[derive(Deserialize)]
-pub(crate) struct Slice<'a> {
+pub struct Slice<'a> {
     #[serde(borrow)]
     metadata: Metadata<'a>,
     #[serde(borrow)]
@@ -60,12 +60,12 @@ struct Target<'a> {
 
 impl Slice<'_> {
     /// The name of the slice's Service.
-    pub(crate) fn service(&self) -> &str {
+    pub fn service(&self) -> &str {
         &self.metadata.labels.service
     }
 
     /// The UID and the address of each ready endpoint that is a pod.
-    pub(crate) fn ready(&self) -> impl Iterator<Item = (Uuid, &str)> {
+    pub fn ready(&self) -> impl Iterator<Item = (Uuid, &str)> {
         let endpoints = self.endpoints.iter().flatten();
         let ready = endpoints.filter(|it| it.conditions.ready != Some(false));
         ready.filter_map(|it| Some((it.target_ref.uid.parse().ok()?, &*it.addresses.first()?.0)))
@@ -74,12 +74,13 @@ impl Slice<'_> {
 
 impl ReadyEndpoints {
     /// Since when a pod has been ready.
-    pub(crate) fn since(&self, pod: Uuid) -> Step {
+    pub fn since(&self, pod: Uuid) -> Step {
         let found = self.0.binary_search_by_key(&pod, |(uid, _)| *uid);
         found.map_or(Step::Pending, |index| self.0[index].1)
     }
 
-    pub(crate) fn pods(&self) -> impl Iterator<Item = Uuid> {
+    /// The UIDs of the ready pods.
+    pub fn pods(&self) -> impl Iterator<Item = Uuid> {
         self.0.iter().map(|(uid, _)| *uid)
     }
 

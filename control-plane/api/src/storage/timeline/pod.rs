@@ -11,18 +11,25 @@ use crate::storage::hub::Entry;
 /// Changes of readiness kept per pod.
 pub(super) const READINESS_CHANGES: usize = 4;
 
+/// The steps of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PodSteps {
-    pub(crate) created: Step,
-    pub(crate) bound: Step,
-    pub(crate) running: Step,
+pub struct PodSteps {
+    /// It was stored.
+    pub created: Step,
+    /// It was assigned to a node.
+    pub bound: Step,
+    /// Its phase became Running.
+    pub running: Step,
     /// The first time.
-    pub(crate) ready: Step,
-    pub(crate) finished: Step,
-    pub(crate) deleting: Step,
-    pub(crate) is_ready: bool,
+    pub ready: Step,
+    /// Its phase became Succeeded or Failed.
+    pub finished: Step,
+    /// Its deletionTimestamp was set.
+    pub deleting: Step,
+    /// Whether it is ready now.
+    pub is_ready: bool,
     /// The latest changes after `ready`, oldest first.
-    pub(crate) readiness: Vec<(bool, Step)>,
+    pub readiness: Vec<(bool, Step)>,
     /// The pod ran before this server saw it, so it may have been ready then.
     ran_unobserved: bool,
 }
@@ -61,7 +68,7 @@ struct Status<'a> {
 
 /// The `status.conditions` of a pod or node.
 #[derive(Default, Deserialize)]
-pub(crate) struct Conditions<'a>(#[serde(borrow)] Vec<Condition<'a>>);
+pub struct Conditions<'a>(#[serde(borrow)] Vec<Condition<'a>>);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -73,7 +80,8 @@ struct Condition<'a> {
 }
 
 impl Conditions<'_> {
-    pub(crate) fn is_ready(&self) -> bool {
+    /// Whether `Ready` is true.
+    pub fn is_ready(&self) -> bool {
         let mut all = self.0.iter();
         all.any(|it| it.name == "Ready" && it.status == "True")
     }

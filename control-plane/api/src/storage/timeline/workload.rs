@@ -15,27 +15,30 @@ use crate::storage::hub::Entry;
 /// Generations kept per workload.
 pub(super) const GENERATIONS: usize = 16;
 
+/// The steps of a workload.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct WorkloadSteps {
-    pub(crate) created: Step,
+pub struct WorkloadSteps {
+    /// It was stored.
+    pub created: Step,
     /// The field manager of the create.
-    pub(crate) creator: Option<String>,
-    pub(crate) deleting: Step,
+    pub creator: Option<String>,
+    /// Its deletionTimestamp was set.
+    pub deleting: Step,
     /// `metadata.generation`.
-    pub(crate) generation: i64,
+    pub generation: i64,
     /// The latest generations whose time is known, oldest first.
-    pub(crate) generations: Vec<Arc<Generation>>,
+    pub generations: Vec<Arc<Generation>>,
 }
 
 /// The write that made a generation.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Generation {
-    pub(crate) number: i64,
-    pub(crate) micros: i64,
-    pub(crate) manager: Option<String>,
+pub struct Generation {
+    pub number: i64,
+    pub micros: i64,
+    pub manager: Option<String>,
     /// The fields of `spec` that it changed.
-    pub(crate) changed: Vec<String>,
-    pub(crate) replicas: Option<i64>,
+    pub changed: Vec<String>,
+    pub replicas: Option<i64>,
 }
 
 #[derive(Deserialize)]

@@ -1,0 +1,293 @@
+//! Refuses Services and `hostPort`s that would capture an address of the cluster or of another namespace, and
+//! Services and endpoints that exceed the limits of the nodes' BPF maps.
+//!
+//! The rules are in [`pintle_kube_types::external`]. An update is refused only for what it adds. Nodes apply the rules
+//! again, which covers stored objects and writes that race on several servers.
+
+mod index;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{Node, Service};
+use parking_lot::Mutex;
+use pintle_api::admission::{Operation, Plugin, Review};
+use pintle_api::auth::UserInfo;
+use pintle_api::config::ApiConfig;
+use pintle_api::storage::lister::Lister;
+use pintle_kube_codec::Codec;
+use pintle_kube_types::external::{
+    self, API_SERVICE, ExternalPort, Field, Refusal, Reserved, SERVER_ENDPOINTS, Usage,
+};
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::{Object, Status};
+
+use self::index::{Index, Record};
+
+/// Refusing their writes would leave the addresses of deleted pods in a Service. Nodes limit what they write.
+const ENDPOINT_CONTROLLERS: [&str; 3] = [
+    "system:serviceaccount:kube-system:endpoint-controller",
+    "system:serviceaccount:kube-system:endpointslice-controller",
+    "system:serviceaccount:kube-system:endpointslicemirroring-controller",
+];
+/// A client that filled the `kubernetes` Service could keep the servers from extending their annotation.
+const API_SERVICE_BYTES: usize = 64 << 10;
+/// Larger objects are admitted one at a time, so that concurrent requests exceed a limit by little.
+const SMALL: Usage = Usage {
+    frontends: 32,
+    backends: 256,
+    source_ranges: 32,
+};
+
+pub(crate) struct Addresses {
+    lister: Lister,
+    /// Without the servers' endpoints, which change.
+    reserved: Reserved,
+    deny_external_ips: bool,
+    services: Mutex<Index>,
+    slices: Mutex<Index>,
+    large: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[async_trait]
+impl Plugin for Addresses {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        match (review.operation, review.attributes.target()) {
+            (Operation::Delete | Operation::Connect, _) => false,
+            // A pod's ports are immutable.
+            (Operation::Create, ("", "pods", None)) | (_, ("", "services", _)) => true,
+            (_, ("", "endpoints", _) | ("discovery.k8s.io", "endpointslices", _)) => {
+                !ENDPOINT_CONTROLLERS.contains(&review.attributes.user.name.as_str())
+            }
+            _ => false,
+        }
+    }
+
+    /// Runs before validation, which is quadratic in the number of a Service's ports.
+    async fn mutate(&self, review: &mut Review<'_>, new: &mut Object) -> Result<(), Status> {
+        let least = |object: &Object| Usage {
+            frontends: items(at(object, "/spec/ports")).len(),
+            ..Usage::default()
+        };
+        let before = review.old.map(least).unwrap_or_default();
+        let fits = least(new).ratcheted(before, Usage::SERVICE);
+        fits.map_err(|excess| review.refuse(new, &format!("the Service needs at least {excess}")))
+    }
+
+    async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
+        let Some(new) = new else { return Ok(()) };
+        let attributes = review.attributes;
+        match attributes.target().1 {
+            "pods" => self.check_pod(review, new).await,
+            // A full namespace must not keep a server from starting.
+            _ if new.key() == API_SERVICE && attributes.user.name == UserInfo::apiserver().name => {
+                Ok(())
+            }
+            "services" => self.check_service(review, new).await,
+            _ => {
+                let (before, after) = (review.old.map(Record::backends), Record::backends(new));
+                self.check_limits(review, new, &self.slices, before, after)
+                    .await
+            }
+        }
+    }
+}
+
+impl Addresses {
+    pub(crate) fn new(lister: &Lister, config: &ApiConfig) -> Self {
+        Self {
+            lister: lister.clone(),
+            reserved: Reserved::of_cidrs(&config.pod_cidr, &config.service_cidr),
+            deny_external_ips: config.deny_external_ips,
+            services: Mutex::new(Index::of_services(lister)),
+            slices: Mutex::new(Index::of_slices(lister)),
+            large: Arc::default(),
+        }
+    }
+
+    async fn check_service(&self, review: &mut Review<'_>, new: &Object) -> Result<(), Status> {
+        if new.key() == API_SERVICE {
+            check_api_service(review.old, new).map_err(|why| review.refuse(new, &why))?;
+        }
+        if self.deny_external_ips
+            && !external_ips(new).is_subset(&review.old.map(external_ips).unwrap_or_default())
+        {
+            // As in Kubernetes' DenyServiceExternalIPs.
+            return Err(review.refuse(new, "Use of external IPs is denied by admission control"));
+        }
+        let decode = |it: &Object| Service::from_json(&it.to_vec()).map_err(Status::internal_error);
+        let (service, old) = (decode(new)?, review.old.map(decode).transpose()?);
+        let (before, after) = (old.as_ref().map(Record::of), Record::of(&service));
+        self.check_limits(review, new, &self.services, before, after)
+            .await?;
+
+        let held = old.as_ref().map(external::requests).unwrap_or_default();
+        let mut added = external::requests(&service);
+        // The allocator checks ClusterIPs and NodePorts.
+        added.retain(|at, field| {
+            matches!(field, Field::ExternalIp | Field::LoadBalancer) && !held.contains_key(at)
+        });
+        self.check_ports(review, new, added.into_iter().collect())
+            .await?;
+
+        // A request for an address that is in use stays pending, so only the cluster's own are refused.
+        let held = old.as_ref().map(asked_ports).unwrap_or_default();
+        let asked = &asked_ports(&service) - &held;
+        if !asked.is_empty() {
+            let (reserved, key) = (self.reserved()?, new.key());
+            for at in asked {
+                if let Err(why) = reserved.check(&key, Field::LoadBalancer, &at) {
+                    return Err(review.refuse(new, &format!("spec.loadBalancerIP: {at} {why}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_pod(&self, review: &mut Review<'_>, pod: &Object) -> Result<(), Status> {
+        let ports = host_ports(pod);
+        if ports.is_empty() {
+            return Ok(());
+        }
+        let usage = Usage {
+            frontends: 2 * ports.len(),
+            ..Usage::default()
+        };
+        let fits = usage.within(Usage::SERVICE);
+        fits.map_err(|excess| review.refuse(pod, &format!("its hostPorts need {excess}")))?;
+        let reserved = self.reserved()?;
+        let mut with_address = Vec::new();
+        for at in ports {
+            if !at.address.is_unspecified() {
+                with_address.push((at, Field::HostPort));
+            } else if at.protocol == external::TCP && reserved.has_port(at.port) {
+                review.warnings.push(format!(
+                    "hostPort {} is not served on a node where a server of the cluster uses that port",
+                    at.port
+                ));
+            }
+        }
+        self.check_ports(review, pod, with_address).await
+    }
+
+    async fn check_ports(
+        &self,
+        review: &Review<'_>,
+        object: &Object,
+        ports: Vec<(ExternalPort, Field)>,
+    ) -> Result<(), Status> {
+        if ports.is_empty() {
+            return Ok(());
+        }
+        self.lister.catch_up().await?;
+        let (mut reserved, key) = (self.reserved()?, object.key());
+        let first_refused = |reserved: &Reserved| {
+            let mut services = self.services.lock();
+            let claims = services.refresh().claims();
+            ports.iter().find_map(|(at, field)| {
+                Some((*field, *at, claims.check(reserved, &key, *field, at).err()?))
+            })
+        };
+        let mut refused = first_refused(&reserved);
+        if matches!(refused, Some((.., Refusal::LoadBalancer))) {
+            // Only this verdict depends on the nodes' addresses, so other requests do not list them.
+            let nodes = self.lister.informer::<Node>();
+            nodes.synced().await;
+            for node in nodes.list() {
+                let addresses = node
+                    .status
+                    .iter()
+                    .flat_map(|it| it.addresses.iter().flatten());
+                let internal = addresses.filter(|it| it.type_ == "InternalIP");
+                let parsed = internal.filter_map(|it| it.address.parse::<std::net::IpAddr>().ok());
+                reserved.peers.extend(parsed);
+            }
+            refused = first_refused(&reserved);
+        }
+        refused.map_or(Ok(()), |(field, at, why)| {
+            Err(review.refuse(object, &format!("{field}: {at} {why}")))
+        })
+    }
+
+    async fn check_limits(
+        &self,
+        review: &mut Review<'_>,
+        object: &Object,
+        index: &Mutex<Index>,
+        before: Option<Record>,
+        after: Record,
+    ) -> Result<(), Status> {
+        let before = before.unwrap_or_default();
+        if before.service == after.service && after.usage.within(before.usage).is_ok() {
+            return Ok(());
+        }
+        let check = || index.lock().refresh().check(&before, &after);
+        if after.usage.within(SMALL).is_err() {
+            review.lock = Some(self.large.clone().lock_owned().await);
+        } else if check().is_ok() {
+            return Ok(());
+        }
+        self.lister.catch_up().await?;
+        check().map_err(|why| review.refuse(object, &why))
+    }
+
+    fn reserved(&self) -> Result<Reserved, Status> {
+        let service = self.lister.get("", "services", None, API_SERVICE)?;
+        Ok(Reserved {
+            endpoints: external::published_endpoints(service.as_ref()),
+            ..self.reserved.clone()
+        })
+    }
+}
+
+/// Keeps the list of the servers' listeners under their own control.
+fn check_api_service(old: Option<&Object>, new: &Object) -> Result<(), String> {
+    if new.annotation(SERVER_ENDPOINTS) != old.and_then(|old| old.annotation(SERVER_ENDPOINTS)) {
+        return Err(format!(
+            "only the servers may change the annotation {SERVER_ENDPOINTS}"
+        ));
+    }
+    if new.to_vec().len() > API_SERVICE_BYTES.max(old.map_or(0, |old| old.to_vec().len())) {
+        return Err(format!(
+            "this Service may have at most {API_SERVICE_BYTES} bytes"
+        ));
+    }
+    Ok(())
+}
+
+fn external_ips(service: &Object) -> BTreeSet<&str> {
+    items(at(service, "/spec/externalIPs"))
+        .iter()
+        .map(text)
+        .collect()
+}
+
+/// The ports that the Service would have at its `loadBalancerIP`.
+fn asked_ports(service: &Service) -> BTreeSet<ExternalPort> {
+    let specs = service.spec.iter();
+    let specs = specs.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"));
+    let ports = specs.flat_map(|spec| {
+        spec.ports.iter().flatten().filter_map(|port| {
+            let address = spec.load_balancer_ip.as_ref()?.parse().ok()?;
+            ExternalPort::new(address, port.port, port.protocol.as_deref())
+        })
+    });
+    ports.collect()
+}
+
+/// A `hostNetwork` pod has none: it binds its ports itself.
+fn host_ports(pod: &Object) -> Vec<ExternalPort> {
+    let spec = at(pod, "/spec");
+    if spec["hostNetwork"] == true {
+        return Vec::new();
+    }
+    let containers = items(&spec["containers"]).iter();
+    let containers = containers.chain(items(&spec["initContainers"]));
+    let ports = containers.flat_map(|container| items(&container["ports"]));
+    let ports = ports.filter_map(|port| {
+        let number = i32::try_from(port["hostPort"].as_i64()?).ok()?;
+        ExternalPort::of_host(text(&port["hostIP"]), number, port["protocol"].as_str())
+    });
+    ports.collect()
+}

@@ -1,0 +1,167 @@
+//! `PodSecurity`: holds pods to the Pod Security Standards that their namespace's labels select.
+//!
+//! Only pods are refused. Workloads get warnings, as does a namespace whose pods violate a new level.
+//! See <https://kubernetes.io/docs/concepts/security/pod-security-admission/>.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use pintle_api::admission::{Operation, Plugin, Review};
+use pintle_api::audit;
+use pintle_api::storage::lister::Lister;
+use pintle_kube_types::{Object, Status};
+
+use self::pod::Pod;
+use self::policy::{Level, Policy, Standard};
+
+mod baseline;
+mod pod;
+mod policy;
+mod restricted;
+#[cfg(test)]
+mod tests;
+
+const ENFORCE_POLICY: &str = "pod-security.kubernetes.io/enforce-policy";
+const AUDIT_VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
+
+pub(crate) struct PodSecurity(pub(crate) Lister);
+
+#[async_trait]
+impl Plugin for PodSecurity {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        matches!(review.operation, Operation::Create | Operation::Update)
+            && (review.attributes.target() == ("", "namespaces", None)
+                || pod_pointer(review).is_some())
+    }
+
+    async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
+        match (new, pod_pointer(review)) {
+            (Some(object), Some(pointer)) => self.validate_pod(review, object, pointer),
+            (Some(namespace), None) => self.validate_namespace(review, namespace).await,
+            (None, _) => Ok(()),
+        }
+    }
+}
+
+/// The JSON pointer of the pod template in the request's object; empty for a pod.
+fn pod_pointer(review: &Review<'_>) -> Option<&'static str> {
+    match review.attributes.target() {
+        ("", "pods", None | Some("ephemeralcontainers")) => Some(""),
+        ("", "podtemplates", None) => Some("/template"),
+        ("", "replicationcontrollers", None)
+        | ("apps", "daemonsets" | "deployments" | "replicasets" | "statefulsets", None)
+        | ("batch", "jobs", None) => Some("/spec/template"),
+        ("batch", "cronjobs", None) => Some("/spec/jobTemplate/spec/template"),
+        _ => None,
+    }
+}
+
+impl PodSecurity {
+    fn validate_pod(
+        &self,
+        review: &mut Review<'_>,
+        object: &Object,
+        pointer: &str,
+    ) -> Result<(), Status> {
+        let is_pod = pointer.is_empty();
+        // A pod that predates the policy stays updatable, but may not run a new image.
+        if is_pod
+            && review
+                .old
+                .is_some_and(|old| Pod::new(old, "").images() == Pod::new(object, "").images())
+        {
+            return Ok(());
+        }
+        let name = object.namespace().unwrap_or_default();
+        let namespace = self.0.get("", "namespaces", None, name)?;
+        let policy = Policy::of(&namespace.unwrap_or_default());
+        let pod = Pod::new(object, pointer);
+        if is_pod {
+            audit::annotate(ENFORCE_POLICY, policy.enforce);
+        }
+        if let Some(report) = policy.audit.report(&pod) {
+            audit::annotate(AUDIT_VIOLATIONS, format_args!("would violate {report}"));
+            let attributes = review.attributes;
+            tracing::warn!(
+                user = attributes.user.name.as_str(),
+                resource = %attributes.resource.group_resource(),
+                object = %object.key(),
+                dry_run = review.dry_run,
+                violations = report.as_str(),
+                "Pod Security audit violation"
+            );
+        }
+        if is_pod && let Some(report) = policy.enforce.report(&pod) {
+            return Err(review.refuse(object, &format!("violates {report}")));
+        }
+        if let Some(report) = policy.warn.report(&pod) {
+            review.warnings.push(format!("would violate {report}"));
+        }
+        Ok(())
+    }
+
+    async fn validate_namespace(
+        &self,
+        review: &mut Review<'_>,
+        namespace: &Object,
+    ) -> Result<(), Status> {
+        let name = namespace.name().unwrap_or_default();
+        let (new, old) = (Policy::of(namespace), review.old.map(Policy::of));
+        // Invalid labels that are already stored may stay.
+        if !new.errors.is_empty() && old.as_ref().is_none_or(|old| old.errors != new.errors) {
+            return Err(Status::invalid(
+                &review.attributes.resource.group_kind(),
+                name,
+                &new.errors,
+            ));
+        }
+        let (new, old) = (new.enforce, old.map(|old| old.enforce));
+        if new.level > Level::Privileged
+            && old.is_some_and(|old| new.level > old.level || new.minor != old.minor)
+        {
+            review
+                .warnings
+                .extend(self.existing_violations(name, new).await?);
+        }
+        Ok(())
+    }
+
+    /// One warning per combination of violations among a namespace's pods.
+    async fn existing_violations(
+        &self,
+        namespace: &str,
+        standard: Standard,
+    ) -> Result<Vec<String>, Status> {
+        self.0.catch_up().await?;
+        let mut groups = BTreeMap::<String, (String, usize)>::new();
+        for entry in self.0.list("", "pods", Some(namespace)) {
+            tokio::task::coop::consume_budget().await;
+            let pod = entry.object_with_version()?;
+            let violations = standard.check(&Pod::new(&pod, ""));
+            let reasons: Vec<_> = violations
+                .iter()
+                .map(|violation| violation.reason)
+                .collect();
+            if !reasons.is_empty() {
+                let name = pod.name().unwrap_or_default().to_owned();
+                groups.entry(reasons.join(", ")).or_insert((name, 0)).1 += 1;
+            }
+        }
+        let mut warnings: Vec<_> = groups
+            .into_iter()
+            .map(|(reasons, (first, pods))| match pods - 1 {
+                0 => format!("{first}: {reasons}"),
+                1 => format!("{first} (and 1 other pod): {reasons}"),
+                others => format!("{first} (and {others} other pods): {reasons}"),
+            })
+            .collect();
+        warnings.sort();
+        if !warnings.is_empty() {
+            let heading = format!(
+                "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
+            );
+            warnings.insert(0, heading);
+        }
+        Ok(warnings)
+    }
+}

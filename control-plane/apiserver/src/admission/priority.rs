@@ -1,0 +1,137 @@
+//! `Priority`: resolves a pod's PriorityClass, allows one default class and protects the system classes.
+
+use async_trait::async_trait;
+use pintle_api::admission::{Operation, Plugin, Review};
+use pintle_api::storage::lister::Lister;
+use pintle_kube_types::lookup::{at, text};
+use pintle_kube_types::{Object, Status};
+
+/// The prefix of the built-in classes, which no other class may have.
+pub(crate) const SYSTEM_PREFIX: &str = "system-";
+/// The default `preemptionPolicy`.
+pub(crate) const DEFAULT_POLICY: &str = "PreemptLowerPriority";
+
+const GROUP: &str = "scheduling.k8s.io";
+const CLASSES: &str = "priorityclasses";
+
+pub(crate) struct Priority(pub(crate) Lister);
+
+#[async_trait]
+impl Plugin for Priority {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        matches!(
+            review.attributes.target(),
+            ("", "pods", None) | (GROUP, CLASSES, None)
+        )
+    }
+
+    async fn mutate(&self, review: &mut Review<'_>, pod: &mut Object) -> Result<(), Status> {
+        if review.creates("", "pods") {
+            return self.resolve(review, pod).await;
+        }
+        // An update may omit what this plugin filled in.
+        for path in [["spec", "priority"], ["spec", "preemptionPolicy"]] {
+            if pod.get_path(&path).is_none()
+                && let Some(kept) = review.old.and_then(|old| old.get_path(&path))
+            {
+                pod.set_path(&path, kept.clone());
+            }
+        }
+        Ok(())
+    }
+
+    async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
+        let ((GROUP, ..), Some(class)) = (review.attributes.target(), new.or(review.old)) else {
+            return Ok(());
+        };
+        if review.operation == Operation::Delete {
+            if class
+                .name()
+                .is_some_and(|name| name.starts_with(SYSTEM_PREFIX))
+            {
+                return Err(review.refuse(
+                    class,
+                    "this is a system priority class and cannot be deleted",
+                ));
+            }
+        } else if is_default(class)
+            && let Some(default) = self.default_class().await?
+            && (review.old.is_none() || default.name() != class.name())
+        {
+            let name = default.name().unwrap_or_default();
+            let why = format!(
+                "PriorityClass {name} is already marked as default. Only one default can exist"
+            );
+            return Err(review.refuse(class, &why));
+        }
+        Ok(())
+    }
+}
+
+impl Priority {
+    /// Concurrent writes can leave several defaults; the lowest then applies.
+    async fn default_class(&self) -> Result<Option<Object>, Status> {
+        self.0.catch_up_locally().await?;
+        let mut classes = Vec::new();
+        for entry in self.0.list(GROUP, CLASSES, None) {
+            if !entry.object_key().starts_with(SYSTEM_PREFIX) {
+                classes.push(entry.object_with_version()?);
+            }
+        }
+        Ok(classes.into_iter().filter(is_default).min_by_key(value))
+    }
+
+    async fn resolve(&self, review: &Review<'_>, pod: &mut Object) -> Result<(), Status> {
+        let name = text(at(pod, "/spec/priorityClassName"));
+        let class = if name.is_empty() {
+            self.default_class().await?.unwrap_or_default()
+        } else {
+            let class = self.0.get_or_catch_up(GROUP, CLASSES, name).await?;
+            class.ok_or_else(|| {
+                review.refuse(pod, &format!("no PriorityClass with name {name} was found"))
+            })?
+        };
+        let priority = value(&class);
+        let policy = class
+            .str_at(&["preemptionPolicy"])
+            .unwrap_or(DEFAULT_POLICY);
+        let mismatch = |given: &str, computed: &str| {
+            let why = format!(
+                "the {given} must not be provided in pod spec; priority admission controller \
+                 computed {computed} from the given PriorityClass name"
+            );
+            Err(review.refuse(pod, &why))
+        };
+        if let Some(given) = at(pod, "/spec/priority").as_i64()
+            && given != priority
+        {
+            return mismatch(
+                &format!("integer value of priority ({given})"),
+                &priority.to_string(),
+            );
+        }
+        if let Some(given) = at(pod, "/spec/preemptionPolicy").as_str()
+            && given != policy
+        {
+            return mismatch(
+                &format!("string value of PreemptionPolicy ({given})"),
+                policy,
+            );
+        }
+        if let Some(name) = class.name() {
+            pod.set_path(&["spec", "priorityClassName"], name.into());
+        }
+        pod.set_path(&["spec", "priority"], priority.into());
+        pod.set_path(&["spec", "preemptionPolicy"], policy.into());
+        Ok(())
+    }
+}
+
+/// Whether a class applies to pods that name none.
+pub(crate) fn is_default(class: &Object) -> bool {
+    at(class, "/globalDefault").as_bool() == Some(true)
+}
+
+fn value(class: &Object) -> i64 {
+    at(class, "/value").as_i64().unwrap_or(0)
+}

@@ -1,0 +1,214 @@
+//! `ResourceQuota`: charges a write to its namespace's quotas, in the transaction of the write itself.
+//!
+//! The transaction raises `status.used` on condition that each charged quota is unchanged, and that no
+//! quota spec is newer than the watch cache. So no interleaving of writers or servers exceeds a quota, and
+//! a failed write is never charged. The quota controller releases usage.
+
+use std::hash::{BuildHasher, RandomState};
+use std::slice::from_ref;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use pintle_api::admission::{Operation, Plugin, Review};
+use pintle_api::clock::SharedClock;
+use pintle_api::storage::key;
+use pintle_api::storage::lister::Lister;
+use pintle_api::storage::persist::Current;
+use pintle_api::storage::value::Encoded;
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::resource_list::{self, ResourceList};
+use pintle_kube_types::{Object, Quantity, Status, quota};
+use pintle_store::{Compare, CompareOp, CompareTarget, Op};
+use tokio::sync::Mutex;
+
+const QUOTAS: &str = "resourcequotas";
+
+pub(crate) struct ResourceQuota {
+    lister: Lister,
+    clock: SharedClock,
+    /// Striped by namespace. Without them, all but one of a server's concurrent charges would be retried.
+    locks: [Arc<Mutex<()>>; 256],
+    hasher: RandomState,
+}
+
+#[async_trait]
+impl Plugin for ResourceQuota {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        let attributes = review.attributes;
+        match (review.operation, attributes.target()) {
+            (_, ("" | "events.k8s.io", "events", _)) => false,
+            // A server cannot start without the `kubernetes` Service.
+            (_, ("", "services", _)) if attributes.user.name == "system:apiserver" => false,
+            // A claim's status holds the allocated size and the VolumeAttributesClasses in effect.
+            (_, ("", "persistentvolumeclaims", Some("status")) | ("", "pods", Some("resize"))) => {
+                true
+            }
+            (Operation::Create, _)
+            | (Operation::Update, ("", "persistentvolumeclaims" | "pods" | "services", _)) => {
+                attributes.resource.namespaced && matches!(attributes.action(), Ok(None))
+            }
+            _ => false,
+        }
+    }
+
+    async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
+        let Some(new) = new else { return Ok(()) };
+        let namespace = new.namespace().unwrap_or_default();
+        if review.dry_run {
+            self.lister.catch_up().await?;
+        }
+        let cached = self.lister.snapshot("", QUOTAS, Some(namespace));
+        let specs = key::quota_spec(&format!("{namespace}/"));
+        review.effects.compares.push(Compare {
+            end: pintle_store::prefix_end(&specs),
+            key: specs,
+            target: CompareTarget::ModRevision(cached.revision + 1),
+            op: CompareOp::Less,
+        });
+        for entry in cached.entries {
+            let quota = entry.object_with_version()?;
+            if self
+                .demand(review, &quota, new)
+                .is_ok_and(|demand| demand.is_empty())
+            {
+                continue;
+            }
+            if review.lock.is_none() && !converts_by_webhook(review) {
+                let stripe = usize::from(self.hasher.hash_one(namespace).to_le_bytes()[0]);
+                review.lock = Some(self.locks[stripe].clone().lock_owned().await);
+            }
+            let name = quota.name().unwrap_or_default();
+            if let Some(current) = self.lister.current("", QUOTAS, Some(namespace), name)? {
+                self.charge(review, current, new).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ResourceQuota {
+    pub(crate) fn new(lister: Lister, clock: SharedClock) -> Self {
+        Self {
+            lister,
+            clock,
+            locks: std::array::from_fn(|_| Arc::default()),
+            hasher: RandomState::new(),
+        }
+    }
+
+    /// The amounts by which a write increases the usage of a quota.
+    fn demand(
+        &self,
+        review: &Review<'_>,
+        quota: &Object,
+        new: &Object,
+    ) -> Result<ResourceList, Status> {
+        let resource = review.attributes.resource.group_resource().to_string();
+        let now = self.clock.now();
+        let mut demand = quota::used(quota, &resource, from_ref(new), now);
+        match review
+            .old
+            .filter(|old| quota::in_scope(quota, &resource, old))
+        {
+            Some(old) => {
+                let before = quota::used(quota, &resource, from_ref(old), now);
+                for (amount, before) in demand.values_mut().zip(before.values()) {
+                    *amount = amount.sub(before);
+                }
+            }
+            None if resource == "pods" && quota::in_scope(quota, &resource, new) => {
+                let missing: Vec<_> = demand
+                    .keys()
+                    .filter_map(|name| unspecified(name, new))
+                    .collect();
+                if !missing.is_empty() {
+                    let name = quota.name().unwrap_or_default();
+                    let why = format!("failed quota: {name}: must specify {}", missing.join("; "));
+                    return Err(review.refuse(new, &why));
+                }
+            }
+            None => {}
+        }
+        demand.retain(|_, amount| *amount > Quantity::ZERO);
+        Ok(demand)
+    }
+
+    async fn charge(
+        &self,
+        review: &mut Review<'_>,
+        current: Current,
+        new: &Object,
+    ) -> Result<(), Status> {
+        let mut quota = current.object()?;
+        let demand = self.demand(review, &quota, new)?;
+        let hard = resource_list::parse(at(&quota, "/spec/hard"));
+        let mut used = resource_list::parse(at(&quota, "/status/used"));
+        if !demand.keys().all(|name| used.contains_key(name)) {
+            // The controller has not counted yet.
+            self.lister.catch_up_locally().await?;
+            let resource = &review.attributes.resource;
+            let objects =
+                self.lister
+                    .list_decoded(&resource.group, &resource.plural, new.namespace())?;
+            let resource = resource.group_resource().to_string();
+            used.extend(quota::used(&quota, &resource, &objects, self.clock.now()));
+        }
+        let mut total = used.clone();
+        resource_list::add(&mut total, &demand);
+        let exceeded: Vec<_> = demand
+            .keys()
+            .filter(|name| total[*name] > hard[*name])
+            .collect();
+        if !exceeded.is_empty() {
+            let [requested, used, limited] = [&demand, &used, &hard].map(|list| {
+                let pairs = exceeded
+                    .iter()
+                    .map(|name| format!("{name}={}", list[*name]));
+                pairs.collect::<Vec<_>>().join(",")
+            });
+            let name = quota.name().unwrap_or_default();
+            let why = format!(
+                "exceeded quota: {name}, requested: {requested}, used: {used}, limited: {limited}"
+            );
+            return Err(review.refuse(new, &why));
+        }
+        quota.set_path(&["status", "used"], resource_list::to_value(&total));
+        let effects = &mut review.effects;
+        effects
+            .compares
+            .push(Compare::mod_revision(current.key.clone(), current.revision));
+        effects.ops.push(Op::Put {
+            key: current.key,
+            value: Encoded::encode(&quota).stored(),
+            lease: 0,
+        });
+        Ok(())
+    }
+}
+
+/// Whether the write may call a conversion webhook, which must not hold up the namespace's other writes. Without
+/// the lock, a conflicting charge is retried.
+fn converts_by_webhook(review: &Review<'_>) -> bool {
+    let resource = &review.attributes.resource;
+    let evolution = resource.evolution();
+    evolution.is_some_and(|it| it.moved_schema(&resource.api_version()).is_some())
+}
+
+/// A quota on CPU or memory requires every container to state it, unless the pod as a whole does.
+fn unspecified(name: &str, pod: &Object) -> Option<String> {
+    let (field, resource) = name.split_once('.').unwrap_or(("requests", name));
+    let spec = at(pod, "/spec");
+    let has_pod_level = |field: &str| !resource_list::pod_level(spec, field).is_empty();
+    if !matches!(resource, "cpu" | "memory") || has_pod_level("requests") || has_pod_level("limits")
+    {
+        return None;
+    }
+    let mut containers: Vec<_> = items(&spec["containers"])
+        .iter()
+        .chain(items(&spec["initContainers"]))
+        .filter(|container| container["resources"][field][resource].is_null())
+        .map(|container| text(&container["name"]))
+        .collect();
+    containers.sort_unstable();
+    (!containers.is_empty()).then(|| format!("{name} for: {}", containers.join(",")))
+}

@@ -1,0 +1,101 @@
+//! The ControllerRevision kind.
+
+use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::ControllerRevision;
+use pintle_api::registry::Resource;
+use pintle_api::registry::strategy::{Change, Rules, Strategy};
+use pintle_api::table::format::{NONE, age, name, object_number};
+use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_kube_types::validation::{immutable, not_negative};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path};
+use serde_json::{Map, Value};
+
+pub(crate) fn resource() -> Resource {
+    Resource::of::<ControllerRevision>(ControllerRevisionStrategy, &TABLE)
+}
+
+struct ControllerRevisionStrategy;
+
+impl Strategy for ControllerRevisionStrategy {
+    fn defaults(&self, _: &mut Map<String, Value>) {}
+
+    fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        RULES.validate(new, change, errors);
+    }
+}
+
+const RULES: Rules<ControllerRevision> = Rules {
+    create: |new, errors| {
+        revision(new, errors);
+        let detail = match &new.data {
+            None => "data is mandatory",
+            Some(data) if !data.0.is_object() => "data must be a valid JSON object",
+            Some(_) => return,
+        };
+        errors.push(FieldError::required(&Path::new("data"), detail));
+    },
+    update: |new, old, errors| {
+        revision(new, errors);
+        immutable(errors, &Path::new("data"), &new.data, &old.data);
+    },
+    status: |_, _, _| {},
+};
+
+fn revision(revision: &ControllerRevision, errors: &mut ErrorList) {
+    not_negative(errors, &Path::new("revision"), revision.revision);
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        column("Controller", "string", "Object this is a revision of."),
+        column("Revision", "string", "Number of the revision."),
+        AGE,
+    ],
+    cells,
+    conditions: no_conditions,
+};
+
+fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+    let owners = object.owner_references();
+    let controller = owners
+        .iter()
+        .find(|owner| owner.controller == Some(true))
+        .map_or_else(
+            || NONE.to_owned(),
+            |owner| {
+                let kind = owner.kind.to_lowercase();
+                match owner.api_version.split_once('/') {
+                    Some((group, _)) => format!("{kind}.{group}/{}", owner.name),
+                    None => format!("{kind}/{}", owner.name),
+                }
+            },
+        );
+    vec![
+        name(object),
+        controller.into(),
+        object_number(object, "/revision").into(),
+        age(object, now),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_revision_names_its_controller() {
+        let object = Object::from_value(json!({
+            "metadata": {"name": "r", "ownerReferences": [{"apiVersion": "apps/v1",
+                "kind": "DaemonSet", "name": "d", "uid": "u", "controller": true}]},
+            "revision": 4,
+        }))
+        .unwrap();
+        let cells = cells(&object, Timestamp::UNIX_EPOCH);
+        assert_eq!(
+            cells[1..],
+            [json!("daemonset.apps/d"), json!(4), json!("<unknown>")]
+        );
+    }
+}

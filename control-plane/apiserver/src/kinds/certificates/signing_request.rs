@@ -1,0 +1,208 @@
+//! The CertificateSigningRequest kind. Its spec is immutable and records the requester.
+
+use std::collections::HashSet;
+
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use pintle_api::auth::pkcs10::CertificateRequest;
+use pintle_api::auth::rbac::strings;
+use pintle_api::registry::strategy::{Caller, Change, Strategy, keep};
+use pintle_api::registry::{Action, GET_PATCH_UPDATE, Part, Resource, Subresource};
+use pintle_api::table::format::{age, human_duration, name, object_text};
+use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_kube_types::object::object_entry;
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
+use serde_json::{Map, Value, json};
+
+use crate::kinds::authentication::review::user_fields;
+
+mod status;
+
+const USAGES: &[&str] = &[
+    "any",
+    "cert sign",
+    "client auth",
+    "code signing",
+    "content commitment",
+    "crl sign",
+    "data encipherment",
+    "decipher only",
+    "digital signature",
+    "email protection",
+    "encipher only",
+    "ipsec end system",
+    "ipsec tunnel",
+    "ipsec user",
+    "key agreement",
+    "key encipherment",
+    "microsoft sgc",
+    "netscape sgc",
+    "ocsp signing",
+    "s/mime",
+    "server auth",
+    "signing",
+    "timestamping",
+];
+const MAX_DOMAIN: usize = 253;
+/// Fits `DOMAIN/NAMESPACE.NAME`.
+const MAX_SIGNER_NAME: usize = 571;
+
+pub(crate) fn resource() -> Resource {
+    let resource = Resource::of::<CertificateSigningRequest>(RequestStrategy, &TABLE);
+    let part = Part {
+        prepare: status::prepare_approval,
+        validate: status::validate_conditions,
+    };
+    let approval = Subresource::new(
+        "approval",
+        resource.schema.clone(),
+        GET_PATCH_UPDATE,
+        Action::Part(part),
+    );
+    resource
+        .short_name("csr")
+        .field("spec.signerName")
+        .with_status()
+        .with(approval)
+}
+
+struct RequestStrategy;
+
+impl Strategy for RequestStrategy {
+    fn defaults(&self, _: &mut Map<String, Value>) {}
+
+    fn validate_name(&self, name: &str, _: bool) -> Vec<String> {
+        names::path_segment(name)
+    }
+
+    fn prepare_create(&self, object: &mut Object, caller: Caller<'_>) {
+        let spec = object_entry(&mut object.0, "spec");
+        for field in ["username", "uid", "groups", "extra"] {
+            spec.remove(field);
+        }
+        spec.extend(user_fields(caller.user));
+        object.set_path(&["status"], json!({}));
+    }
+
+    fn prepare_update(&self, new: &mut Object, old: &Object, _: Caller<'_>) {
+        keep(new, old, "spec");
+    }
+
+    fn prepare_status(&self, new: &mut Object, old: &Object, caller: Caller<'_>) {
+        status::prepare(new, old, caller);
+    }
+
+    fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        match change {
+            Change::Create => validate_spec(new, errors),
+            Change::Update(_) => {}
+            Change::Status(old) => status::validate(new, old, errors),
+        }
+    }
+}
+
+fn validate_spec(object: &Object, errors: &mut ErrorList) {
+    if let Err(error) = CertificateRequest::of(object) {
+        errors.push(FieldError::invalid(
+            &Path::new("spec.request"),
+            object.pointer("/spec/request"),
+            error.to_string(),
+        ));
+    }
+    let (path, usages) = (
+        Path::new("spec.usages"),
+        strings(object.pointer("/spec/usages")),
+    );
+    if usages.is_empty() {
+        errors.push(FieldError::required(&path, ""));
+    }
+    let mut seen = HashSet::new();
+    for (index, usage) in usages.iter().enumerate() {
+        if !USAGES.contains(&usage.as_str()) {
+            errors.push(FieldError::not_supported(&path.index(index), usage, USAGES));
+        }
+        if !seen.insert(usage) {
+            errors.push(FieldError::duplicate(&path.index(index), usage));
+        }
+    }
+    validate_signer(object_text(object, "/spec/signerName"), errors);
+    if let Some(seconds @ ..600) = duration(object) {
+        let why = "may not specify a duration less than 600 seconds (10 minutes)";
+        errors.push(FieldError::invalid(
+            &Path::new("spec.expirationSeconds"),
+            seconds,
+            why,
+        ));
+    }
+}
+
+fn validate_signer(signer: &str, errors: &mut ErrorList) {
+    let path = Path::new("spec.signerName");
+    let invalid = |value: &str, why: &str| FieldError::invalid(&path, value, why);
+    let labels = |part: &str, rule: fn(&str) -> Vec<String>| {
+        let label = part.split('.').find(|label| !rule(label).is_empty());
+        let faults = label.into_iter().flat_map(|label| {
+            rule(label)
+                .into_iter()
+                .map(move |why| format!("validating label {label:?}: {why}"))
+        });
+        ErrorList(faults.map(|why| invalid(part, &why)).collect())
+    };
+    let parts: Vec<&str> = signer.split('/').collect();
+    match parts[..] {
+        [""] => errors.push(FieldError::required(&path, "")),
+        ["kubernetes.io", "legacy-unknown"] => {
+            errors.push(invalid(
+                signer,
+                "the legacy signerName is not allowed via this API version",
+            ));
+        }
+        [domain, name] => {
+            if domain.len() > MAX_DOMAIN {
+                errors.push(FieldError::too_long(&path, MAX_DOMAIN));
+            }
+            errors.extend(labels(domain, names::dns1123_label));
+            if !domain.contains('.') {
+                errors.push(invalid(
+                    domain,
+                    "should be a domain with at least two segments separated by dots",
+                ));
+            }
+            errors.extend(labels(name, names::dns1123_subdomain));
+            if signer.len() > MAX_SIGNER_NAME {
+                errors.push(FieldError::too_long(&path, MAX_SIGNER_NAME));
+            }
+        }
+        _ => errors.push(invalid(
+            signer,
+            "must be a fully qualified domain and path of the form 'example.com/signer-name'",
+        )),
+    }
+}
+
+fn duration(object: &Object) -> Option<i64> {
+    object.pointer("/spec/expirationSeconds")?.as_i64()
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        AGE,
+        column("SignerName", "string", "The requested signer."),
+        column("Requestor", "string", "The user that created the request."),
+        column("RequestedDuration", "string", "The requested validity."),
+        column("Condition", "string", "The state of approval and signing."),
+    ],
+    cells: |object, now| {
+        vec![
+            name(object),
+            age(object, now),
+            object_text(object, "/spec/signerName").into(),
+            object_text(object, "/spec/username").into(),
+            duration(object)
+                .map_or_else(|| "<none>".to_owned(), human_duration)
+                .into(),
+            status::summary(object).into(),
+        ]
+    },
+    conditions: no_conditions,
+};

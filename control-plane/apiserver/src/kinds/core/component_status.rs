@@ -1,0 +1,120 @@
+//! The ComponentStatus kind: the health of the store, the controllers and the scheduler.
+//!
+//! The store is healthy if it serves a linearizable read. The other two run on the leader, and are
+//! healthy while a server with a live registration holds their fence.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::ComponentStatus;
+use pintle_api::registry::strategy::Plain;
+use pintle_api::registry::{Attributes, Context, Handler, Resource};
+use pintle_api::storage::key;
+use pintle_api::storage::persist::store_failed;
+use pintle_api::table::format::{name, object_text};
+use pintle_api::table::{NAME, Printer, column, no_conditions};
+use pintle_datastore::{Datastore, Trouble};
+use pintle_kube_types::{Object, Status};
+use pintle_store::RangeRequest;
+use serde_json::{Value, json};
+
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) fn resource() -> Resource {
+    Resource::of::<ComponentStatus>(Plain, &TABLE)
+        .short_name("cs")
+        .deprecated("v1 ComponentStatus is deprecated in v1.19+")
+        .served_by(&["get", "list"], Health)
+}
+
+struct Health;
+
+#[async_trait]
+impl Handler for Health {
+    async fn list(&self, context: &dyn Context, _: &Attributes) -> Result<Vec<Object>, Status> {
+        let store = context.storage().store();
+        let health = store_health(store).await;
+        Ok(vec![
+            status(
+                "controller-manager",
+                health
+                    .clone()
+                    .and(leader_health(store, "controllers").await),
+            ),
+            status("etcd-0", health.clone()),
+            status(
+                "scheduler",
+                health.and(leader_health(store, "scheduler").await),
+            ),
+        ])
+    }
+}
+
+async fn store_health(store: &Datastore) -> Result<(), Status> {
+    if let Some(Trouble::Passing(cause) | Trouble::Lasting(cause)) = store.trouble() {
+        return Err(Status::service_unavailable(cause));
+    }
+    match tokio::time::timeout(STORE_TIMEOUT, store.linearizable()).await {
+        Ok(read) => read.map(drop).map_err(store_failed),
+        Err(_elapsed) => Err(Status::timeout(
+            "the store did not serve a linearizable read",
+            0,
+        )),
+    }
+}
+
+async fn leader_health(store: &Datastore, component: &str) -> Result<(), Status> {
+    let fence = store
+        .get(key::fence(component).as_bytes())
+        .map_err(store_failed)?;
+    let fence = fence.ok_or_else(|| Status::service_unavailable("not running on any server"))?;
+    let leader = String::from_utf8_lossy(&fence.value);
+    let servers = store
+        .range(&RangeRequest::prefix(key::SERVERS))
+        .await
+        .map_err(store_failed)?;
+    let is_alive = servers.kvs.iter().any(|kv| {
+        serde_json::from_slice::<Value>(&kv.value).is_ok_and(|server| server["server"] == *leader)
+    });
+    if is_alive {
+        Ok(())
+    } else {
+        Err(Status::service_unavailable(format!(
+            "last ran on server {leader}, which sends no heartbeats"
+        )))
+    }
+}
+
+fn status(name: &str, health: Result<(), Status>) -> Object {
+    let (status, message) = match health {
+        Ok(()) => ("True", "ok".to_owned()),
+        Err(failure) => ("False", failure.message),
+    };
+    Object::from_value(json!({
+        "kind": "ComponentStatus", "apiVersion": "v1", "metadata": {"name": name},
+        "conditions": [{"type": "Healthy", "status": status, "message": message}],
+    }))
+    .unwrap_or_default()
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        column("Status", "string", "Healthy or Unhealthy."),
+        column("Message", "string", "Result of the health check."),
+        column("Error", "string", "Error of the health check."),
+    ],
+    cells: |object, _| {
+        let status = match object_text(object, "/conditions/0/status") {
+            "True" => "Healthy",
+            _ => "Unhealthy",
+        };
+        vec![
+            name(object),
+            status.into(),
+            object_text(object, "/conditions/0/message").into(),
+            object_text(object, "/conditions/0/error").into(),
+        ]
+    },
+    conditions: no_conditions,
+};

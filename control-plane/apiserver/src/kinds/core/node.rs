@@ -1,0 +1,333 @@
+//! The Node kind.
+
+use ::http::{Request, Response};
+use async_trait::async_trait;
+use axum::body::Body;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
+use pintle_api::registry::strategy::{Change, Rules, Strategy};
+use pintle_api::registry::{Attributes, Connect, Context, Resource, Subresource};
+use pintle_api::stream;
+use pintle_api::table::format::{NONE, UNKNOWN, age, name, object_list, object_text, or, text};
+use pintle_api::table::{AGE, NAME, Printer, column, no_conditions, wide};
+use pintle_kube_types::defaults::{align_list, object_at};
+use pintle_kube_types::validation::{
+    cidr, invalid_each, is_one_per_family, one_of_or_none, resource_names,
+};
+use pintle_kube_types::{
+    ErrorList, FieldError, Object, Path, Quantity, Status, names, resource_list,
+};
+use serde_json::{Map, Value};
+
+pub(crate) fn resource() -> Resource {
+    Resource::of::<Node>(NodeStrategy, &TABLE)
+        .short_name("no")
+        .field_at("spec.unschedulable", "spec.unschedulable", "false")
+        .with_status()
+        .with(Subresource::connect(
+            "proxy",
+            "NodeProxyOptions",
+            &["get"],
+            Proxy,
+        ))
+}
+
+struct NodeStrategy;
+
+impl Strategy for NodeStrategy {
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        if let Some(spec) = object_at(root, "spec") {
+            align_list(spec, ["podCIDR", "podCIDRs"], "", |cidr| cidr.into());
+            // Dynamic kubelet configuration is gone from Kubernetes.
+            spec.remove("configSource");
+        }
+        let Some(status) = object_at(root, "status") else {
+            return;
+        };
+        status.remove("config");
+        if status.get("allocatable").is_none_or(Value::is_null)
+            && let Some(capacity) = status.get("capacity").filter(|c| !c.is_null()).cloned()
+        {
+            status.insert("allocatable".to_owned(), capacity);
+        }
+        for field in ["capacity", "allocatable"] {
+            if let Some(list) = status.get_mut(field) {
+                resource_list::round_up(list);
+            }
+        }
+    }
+
+    fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        RULES.validate(new, change, errors);
+    }
+}
+
+/// The kubelet's endpoints, via the node's session.
+struct Proxy;
+
+#[async_trait]
+impl Connect for Proxy {
+    async fn connect(
+        &self,
+        context: &dyn Context,
+        attributes: &Attributes,
+        path: Option<&str>,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let id = attributes.name()?;
+        let refused = || {
+            Status::bad_request(format!(
+                "invalid node request {id:?}: only the kubelet's port can be proxied"
+            ))
+        };
+        let (name, port) = match id.split(':').collect::<Vec<_>>()[..] {
+            [name] => (name, ""),
+            [name, port] | ["" | "https", name, port] => (name, port),
+            _ => return Err(refused()),
+        };
+        let named = Attributes {
+            name: Some(name.to_owned()),
+            ..attributes.clone()
+        };
+        let node = named.read(context.storage())?.object()?;
+        let own = node.get_path(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"]);
+        let is_own = own
+            .and_then(Value::as_u64)
+            .is_some_and(|own| port.parse() == Ok(own));
+        if !is_own && !matches!(port, "" | "10250") {
+            return Err(refused());
+        }
+        let path = format!("/{}", path.ok_or_else(Status::no_such_resource)?);
+        let query = request.uri().query().unwrap_or_default().to_owned();
+        let proxy = context.config().node_proxy.as_ref();
+        let page = stream::page(proxy, name, &path, &query).await?;
+        Ok(page.map(Body::from))
+    }
+}
+
+const RULES: Rules<Node> = Rules {
+    create: |new, errors| node(new, errors),
+    update: |new, old, errors| {
+        node(new, errors);
+        node_update(new, old, errors);
+    },
+    status: |new, _, errors| {
+        node_resources(new, errors);
+        let addresses = new.status.as_ref().and_then(|it| it.addresses.as_deref());
+        let addresses = addresses.unwrap_or_default();
+        for (i, address) in addresses.iter().enumerate() {
+            if addresses[..i].contains(address) {
+                let path = Path::new("status.addresses").index(i);
+                errors.push(FieldError::duplicate(&path, &address.address));
+            }
+        }
+    },
+};
+
+fn node_resources(node: &Node, errors: &mut ErrorList) {
+    let Some(status) = &node.status else { return };
+    for (field, list) in [
+        ("capacity", &status.capacity),
+        ("allocatable", &status.allocatable),
+    ] {
+        for (name, text) in list.iter().flatten() {
+            let path = Path::new("status").child(field).child(name);
+            resource_names::quantity(
+                name,
+                Quantity::try_from(text).unwrap_or_default(),
+                &path,
+                errors,
+            );
+        }
+    }
+}
+
+fn node(node: &Node, errors: &mut ErrorList) {
+    node_resources(node, errors);
+    let Some(spec) = &node.spec else { return };
+    let path = Path::new("spec");
+    taints(
+        spec.taints.as_deref().unwrap_or_default(),
+        // Kubernetes reports them under this path.
+        &Path::new("metadata.taints"),
+        errors,
+    );
+    let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
+    for (i, range) in cidrs.iter().enumerate() {
+        invalid_each(errors, &path.child("podCIDRs").index(i), range, cidr(range));
+    }
+    if !is_one_per_family(cidrs) {
+        errors.push(FieldError::invalid(
+            &path.child("podCIDRs"),
+            cidrs,
+            "may specify no more than one CIDR for each IP family",
+        ));
+    }
+}
+
+fn taints(taints: &[Taint], path: &Path, errors: &mut ErrorList) {
+    for (i, taint) in taints.iter().enumerate() {
+        let path = path.index(i);
+        invalid_each(
+            errors,
+            &path.child("key"),
+            &taint.key,
+            names::qualified_name(&taint.key),
+        );
+        if let Some(value) = &taint.value {
+            invalid_each(
+                errors,
+                &path.child("value"),
+                value,
+                names::label_value(value),
+            );
+        }
+        if taint.effect.is_empty() {
+            errors.push(FieldError::required(&path.child("effect"), ""));
+        } else {
+            one_of_or_none(
+                errors,
+                &path.child("effect"),
+                Some(&taint.effect),
+                &["NoSchedule", "PreferNoSchedule", "NoExecute"],
+            );
+        }
+        let duplicate = taints
+            .iter()
+            .take(i)
+            .any(|t| t.key == taint.key && t.effect == taint.effect);
+        if duplicate {
+            let mut error = FieldError::duplicate(&path, taint);
+            "taints must be unique by key and effect pair".clone_into(&mut error.detail);
+            errors.push(error);
+        }
+    }
+}
+
+fn node_update(new: &Node, old: &Node, errors: &mut ErrorList) {
+    let path = Path::new("spec");
+    let none = NodeSpec::default();
+    let (new, old) = (
+        new.spec.as_ref().unwrap_or(&none),
+        old.spec.as_ref().unwrap_or(&none),
+    );
+    let set = |text: &Option<String>| text.as_deref().is_some_and(|t| !t.is_empty());
+    if old.pod_cidrs.as_ref().is_some_and(|c| !c.is_empty()) && new.pod_cidrs != old.pod_cidrs {
+        errors.push(FieldError::forbidden(
+            &path.child("podCIDRs"),
+            "node updates may not change podCIDR except from \"\" to valid",
+        ));
+    }
+    if new.external_id != old.external_id {
+        errors.push(FieldError::forbidden(
+            &path.child("externalID"),
+            "may not be updated",
+        ));
+    }
+    if set(&old.provider_id) && new.provider_id != old.provider_id {
+        errors.push(FieldError::forbidden(
+            &path.child("providerID"),
+            "node updates may not change providerID except from \"\" to valid",
+        ));
+    }
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        column("Status", "string", "Whether the node takes pods."),
+        column("Roles", "string", "Roles named by its labels."),
+        AGE,
+        column("Version", "string", "Version of its agent."),
+        wide(
+            "Internal-IP",
+            "string",
+            "Address inside the cluster's network.",
+        ),
+        wide("External-IP", "string", "Address outside of it."),
+        wide("OS-Image", "string", "Operating system."),
+        wide("Kernel-Version", "string", "Version of its kernel."),
+        wide("Container-Runtime", "string", "What runs its containers."),
+    ],
+    cells,
+    conditions: no_conditions,
+};
+
+fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+    let address = |type_: &str| {
+        object_list(object, "/status/addresses")
+            .iter()
+            .find(|address| text(address, "/type") == type_)
+            .map_or(NONE, |address| text(address, "/address"))
+    };
+    let info = |field: &str| object_text(object, &format!("/status/nodeInfo/{field}"));
+    vec![
+        name(object),
+        status(object).into(),
+        roles(object).into(),
+        age(object, now),
+        info("kubeletVersion").into(),
+        address("InternalIP").into(),
+        address("ExternalIP").into(),
+        or(info("osImage"), UNKNOWN).into(),
+        or(info("kernelVersion"), UNKNOWN).into(),
+        or(info("containerRuntimeVersion"), UNKNOWN).into(),
+    ]
+}
+
+fn status(object: &Object) -> String {
+    let ready = object_list(object, "/status/conditions")
+        .iter()
+        .find(|condition| text(condition, "/type") == "Ready");
+    let mut shown = match ready {
+        Some(condition) if text(condition, "/status") == "True" => "Ready",
+        Some(_) => "NotReady",
+        None => "Unknown",
+    }
+    .to_owned();
+    if object.pointer("/spec/unschedulable") == Some(&Value::Bool(true)) {
+        shown.push_str(",SchedulingDisabled");
+    }
+    shown
+}
+
+fn roles(object: &Object) -> String {
+    let mut roles: Vec<&str> = object
+        .labels()
+        .into_iter()
+        .filter_map(|(key, value)| match key {
+            "kubernetes.io/role" => Some(value),
+            _ => key.strip_prefix("node-role.kubernetes.io/"),
+        })
+        .filter(|role| !role.is_empty())
+        .collect();
+    roles.sort_unstable();
+    roles.dedup();
+    or(&roles.join(","), NONE).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_node_shows_status_roles_and_addresses() {
+        let object = Object::from_value(json!({
+            "metadata": {"name": "n", "labels": {"node-role.kubernetes.io/control-plane": "",
+                "kubernetes.io/role": "edge", "kubernetes.io/os": "linux"}},
+            "spec": {"unschedulable": true},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}],
+                "addresses": [{"type": "InternalIP", "address": "10.0.0.9"}],
+                "nodeInfo": {"kubeletVersion": "v1.36.0", "osImage": "Debian"}},
+        }))
+        .unwrap();
+        let cells = cells(&object, Timestamp::UNIX_EPOCH);
+        let cells: Vec<&str> = cells.iter().map(|c| c.as_str().unwrap()).collect();
+        assert_eq!(
+            cells.join(" | "),
+            "n | Ready,SchedulingDisabled | control-plane,edge | <unknown> | v1.36.0 | 10.0.0.9 | \
+             <none> | Debian | <unknown> | <unknown>"
+        );
+    }
+}

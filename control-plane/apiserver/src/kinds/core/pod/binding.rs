@@ -1,0 +1,130 @@
+//! `pods/binding`: assigns a pod to a node.
+
+use async_trait::async_trait;
+use pintle_api::clock::rfc3339;
+use pintle_api::pipeline::write::ATTEMPTS;
+use pintle_api::registry::{Attributes, Context, Handler};
+use pintle_api::request::options::WriteOptions;
+use pintle_api::storage::persist::Effects;
+use pintle_kube_types::{ErrorList, FieldError, GroupKind, GroupResource, Object, Path, Status};
+use serde_json::{Value, json};
+
+use super::{status, success};
+
+/// The `binding` subresource.
+pub(crate) struct Bind;
+
+#[async_trait]
+impl Handler for Bind {
+    async fn create(
+        &self,
+        context: &dyn Context,
+        attributes: &Attributes,
+        options: &WriteOptions,
+        object: Object,
+    ) -> Result<Object, Status> {
+        bind(context, attributes, options, &object).await
+    }
+}
+
+/// Assigns a pod to a node.
+async fn bind(
+    context: &dyn Context,
+    attributes: &Attributes,
+    options: &WriteOptions,
+    binding: &Object,
+) -> Result<Object, Status> {
+    let name = attributes.name()?;
+    if binding.name().is_some_and(|given| given != name) {
+        return Err(Status::bad_request(
+            "name in URL does not match name in Binding object",
+        ));
+    }
+    let node = checked_target(name, binding)?;
+    let bindings = GroupResource::new("", "pods/binding");
+    let conflict = |why: String| Err(Status::conflict(&bindings, name, why));
+    let now = rfc3339(context.config().clock.now());
+    for _ in 0..ATTEMPTS {
+        let current = attributes.read(context.storage())?;
+        let mut pod = current.object()?;
+        if let Some(uid) = binding.uid().filter(|uid| !uid.is_empty())
+            && pod.uid() != Some(uid)
+        {
+            return conflict(format!(
+                "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
+                pod.uid().unwrap_or_default()
+            ));
+        }
+        if pod.deletion_timestamp().is_some() {
+            return conflict(format!(
+                "pod {name} is being deleted, cannot be assigned to a host"
+            ));
+        }
+        if let Some(assigned) = pod
+            .str_at(&["spec", "nodeName"])
+            .filter(|node| !node.is_empty())
+        {
+            return conflict(format!(
+                "pod {name} is already assigned to node {assigned:?}"
+            ));
+        }
+        let gated = pod
+            .get_path(&["spec", "schedulingGates"])
+            .and_then(Value::as_array)
+            .is_some_and(|gates| !gates.is_empty());
+        if gated {
+            return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
+        }
+        pod.set_path(&["spec", "nodeName"], json!(node));
+        if let Some(Value::Object(status)) = pod.0.get_mut("status") {
+            status.remove("nominatedNodeName");
+        }
+        for (annotation, value) in binding.annotations() {
+            pod.set_annotation(annotation, value);
+        }
+        status::set_condition(&mut pod, "PodScheduled", "True", &now);
+        let written = context
+            .storage()
+            .replace(
+                attributes.resource.ttl,
+                &current,
+                &pod,
+                Effects::default(),
+                options.dry_run,
+            )
+            .await?;
+        if written.is_some() {
+            return Ok(success(201));
+        }
+    }
+    conflict(
+            "the object has been modified; please apply your changes to the latest version and try again"
+                .to_owned(),
+        )
+}
+
+fn checked_target<'a>(name: &str, binding: &'a Object) -> Result<&'a str, Status> {
+    let kind = binding.str_at(&["target", "kind"]).unwrap_or_default();
+    let target = Path::new("target");
+    let mut errors = ErrorList::new();
+    if !kind.is_empty() && kind != "Node" {
+        errors.push(FieldError::not_supported(
+            &target.child("kind"),
+            kind,
+            &["Node", "<empty>"],
+        ));
+    }
+    let node = binding.str_at(&["target", "name"]).unwrap_or_default();
+    if node.is_empty() {
+        errors.push(FieldError::required(&target.child("name"), ""));
+    }
+    if errors.is_empty() {
+        Ok(node)
+    } else {
+        Err(Status::invalid(
+            &GroupKind::new("", "Binding"),
+            name,
+            &errors,
+        ))
+    }
+}

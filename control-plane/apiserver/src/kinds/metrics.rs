@@ -1,0 +1,221 @@
+//! `metrics.k8s.io`: the NodeMetrics and PodMetrics kinds, as metrics-server serves them.
+//!
+//! Nothing is stored. A request selects Nodes or Pods from the watch cache and asks only their nodes
+//! ([`reports`]). A user's APIService for the version takes precedence, because the aggregator routes first.
+
+mod reports;
+mod schema;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use jiff::Timestamp;
+use pintle_api::aggregator::METRICS;
+use pintle_api::registry::strategy::Plain;
+use pintle_api::registry::{Attributes, Context, Handler, Resource};
+use pintle_api::storage::hub::Entry;
+use pintle_api::storage::key;
+use pintle_api::storage::watch::Filter;
+use pintle_api::table::format::{name, object_list, object_text, text};
+use pintle_api::table::{Column, NAME, Printer, column, no_conditions};
+use pintle_kube_types::time::format_time;
+use pintle_kube_types::{Object, Quantity, Status};
+use serde_json::{Value, json};
+
+use self::reports::{Figures, Report, Reports};
+
+pub(crate) const GROUP: &str = METRICS.0;
+pub(crate) const VERSION: &str = METRICS.1;
+
+/// NodeMetrics and PodMetrics, which share the nodes' reports.
+pub(crate) fn resources() -> [Resource; 2] {
+    let reports = Arc::<Reports>::default();
+    [
+        Resource::of::<schema::NodeMetrics>(Plain, &TABLE),
+        Resource::of::<schema::PodMetrics>(Plain, &TABLE),
+    ]
+    .map(|resource| resource.served_by(&["get", "list"], Metrics(reports.clone())))
+}
+
+struct Metrics(Arc<Reports>);
+
+/// A Node or a Pod.
+struct Subject {
+    entry: Arc<Entry>,
+    node: String,
+    labels: Value,
+}
+
+#[async_trait]
+impl Handler for Metrics {
+    async fn select(
+        &self,
+        context: &dyn Context,
+        attributes: &Attributes,
+        filter: &Filter,
+    ) -> Result<Vec<Object>, Status> {
+        let source = source(context, attributes).await?;
+        let below = filter.scope.get(filter.prefix..).unwrap_or_default();
+        let mut filter = filter.clone();
+        filter.prefix = source.prefix.len();
+        filter.scope = format!("{}{below}", source.prefix);
+        filter.selectable = source.fields.clone();
+        let cache = context.storage().hub().resource(&source.prefix);
+        let mut entries = cache.snapshot(&filter.scope).entries;
+        entries.retain(|entry| filter.matches(entry));
+        Ok(self.measure(context, &source, entries).await)
+    }
+
+    async fn get(&self, context: &dyn Context, attributes: &Attributes) -> Result<Object, Status> {
+        let (source, name) = (source(context, attributes).await?, attributes.name()?);
+        let key = key::scope(&source.prefix, attributes.namespace.as_deref()) + name;
+        let cache = context.storage().hub().resource(&source.prefix);
+        let mut entries = cache.snapshot(&key).entries;
+        entries.retain(|entry| entry.store_key() == key.as_bytes());
+        let missing = if entries.is_empty() {
+            &source
+        } else {
+            &attributes.resource
+        };
+        let found = self.measure(context, &source, entries).await.pop();
+        found.ok_or_else(|| Status::not_found(&missing.group_resource(), name))
+    }
+}
+
+/// The core resource of the same name, once its watch cache is current.
+async fn source(context: &dyn Context, attributes: &Attributes) -> Result<Arc<Resource>, Status> {
+    context.storage().catch_up().await?;
+    let registry = context.registry();
+    registry.find("", "v1", &attributes.resource.plural)
+}
+
+impl Metrics {
+    /// The metrics of those objects that have any.
+    async fn measure(
+        &self,
+        context: &dyn Context,
+        source: &Resource,
+        entries: Vec<Arc<Entry>>,
+    ) -> Vec<Object> {
+        let subjects = entries.into_iter();
+        let subjects: Vec<_> = subjects.filter_map(|it| subject(source, it)).collect();
+        let nodes: BTreeSet<_> = subjects.iter().map(|it| it.node.clone()).collect();
+        let reports = self.0.get(context.config(), nodes).await;
+        let now = context.storage().now();
+        let mut objects = Vec::new();
+        for subject in subjects {
+            let report = reports.get(&subject.node);
+            objects.extend(report.and_then(|report| object(subject, &report.page, now)));
+            tokio::task::coop::consume_budget().await;
+        }
+        objects
+    }
+}
+
+/// `None` for a pod that is not on a node, or has terminated.
+fn subject(source: &Resource, entry: Arc<Entry>) -> Option<Subject> {
+    let selectable = entry.selectable(&source.fields);
+    let field = |name: &str| selectable.fields.get(name).map_or("", String::as_str);
+    let node = if source.namespaced {
+        field("spec.nodeName")
+    } else {
+        entry.object_key()
+    };
+    if node.is_empty() || matches!(field("status.phase"), "Succeeded" | "Failed") {
+        return None;
+    }
+    let (node, labels) = (node.to_owned(), json!(selectable.labels));
+    Some(Subject {
+        entry,
+        node,
+        labels,
+    })
+}
+
+fn object(subject: Subject, report: &Report, now: Timestamp) -> Option<Object> {
+    let key = subject.entry.object_key();
+    let (mut object, oldest) = if let Some((namespace, name)) = key.split_once('/') {
+        let containers = report.pods.get(key)?;
+        let container = |(name, figures)| json!({"name": name, "usage": usage(figures)});
+        let object = json!({
+            "kind": "PodMetrics",
+            "metadata": {"name": name, "namespace": namespace},
+            "containers": containers.iter().map(container).collect::<Value>(),
+        });
+        // The autoscaler checks that the window begins after the pod became ready.
+        (
+            object,
+            containers.values().max_by_key(|it| it.window_nanos)?,
+        )
+    } else {
+        let node = report.node.as_ref()?;
+        let object =
+            json!({"kind": "NodeMetrics", "metadata": {"name": key}, "usage": usage(node)});
+        (object, node)
+    };
+    let timestamp = Timestamp::from_nanosecond(oldest.timestamp_nanos.into()).ok()?;
+    object["apiVersion"] = format!("{GROUP}/{VERSION}").into();
+    object["timestamp"] = format_time(timestamp).into();
+    object["window"] = window(oldest.window_nanos).into();
+    object["metadata"]["creationTimestamp"] = format_time(now).into();
+    if subject.labels.as_object().is_some_and(|it| !it.is_empty()) {
+        object["metadata"]["labels"] = subject.labels;
+    }
+    Object::from_value(object)
+}
+
+fn usage(figures: &Figures) -> Value {
+    let canonical = |text: String| Quantity::parse(&text).map_or(text, |it| it.to_string());
+    json!({
+        "cpu": canonical(format!("{}n", figures.nano_cores)),
+        "memory": canonical(format!("{}Ki", figures.working_set_bytes.div_ceil(1024))),
+    })
+}
+
+/// A Go duration, to the millisecond.
+fn window(nanos: u64) -> String {
+    let millis = nanos / 1_000_000;
+    let seconds = format!("{}.{:03}", millis / 1000, millis % 1000);
+    format!("{}s", seconds.trim_end_matches('0').trim_end_matches('.'))
+}
+
+const fn formatted(
+    name: &'static str,
+    format: &'static str,
+    about: &'static str,
+) -> Column<'static> {
+    Column {
+        format,
+        ..column(name, "string", about)
+    }
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        formatted("cpu", "quantity", "Average CPU usage in the window."),
+        formatted("memory", "quantity", "Working set."),
+        formatted(
+            "Window",
+            "duration",
+            "Time over which CPU usage is averaged.",
+        ),
+    ],
+    cells: |object, _| {
+        let total = |pointer: &str| {
+            let containers = object_list(object, "/containers").iter();
+            let all = containers.map(|container| text(container, pointer));
+            let all = all.chain([object_text(object, pointer)]);
+            let all = all.filter_map(|amount| Quantity::parse(amount).ok());
+            Value::from(all.fold(Quantity::ZERO, |sum, it| sum.add(&it)).to_string())
+        };
+        vec![
+            name(object),
+            total("/usage/cpu"),
+            total("/usage/memory"),
+            object_text(object, "/window").into(),
+        ]
+    },
+    conditions: no_conditions,
+};

@@ -1,0 +1,130 @@
+//! The IngressClass kind.
+
+use jiff::Timestamp;
+use k8s_openapi::api::networking::v1::IngressClass;
+use pintle_api::registry::Resource;
+use pintle_api::registry::strategy::{Change, Strategy};
+use pintle_api::table::format::{NONE, age, name, object_text, text};
+use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_kube_types::defaults::object_at;
+use pintle_kube_types::object::object_entry;
+use pintle_kube_types::validation::{immutable, invalid_each};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
+use serde_json::{Map, Value};
+
+use super::reference;
+
+const MAX_CONTROLLER: usize = 250;
+
+pub(crate) fn resource() -> Resource {
+    Resource::of::<IngressClass>(IngressClassStrategy, &TABLE)
+        .with_generation()
+        .require_resource_version()
+}
+
+struct IngressClassStrategy;
+
+impl Strategy for IngressClassStrategy {
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        if let Some(parameters) = object_at(object_entry(root, "spec"), "parameters") {
+            parameters
+                .entry("scope")
+                .or_insert_with(|| "Cluster".into());
+        }
+    }
+
+    fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        let path = Path::new("spec.controller");
+        let controller = object_text(new, "/spec/controller");
+        if let Change::Update(old) = change {
+            immutable(
+                errors,
+                &path,
+                &controller,
+                &object_text(old, "/spec/controller"),
+            );
+        }
+        validate_controller(controller, &path, errors);
+        if let Some(parameters) = new.pointer("/spec/parameters") {
+            validate_parameters(parameters, errors);
+        }
+    }
+}
+
+fn validate_controller(controller: &str, path: &Path, errors: &mut ErrorList) {
+    if controller.len() > MAX_CONTROLLER {
+        errors.push(FieldError::too_long(path, MAX_CONTROLLER));
+    }
+    match controller.split_once('/') {
+        None if controller.is_empty() => errors.push(FieldError::required(path, "")),
+        None | Some(("", _) | (_, "")) => errors.push(FieldError::invalid(
+            path,
+            controller,
+            "must be a domain-prefixed path (such as \"acme.io/foo\")",
+        )),
+        Some((domain, rest)) => {
+            invalid_each(errors, path, domain, names::dns1123_subdomain(domain));
+            if !rest
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c))
+            {
+                errors.push(FieldError::invalid(path, rest, r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')"));
+            }
+        }
+    }
+}
+
+fn validate_parameters(parameters: &Value, errors: &mut ErrorList) {
+    let path = Path::new("spec.parameters");
+    reference::typed(parameters, &path, errors);
+    let scope = text(parameters, "/scope");
+    let because = format!("`parameters.scope` is set to '{scope}'");
+    match (scope, parameters.get("namespace")) {
+        ("Cluster", Some(_)) => {
+            errors.push(FieldError::forbidden(&path.child("namespace"), because));
+        }
+        ("Namespace", None) => errors.push(FieldError::required(&path.child("namespace"), because)),
+        ("Cluster" | "Namespace", _) => {
+            reference::optional(parameters, "namespace", names::dns1123_label, &path, errors);
+        }
+        _ => errors.push(FieldError::not_supported(
+            &path.child("scope"),
+            scope,
+            &["Cluster", "Namespace"],
+        )),
+    }
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        column(
+            "Controller",
+            "string",
+            "Controller that implements the class.",
+        ),
+        column(
+            "Parameters",
+            "string",
+            "Object that configures the controller.",
+        ),
+        AGE,
+    ],
+    cells,
+    conditions: no_conditions,
+};
+
+fn cells(class: &Object, now: Timestamp) -> Vec<Value> {
+    let part = |field: &str| class.str_at(&["spec", "parameters", field]);
+    let parameters = match (part("kind"), part("apiGroup"), part("name")) {
+        (Some(kind), Some(group), Some(name)) => format!("{kind}.{group}/{name}"),
+        (Some(kind), None, Some(name)) => format!("{kind}/{name}"),
+        _ => NONE.to_owned(),
+    };
+    vec![
+        name(class),
+        object_text(class, "/spec/controller").into(),
+        parameters.into(),
+        age(class, now),
+    ]
+}

@@ -1,0 +1,220 @@
+//! Building and running the API server.
+//!
+//! Watches nothing itself; at start it creates what every cluster has (the four namespaces,
+//! the `kubernetes` Service), then the hub follows the store until
+//! shutdown. The store forgets old revisions by itself (`StoreConfig::history_retention`).
+
+use std::sync::Arc;
+
+use pintle_api::aggregator::Aggregator;
+use pintle_api::aggregator::transport::Aggregated;
+use pintle_api::audit::{self, Audit};
+use pintle_api::auth::UserInfo;
+use pintle_api::config::ApiConfig;
+use pintle_api::custom::Definitions;
+use pintle_api::http;
+use pintle_api::http::Frontend;
+use pintle_api::outbound::Outbound;
+use pintle_api::pipeline::Core;
+use pintle_api::registry::SharedRegistry;
+use pintle_api::storage::hub::Hub;
+use pintle_api::storage::lister::{HubSource, Lister};
+use pintle_api::storage::persist::Storage;
+use pintle_client::{Client, Informers};
+use pintle_kube_types::Status;
+use pintle_store::StoreError;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::admission::webhook;
+use crate::kinds::apiextensions::definition;
+use crate::kinds::apiregistration::api_service::is_builtin;
+use crate::kinds::core::service::allocation::Pools;
+
+mod bootstrap;
+mod chains;
+mod default_roles;
+mod policy_status;
+mod service_addresses;
+
+/// Why the API server cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum ApiError {
+    /// The service range is no IPv4 network with room for services.
+    #[error("service CIDR {cidr:?} is not an IPv4 network of between /8 and /30")]
+    ServiceCidr {
+        /// What was configured.
+        cidr: String,
+    },
+    /// The range of node ports is empty.
+    #[error("node port range {first}-{last} is empty")]
+    NodePorts {
+        /// First port.
+        first: u16,
+        /// Last port.
+        last: u16,
+    },
+    /// The audit log cannot be written.
+    #[error(transparent)]
+    Audit(#[from] audit::OpenError),
+    /// The store failed.
+    #[error("read the store")]
+    Store(#[from] StoreError),
+    /// The objects every cluster has could not be made.
+    #[error("create the cluster's own objects")]
+    Bootstrap(#[source] Status),
+}
+
+/// The API server. Cheap to clone.
+#[derive(Clone)]
+pub struct ApiServer {
+    core: Arc<Core>,
+    aggregator: Arc<Aggregator>,
+    frontend: Arc<Frontend>,
+    informers: Informers,
+    pools: Pools,
+    tasks: TaskTracker,
+}
+
+impl std::fmt::Debug for ApiServer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ApiServer").finish_non_exhaustive()
+    }
+}
+
+impl ApiServer {
+    /// Loads the store's objects, creates the ones every cluster has, and is ready to serve.
+    pub async fn build(config: ApiConfig) -> Result<Self, ApiError> {
+        let pools = Pools::parse(&config.service_cidr, config.node_ports);
+        let pools = pools.ok_or_else(|| ApiError::ServiceCidr {
+            cidr: config.service_cidr.clone(),
+        })?;
+        let (first, last) = config.node_ports;
+        if first == 0 || first > last {
+            return Err(ApiError::NodePorts { first, last });
+        }
+        let open_audit = |audit| Audit::open(audit, config.clock.clone());
+        let audit = config.audit.as_ref().map(open_audit).transpose()?;
+        let hub = Arc::new(Hub::load(&config.store, config.keyring.clone()).await?);
+        let store = config.store.clone();
+        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let storage = Arc::new(Storage::new(
+            store.clone(),
+            hub.clone(),
+            config.clock.clone(),
+        ));
+        let informers = Informers::new(Arc::new(HubSource {
+            hub: hub.clone(),
+            tasks: tasks.clone(),
+            shutdown: shutdown.clone(),
+        }));
+        let lister = Lister::new(storage.clone(), informers.clone());
+        let authorizers = chains::authorizers(&lister, storage.clone());
+        let outbound = Outbound::new(lister.clone(), config.node_proxy.clone());
+        let webhook_metrics = webhook::Metrics::default();
+        let registry = Arc::new(SharedRegistry::new(crate::kinds::builtin(pools)));
+        let custom = Definitions::load(storage.clone(), registry.clone(), outbound.clone());
+        let following = custom.clone().run();
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(following));
+        let core = Arc::new(Core {
+            registry,
+            custom,
+            admission: chains::admission(&config, &lister, &authorizers, &webhook_metrics),
+            outbound,
+            authorizers,
+            audit,
+            config,
+            storage,
+            shutdown: shutdown.clone(),
+        });
+        let clock = core.config.clock.clone();
+        tasks.spawn(async move { hub.run(store, clock, shutdown).await });
+        let aggregator =
+            Aggregator::start(core.clone(), lister.clone(), tasks.clone(), is_builtin).await;
+        let definitions = definition::lifecycle::run(core.storage.clone());
+        tasks.spawn(core.shutdown.clone().run_until_cancelled_owned(definitions));
+        let mut metrics = http::metrics::Metrics::default();
+        webhook_metrics.register(&mut metrics.registry);
+        let frontend = Frontend::new(
+            core.clone(),
+            aggregator.clone(),
+            crate::openapi::serve,
+            metrics,
+        );
+        let server = Self {
+            frontend: Arc::new(frontend),
+            aggregator,
+            core,
+            informers,
+            pools,
+            tasks,
+        };
+        server
+            .create_own_objects()
+            .await
+            .map_err(ApiError::Bootstrap)?;
+        Ok(server)
+    }
+
+    /// Serves everything but gRPC. Requests carry the TLS peer's certificate as an extension of
+    /// type [`pintle_api::auth::authenticate::PeerCertificate`].
+    pub fn router(&self) -> axum::Router {
+        http::router(self.frontend.clone())
+    }
+
+    /// An in-process client that acts as `user`.
+    pub fn client(&self, user: UserInfo) -> Client {
+        Client::new(
+            Arc::new(Aggregated::new(self.aggregator.clone())),
+            self.informers.clone(),
+            user,
+        )
+    }
+
+    /// Maintains the APIServices and `extension-apiserver-authentication` until `stop`. For the leader.
+    pub async fn register_api_services(&self, client: &Client, stop: CancellationToken) {
+        let registering = Box::pin(self.aggregator.register(client));
+        stop.run_until_cancelled(registering).await;
+    }
+
+    /// Publishes in `/metrics` when a certificate of this server expires.
+    pub fn set_certificate_expiry(&self, name: &'static str, unix_seconds: i64) {
+        let metrics = &self.frontend.metrics;
+        metrics.set_certificate_expiry(name, unix_seconds);
+    }
+
+    /// Makes HTTPS clients of Services and URLs.
+    pub fn outbound(&self) -> &Outbound {
+        &self.core.outbound
+    }
+
+    /// Completes the audit records of requests in flight and writes all events: the last step of a shutdown.
+    pub async fn flush_audit_log(&self) {
+        if let Some(audit) = self.core.audit.clone() {
+            audit.flush().await;
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn flow_control(&self) -> &pintle_api::flow_control::FlowControl {
+        &self.frontend.flow_control
+    }
+
+    #[cfg(test)]
+    pub(crate) fn config(&self) -> &ApiConfig {
+        &self.core.config
+    }
+
+    /// The served resources, which may be changed at run time.
+    pub fn registry(&self) -> &SharedRegistry {
+        &self.core.registry
+    }
+
+    /// Runs until `shutdown`, then ends watches and background tasks.
+    pub async fn run(&self, shutdown: CancellationToken) {
+        shutdown.cancelled().await;
+        self.core.shutdown().cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+}
