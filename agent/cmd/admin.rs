@@ -62,7 +62,7 @@ pub(crate) async fn channel(run_dir: &Path) -> Result<Option<Channel>> {
             return Ok(None);
         }
         Err(error) => {
-            return Err(error).with_context(|| format!("connecting to {}", path.display()));
+            return Err(error).with_context(|| format!("failed to connect to {}", path.display()));
         }
     }
     let shown = path.display().to_string();
@@ -75,7 +75,7 @@ pub(crate) async fn channel(run_dir: &Path) -> Result<Option<Channel>> {
         .connect_timeout(Duration::from_secs(5))
         .connect_with_connector(connector)
         .await
-        .with_context(|| format!("connecting to {shown}"))?;
+        .with_context(|| format!("failed to connect to {shown}"))?;
     Ok(Some(channel))
 }
 
@@ -83,7 +83,7 @@ pub(crate) async fn channel(run_dir: &Path) -> Result<Option<Channel>> {
 pub(crate) async fn connect_running(run_dir: &Path) -> Result<AdminClient<Channel>> {
     connect(run_dir).await?.with_context(|| {
         format!(
-            "no instance runs at {}; start one with `pintle up`",
+            "no instance is running at {}; start one with `pintle up`",
             run_dir.display()
         )
     })
@@ -106,13 +106,14 @@ pub(crate) async fn serve(
         Ok(()) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => {
-            return Err(error).with_context(|| format!("removing stale {}", path.display()));
+            return Err(error)
+                .with_context(|| format!("failed to remove stale {}", path.display()));
         }
     }
-    let listener =
-        UnixListener::bind(&path).with_context(|| format!("listening on {}", path.display()))?;
+    let listener = UnixListener::bind(&path)
+        .with_context(|| format!("failed to listen on {}", path.display()))?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))
-        .with_context(|| format!("protecting {}", path.display()))?;
+        .with_context(|| format!("failed to set permissions on {}", path.display()))?;
     let containers = Containers::new(running.network());
     Server::builder()
         .add_service(ContainerNetworkServer::new(containers))
@@ -122,7 +123,7 @@ pub(crate) async fn serve(
             shutdown.cancelled_owned(),
         )
         .await
-        .context("serving the admin socket")
+        .context("failed to serve the admin socket")
 }
 
 /// Opens the file for a snapshot that the caller has open, whatever the way to it is called here.
@@ -130,13 +131,11 @@ fn file_of(request: &Request<SaveSnapshotRequest>) -> Result<File> {
     let credentials = request.extensions().get::<UdsConnectInfo>();
     let process = credentials.and_then(|info| info.peer_cred?.pid());
     let (Some(process), Some(file)) = (process, request.get_ref().file) else {
-        bail!(
-            "a snapshot is written into a file of the process that asks for it, and none is known"
-        );
+        bail!("invalid snapshot request: expected the client's PID and an open file descriptor");
     };
     let path = format!("/proc/{process}/fd/{file}");
     let file = OpenOptions::new().write(true).open(&path);
-    file.with_context(|| format!("opening the snapshot's file, {path} to this instance"))
+    file.with_context(|| format!("failed to open the client's snapshot file via {path}"))
 }
 
 struct AdminService {
@@ -250,7 +249,7 @@ impl Admin for AdminService {
         _: Request<FollowFlowsRequest>,
     ) -> Result<Response<Self::FollowFlowsStream>, Status> {
         let flows = self.running.flows().await.ok_or_else(|| {
-            Status::unavailable("connections cannot be followed; the instance's log says why")
+            Status::unavailable("connection events are unavailable; see the instance's log")
         })?;
         Ok(Response::new(Box::pin(flows.map(Ok))))
     }

@@ -28,25 +28,25 @@ use crate::{notify, ranges};
 #[derive(Debug, thiserror::Error)]
 enum AgentError {
     #[error(
-        "--data-dir {}: this machine is a server of a cluster of its own; start it with `pintle up`, or delete that cluster with `pintle reset`", .0.display()
+        "--data-dir {}: this machine is already a server of its own cluster; start it with `pintle up`, or delete that cluster with `pintle reset`", .0.display()
     )]
     IsServer(PathBuf),
     #[error(
-        "this machine has not joined a cluster: give --join HOST:PORT and --token TOKEN; `pintle token create` on a server prints both"
+        "this machine has not joined a cluster: pass --join HOST:PORT and --token TOKEN; `pintle token create` on a server prints both"
     )]
     NotJoined,
-    #[error("--join {0}: give --token too; `pintle token create` on a server prints it")]
+    #[error("--join {0}: requires --token; `pintle token create` on a server prints it")]
     NoToken(String),
-    #[error("--token: give --join HOST:PORT too; `pintle token create` on a server prints both")]
+    #[error("--token: requires --join HOST:PORT; `pintle token create` on a server prints both")]
     NoServer,
     #[error("--token")]
     Token(#[source] TokenFormatError),
     #[error(
-        "this machine is a node of the cluster of {0} already, and the token is for another one; make it leave with `pintle reset` first"
+        "this machine is already a node of the cluster at {0}, and the token is for a different cluster; run `pintle reset` first to leave"
     )]
     OtherCluster(String),
     #[error(
-        "this machine joined its cluster as node {joined:?}; to give it the name {given:?}, `pintle reset` and join again"
+        "this machine joined its cluster as node {joined:?}; to rename it to {given:?}, run `pintle reset` and join again"
     )]
     OtherName { joined: String, given: String },
 }
@@ -192,7 +192,7 @@ fn agent_config(
     let cluster_dns = membership
         .cluster_dns
         .parse()
-        .with_context(|| format!("the cluster's DNS address {:?}", membership.cluster_dns))?;
+        .with_context(|| format!("invalid cluster DNS address {:?}", membership.cluster_dns))?;
     Ok(AgentConfig {
         servers: membership.addresses(),
         is_member: true,

@@ -93,7 +93,7 @@ fn answer() -> Result<Option<Value>, Box<Refusal>> {
     let mut input = Vec::new();
     let read = std::io::stdin().take(INPUT_LIMIT).read_to_end(&mut input);
     if let Err(error) = read {
-        let refusal = PluginError::new(code::IO, "cannot read the network configuration");
+        let refusal = PluginError::new(code::IO, "failed to read the network configuration");
         return Err(Box::new(Refusal {
             version: String::new(),
             error: refusal.with(error.to_string()),
@@ -128,7 +128,7 @@ fn perform(request: Request) -> Result<Option<Value>, PluginError> {
             .await
             .map_err(|_late| {
                 let said = format!(
-                    "the instance at {} does not answer",
+                    "the instance at {} is not responding",
                     place.run_dir.display()
                 );
                 PluginError::new(code::TRY_AGAIN, said)
@@ -242,7 +242,7 @@ impl Place {
             Reached::Instance(client) => Ok(client),
             Reached::Nobody(_) => {
                 let run_dir = self.run_dir.display();
-                let said = format!("no instance of Pintle runs at {run_dir}");
+                let said = format!("no Pintle instance is running at {run_dir}");
                 Err(PluginError::new(code::TRY_AGAIN, said).with("start one with `pintle up`"))
             }
         }
@@ -282,7 +282,7 @@ struct Namespace(File);
 impl Namespace {
     fn open(path: &Path) -> Result<Self, PluginError> {
         File::open(path).map(Self).map_err(|error| {
-            let said = format!("CNI_NETNS {} cannot be opened", path.display());
+            let said = format!("failed to open CNI_NETNS {}", path.display());
             PluginError::new(code::UNKNOWN_CONTAINER, said).with(error.to_string())
         })
     }
@@ -324,7 +324,7 @@ fn connection(response: &cni::AttachResponse) -> Result<Connection, PluginError>
     read().ok_or_else(|| {
         PluginError::new(
             code::OWN,
-            "the instance is of another version; is `pintle-cni` a link to it?",
+            "the instance runs a different version; check that `pintle-cni` links to its binary",
         )
     })
 }
@@ -348,17 +348,14 @@ fn refused(status: &Status) -> PluginError {
 pub(crate) fn run(instance: &Instance, command: Option<CniCommand>) -> Result<()> {
     match command {
         None => bail!(
-            "container runtimes call this; `pintle cni install` makes it known to them, and `pintle cni --help` says more"
+            "this CNI plugin is invoked by container runtimes; install it with `pintle cni install`, or see `pintle cni --help`"
         ),
         Some(CniCommand::Install(places)) => {
-            need_root(
-                "cni install",
-                "it makes a plugin known to container runtimes",
-            )?;
+            need_root("cni install", "it installs a CNI plugin")?;
             install(instance, &places)
         }
         Some(CniCommand::Uninstall(places)) => {
-            need_root("cni uninstall", "it removes a plugin of container runtimes")?;
+            need_root("cni uninstall", "it removes a CNI plugin")?;
             uninstall(&places)
         }
     }
@@ -386,17 +383,19 @@ fn install(instance: &Instance, places: &CniPlaces) -> Result<()> {
     match std::fs::read_to_string(&file) {
         Ok(there) => ensure!(
             there == network,
-            "{} is there already and says something else; edit it, or remove it first",
+            "{} already exists with different content; edit it, or remove it first",
             file.display()
         ),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error).with_context(|| format!("reading {}", file.display())),
+        Err(error) => {
+            return Err(error).with_context(|| format!("failed to read {}", file.display()));
+        }
     }
     for folder in [&places.bin_dir, &places.conf_dir] {
         std::fs::create_dir_all(folder)
-            .with_context(|| format!("creating {}", folder.display()))?;
+            .with_context(|| format!("failed to create {}", folder.display()))?;
     }
-    let program = std::env::current_exe().context("finding this program")?;
+    let program = std::env::current_exe().context("failed to locate the pintle executable")?;
     let plugin = places.bin_dir.join(PLUGIN);
     replace(&plugin, |new| std::os::unix::fs::symlink(&program, new))?;
     replace(&file, |new| std::fs::write(new, &network))?;
@@ -408,7 +407,7 @@ fn install(instance: &Instance, places: &CniPlaces) -> Result<()> {
     if let Some(first) = names.filter(|name| name.as_str() < NETWORK).min() {
         writeln!(
             out,
-            "note: {first} comes first there; containerd and CRI-O take that one"
+            "note: {first} sorts first in that directory, so containerd and CRI-O use it instead"
         )?;
     }
     Ok(())
@@ -417,7 +416,7 @@ fn install(instance: &Instance, places: &CniPlaces) -> Result<()> {
 /// Puts something new in place of what is there, in one step.
 fn replace(path: &Path, make: impl FnOnce(&Path) -> std::io::Result<()>) -> Result<()> {
     atomic::replace(path, Durability::Unsynced, make)
-        .with_context(|| format!("writing {}", path.display()))
+        .with_context(|| format!("failed to write {}", path.display()))
 }
 
 fn uninstall(places: &CniPlaces) -> Result<()> {
@@ -426,7 +425,7 @@ fn uninstall(places: &CniPlaces) -> Result<()> {
             Ok(()) => writeln!(std::io::stdout(), "removed {}", path.display())?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => {
-                return Err(error).with_context(|| format!("removing {}", path.display()));
+                return Err(error).with_context(|| format!("failed to remove {}", path.display()));
             }
         }
     }

@@ -191,7 +191,7 @@ impl ConfigFile {
             return if is_told {
                 Err(ConfigError::Field {
                     field: "podNetwork",
-                    reason: "cniConfDir and cniBinDirs are for `podNetwork: cni`".to_owned(),
+                    reason: "cniConfDir and cniBinDirs require `podNetwork: cni`".to_owned(),
                 })
             } else {
                 Ok(None)
@@ -353,7 +353,7 @@ pub(crate) struct Settings {
 /// Why settings cannot be used. Each names the option to change.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfigError {
-    #[error("--config {path}: cannot be read")]
+    #[error("--config {path}: failed to read the file")]
     Read {
         path: PathBuf,
         source: std::io::Error,
@@ -368,13 +368,13 @@ pub(crate) enum ConfigError {
     },
     #[error("{field}: {reason}")]
     Field { field: &'static str, reason: String },
-    #[error("--config {path}: {field} is for servers only; the cluster decides it for its nodes")]
+    #[error("--config {path}: {field} is for servers only; agents receive it from the cluster")]
     ServerOnly { path: PathBuf, field: &'static str },
     #[error(transparent)]
     ControlPlane(#[from] pintle_control_plane::config::ConfigError),
-    #[error("the host name cannot be read; give one with --node-name")]
+    #[error("failed to read the host name; pass --node-name")]
     HostName(#[source] nix::errno::Errno),
-    #[error("{path}: cannot be written")]
+    #[error("failed to write {path}")]
     Save {
         path: PathBuf,
         source: std::io::Error,
@@ -604,14 +604,14 @@ impl Settings {
             return Err(ConfigError::Value {
                 option: "pod-cidr",
                 value: self.pod_cidr.to_string(),
-                reason: "too small: each node gets a /24 of it".to_owned(),
+                reason: "too small: each node is allocated a /24".to_owned(),
             });
         }
         if self.port == 0 {
             return Err(ConfigError::Value {
                 option: "port",
                 value: "0".to_owned(),
-                reason: "give a port from 1 to 65535".to_owned(),
+                reason: "expected a port from 1 to 65535".to_owned(),
             });
         }
         if self.datastore.is_some() {
@@ -623,7 +623,7 @@ impl Settings {
                 return Err(
                     pintle_control_plane::config::ConfigError::NotWithDatastore {
                         option,
-                        reason: "whose servers reach each other only through etcd",
+                        reason: "because servers then coordinate through etcd instead of Raft",
                     }
                     .into(),
                 );
@@ -633,7 +633,7 @@ impl Settings {
             return Err(ConfigError::Value {
                 option: "raft-port",
                 value: "0".to_owned(),
-                reason: "give a port from 1 to 65535".to_owned(),
+                reason: "expected a port from 1 to 65535".to_owned(),
             });
         }
         if let Some(etcd) = self.etcd_listen
@@ -642,7 +642,7 @@ impl Settings {
             return Err(ConfigError::Value {
                 option: "etcd-listen",
                 value: etcd.to_string(),
-                reason: "give a port from 1 to 65535".to_owned(),
+                reason: "expected a port from 1 to 65535".to_owned(),
             });
         }
         Ok(())
@@ -730,7 +730,7 @@ pub(crate) fn check_join(up: &Up, has_datastore: bool) -> Result<(), ConfigError
     }
     Err(pintle_control_plane::config::ConfigError::NotWithDatastore {
         option: if up.join.is_some() { "--join" } else { "--token" },
-        reason: "which is all that the servers of such a cluster share: start this one with it alone",
+        reason: "because servers then join through etcd; start this server with --datastore only",
     }
     .into())
 }
@@ -747,7 +747,7 @@ fn of_cluster<T: PartialEq + ToString>(
             option,
             value: given.to_string(),
             reason: format!(
-                "the cluster of this server has {}; leave the option out",
+                "this server's cluster uses {}; omit the option",
                 cluster.to_string()
             ),
         }),

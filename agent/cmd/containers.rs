@@ -76,7 +76,8 @@ impl ContainerNetwork for Containers {
         let network = self.network.built().await.map_err(not_ready)?;
         let addresses = request.addresses.iter().map(|address| address.parse());
         let addresses = addresses.collect::<Result<_, _>>();
-        let addresses = addresses.map_err(|_error| Status::invalid_argument("an address"))?;
+        let addresses =
+            addresses.map_err(|_error| Status::invalid_argument("invalid IP address"))?;
         network
             .check_container(
                 attachment(request.attachment)?,
@@ -116,7 +117,7 @@ impl ContainerNetwork for Containers {
 }
 
 fn attachment(asked: Option<cni::Attachment>) -> Result<Attachment, Status> {
-    let asked = asked.ok_or_else(|| Status::invalid_argument("an attachment is needed"))?;
+    let asked = asked.ok_or_else(|| Status::invalid_argument("missing attachment"))?;
     Ok(Attachment {
         network: asked.network,
         container: asked.container_id,

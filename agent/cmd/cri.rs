@@ -27,7 +27,7 @@ pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> 
     let has_joined = Joined::is_server(&settings.data_dir) || config.identity_dir().exists();
     if has_joined || previous.as_ref().is_some_and(|it| it.role != Role::Cri) {
         bail!(
-            "--data-dir {}: belongs to a node of a cluster, which serves CRI itself; give another one",
+            "--data-dir {}: belongs to a node of a cluster, which serves CRI itself; use a different directory",
             settings.data_dir.display()
         );
     }

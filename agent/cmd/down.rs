@@ -45,7 +45,7 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
     };
     pintle_agent::cleanup_host(&node::offline_agent_config(&settings, host), &report)
         .await
-        .context("removing what the instance left on this host")?;
+        .context("failed to clean up the instance's resources on this host")?;
     held.remove()?;
     say("down")
 }
@@ -60,13 +60,13 @@ fn settings_of(instance: &Instance) -> Result<Option<Settings>> {
         && !node::is_same(own, &run_dir)
     {
         let (data_dir, own) = (data_dir.display(), own.display());
-        bail!("--data-dir {data_dir} was last used with --run-dir {own}; give both");
+        bail!("--data-dir {data_dir} was last used with --run-dir {own}; pass both");
     }
     if let Some(Holder { data_dir: own, .. }) = node::holder(&run_dir)
         && !node::is_same(&own, &data_dir)
     {
         let (run_dir, own) = (run_dir.display(), own.display());
-        bail!("--run-dir {run_dir} is in use with --data-dir {own}; give both");
+        bail!("--run-dir {run_dir} is in use with --data-dir {own}; pass both");
     }
     Ok(settings)
 }
@@ -82,16 +82,16 @@ async fn hold(run_dir: &Path) -> Result<(RunDir, bool)> {
             return Ok((held, has_reported));
         }
         let Some(Holder { pid, .. }) = node::holder(run_dir) else {
-            eprintln!("another command is still at work in {shown}");
+            eprintln!("another command is still using {shown}");
             continue;
         };
         // It hangs, or it is starting, and a server that waits for others may do so for ever.
-        eprintln!("process {pid} still has {shown}; telling it to end");
+        eprintln!("process {pid} still holds {shown}; sending SIGTERM");
         if let Err(error) = kill(pid, Signal::SIGTERM) {
-            tracing::debug!(%error, "it has ended");
+            tracing::debug!(%error, "failed to send SIGTERM");
         }
     }
-    bail!("{shown} is still in use; end the process that has it, then try again")
+    bail!("{shown} is still in use; stop the process that holds it, then try again")
 }
 
 /// Has the instance at `run_dir` take its pods off the host and end, if one answers. True if it finished.
@@ -125,8 +125,8 @@ async fn in_time<T>(
 ) -> Result<T, Status> {
     let answer = tokio::time::timeout(patience, answer).await;
     answer.unwrap_or_else(|_elapsed| {
-        eprintln!("the instance has said nothing for {patience:?}");
-        Err(Status::unavailable("it hangs"))
+        eprintln!("no response from the instance for {patience:?}");
+        Err(Status::unavailable("the instance is unresponsive"))
     })
 }
 
@@ -149,7 +149,7 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
     let (left, is_agent) = if let Some(settings) = &settings {
         (Vec::new(), settings.role == Role::Agent)
     } else {
-        let left = unstarted(&data_dir).with_context(|| format!("reading {shown}"))?;
+        let left = unstarted(&data_dir).with_context(|| format!("failed to read {shown}"))?;
         let is_agent = left.iter().any(|path| erase::part(path) == Some("agent"));
         (left, is_agent)
     };
@@ -157,8 +157,8 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
     let is_cri = settings.as_ref().is_some_and(|it| it.role == Role::Cri);
     let what = match (&datastore, is_agent) {
         _ if is_cri => "all images and containers",
-        (Some(_), _) => "this server's place in its cluster",
-        (None, true) => "this node's place in its cluster",
+        (Some(_), _) => "this server's cluster membership",
+        (None, true) => "this node's cluster membership",
         (None, false) => "the cluster",
     };
     if settings.is_some() {
@@ -172,9 +172,9 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
     }
     if !yes {
         if !std::io::stdin().is_terminal() {
-            bail!("`pintle reset` deletes {shown} and with it {what}; say so with --yes");
+            bail!("`pintle reset` deletes {shown}, including {what}; confirm with --yes");
         }
-        eprint!("Delete {shown} and with it {what}? [y/N] ");
+        eprint!("Delete {shown}, including {what}? [y/N] ");
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
         if !answer.trim().eq_ignore_ascii_case("y") {
@@ -189,31 +189,31 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
     // One that is just starting has no socket yet, and may have no settings.
     let run_dir = RunDir::take(&run_dir)
         .await
-        .context("an instance may be starting here: end that first")?;
+        .context("an instance may be starting; stop it first")?;
     if let Some(settings) = &settings {
         if settings.role == Role::Server {
             erase::remove(&settings.kubeconfig)?;
         }
         pintle_volumes::logs::remove_published(&data_dir.join("agent/logs"))
-            .context("removing container logs")?;
+            .context("failed to remove container logs")?;
         erase::everything(&data_dir)?;
     } else {
         erase::parts(&data_dir, left)?;
     }
     // It may hold what is somebody else's, or something may be mounted there.
     if let Err(error) = std::fs::remove_dir(&data_dir) {
-        tracing::debug!(%error, "the data directory stays");
+        tracing::debug!(%error, "failed to remove the data directory");
     }
     run_dir.undo();
     if let Some(settings) = settings.filter(|_| is_agent) {
         say(&format!(
-            "the cluster still has the node; remove it there with `kubectl delete node {}`",
+            "the Node object still exists; remove it with `kubectl delete node {}`",
             settings.node_name
         ))?;
     }
     if let Some(address) = datastore {
         say(&format!(
-            "the cluster itself is still in {address}; `etcdctl del --prefix {}/` ends it",
+            "the cluster state remains in {address}; delete it with `etcdctl del --prefix {}/`",
             address.prefix()
         ))?;
     }
@@ -238,7 +238,7 @@ fn unstarted(data_dir: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 fn say(step: &str) -> Result<()> {
-    writeln!(std::io::stdout(), "{step}").context("writing to standard output")
+    writeln!(std::io::stdout(), "{step}").context("failed to write to standard output")
 }
 
 #[cfg(test)]
@@ -269,7 +269,7 @@ mod tests {
         let mut instance = known(dir.path());
         let own = std::mem::replace(&mut instance.run_dir, dir.path().join("other"));
         let refused = down(&instance).await.unwrap_err().to_string();
-        assert!(refused.ends_with("run; give both"), "{refused}");
+        assert!(refused.ends_with("run; pass both"), "{refused}");
         // The same by another way.
         std::fs::create_dir(&own).unwrap();
         std::os::unix::fs::symlink(&own, &instance.run_dir).unwrap();
@@ -281,7 +281,7 @@ mod tests {
         other.sign(Path::new("/other"));
         let refused = down(&instance).await.unwrap_err().to_string();
         assert!(
-            refused.ends_with("--data-dir /other; give both"),
+            refused.ends_with("--data-dir /other; pass both"),
             "{refused}"
         );
     }

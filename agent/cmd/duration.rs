@@ -7,7 +7,7 @@ const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1
 /// Reads numbers with units; `ms` is one, though none of those that are shown.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     read(text).ok_or_else(|| {
-        format!("`{text}` is no length of time such as 500ms, 90s, 1m30s, 24h or 7d")
+        format!("invalid duration `{text}`: expected a value such as 500ms, 90s, 1m30s, 24h or 7d")
     })
 }
 

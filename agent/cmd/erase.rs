@@ -19,7 +19,8 @@ const GONE: &str = "gone";
 
 /// Deletes all that is in a data directory.
 pub(crate) fn everything(data_dir: &Path) -> Result<()> {
-    let mut found = entries(data_dir).with_context(|| format!("reading {}", data_dir.display()))?;
+    let mut found =
+        entries(data_dir).with_context(|| format!("failed to read {}", data_dir.display()))?;
     found.retain(|path| !path.ends_with(INSTANCE_FILE));
     parts(data_dir, found)?;
     remove(&data_dir.join(INSTANCE_FILE))
@@ -38,7 +39,7 @@ pub(crate) fn parts(data_dir: &Path, found: Vec<PathBuf>) -> Result<()> {
     let found: Vec<PathBuf> = found.into_iter().map(set_aside).collect::<Result<_>>()?;
     File::open(data_dir)
         .and_then(|directory| directory.sync_all())
-        .with_context(|| format!("syncing {}", data_dir.display()))?;
+        .with_context(|| format!("failed to sync {}", data_dir.display()))?;
     for path in &found {
         remove(path)?;
     }
@@ -56,27 +57,28 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
             Ok(())
         }
     });
-    removed.with_context(|| format!("removing {}", path.display()))
+    removed.with_context(|| format!("failed to remove {}", path.display()))
 }
 
 /// Deletes what an interrupted `reset` left, beside the work of the instance that runs there now.
 pub(crate) fn finish(data_dir: &Path) -> Result<()> {
-    let mut left = entries(data_dir).with_context(|| format!("reading {}", data_dir.display()))?;
+    let mut left =
+        entries(data_dir).with_context(|| format!("failed to read {}", data_dir.display()))?;
     left.retain(|path| is_gone(path));
     if left.is_empty() {
         return Ok(());
     }
-    tracing::info!("deleting what is left of an interrupted `pintle reset`");
+    tracing::info!("deleting files left by an interrupted `pintle reset`");
     // The end of the instance does not wait for this thread: there may be much to delete.
     let deleting = std::thread::Builder::new().name("reset".to_owned());
     let started = deleting.spawn(move || {
         for path in &left {
             if let Err(error) = remove(path) {
-                tracing::warn!("the next start tries again: {error:#}");
+                tracing::warn!("cleanup failed; retrying at the next start: {error:#}");
             }
         }
     });
-    started.context("starting a thread")?;
+    started.context("failed to start a thread")?;
     Ok(())
 }
 
@@ -121,7 +123,7 @@ fn set_aside(path: PathBuf) -> Result<PathBuf> {
         {
             Ok(path)
         }
-        Err(error) => Err(error).with_context(|| format!("renaming {}", path.display())),
+        Err(error) => Err(error).with_context(|| format!("failed to rename {}", path.display())),
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) enum ImageCommand {
 pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
     let Some(mut client) = admin::connect(run_dir).await? else {
         bail!(
-            "no instance runs at {}; start one with `pintle up`",
+            "no instance is running at {}; start one with `pintle up`",
             run_dir.display()
         );
     };
@@ -72,7 +72,7 @@ pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
                     .into_inner();
                 follow(stream, &shown)
                     .await
-                    .with_context(|| format!("importing {shown}"))?;
+                    .with_context(|| format!("failed to import {shown}"))?;
             }
         }
         ImageCommand::Pull { reference } => {
@@ -86,7 +86,7 @@ pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
                 .into_inner();
             follow(stream, &reference)
                 .await
-                .with_context(|| format!("pulling {reference}"))?;
+                .with_context(|| format!("failed to pull {reference}"))?;
         }
         ImageCommand::Ls { output } => list(&mut client, output).await?,
         ImageCommand::Rm { references } => {
@@ -99,7 +99,7 @@ pub(crate) async fn run(run_dir: &Path, command: ImageCommand) -> Result<()> {
                     .remove_image(request)
                     .await
                     .map_err(plain)
-                    .with_context(|| format!("removing {reference}"))?;
+                    .with_context(|| format!("failed to remove {reference}"))?;
                 for line in removed.into_inner().removed {
                     writeln!(out, "{line}")?;
                 }
@@ -159,7 +159,7 @@ async fn follow(mut stream: Streaming<ImageProgress>, what: &str) -> Result<()> 
     };
     bar.set_style(
         ProgressStyle::with_template("{prefix} {msg:<12} {bar:30} {bytes}/{total_bytes}")
-            .context("the bar's template")?,
+            .context("invalid progress bar template")?,
     );
     bar.set_prefix(what.to_owned());
     let mut images = Vec::new();

@@ -224,7 +224,7 @@ impl Running {
             // Whoever went away needs no answer.
             drop(send.blocking_send(last.map_err(anyhow::Error::new)));
         });
-        started.context("starting a thread for the snapshot")?;
+        started.context("failed to start a thread for the snapshot")?;
         Ok(ReceiverStream::new(receive))
     }
 
@@ -234,7 +234,7 @@ impl Running {
     ) -> Result<CreateTokenResponse> {
         let control_plane = self.control_plane()?;
         let role = Role::parse(&request.role)
-            .with_context(|| format!("--role {}: there is no such role", request.role))?;
+            .with_context(|| format!("--role {}: unknown role", request.role))?;
         if role == Role::Server {
             control_plane.check_joinable()?;
         }
@@ -293,10 +293,10 @@ impl Running {
         let control_plane = self.control_plane()?;
         let members = control_plane.members()?;
         if !members.iter().any(|member| member.id == id) {
-            bail!("there is no member {id}; `pintle member list` shows those there are");
+            bail!("member {id} not found; see `pintle member list`");
         }
         if members.len() == 1 {
-            bail!("member {id} is the only server; `pintle reset` ends the cluster");
+            bail!("member {id} is the only server; `pintle reset` deletes the cluster");
         }
         Ok(control_plane.remove_member(id).await?)
     }
@@ -326,7 +326,7 @@ struct Saving {
 impl Write for Saving {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.stop.is_cancelled() {
-            return Err(io::Error::other("the server is being stopped"));
+            return Err(io::Error::other("the server is shutting down"));
         }
         let written = self.file.write(bytes)?;
         self.written += written as u64;

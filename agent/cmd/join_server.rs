@@ -25,22 +25,24 @@ const PATIENCE: Duration = Duration::from_mins(1);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinError {
     #[error(
-        "--data-dir {}: this machine is a server of a cluster of its own, which --join would end; start it without --join, or delete that cluster with `pintle reset` first", .0.display()
+        "--data-dir {}: this machine is already a server of its own cluster, which --join would destroy; start it without --join, or delete that cluster with `pintle reset` first", .0.display()
     )]
     OwnCluster(PathBuf),
     #[error(
-        "this machine is a server of the cluster of {0} already, and the token is for another one; `pintle member remove` it there and `pintle reset` here first"
+        "this machine is already a server of the cluster at {0}, and the token is for a different cluster; first run `pintle member remove` in the current cluster and `pintle reset` here"
     )]
     OtherCluster(String),
-    #[error("--join {0}: give --token too; `pintle token create --role server` there prints it")]
+    #[error(
+        "--join {0}: requires --token; `pintle token create --role server` on that server prints it"
+    )]
     NoToken(String),
     #[error(
-        "--token: give --join HOST:PORT too; `pintle token create --role server` on a server prints both"
+        "--token: requires --join HOST:PORT; `pintle token create --role server` on a server prints both"
     )]
     NoServer,
     #[error("--token")]
     Token(#[source] TokenFormatError),
-    #[error("--raft-port {port}: cannot listen on {address}")]
+    #[error("--raft-port {port}: failed to listen on {address}")]
     RaftPort {
         port: u16,
         address: SocketAddr,
@@ -48,11 +50,9 @@ pub(crate) enum JoinError {
     },
     #[error("the cluster refused this server: {0}")]
     Refused(String),
-    #[error(
-        "the server at {0} did not answer within {PATIENCE:?}; see its log, then give the same command again"
-    )]
+    #[error("the server at {0} did not respond within {PATIENCE:?}; see its log, then retry")]
     Slow(String),
-    #[error("cannot keep what the cluster answered")]
+    #[error("failed to save the join response")]
     Keep(#[from] JoinedError),
 }
 
@@ -118,7 +118,8 @@ pub(crate) async fn join<T>(
     let member = joined.member_id;
     let accepted = accept(joined.clone()).with_context(|| {
         format!(
-            "this machine has not joined; `pintle member remove {member}` there gives up its place"
+            "this machine has not joined; run `pintle member remove {member}` on a server to \
+             remove its membership"
         )
     })?;
     joined

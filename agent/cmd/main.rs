@@ -99,7 +99,7 @@ fn is_closed_output(error: &anyhow::Error) -> bool {
 fn run(cli: Cli) -> Result<()> {
     match cli.command {
         Command::Up(up) => {
-            need_root("up", "a node makes namespaces, cgroups and BPF programs")?;
+            need_root("up", "a node creates namespaces, cgroups and BPF programs")?;
             if up.detach {
                 // What can be refused at once is refused here, not in the background's log.
                 let settings = config::Settings::resolve(&cli.instance, &up, None)?;
@@ -110,7 +110,10 @@ fn run(cli: Cli) -> Result<()> {
             node_runtime()?.block_on(Box::pin(up::run(cli.instance, *up, ready)))
         }
         Command::Agent(agent) => {
-            need_root("agent", "a node makes namespaces, cgroups and BPF programs")?;
+            need_root(
+                "agent",
+                "a node creates namespaces, cgroups and BPF programs",
+            )?;
             if agent.detach {
                 let data_dir = std::path::absolute(&cli.instance.data_dir)?;
                 return notify::detach(&data_dir.join("pintle.log"));
@@ -122,7 +125,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Cri(cri) => {
             need_root(
                 "cri",
-                "a runtime makes namespaces, cgroups and BPF programs",
+                "a runtime creates namespaces, cgroups and BPF programs",
             )?;
             if cri.detach {
                 let settings = config::Settings::of_cri(&cli.instance, &cri)?;
@@ -133,10 +136,7 @@ fn run(cli: Cli) -> Result<()> {
             node_runtime()?.block_on(Box::pin(cri::run(cli.instance, cri, ready)))
         }
         Command::Down => {
-            need_root(
-                "down",
-                "it stops pods and removes what they left on this host",
-            )?;
+            need_root("down", "it stops pods and cleans up this host")?;
             command_runtime()?.block_on(down::down(&cli.instance))
         }
         Command::Reset { yes } => {
@@ -144,7 +144,7 @@ fn run(cli: Cli) -> Result<()> {
             command_runtime()?.block_on(down::reset(&cli.instance, yes))
         }
         Command::Status { output } => {
-            need_root("status", "only root may speak to the instance")?;
+            need_root("status", "only root may access the admin socket")?;
             command_runtime()?.block_on(status::run(&cli.instance, output))
         }
         Command::Journey(args) => {
@@ -152,7 +152,7 @@ fn run(cli: Cli) -> Result<()> {
         }
         Command::Snapshot(command) => {
             if !matches!(command, SnapshotCommand::Status { .. }) {
-                need_root("snapshot", "a snapshot holds the cluster's keys")?;
+                need_root("snapshot", "a snapshot contains the cluster's private keys")?;
             }
             command_runtime()?.block_on(snapshot::run(&cli.instance, command))
         }
@@ -161,29 +161,29 @@ fn run(cli: Cli) -> Result<()> {
             std::process::exit(status)
         }
         Command::Image(command) => {
-            need_root("image", "only root may speak to the instance")?;
+            need_root("image", "only root may access the admin socket")?;
             command_runtime()?.block_on(image::run(&cli.instance.run_dir, command))
         }
         Command::Net(command) => {
-            need_root("net", "only root may read the kernel's maps")?;
+            need_root("net", "only root may read BPF maps")?;
             command_runtime()?.block_on(net::run(&cli.instance, command))
         }
         Command::Ui(ui) => command_runtime()?.block_on(ui::run(&cli.instance, ui)),
         Command::Member(command) => {
-            need_root("member", "only root may speak to the instance")?;
+            need_root("member", "only root may access the admin socket")?;
             command_runtime()?.block_on(member::run(&cli.instance, command))
         }
         Command::Secrets(command) => {
-            need_root("secrets", "only root may speak to the instance")?;
+            need_root("secrets", "only root may access the admin socket")?;
             command_runtime()?.block_on(secrets::run(&cli.instance.run_dir, command))
         }
         Command::Token(command) => {
-            need_root("token", "only root may speak to the instance")?;
+            need_root("token", "only root may access the admin socket")?;
             command_runtime()?.block_on(token::run(&cli.instance.run_dir, command))
         }
         Command::Cni { command } => cni::run(&cli.instance, command),
         Command::Kubeconfig(user) => {
-            need_root("kubeconfig", "only root may speak to the instance")?;
+            need_root("kubeconfig", "only root may access the admin socket")?;
             command_runtime()?.block_on(kubeconfig::run(&cli.instance.run_dir, user))
         }
         Command::Completion { shell } => {
@@ -216,12 +216,12 @@ fn node_runtime() -> Result<tokio::runtime::Runtime> {
         .enable_all()
         .thread_name("pintle")
         .build()
-        .context("starting the async runtime")
+        .context("failed to start the async runtime")
 }
 
 fn command_runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("starting the async runtime")
+        .context("failed to start the async runtime")
 }

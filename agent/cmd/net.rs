@@ -196,9 +196,9 @@ fn services(view: &View, list: &NetList) -> Result<()> {
     ];
     print(list, head, view.services()?, |row| {
         let whom = match (row.restricted, row.affinity_seconds) {
-            (true, _) => "some clients".to_owned(),
+            (true, _) => "allowed source ranges".to_owned(),
             (false, 0) => String::new(),
-            (false, seconds) => format!("the same endpoint for {seconds}s"),
+            (false, seconds) => format!("session affinity {seconds}s"),
         };
         [
             row.service.clone(),
@@ -266,7 +266,7 @@ fn policy(view: &View, list: &NetList) -> Result<()> {
         for policy in idle {
             writeln!(
                 std::io::stdout(),
-                "NetworkPolicy {policy} selects no pod of any node"
+                "NetworkPolicy {policy} selects no pods on any node"
             )?;
         }
     }
@@ -336,7 +336,10 @@ impl Wanted {
         table::print(&lines)?;
         let mut out = std::io::stdout().lock();
         if !is_running {
-            writeln!(out, "\nno instance runs, so single drops are not known")?;
+            writeln!(
+                out,
+                "\nrecent drops are unavailable: no instance is running"
+            )?;
         } else if !newest.is_empty() {
             writeln!(out, "\n{LINE_HEAD}")?;
         }
@@ -449,7 +452,7 @@ fn trace(trace: &Trace, output: Output) -> Result<()> {
         table::print(&rows)?;
     }
     match &trace.blocked_by {
-        Some(why) => Err(anyhow::anyhow!("{why}")).context("nothing gets through"),
+        Some(why) => Err(anyhow::anyhow!("{why}")).context("the connection would fail"),
         None => Ok(()),
     }
 }

@@ -39,7 +39,7 @@ pub(crate) const ANSWER: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(
-        "--run-dir {0}: another instance uses it; stop it with `pintle down`, or give this one a --run-dir and a --data-dir of its own"
+        "--run-dir {0}: in use by another instance; stop it with `pintle down`, or use a separate --run-dir and --data-dir"
     )]
     RunDirInUse(String),
     #[error("--node-ip {0}: no interface of this host has that address")]
@@ -92,7 +92,7 @@ impl RunDir {
         let signed = self.lock.set_len(0);
         let signed = signed.and_then(|()| self.lock.write_all_at(text.as_bytes(), 0));
         if let Err(error) = signed {
-            tracing::warn!(%error, "`pintle down` cannot end this process before it is ready");
+            tracing::warn!(%error, "failed to record the PID; `pintle down` cannot stop this process until it is ready");
         }
     }
 
@@ -100,13 +100,13 @@ impl RunDir {
     pub(crate) fn remove(self) -> Result<()> {
         let lock = self.path.join(LOCK);
         let entries = erase::entries(&self.path)
-            .with_context(|| format!("reading {}", self.path.display()))?;
+            .with_context(|| format!("failed to read {}", self.path.display()))?;
         for path in entries.iter().filter(|path| **path != lock) {
             erase::remove(path)?;
         }
         erase::remove(&lock)?;
         if let Err(error) = std::fs::remove_dir(&self.path) {
-            tracing::debug!(%error, "the run directory stays: another instance may start there");
+            tracing::debug!(%error, "failed to remove the run directory; another instance may be starting");
         }
         Ok(())
     }
@@ -119,7 +119,7 @@ impl RunDir {
         let removed = std::fs::remove_file(self.path.join(LOCK))
             .and_then(|()| std::fs::remove_dir(&self.path));
         if let Err(error) = removed {
-            tracing::debug!(%error, "the run directory stays");
+            tracing::debug!(%error, "failed to remove the run directory");
         }
     }
 }
@@ -163,13 +163,13 @@ pub(crate) async fn serve(
             control_plane
                 .run(stop)
                 .await
-                .context("the control plane ended")
+                .context("the control plane exited")
         });
     }
     let mut node_ready = agent.ready();
     node.spawn({
         let (agent, stop) = (agent.clone(), shutdown.clone());
-        async move { agent.run(stop).await.context("the agent ended") }
+        async move { agent.run(stop).await.context("the agent exited") }
     });
     node.spawn({
         let (run_dir, stop) = (settings.run_dir.clone(), shutdown.clone());
@@ -182,9 +182,9 @@ pub(crate) async fn serve(
     let outcome = loop {
         tokio::select! {
             Some(part) = control.join_next() => break ended(part, "the control plane", &shutdown),
-            Some(part) = node.join_next() => break ended(part, "a part of the node", &shutdown),
+            Some(part) = node.join_next() => break ended(part, "a node component", &shutdown),
             changed = node_ready.changed(), if !announced => {
-                changed.context("the agent ended before the node was ready")?;
+                changed.context("the agent exited before the node was ready")?;
                 if *node_ready.borrow_and_update() {
                     announced = true;
                     announce(&settings, ready)?;
@@ -205,11 +205,11 @@ pub(crate) async fn serve(
         while control.join_next().await.is_some() {}
     };
     if tokio::time::timeout(DRAIN, drain).await.is_err() {
-        tracing::warn!("some parts did not end within {DRAIN:?}; leaving them");
+        tracing::warn!("some components did not stop within {DRAIN:?}; exiting anyway");
     }
     let socket = admin::socket_path(&settings.run_dir);
     if let Err(error) = std::fs::remove_file(&socket) {
-        tracing::debug!(%error, "the admin socket was gone already");
+        tracing::debug!(%error, "failed to remove the admin socket");
     }
     outcome
 }
@@ -225,7 +225,7 @@ fn ended(
     if shutdown.is_cancelled() {
         return Ok(());
     }
-    bail!("{name} ended early; the log says why")
+    bail!("{name} exited unexpectedly; see the log")
 }
 
 /// The agent's settings without a control plane to join.
@@ -325,7 +325,7 @@ async fn lock(run_dir: &Path, patience: Duration) -> Result<Flock<File>> {
             Err((file, nix::errno::Errno::EWOULDBLOCK)) => file,
             Err((_file, other)) => {
                 return Err(
-                    anyhow::Error::new(other).context(format!("locking {}", path.display()))
+                    anyhow::Error::new(other).context(format!("failed to lock {}", path.display()))
                 );
             }
         };
@@ -337,7 +337,7 @@ async fn lock(run_dir: &Path, patience: Duration) -> Result<Flock<File>> {
             is_told = true;
             tracing::warn!(
                 run_dir = %run_dir.display(),
-                "another process still holds the run directory and does not answer; waiting for its end"
+                "an unresponsive process still holds the run directory; waiting for it to exit"
             );
         }
         tokio::time::sleep(HANDOVER_STEP).await;

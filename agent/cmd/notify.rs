@@ -48,10 +48,10 @@ pub(crate) fn send(message: &str) -> Result<()> {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(&socket)?,
     };
-    let sender = UnixDatagram::unbound().context("making a datagram socket")?;
+    let sender = UnixDatagram::unbound().context("failed to create a datagram socket")?;
     sender
         .send_to_addr(message.as_bytes(), &address)
-        .context("telling systemd")?;
+        .context("failed to notify systemd")?;
     Ok(())
 }
 
@@ -59,19 +59,23 @@ pub(crate) fn send(message: &str) -> Result<()> {
 /// has printed `ready`. When it ends before that, its last words become the error.
 pub(crate) fn detach(log: &Path) -> Result<()> {
     if let Some(dir) = log.parent() {
-        std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
+        std::fs::create_dir_all(dir)
+            .with_context(|| format!("failed to create {}", dir.display()))?;
     }
     let file = std::fs::OpenOptions::new()
         .create(true)
         .append(true)
         .open(log)
-        .with_context(|| format!("opening {}", log.display()))?;
-    let start = file.metadata().context("looking at the log")?.len();
+        .with_context(|| format!("failed to open {}", log.display()))?;
+    let start = file
+        .metadata()
+        .context("failed to stat the log file")?
+        .len();
     let args: Vec<_> = std::env::args_os()
         .skip(1)
         .filter(|arg| arg != "--detach")
         .collect();
-    let (reader, writer) = std::io::pipe().context("making a pipe")?;
+    let (reader, writer) = std::io::pipe().context("failed to create a pipe")?;
     let mut command = Command::new("/proc/self/exe");
     command
         .args(args)
@@ -81,24 +85,28 @@ pub(crate) fn detach(log: &Path) -> Result<()> {
         .stdout(writer)
         .stderr(file)
         .process_group(0);
-    let mut child = command.spawn().context("starting the background process")?;
+    let mut child = command
+        .spawn()
+        .context("failed to start the background process")?;
     // Drop our copy of the pipe's write end: end-of-file then means the child ended.
     drop(command);
     let mut out = std::io::stdout().lock();
     for line in BufReader::new(reader).lines() {
-        let line = line.context("reading from the background process")?;
+        let line = line.context("failed to read from the background process")?;
         writeln!(out, "{line}")?;
         if line == "ready" {
             return Ok(());
         }
     }
-    let status = child.wait().context("waiting for the background process")?;
+    let status = child
+        .wait()
+        .context("failed to wait for the background process")?;
     let words = std::fs::read_to_string(log).unwrap_or_default();
     let words = words
         .get(usize::try_from(start).unwrap_or(0)..)
         .unwrap_or_default()
         .trim();
-    bail!("the background process ended before its node was ready ({status}):\n{words}");
+    bail!("the background process exited before its node was ready ({status}):\n{words}");
 }
 
 /// After `ready`, a detached process has nobody reading its standard output.
@@ -110,6 +118,6 @@ pub(crate) fn release_stdout() -> Result<()> {
         .write(true)
         .open("/dev/null")?
         .into();
-    nix::unistd::dup2_stdout(null.as_fd()).context("leaving standard output")?;
+    nix::unistd::dup2_stdout(null.as_fd()).context("failed to redirect standard output")?;
     Ok(())
 }

@@ -16,14 +16,14 @@ use crate::config::{Role, Settings};
 /// A range that this machine lies in.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RangeError {
-    #[error("{range}: this machine is in that range itself, with {own}; give {instead}")]
+    #[error("{range}: contains this machine's address {own}; use {instead}")]
     Given {
         range: GivenRange,
         own: LinkAddress,
         instead: String,
     },
     #[error(
-        "the cluster has {range}, and this machine is in that range itself, with {own}; give it another address, or begin a cluster with another range"
+        "the cluster's {range} contains this machine's address {own}; change the address, or create a cluster with a different CIDR"
     )]
     Cluster { range: GivenRange, own: LinkAddress },
 }
@@ -62,7 +62,7 @@ fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
         return Ok(());
     };
     let instead = if range.option == BALANCED {
-        "addresses of its link that nobody has".to_owned()
+        "unused addresses on its subnet".to_owned()
     } else if settings.role == Role::Agent
         || settings.joined.is_some()
         // Where another server has begun the cluster, it refuses other ranges.
@@ -71,8 +71,8 @@ fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
         return Err(RangeError::Cluster { range, own });
     } else {
         match unused(settings, &own) {
-            Some(other) if own.address.is_ipv4() => format!("another range, such as {other}"),
-            _ => "another range".to_owned(),
+            Some(other) if own.address.is_ipv4() => format!("a different CIDR, such as {other}"),
+            _ => "a different CIDR".to_owned(),
         }
     };
     Err(RangeError::Given {
@@ -111,13 +111,13 @@ mod tests {
     fn a_range_with_the_machine_in_it_is_refused_with_one_that_will_do() {
         assert_eq!(
             found(&["--pod-cidr", "10.42.0.0/16"], "10.42.0.7", 16),
-            "--pod-cidr 10.42.0.0/16: this machine is in that range itself, with 10.42.0.7/16 on \
-             eth0; give another range, such as 10.244.0.0/16"
+            "--pod-cidr 10.42.0.0/16: contains this machine's address 10.42.0.7/16 on eth0; use a \
+             different CIDR, such as 10.244.0.0/16"
         );
         assert_eq!(
             found(&[], "10.96.3.1", 8),
-            "--service-cidr 10.96.0.0/16 (the default): this machine is in that range itself, with \
-             10.96.3.1/8 on eth0; give another range, such as 172.24.0.0/16"
+            "--service-cidr 10.96.0.0/16 (the default): contains this machine's address \
+             10.96.3.1/8 on eth0; use a different CIDR, such as 172.24.0.0/16"
         );
         assert_eq!(
             found(&[], "10.42.0.7", 8),
@@ -132,9 +132,8 @@ mod tests {
         let shared = ["--pod-cidr", "10.42.0.0/16", "--datastore", "etcd://db1"];
         assert_eq!(
             found(&shared, "10.42.0.7", 16),
-            "the cluster has --pod-cidr 10.42.0.0/16, and this machine is in that range itself, \
-             with 10.42.0.7/16 on eth0; give it another address, or begin a cluster with another \
-             range"
+            "the cluster's --pod-cidr 10.42.0.0/16 contains this machine's address 10.42.0.7/16 \
+             on eth0; change the address, or create a cluster with a different CIDR"
         );
     }
 }

@@ -108,7 +108,7 @@ impl<T: Send + 'static> Aside<T> {
     fn finish(self) -> Result<T> {
         drop(self.more);
         let ended = self.ended.join();
-        ended.map_err(|_panic| anyhow!("a thread of this command was given up"))
+        ended.map_err(|_panic| anyhow!("a worker thread panicked"))
     }
 }
 
@@ -134,15 +134,18 @@ impl Read for Growing {
 
 impl Arriving {
     fn create(to: &Path) -> Result<Self> {
-        let mut name = to.file_name().context("the path names no file")?.to_owned();
+        let mut name = to
+            .file_name()
+            .context("invalid path: expected a file name")?
+            .to_owned();
         name.push(format!(".{}.partial", std::process::id()));
         let path = to.with_file_name(name);
-        let creating = || format!("creating {}", path.display());
+        let creating = || format!("failed to create {}", path.display());
         // In a container every process may have the same id, also the one before that was killed.
         if let Err(error) = std::fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            return Err(error).with_context(|| format!("removing {}", path.display()));
+            return Err(error).with_context(|| format!("failed to remove {}", path.display()));
         }
         let file = OpenOptions::new()
             .write(true)
@@ -186,7 +189,7 @@ impl Arriving {
     /// Waits until all of it is on disk and verified.
     fn end(self) -> Result<(Partial, SnapshotInfo)> {
         let synced = self.syncs.finish()?;
-        synced.with_context(|| format!("writing {}", self.partial.path.display()))?;
+        synced.with_context(|| format!("failed to write {}", self.partial.path.display()))?;
         let info = self.verifies.finish()??;
         Ok((self.partial, info))
     }
@@ -195,7 +198,7 @@ impl Arriving {
 impl Partial {
     /// Gives it its name.
     fn keep(mut self, to: &Path) -> Result<()> {
-        let written = || format!("writing {}", to.display());
+        let written = || format!("failed to write {}", to.display());
         std::fs::rename(&self.path, to).with_context(written)?;
         self.is_finished = true;
         let parent = to.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -210,14 +213,14 @@ impl Drop for Partial {
         if !self.is_finished
             && let Err(error) = std::fs::remove_file(&self.path)
         {
-            eprintln!("pintle: removing {}: {error}", self.path.display());
+            eprintln!("pintle: failed to remove {}: {error}", self.path.display());
         }
     }
 }
 
 async fn save(run_dir: &Path, to: &Path, output: Output) -> Result<()> {
     if to.is_dir() {
-        bail!("{}: this is a directory; name a file in it", to.display());
+        bail!("{}: is a directory; expected a file path", to.display());
     }
     let mut client = admin::connect_running(run_dir).await?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -228,19 +231,19 @@ async fn save(run_dir: &Path, to: &Path, output: Output) -> Result<()> {
     };
     let steps = tokio::select! {
         steps = client.save_snapshot(request) => steps.map_err(admin::refused)?,
-        _ = terminate.recv() => bail!("stopped; there is no snapshot"),
-        _ = interrupt.recv() => bail!("stopped; there is no snapshot"),
+        _ = terminate.recv() => bail!("interrupted; no snapshot was saved"),
+        _ = interrupt.recv() => bail!("interrupted; no snapshot was saved"),
     };
     let mut steps = steps.into_inner();
     let mut progress = Progress::default();
     let summary = loop {
         let step = tokio::select! {
             step = steps.message() => step.map_err(admin::refused)?,
-            _ = terminate.recv() => bail!("stopped; there is no snapshot"),
-            _ = interrupt.recv() => bail!("stopped; there is no snapshot"),
+            _ = terminate.recv() => bail!("interrupted; no snapshot was saved"),
+            _ = interrupt.recv() => bail!("interrupted; no snapshot was saved"),
         };
         let Some(step) = step else {
-            bail!("the instance ended before the snapshot did; there is none");
+            bail!("the instance exited during the snapshot; no snapshot was saved");
         };
         if step.summary.is_some() || !arriving.grows(step.bytes) {
             break step.summary.unwrap_or_default();
@@ -250,19 +253,19 @@ async fn save(run_dir: &Path, to: &Path, output: Output) -> Result<()> {
     progress.end();
     let (partial, info) = arriving.end()?;
     if (info.bytes, info.revision) != (summary.bytes, summary.revision) {
-        bail!("what was written is not what the server sent; there is no snapshot");
+        bail!("the written file does not match what the server sent; no snapshot was saved");
     }
     partial.keep(to)?;
     if !summary.behind.is_empty() {
         eprintln!(
-            "pintle: other servers may have more than is in this snapshot: {}",
+            "pintle: this snapshot may be behind other servers: {}",
             summary.behind
         );
     }
     match output {
         Output::Json => show(&info, output),
         Output::Text => say(&format!(
-            "saved {} keys at revision {} to {}, {}; it holds the cluster's keys: keep it like a password",
+            "saved {} keys at revision {} to {}, {}; it contains the cluster's private keys: store it as a secret",
             info.keys,
             info.revision,
             to.display(),
@@ -327,16 +330,17 @@ fn restore(file: &Path, data_dir: &Path) -> Result<()> {
     let data_dir = std::path::absolute(data_dir)?;
     if let Some(membership) = Membership::load(&data_dir.join("agent"))? {
         bail!(
-            "--data-dir {}: this machine is a node of the cluster of {}; make it leave with `pintle reset` first, or use another machine",
+            "--data-dir {}: this machine is a node of the cluster at {}; leave it with `pintle reset` first, or use another machine",
             data_dir.display(),
             membership.joined_at
         );
     }
     let restored = snapshot::restore(file, &data_dir, SystemTime::now())
-        .with_context(|| format!("restoring {}", file.display()))?;
+        .with_context(|| format!("failed to restore {}", file.display()))?;
     say(&format!(
-        "restored {} keys of cluster {} as of revision {}; the cluster goes on at revision {}\n\
-         Start it: `pintle up` with the settings of before, without --join. Other servers of before: `pintle reset`, then join anew.",
+        "restored {} keys of cluster {} as of revision {}; the cluster resumes at revision {}\n\
+         Start it with `pintle up` and the previous settings, without --join. On the other \
+         servers, run `pintle reset` and rejoin.",
         restored.info.keys, restored.info.cluster_id, restored.info.revision, restored.revision,
     ))
 }
@@ -346,11 +350,13 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> Result<()> {
     let data_dir = std::path::absolute(data_dir)?;
     let shown = data_dir.display();
     if !Joined::is_server(&data_dir) {
-        bail!("--data-dir {shown}: this machine is no server; run the command on one that is left");
+        bail!(
+            "--data-dir {shown}: this machine is not a server; run the command on a surviving server"
+        );
     }
     if let Some(address) = pintle_control_plane::datastore::address_of(&data_dir)? {
         bail!(
-            "--data-dir {shown}: the state of this server's cluster lies in {address}; recover etcd, see its documentation on disaster recovery"
+            "--data-dir {shown}: the cluster state is stored in {address}; follow etcd's disaster recovery documentation"
         );
     }
     let mut answered = Ok(true);
@@ -358,7 +364,7 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> Result<()> {
         answered = if yes { Ok(true) } else { ask(found) };
         *answered.as_ref().unwrap_or(&false)
     })
-    .with_context(|| format!("recovering {shown}"))?;
+    .with_context(|| format!("failed to recover {shown}"))?;
     answered?;
     let Some(done) = done else {
         bail!("nothing was changed");
@@ -372,10 +378,12 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> Result<()> {
         }
     });
     say(&format!(
-        "this server, member {} until now and {} from now on, is the only one of cluster {}; it has everything up to revision {} and goes on at revision {}\n\
-         Refused from now on: {}.\n\
-         Its data of before: {}; delete them when all is well.\n\
-         Start it as before; then `kubectl delete node` those that are gone, and join new servers.",
+        "this server (formerly member {}, now member {}) is the only member of cluster {}; it has \
+         all data up to revision {} and resumes at revision {}\n\
+         Removed members: {}.\n\
+         Backup of the previous data: {}; delete it once the cluster is healthy.\n\
+         Start the server as usual, run `kubectl delete node` for the lost servers, and join new \
+         ones.",
         recovered.was,
         recovered.member_id,
         recovered.cluster_id,
@@ -389,13 +397,13 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> Result<()> {
 /// Whether the operator wants it.
 fn ask(found: &Recovered) -> Result<bool> {
     let what = format!(
-        "this server has everything up to revision {}. `pintle member recover` makes it the only one of its cluster; the others must be gone for good, or there will be two clusters",
+        "this server has all data up to revision {}. `pintle member recover` makes it the cluster's only member; the other servers must be permanently lost, or this causes split brain",
         found.last_revision
     );
     if !std::io::stdin().is_terminal() {
-        bail!("{what}; say so with --yes");
+        bail!("{what}; confirm with --yes");
     }
-    eprint!("{what}. Go on? [y/N] ");
+    eprint!("{what}. Continue? [y/N] ");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(answer.trim().eq_ignore_ascii_case("y"))

@@ -43,7 +43,7 @@ pub(crate) fn install() {
         builder.finish().with(throttle).try_init()
     };
     if let Err(error) = installed {
-        eprintln!("pintle: logs stay off: {error}");
+        eprintln!("pintle: failed to set up logging: {error}");
     }
 }
 

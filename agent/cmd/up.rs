@@ -35,7 +35,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     node::check_node_ip(settings.node_ip)?;
     if let Some(membership) = Membership::load(&settings.data_dir.join("agent"))? {
         bail!(
-            "--data-dir {}: this machine is a node of the cluster of {}; start it with `pintle agent`, or make it leave with `pintle reset`",
+            "--data-dir {}: this machine is a node of the cluster at {}; start it with `pintle agent`, or leave the cluster with `pintle reset`",
             settings.data_dir.display(),
             membership.joined_at
         );
@@ -46,7 +46,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     if Joined::load(&data_dir)? != settings.joined {
         run_dir.undo();
         bail!(
-            "--data-dir {}: another command has changed it while this one waited for its end; start again",
+            "--data-dir {}: modified by another command while waiting for the lock; try again",
             data_dir.display()
         );
     }
@@ -130,7 +130,7 @@ async fn join(
     if is_new && joined.is_err() {
         // Only when it is empty: never what somebody put there meanwhile.
         if let Err(error) = std::fs::remove_dir(&settings.data_dir) {
-            tracing::debug!(%error, "the data directory stays");
+            tracing::debug!(%error, "failed to remove the data directory");
         }
     }
     joined

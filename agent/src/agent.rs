@@ -79,7 +79,7 @@ const KUBERNETES_VERSION: &str = "v1.36.0";
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     /// A directory the agent keeps its state in cannot be made.
-    #[error("cannot create directory {path}")]
+    #[error("failed to create directory {path}")]
     CreateDirectory {
         /// The directory.
         path: PathBuf,
@@ -90,7 +90,7 @@ pub enum AgentError {
     #[error(transparent)]
     Format(#[from] FormatError),
     /// The cgroup tree cannot be made.
-    #[error("cannot prepare cgroups")]
+    #[error("failed to prepare cgroups")]
     Cgroup(#[from] CgroupError),
     /// More is reserved than the machine has.
     #[error(transparent)]
@@ -107,7 +107,7 @@ pub enum AgentError {
         source: std::io::Error,
     },
     /// The image store cannot be opened.
-    #[error("cannot open the image store")]
+    #[error("failed to open the image store")]
     Images(#[from] ImageError),
     /// The BPF programs cannot be loaded or removed.
     #[error("service data path")]
@@ -136,7 +136,7 @@ pub enum AgentError {
     #[error(transparent)]
     Server(#[from] ServerError),
     /// `run` was called twice.
-    #[error("the agent runs already")]
+    #[error("the agent is already running")]
     Running,
 }
 
@@ -373,7 +373,7 @@ impl Agent {
         if let Err(error) = inner.images.gc(&live).await {
             tracing::warn!(
                 error = pintle_util::error::chain(&error),
-                "cannot collect unused images"
+                "failed to garbage collect unused images"
             );
         }
         cri::start(&inner.config.run_dir, cri, supervisor)?;

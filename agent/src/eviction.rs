@@ -115,7 +115,9 @@ impl Evictor {
             let conditions = verdict.pressure.conditions().join(" ");
             tracing::info!(conditions, "node pressure changed");
             if let Some(breach) = verdict.breach {
-                tracing::warn!("{breach}; hint: free some, or change the eviction thresholds");
+                tracing::warn!(
+                    "{breach}; hint: free up the resource, or change the eviction thresholds"
+                );
             }
         }
         verdict

@@ -130,7 +130,7 @@ impl Manager {
         match ended {
             Ok(uid) => {
                 if let Some(handle) = self.workers.remove(&uid) {
-                    tracing::debug!(uid, pod = handle.key, "nothing is left of the pod");
+                    tracing::debug!(uid, pod = handle.key, "pod cleanup finished");
                     self.start_static_successor(&handle.key, shutdown);
                 }
             }
@@ -178,7 +178,7 @@ impl Manager {
 
     fn pod(&mut self, pod: &Arc<Pod>, shutdown: &CancellationToken) {
         let Some(uid) = pod.metadata.uid.clone().filter(|uid| is_file_name(uid)) else {
-            tracing::warn!(pod = ?pod.metadata.name, "a pod without a usable uid");
+            tracing::warn!(pod = ?pod.metadata.name, "ignoring a pod with an invalid UID");
             return;
         };
         if let Some(handle) = self.workers.get(&uid) {
@@ -194,7 +194,7 @@ impl Manager {
         if !self.synced && !self.adopted.contains(&uid) && !is_static(pod) {
             tracing::info!(
                 pod = key,
-                "nothing of the pod runs: it starts when the control plane says that it is still there"
+                "pod is not running; deferring its start until the control plane confirms that it still exists"
             );
             return;
         }
@@ -231,7 +231,11 @@ impl Manager {
         let worker = match Worker::build(self.handles.clone(), pod, messages) {
             Ok(worker) => worker,
             Err(error) => {
-                tracing::error!(pod = key, error = chain(&error), "cannot take the pod up");
+                tracing::error!(
+                    pod = key,
+                    error = chain(&error),
+                    "failed to start the pod worker"
+                );
                 return;
             }
         };
@@ -263,7 +267,7 @@ impl Manager {
         let recorded = match record::list(&self.handles.dirs.pods_dir) {
             Ok(uids) => uids,
             Err(error) => {
-                tracing::warn!(error = chain(&error), "orphans are not looked for");
+                tracing::warn!(error = chain(&error), "failed to list orphaned pods");
                 return;
             }
         };
@@ -280,7 +284,7 @@ impl Manager {
             let sandbox = sandboxes.iter().find(|state| state.spec.pod_uid == uid);
             let pod = Arc::new(pod.unwrap_or_else(|| remains(&uid, sandbox)));
             let key = key(&pod.metadata);
-            tracing::info!(pod = key, uid, "removing what is left of a deleted pod");
+            tracing::info!(pod = key, uid, "cleaning up an orphaned pod");
             self.start(uid.clone(), key, &pod, None, shutdown);
             if let Some(handle) = self.workers.get(&uid) {
                 tell(handle, Message::Gone);
@@ -341,7 +345,7 @@ impl Manager {
 
 fn tell(handle: &Handle, message: Message) {
     if handle.inbox.send(message).is_err() {
-        tracing::trace!(pod = handle.key, "the worker has ended");
+        tracing::trace!(pod = handle.key, "the pod worker has exited");
     }
 }
 

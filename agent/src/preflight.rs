@@ -30,9 +30,9 @@ pub enum PreflightError {
     Mounts(#[source] std::io::Error),
     /// The kernel refuses BPF.
     #[error(
-        "the kernel has no BPF for cgroups, which the Service data path is made of: it must have \
-         CONFIG_BPF_SYSCALL and CONFIG_CGROUP_BPF (Linux 6.1 or newer), and no lockdown or seccomp \
-         filter may forbid bpf(2)"
+        "cgroup BPF is unavailable, and the Service data path requires it: the kernel must have \
+         CONFIG_BPF_SYSCALL and CONFIG_CGROUP_BPF (Linux 6.1 or newer), and no lockdown or \
+         seccomp filter may forbid bpf(2)"
     )]
     NoBpf(#[source] Option<aya::programs::ProgramError>),
 }

@@ -91,7 +91,7 @@ impl Streams {
         let mut incoming = match client.stream(ReceiverStream::new(frames)).await {
             Ok(response) => response.into_inner(),
             Err(status) => {
-                tracing::debug!(%status, "the control plane does not take the stream");
+                tracing::debug!(%status, "the control plane rejected the stream");
                 return;
             }
         };
@@ -107,7 +107,7 @@ impl Streams {
             .await
             .is_err()
         {
-            tracing::trace!("the stream ended first");
+            tracing::trace!("the stream closed before its status was sent");
         }
         drop(sender);
         // Dropping the call while frames are on their way would reset it, and they with it.

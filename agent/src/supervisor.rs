@@ -90,7 +90,7 @@ impl Drop for EndGuard {
         if self.kind == Kind::Essential && !self.shutdown.is_cancelled() {
             tracing::error!(
                 task = self.name,
-                "essential task ended early; the agent stops"
+                "essential task exited unexpectedly; stopping the agent"
             );
             self.shutdown.cancel();
         }

@@ -276,7 +276,7 @@ impl Worker {
                     if asked {
                         self.apply(Event::VolumesFailed { message });
                     } else {
-                        tracing::warn!(pod = self.uid, message, "volumes are not up to date");
+                        tracing::warn!(pod = self.uid, message, "failed to refresh volumes");
                         if !self.machine.must_end() {
                             let now = self.handles.cluster.clock.now();
                             self.refresh_at = Some(pintle_view::clock::add(now, REFRESH_RETRY));
@@ -316,7 +316,7 @@ impl Worker {
             tracing::error!(
                 pod = self.uid,
                 error = chain(&error),
-                "the pod's record is not up to date; a crash now may leave something behind"
+                "failed to write the pod's record; a crash now may leak resources"
             );
         }
         for action in actions {

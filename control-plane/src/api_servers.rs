@@ -134,7 +134,7 @@ pub(crate) fn registrations(
 /// A server that cannot be one of the same cluster as this one.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the server at {address} of this cluster is pintle {version} and this one is pintle {PROGRAM_VERSION}, more than one minor version apart; upgrade all servers by one minor version, then by the next"
+    "the server at {address} runs pintle {version} and this one runs pintle {PROGRAM_VERSION}, more than one minor version apart; upgrade all servers by one minor version, then by the next"
 )]
 pub struct TooFarApart {
     address: SocketAddr,
@@ -160,7 +160,7 @@ pub(crate) async fn too_far_apart(
         let found = TooFarApart { address, version };
         tracing::warn!(
             error = &found as &dyn std::error::Error,
-            "waiting in case that server is gone"
+            "waiting for the incompatible server's registration to expire"
         );
         let Ok(Some(Ok(_batch))) = timeout_at(deadline, changes.next()).await else {
             return Ok(Some(found));
@@ -214,7 +214,7 @@ pub(crate) async fn announce(
                 if let Err(error) = tell_space(&store, own, kept).await {
                     tracing::debug!(
                         error = &error as &dyn std::error::Error,
-                        "tell whether this server's disk is full"
+                        "failed to publish this server's disk status"
                     );
                 }
                 BEAT
@@ -222,7 +222,7 @@ pub(crate) async fn announce(
             Err(error) => {
                 tracing::debug!(
                     error = &error as &dyn std::error::Error,
-                    "announce this server"
+                    "failed to register this server"
                 );
                 // Else it may be there still, and a server whose disk is full gets no other one.
                 if matches!(error, StoreError::Rejected(Rejection::LeaseNotFound { .. })) {
@@ -245,7 +245,7 @@ pub(crate) async fn announce(
     {
         tracing::debug!(
             error = &error as &dyn std::error::Error,
-            "take this server off the list"
+            "failed to deregister this server"
         );
     }
 }
@@ -299,13 +299,13 @@ async fn tell_space(store: &Datastore, own: SocketAddr, lease: LeaseId) -> Resul
 /// Why the list of servers, or what hangs on it, cannot be followed further.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FollowError {
-    #[error("read the list of servers")]
+    #[error("failed to read the list of servers")]
     Read(#[from] StoreError),
-    #[error("watch the list of servers")]
+    #[error("failed to watch the list of servers")]
     Watch(#[from] WatchError),
     #[error("the watch of the list of servers ended")]
     Ended,
-    #[error("write the `kubernetes` Service and its endpoints")]
+    #[error("failed to write the `kubernetes` Service and its endpoints")]
     Write(#[from] Status),
 }
 
@@ -378,7 +378,7 @@ pub(crate) async fn follow(following: Following, shutdown: CancellationToken) {
             if let Err(error) = following.once().await {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
-                    "follow the list of servers"
+                    "failed to follow the list of servers"
                 );
             }
             tokio::time::sleep(RETRY).await;
@@ -562,10 +562,7 @@ mod tests {
         let story = async {
             until_it_leads_to(&anybody, &["192.0.2.1"]).await;
             let late = server.advertise(&deposed, &wrong, 6443).await.unwrap_err();
-            assert!(
-                late.message.contains("a leader that was replaced"),
-                "{late}"
-            );
+            assert!(late.message.contains("a former leader"), "{late}");
 
             server.advertise(&anybody, &wrong, 6443).await.unwrap();
             until_it_leads_to(&anybody, &["192.0.2.1"]).await;

@@ -73,7 +73,7 @@ impl FromStr for ClusterCidr {
 
 /// The text is not `ADDRESS/PREFIX`.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("not a CIDR such as 10.96.0.0/16")]
+#[error("invalid CIDR: expected one such as 10.96.0.0/16")]
 pub struct CidrParseError;
 
 /// Parses a CIDR and clears its host bits.

@@ -165,7 +165,7 @@ pub struct Joins {
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
     /// Not `ADDRESS/PREFIX`.
-    #[error("{option} {value}: not a CIDR such as 10.96.0.0/16")]
+    #[error("{option} {value}: invalid CIDR: expected one such as 10.96.0.0/16")]
     IpNet {
         /// The option's name with its dashes.
         option: &'static str,
@@ -173,7 +173,7 @@ pub enum ConfigError {
         value: String,
     },
     /// The range leaves no room for what must live in it.
-    #[error("{option} {value}: the range is too small, it needs at least {needed} addresses")]
+    #[error("{option} {value}: the CIDR is too small: expected at least {needed} addresses")]
     RangeTooSmall {
         /// The option's name with its dashes.
         option: &'static str,
@@ -184,7 +184,7 @@ pub enum ConfigError {
     },
     /// Two ranges share addresses.
     #[error(
-        "{service} overlaps {pod}; give one of them another range: Services usually have 10.96.0.0/16, and pods 10.244.0.0/16"
+        "{service} overlaps {pod}; change one of them: the defaults are 10.96.0.0/16 for Services and 10.244.0.0/16 for pods"
     )]
     Overlap {
         /// Service range.
@@ -194,7 +194,7 @@ pub enum ConfigError {
     },
     /// Not one of IPv4, nor one of each family.
     #[error(
-        "{option} {value}: give a range of IPv4 and, for pods and Services with both, one of IPv6 after a comma, such as {example}"
+        "{option} {value}: expected an IPv4 CIDR and, for dual stack, an IPv6 CIDR after a comma, such as {example}"
     )]
     Families {
         /// The option's name with its dashes.
@@ -206,7 +206,7 @@ pub enum ConfigError {
     },
     /// Only pods, or only Services, would have IPv6 addresses.
     #[error(
-        "--pod-cidr {pod} and --service-cidr {service}: one of them has a range of IPv6 and the other has none; give both one, or neither"
+        "--pod-cidr {pod} and --service-cidr {service}: only one has an IPv6 CIDR; set one in both, or in neither"
     )]
     OneDualStack {
         /// Service ranges.
@@ -216,7 +216,7 @@ pub enum ConfigError {
     },
     /// Nodes could not all have a share.
     #[error(
-        "--pod-cidr {value}: each node gets a /64 of the IPv6 range, which has too few of them for the /{mask}s of the other; give a /{least} or a larger one"
+        "--pod-cidr {value}: the IPv6 CIDR is too small to allocate a /64 for each IPv4 /{mask}; use a /{least} or larger"
     )]
     TooFewShares {
         /// What was given.
@@ -240,7 +240,7 @@ pub enum ConfigError {
     },
     /// Addresses that are in use already.
     #[error(
-        "loadBalancerRanges {value}: it overlaps with {own}; give addresses of the nodes' link that nobody has"
+        "loadBalancerRanges {value}: overlaps {own}; use unused addresses on the nodes' subnet"
     )]
     LoadBalancerRange {
         /// What was given.
@@ -255,7 +255,7 @@ pub enum ConfigError {
         value: IpAddr,
     },
     /// Something that there is only where the cluster keeps its state itself.
-    #[error("{option}: it cannot be had with --datastore, {reason}")]
+    #[error("{option}: cannot be used with --datastore, {reason}")]
     NotWithDatastore {
         /// The option.
         option: &'static str,
@@ -263,7 +263,7 @@ pub enum ConfigError {
         reason: &'static str,
     },
     /// Too short or too long.
-    #[error("nodeCertificateLife {value:?}: give from {NODE_CERTIFICATE_LEAST:?} to 365 days")]
+    #[error("nodeCertificateLife {value:?}: expected {NODE_CERTIFICATE_LEAST:?} to 365 days")]
     NodeCertificateLife {
         /// What was given.
         value: Duration,
@@ -341,12 +341,15 @@ impl ControlPlaneConfig {
         if self.datastore.is_some() {
             let refuse = |option, reason| Err(ConfigError::NotWithDatastore { option, reason });
             if self.etcd_listen.is_some() {
-                return refuse("--etcd-listen", "whose own etcd API clients can use");
+                return refuse(
+                    "--etcd-listen",
+                    "because clients can use that etcd directly",
+                );
             }
             if self.joins.is_some() {
                 return refuse(
                     "--join",
-                    "which is all that the servers of such a cluster share",
+                    "because servers then share state only through etcd",
                 );
             }
         }
@@ -404,7 +407,7 @@ impl ControlPlaneConfig {
                 return refuse(
                     option,
                     format!("{}s", grace.as_secs_f64()),
-                    "nodes tell of themselves every 10s; give them more time than that",
+                    "expected more than the node heartbeat interval of 10s",
                 );
             }
         }
@@ -416,7 +419,7 @@ impl ControlPlaneConfig {
                 return refuse(
                     option,
                     rate.to_string(),
-                    "give nodes per second, such as 0.1; 0 evicts from none",
+                    "expected nodes per second, such as 0.1; 0 disables evictions",
                 );
             }
         }
@@ -424,7 +427,7 @@ impl ControlPlaneConfig {
             return refuse(
                 "unhealthyZoneThreshold",
                 life.unhealthy_zone_threshold.to_string(),
-                "give a share between 0 and 1, such as 0.55",
+                "expected a fraction between 0 and 1, such as 0.55",
             );
         }
         for (option, seconds) in [
@@ -438,7 +441,7 @@ impl ControlPlaneConfig {
             ),
         ] {
             if seconds < 0 {
-                return refuse(option, seconds.to_string(), "give seconds, such as 300");
+                return refuse(option, seconds.to_string(), "expected seconds, such as 300");
             }
         }
         Ok(())
@@ -606,8 +609,8 @@ mod tests {
         assert_eq!(checked(pods, services), Ok(()));
         assert_eq!(pods.parse::<ClusterCidr>().unwrap().to_string(), pods);
         let refused = |pods, services| checked(pods, services).unwrap_err();
-        assert!(refused("fd00:244::/48", services).contains("IPv4 and"));
-        assert!(refused("10.1.0.0/16,10.2.0.0/16", services).contains("IPv4 and"));
+        assert!(refused("fd00:244::/48", services).contains("IPv4 CIDR and"));
+        assert!(refused("10.1.0.0/16,10.2.0.0/16", services).contains("IPv4 CIDR and"));
         assert!(refused(pods, "10.96.0.0/16").contains("neither"));
         assert!(refused("10.244.0.0/16,fd00:244::/60", services).contains("a /56"));
         assert!(refused("10.244.0.0/16,fd00::/16", services).contains("overlaps"));
@@ -621,16 +624,18 @@ mod tests {
         };
         assert_eq!(
             config.check().unwrap_err().to_string(),
-            "--service-cidr 10.244.8.0/24 overlaps --pod-cidr 10.244.0.0/16 (the default); give \
-             one of them another range: Services usually have 10.96.0.0/16, and pods 10.244.0.0/16"
+            "--service-cidr 10.244.8.0/24 overlaps --pod-cidr 10.244.0.0/16 (the default); change \
+             one of them: the defaults are 10.96.0.0/16 for Services and 10.244.0.0/16 for pods"
         );
         let config = ControlPlaneConfig {
             load_balancer_ranges: vec![IpNet::new_assert([10, 96, 8, 0].into(), 24)],
             ..ControlPlaneConfig::default()
         };
-        assert!(config.check().unwrap_err().to_string().starts_with(
-            "loadBalancerRanges 10.96.8.0/24: it overlaps with --service-cidr 10.96.0.0/16"
-        ));
+        assert!(
+            config.check().unwrap_err().to_string().starts_with(
+                "loadBalancerRanges 10.96.8.0/24: overlaps --service-cidr 10.96.0.0/16"
+            )
+        );
         let config = ControlPlaneConfig {
             node_name: "Bad_Name".to_owned(),
             ..ControlPlaneConfig::default()

@@ -48,7 +48,7 @@ pub enum DatastoreError {
     Open(#[from] OpenError),
     /// The data directory holds a cluster's state.
     #[error(
-        "--datastore {address}: {} holds a cluster with a store of its own, which is not moved into an etcd; start it without --datastore, or give another --data-dir", state.display()
+        "--datastore {address}: {} contains a cluster that uses the built-in store, which cannot be migrated to etcd; start it without --datastore, or use a different --data-dir", state.display()
     )]
     OwnState {
         /// What was asked for.
@@ -58,7 +58,7 @@ pub enum DatastoreError {
     },
     /// The data directory belongs to a cluster in etcd.
     #[error(
-        "--data-dir {}: the state of its cluster lies in {address}; give --datastore {address}, or another --data-dir", data_dir.display()
+        "--data-dir {}: the cluster state is stored in {address}; pass --datastore {address}, or use a different --data-dir", data_dir.display()
     )]
     Elsewhere {
         /// The data directory.
@@ -68,7 +68,7 @@ pub enum DatastoreError {
     },
     /// The data directory belongs to a cluster that is not in this etcd.
     #[error(
-        "--datastore {address}: it holds {found}, and --data-dir {} belongs to cluster {expected}, which was in {before}; give the address of that one, restore it with `etcdctl snapshot restore`, or leave that cluster with `pintle reset`", data_dir.display()
+        "--datastore {address}: it contains {found}, but --data-dir {} belongs to cluster {expected}, which was stored in {before}; pass that etcd's address, restore it with `etcdctl snapshot restore`, or leave that cluster with `pintle reset`", data_dir.display()
     )]
     OtherCluster {
         /// What was asked for.
@@ -84,7 +84,7 @@ pub enum DatastoreError {
     },
     /// There are other keys already.
     #[error(
-        "{} is not that of the cluster in {address}: move {} away, or give another --data-dir",
+        "{} does not match the cluster in {address}: move {} away, or use a different --data-dir",
         path.display(), path.parent().unwrap_or(path).display()
     )]
     OtherKeys {
@@ -94,7 +94,7 @@ pub enum DatastoreError {
         address: EtcdAddress,
     },
     /// A setting that all servers have alike is another one.
-    #[error("{option} {given}: the cluster in {address} has {cluster}; give the same")]
+    #[error("{option} {given}: the cluster in {address} uses {cluster}; pass the same value")]
     Setting {
         /// The option.
         option: &'static str,
@@ -107,7 +107,7 @@ pub enum DatastoreError {
     },
     /// The other servers cannot reach this one.
     #[error(
-        "--bind {bind}: the cluster in {address} has another server, at {other}, which cannot reach this one; give --bind ADDRESS, with an address of this machine that it reaches"
+        "--bind {bind}: the cluster in {address} has another server, at {other}, which cannot reach this one; pass --bind ADDRESS with an address that it can reach"
     )]
     Hidden {
         /// Where this server listens.
@@ -119,7 +119,7 @@ pub enum DatastoreError {
     },
     /// This server cannot reach another one.
     #[error(
-        "--datastore {address}: the cluster there has a server that listens where no other one reaches it; restart that one with `pintle up --bind ADDRESS` first"
+        "--datastore {address}: a server of that cluster listens on an address that other servers cannot reach; restart it with `pintle up --bind ADDRESS` first"
     )]
     OtherHidden {
         /// The cluster.
@@ -130,7 +130,7 @@ pub enum DatastoreError {
     Name(#[from] ClaimError),
     /// The record is not whole.
     #[error(
-        "--datastore {address}: {RECORD}{name} is missing or damaged there; restore etcd from a snapshot"
+        "--datastore {address}: {RECORD}{name} is missing or corrupt; restore etcd from a snapshot"
     )]
     Record {
         /// The cluster.
@@ -139,10 +139,10 @@ pub enum DatastoreError {
         name: &'static str,
     },
     /// Another process serves the data directory.
-    #[error("--data-dir {}: another server runs on it", .0.display())]
+    #[error("--data-dir {}: in use by another server", .0.display())]
     InUse(PathBuf),
     /// A file cannot be read or written.
-    #[error("access {}", path.display())]
+    #[error("failed to access {}", path.display())]
     Access {
         /// Which.
         path: PathBuf,
@@ -150,13 +150,13 @@ pub enum DatastoreError {
         source: io::Error,
     },
     /// The keys cannot be made.
-    #[error("make the cluster's keys")]
+    #[error("failed to generate the cluster's keys")]
     Pki(#[from] PkiError),
     /// They cannot be read again.
-    #[error("read the cluster's keys")]
+    #[error("failed to read the cluster's keys")]
     Keys(#[from] SnapshotError),
     /// etcd failed.
-    #[error("--datastore {address}: the cluster's record cannot be used")]
+    #[error("--datastore {address}: failed to access the cluster's record")]
     Store {
         /// The cluster.
         address: Box<EtcdAddress>,
@@ -459,7 +459,7 @@ impl Opening<'_> {
             std::fs::rename(&new, &pki).map_err(failed)?;
         } else if let Err(error) = remove(&new) {
             // The next start does, before it makes others.
-            tracing::debug!(%error, path = %new.display(), "remove keys of no cluster");
+            tracing::debug!(%error, path = %new.display(), "failed to remove unused cluster keys");
         }
         begun
     }
@@ -487,7 +487,7 @@ impl Opening<'_> {
         if !begun.succeeded {
             return Ok(None);
         }
-        tracing::info!(cluster_id, address = %self.address, "a new cluster");
+        tracing::info!(cluster_id, address = %self.address, "bootstrapped a new cluster");
         Ok(Some(cluster_id))
     }
 }

@@ -23,7 +23,7 @@ pub enum BuildError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The API cannot listen.
-    #[error("{option} {value}: cannot listen on {address}")]
+    #[error("{option} {value}: failed to listen on {address}")]
     Listen {
         /// The option to change.
         option: &'static str,
@@ -45,7 +45,7 @@ pub enum BuildError {
         source: io::Error,
     },
     /// The cluster's keys cannot be used.
-    #[error("--data-dir {path}: the cluster's keys are not usable", path = path.display())]
+    #[error("--data-dir {path}: failed to load the cluster's keys", path = path.display())]
     Pki {
         /// The data directory.
         path: PathBuf,
@@ -53,7 +53,7 @@ pub enum BuildError {
         source: PkiError,
     },
     /// The store cannot be opened.
-    #[error("--data-dir {path}: the cluster's state is not usable", path = path.display())]
+    #[error("--data-dir {path}: failed to open the cluster state", path = path.display())]
     Store {
         /// The data directory.
         path: PathBuf,
@@ -82,7 +82,7 @@ pub enum BuildError {
     #[error(transparent)]
     Secrets(#[from] SecretsError),
     /// The API cannot start.
-    #[error("start the API")]
+    #[error("failed to start the API")]
     Api(#[from] ApiError),
 }
 
@@ -90,7 +90,7 @@ pub enum BuildError {
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// TLS could not be set up.
-    #[error("set up TLS")]
+    #[error("failed to set up TLS")]
     Tls(#[source] PkiError),
     /// The control plane runs already, or ran.
     #[error("the control plane was started twice")]

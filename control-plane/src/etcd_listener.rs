@@ -74,7 +74,7 @@ pub(crate) async fn serve(
         .await
         .is_err()
     {
-        tracing::debug!("clients of the etcd API still connected at the end of the drain time");
+        tracing::debug!("timed out draining etcd API connections");
     }
 }
 
@@ -91,7 +91,7 @@ async fn connection(
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "TLS handshake with a client of the etcd API");
+            tracing::debug!(%peer, %error, "TLS handshake with an etcd API client failed");
             return;
         }
         Err(_) => return,
@@ -99,7 +99,7 @@ async fn connection(
     let certificate = peer_certificate(stream.get_ref().1);
     let refusal = refusal(certificate.as_ref());
     if let Some(refusal) = &refusal {
-        tracing::info!(%peer, reason = refusal.message(), "a client of the etcd API is refused");
+        tracing::info!(%peer, reason = refusal.message(), "rejected an etcd API client");
     }
     answer(stream, client, services, refusal, shutdown).await;
 }
@@ -108,7 +108,7 @@ async fn connection(
 fn refusal(certificate: Option<&PeerCertificate>) -> Option<Status> {
     let Some(certificate) = certificate else {
         return Some(Status::unauthenticated(
-            "etcdserver: a client certificate of the cluster is needed",
+            "etcdserver: a client certificate signed by the cluster CA is required",
         ));
     };
     let user = certificate_user(certificate);
@@ -176,7 +176,7 @@ async fn answer<S>(
         }
     };
     if let Err(error) = served {
-        tracing::debug!(error, "connection of a client of the etcd API");
+        tracing::debug!(error, "etcd API connection failed");
     }
 }
 

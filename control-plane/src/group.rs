@@ -94,7 +94,7 @@ impl Group {
         while let Err(error) = self.try_to_take_part().await {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
-                "taking part in the group of servers"
+                "failed to join the Raft group; retrying"
             );
             let pause = shutdown.run_until_cancelled(tokio::time::sleep(PART_RETRY));
             if pause.await.is_none() {
@@ -114,7 +114,7 @@ impl Group {
             .any(|member| member.id == id && !member.voter)
         {
             self.store.promote(id).await?;
-            tracing::info!("this server votes in the group");
+            tracing::info!("this server is a voting member");
         }
         Ok(())
     }
@@ -150,14 +150,14 @@ async fn wait_for_group(store: &Store, peers: &PeerListener) -> Result<(), Store
         if let Err(error) = peers.advertise().await {
             tracing::debug!(
                 error = &error as &dyn std::error::Error,
-                "the group does not know this server's address yet"
+                "failed to advertise this server's Raft address"
             );
         }
         match store.linearizable().await {
             Ok(_) => return Ok(()),
             Err(StoreError::NotLeader { .. }) => {
                 tracing::warn!(
-                    "waiting for more than half of the servers to be there; when they are gone for good, see `pintle member recover --help`"
+                    "waiting for quorum; if the other servers are permanently lost, see `pintle member recover --help`"
                 );
             }
             Err(error) => return Err(error),
@@ -177,7 +177,7 @@ fn detail(health: &StoreHealth) -> String {
     let leader = match health.leader {
         None => "no leader".to_owned(),
         Some(id) if id == health.node_id => "leading".to_owned(),
-        Some(id) => format!("led by member {id}"),
+        Some(id) => format!("leader is member {id}"),
     };
     let members = health.members;
     format!("revision {revision}, log {log} KiB, {members} members, {leader}")

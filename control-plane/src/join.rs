@@ -59,12 +59,12 @@ impl Join for JoinServer {
             tracing::debug!(
                 token = id,
                 node = request.node_name,
-                "a machine asks to join"
+                "received a join request"
             );
         }
         if !is_dns_subdomain(&request.node_name) {
             return Err(Status::invalid_argument(format!(
-                "node name {:?} is no lowercase RFC 1123 subdomain; give another one with --node-name",
+                "invalid node name {:?}: expected a lowercase RFC 1123 subdomain; set one with --node-name",
                 request.node_name
             )));
         }
@@ -128,14 +128,14 @@ impl JoinServer {
             .sign_client(csr_pem, &user, &[GROUP_NODES], self.certificate_life, now)
             .map_err(|error| match error {
                 PkiError::SigningRequest(_) => Status::invalid_argument(
-                    "the certificate signing request is no valid PKCS#10 in PEM",
+                    "invalid certificate signing request: expected PEM-encoded PKCS#10",
                 ),
                 other => {
                     tracing::error!(
                         error = &other as &dyn std::error::Error,
-                        "sign node certificate"
+                        "failed to sign node certificate"
                     );
-                    Status::internal("the certificate could not be signed")
+                    Status::internal("failed to sign the certificate")
                 }
             })
     }

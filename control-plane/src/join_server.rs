@@ -86,13 +86,16 @@ impl ServerJoin for ServerJoiner {
             node = request.node_name,
             member = joins.member_id,
             %address,
-            "a server joined; it votes once it has caught up"
+            "a server joined as a learner; it is promoted once it has caught up"
         );
         Ok(Response::new(JoinServerResponse {
             member_id: joins.member_id,
             ca_pem: self.pki.ca_with_key().map_err(|error| {
-                tracing::error!(error = &error as &dyn std::error::Error, "read the CA");
-                Status::internal("the cluster's CA cannot be read; see this server's log")
+                tracing::error!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to read the CA"
+                );
+                Status::internal("failed to read the cluster CA; see this server's log")
             })?,
             service_account_key_pem: self.pki.service_account_key().serialize_pem(),
             settings: Some(self.settings.clone()),
@@ -105,32 +108,32 @@ impl ServerJoiner {
     fn check(&self, request: &JoinServerRequest) -> Result<SocketAddr, Status> {
         if !is_dns_subdomain(&request.node_name) {
             return Err(Status::invalid_argument(format!(
-                "node name {:?} is no lowercase RFC 1123 subdomain; give another one with --node-name",
+                "invalid node name {:?}: expected a lowercase RFC 1123 subdomain; set one with --node-name",
                 request.node_name
             )));
         }
         if version_skew::check(&request.version).is_err() {
             return Err(Status::failed_precondition(format!(
-                "the new server is pintle {} and this one is pintle {PROGRAM_VERSION}, more than one minor version apart; join with the version of the cluster's servers",
+                "the new server runs pintle {} and this one runs pintle {PROGRAM_VERSION}, more than one minor version apart; join with the version of the cluster's servers",
                 request.version
             )));
         }
         let address: SocketAddr = request.raft_address.parse().map_err(|_unparsed| {
             Status::invalid_argument(format!(
-                "{:?} is no address and port that the other servers could reach the new one's store at; give an address with --raft-advertise",
+                "invalid Raft address {:?}: expected an address and port that the other servers can reach; set --raft-advertise",
                 request.raft_address
             ))
         })?;
         if address.ip().is_unspecified() || address.port() == 0 {
             return Err(Status::invalid_argument(format!(
-                "{address} is no address that the other servers could reach the new one's store at; give one with --raft-advertise"
+                "invalid Raft address {address}: expected one that the other servers can reach; set --raft-advertise"
             )));
         }
         for range in [&self.settings.pod_cidr, &self.settings.service_cidr] {
             let cluster: Result<ClusterCidr, _> = range.parse();
             if cluster.is_ok_and(|cluster| cluster.contains(address.ip())) {
                 return Err(Status::failed_precondition(format!(
-                    "the new server's address {} lies in the cluster's range {range}; give it another one, or begin a cluster with another range",
+                    "the new server's address {} is inside the cluster CIDR {range}; change the address, or create a cluster with a different CIDR",
                     address.ip()
                 )));
             }
@@ -138,15 +141,15 @@ impl ServerJoiner {
         if address.ip().is_loopback() != self.is_loopback_only {
             return Err(Status::failed_precondition(if address.ip().is_loopback() {
                 format!(
-                    "the new server's store would be at {address}, where the others cannot reach it; start it with --bind ADDRESS"
+                    "the new server's Raft address {address} is unreachable from the other servers; start it with --bind ADDRESS"
                 )
             } else {
-                "this server listens on loopback only, where the new one could not reach it; restart it with `pintle up --bind ADDRESS`".to_owned()
+                "this server listens on loopback only, so the new server cannot reach it; restart it with `pintle up --bind ADDRESS`".to_owned()
             }));
         }
         if request.api_port != u32::from(self.api_port) {
             return Err(Status::failed_precondition(format!(
-                "--port {}: the API of this cluster's servers is at port {}; give the same",
+                "--port {}: this cluster's servers serve the API on port {}; use the same port",
                 request.api_port, self.api_port
             )));
         }

@@ -49,7 +49,7 @@ pub struct Joined {
 #[derive(Debug, thiserror::Error)]
 pub enum JoinedError {
     /// A file or folder cannot be read or written.
-    #[error("access {path}", path = path.display())]
+    #[error("failed to access {path}", path = path.display())]
     Access {
         /// Which.
         path: PathBuf,
@@ -57,7 +57,7 @@ pub enum JoinedError {
         source: io::Error,
     },
     /// The file holds something else.
-    #[error("{path} is damaged; restore it from a backup, or `pintle reset` and join again", path = path.display())]
+    #[error("{path} is corrupt; restore it from a backup, or run `pintle reset` and rejoin", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -65,7 +65,9 @@ pub enum JoinedError {
         source: serde_json::Error,
     },
     /// The server that was asked answered with something that makes no sense.
-    #[error("the cluster's {what} is {value:?}; is that server of another version?")]
+    #[error(
+        "invalid {what} {value:?} in the join response; the server may run a different version"
+    )]
     Answer {
         /// What is wrong.
         what: &'static str,
@@ -75,7 +77,7 @@ pub enum JoinedError {
         source: CidrParseError,
     },
     /// The server that was asked left something out.
-    #[error("the server's answer lacks {0}; is it of another version?")]
+    #[error("the join response lacks {0}; the server may run a different version")]
     Lacks(&'static str),
 }
 
@@ -126,8 +128,8 @@ impl Joined {
             cluster_id: settings.cluster_id.clone(),
             member_id: answer.member_id,
             cluster_domain: settings.cluster_domain.clone(),
-            service_cidr: range("Service range", &settings.service_cidr)?,
-            pod_cidr: range("pod range", &settings.pod_cidr)?,
+            service_cidr: range("Service CIDR", &settings.service_cidr)?,
+            pod_cidr: range("pod CIDR", &settings.pod_cidr)?,
         })
     }
 

@@ -22,7 +22,7 @@ const LONGEST_NAME: usize = 253;
 #[derive(Debug, thiserror::Error)]
 pub enum KubeconfigError {
     /// Unusable as a name.
-    #[error("--{option} {value:?}: give 1 to {LONGEST_NAME} bytes without control characters")]
+    #[error("--{option} {value:?}: expected 1 to {LONGEST_NAME} bytes without control characters")]
     Name {
         /// The option.
         option: &'static str,
@@ -31,14 +31,14 @@ pub enum KubeconfigError {
     },
     /// A node's name.
     #[error(
-        "--user {0:?}: a node gets its identity by `pintle agent --join`; choose a name that does not start with {NODE_USER_PREFIX:?}"
+        "--user {0:?}: node identities are issued by `pintle agent --join`; choose a name that does not start with {NODE_USER_PREFIX:?}"
     )]
     Node(String),
     /// Too short or too long.
-    #[error("--ttl: a user's certificate lives from one minute to 365 days")]
+    #[error("--ttl: expected a certificate TTL from one minute to 365 days")]
     Life,
     /// The CA cannot sign.
-    #[error("sign the user's certificate")]
+    #[error("failed to sign the user's certificate")]
     Pki(#[from] PkiError),
 }
 

@@ -76,9 +76,9 @@ pub(crate) async fn while_leading<F, Fut, E>(
 /// Why work ended by itself.
 #[derive(Debug, thiserror::Error)]
 enum Ended<E: std::error::Error + 'static> {
-    #[error("leadership cannot be claimed")]
+    #[error("failed to claim leadership")]
     Fence(#[source] StoreError),
-    #[error("another server has claimed leadership meanwhile")]
+    #[error("another server has already claimed leadership")]
     Replaced,
     #[error(transparent)]
     Work(E),
@@ -119,13 +119,17 @@ async fn follow<F, Fut, E>(
             return;
         }
         if stop.is_cancelled() {
-            tracing::info!(name, "stopped: this member does not lead any more");
+            tracing::info!(name, "stopped: this member lost leadership");
             continue;
         }
         match ended {
-            Ok(()) => tracing::error!(name, "ended by itself"),
+            Ok(()) => tracing::error!(name, "leader task exited unexpectedly"),
             Err(error) => {
-                tracing::error!(name, error = &error as &dyn std::error::Error, "failed");
+                tracing::error!(
+                    name,
+                    error = &error as &dyn std::error::Error,
+                    "leader task failed"
+                );
             }
         }
         let pause = tokio::time::sleep(RESTART_PAUSE);
@@ -167,7 +171,7 @@ mod tests {
                 let other = Fence::raise(store, "/pintle/leader/test", "2").await;
                 other.unwrap();
                 let late = client.create(&namespace("late")).await.unwrap_err();
-                let why = "a leader that was replaced";
+                let why = "a former leader";
                 assert!(late.message.contains(why), "{late}");
                 shutdown.cancel();
                 Ok::<(), Infallible>(())

@@ -16,7 +16,7 @@ use crate::server;
 
 /// What was asked for needs a group of servers that keeps the state itself.
 #[derive(Debug, thiserror::Error)]
-#[error("the state of this cluster lies in {address}: {way_out}")]
+#[error("the cluster state is stored in {address}: {way_out}")]
 pub struct NoGroup {
     /// Where it lies.
     pub(crate) address: String,
@@ -28,7 +28,7 @@ pub struct NoGroup {
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// The port cannot be bound.
-    #[error("--raft-port {port}: cannot listen on {address}")]
+    #[error("--raft-port {port}: failed to listen on {address}")]
     Listen {
         /// Its value.
         port: u16,
@@ -39,7 +39,7 @@ pub enum PeerError {
     },
     /// Another server is there.
     #[error(
-        "{address} is the address of member {id} of the group; if that server is gone for good, remove it first: pintle member remove {id}"
+        "{address} is already used by member {id}; if that server is permanently lost, remove it first: pintle member remove {id}"
     )]
     Taken {
         /// The address.
@@ -120,7 +120,7 @@ impl PeerListener {
                 self.stop.clone(),
             ));
         }
-        tracing::info!(%address, "other servers reach this one's store");
+        tracing::info!(%address, "listening for Raft peers");
         *open = Some(address);
         Ok(address)
     }

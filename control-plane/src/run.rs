@@ -117,7 +117,7 @@ impl ControlPlane {
             )
             && let Err(error) = std::fs::remove_dir_all(&state_dir)
         {
-            tracing::debug!(%error, "remove what was made for the cluster");
+            tracing::debug!(%error, "failed to remove the incomplete cluster state");
         }
         built
     }
@@ -287,7 +287,7 @@ impl ControlPlane {
         self.spawn_leader_work(&shutdown, &tasks);
         self.spawn_etcd(&tls, services.connections.clone(), &shutdown, &tasks);
         inner.ready.send_replace(true);
-        tracing::info!(address = %inner.address, "the API is served");
+        tracing::info!(address = %inner.address, "serving the API");
         server::serve(listeners, tls, services, shutdown).await;
         inner.ready.send_replace(false);
         tasks.close();
@@ -498,7 +498,7 @@ impl ControlPlane {
             shutdown.clone(),
         );
         let tls = (!listen.plain).then(|| Arc::clone(tls));
-        tracing::info!(address = %listen, "the etcd API is served");
+        tracing::info!(address = %listen, "serving the etcd API");
         tasks.spawn(etcd_listener::serve(
             listener,
             tls,

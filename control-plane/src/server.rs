@@ -101,7 +101,7 @@ pub(crate) async fn serve(
         .await
         .is_err()
     {
-        tracing::debug!("connections still open at the end of the drain time");
+        tracing::debug!("timed out draining connections");
     }
 }
 
@@ -141,7 +141,7 @@ async fn connection(
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::debug!(%error, "TLS handshake");
+            tracing::debug!(%error, "TLS handshake failed");
             return;
         }
         Err(_) => return,
@@ -152,7 +152,7 @@ async fn connection(
     if certificate.is_some()
         && let Err(error) = client.authenticate()
     {
-        tracing::debug!(%error, "connection");
+        tracing::debug!(%error, "connection failed");
     }
     let expired = client.clone();
     let service = tower::service_fn(move |mut request: Request<hyper::body::Incoming>| {
@@ -205,7 +205,7 @@ async fn connection(
         }
     };
     if let Err(error) = served {
-        tracing::debug!(error, "connection");
+        tracing::debug!(error, "connection failed");
     }
 }
 

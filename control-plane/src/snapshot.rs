@@ -46,7 +46,7 @@ const RAISE_PER_SECOND: u64 = 100_000;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// A file or folder cannot be read or written.
-    #[error("{operation} {}", path.display())]
+    #[error("failed to {operation} {}", path.display())]
     Access {
         /// What was tried.
         operation: &'static str,
@@ -57,12 +57,12 @@ pub enum SnapshotError {
     },
     /// A server runs on the data directory.
     #[error(
-        "--data-dir {}: a server runs on it; stop it first (`systemctl stop pintle`, Ctrl-C or SIGTERM where it runs), its pods go on meanwhile", .0.display()
+        "--data-dir {}: in use by a running server; stop it first (`systemctl stop pintle`, Ctrl-C or SIGTERM); its pods keep running", .0.display()
     )]
     Running(PathBuf),
     /// The data directory holds a cluster.
     #[error(
-        "--data-dir {}: it holds a cluster already, which is not overwritten; move that away first (mv {state} {state}.before), or give another --data-dir",
+        "--data-dir {}: already contains a cluster, which will not be overwritten; move it away first (mv {state} {state}.before), or use a different --data-dir",
         data_dir.display(), state = state.display()
     )]
     NotEmpty {
@@ -73,7 +73,7 @@ pub enum SnapshotError {
     },
     /// A restore has begun and not ended.
     #[error(
-        "--data-dir {}: the restore of a snapshot there has not ended, and a new cluster would be in its way; if it was interrupted, repeat the same `pintle snapshot restore`, or give it up with `rm -r {}`",
+        "--data-dir {}: cannot create a cluster over an unfinished snapshot restore; if it was interrupted, repeat the same `pintle snapshot restore`, or discard it with `rm -r {}`",
         data_dir.display(), new.display()
     )]
     Unfinished {
@@ -84,7 +84,7 @@ pub enum SnapshotError {
     },
     /// The keys that are there already are another cluster's.
     #[error(
-        "{} is not that of the snapshot, which is of another cluster: move {} away first, or take a snapshot of this cluster",
+        "{} does not match the snapshot, which is from a different cluster: move {} away first, or use a snapshot of this cluster",
         path.display(), path.parent().unwrap_or(path).display()
     )]
     OtherKeys {
@@ -92,14 +92,14 @@ pub enum SnapshotError {
         path: PathBuf,
     },
     /// Another command works on the data directory.
-    #[error("--data-dir {}: another restore or recovery works on it right now", .0.display())]
+    #[error("--data-dir {}: another restore or recovery is in progress", .0.display())]
     Busy(PathBuf),
     /// There is no server to recover.
-    #[error("--data-dir {}: it holds no server's data", .0.display())]
+    #[error("--data-dir {}: contains no server data", .0.display())]
     NoServer(PathBuf),
     /// The file system cannot exchange two folders.
     #[error(
-        "{new} is ready, and this file system cannot put it in the place of {state} in one step; do it by hand: mv {state} {state}.before && mv {new} {state}",
+        "{new} is ready, but this file system cannot atomically exchange it with {state}; run: mv {state} {state}.before && mv {new} {state}",
         new = new.display(), state = state.display()
     )]
     Exchange {
@@ -111,13 +111,13 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// The snapshot lacks something: a restore would make another cluster of it.
-    #[error("the snapshot does not hold {0}, without which agents and kubeconfigs are refused")]
+    #[error("the snapshot lacks {0}, without which agents and kubeconfigs are rejected")]
     Incomplete(&'static str),
     /// The snapshot holds something that belongs nowhere.
-    #[error("the snapshot holds {0:?}, which this version does not know; use a newer pintle")]
+    #[error("the snapshot contains {0:?}, which this version does not support; use a newer pintle")]
     Unknown(String),
     /// A file in the snapshot holds something else.
-    #[error("the snapshot's {name} cannot be understood: {reason}")]
+    #[error("failed to decode the snapshot's {name}: {reason}")]
     Malformed {
         /// Which.
         name: &'static str,

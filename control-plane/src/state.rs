@@ -23,13 +23,13 @@ pub(crate) enum State {
 /// What to do instead, by what was wanted.
 pub(crate) mod instead {
     /// To see or remove members.
-    pub(crate) const MEMBERS: &str = "its members are etcd's, see `etcdctl member list`";
+    pub(crate) const MEMBERS: &str = "etcd manages the membership; see `etcdctl member list`";
     /// To add a server.
-    pub(crate) const JOIN: &str = "another server is started with `pintle up` and the same \
-        --datastore, without --join and without a token";
+    pub(crate) const JOIN: &str = "to add a server, run `pintle up` with the same --datastore, \
+                                   without --join or --token";
     /// To save the cluster.
-    pub(crate) const SNAPSHOT: &str = "save it with `etcdctl snapshot save FILE`, which holds the \
-        cluster's private keys too";
+    pub(crate) const SNAPSHOT: &str = "save it with `etcdctl snapshot save FILE`, which contains \
+                                       the cluster's private keys too";
 }
 
 impl State {

@@ -104,16 +104,16 @@ impl TokenInfo {
 #[derive(Debug, thiserror::Error)]
 pub enum TokenRefusal {
     /// Not the text of a token.
-    #[error("this is no join token; make one on a server with `pintle token create`")]
+    #[error("invalid join token; create one on a server with `pintle token create`")]
     Malformed,
     /// No such id, or another secret.
     #[error(
-        "the join token is not known here: it was revoked or mistyped, or is of another cluster; make a new one on a server with `pintle token create`"
+        "unknown join token: it was revoked or mistyped, or belongs to a different cluster; create a new one on a server with `pintle token create`"
     )]
     Unknown,
     /// Its time is over.
     #[error(
-        "the join token {id} expired at {at}; make a new one on a server with `pintle token create`"
+        "the join token {id} expired at {at}; create a new one on a server with `pintle token create`"
     )]
     Expired {
         /// The token.
@@ -123,7 +123,7 @@ pub enum TokenRefusal {
     },
     /// Made for something else.
     #[error(
-        "the join token {id} is for the role {role}; make one for the role {wanted} on a server with `pintle token create --role {wanted}`"
+        "the join token {id} is for the role {role}; create one for the role {wanted} on a server with `pintle token create --role {wanted}`"
     )]
     Role {
         /// The token.
@@ -134,7 +134,7 @@ pub enum TokenRefusal {
         wanted: &'static str,
     },
     /// The cluster's state cannot be read.
-    #[error("the join token cannot be looked up: {0}")]
+    #[error("failed to look up the join token: {0}")]
     Lookup(Status),
 }
 
@@ -142,10 +142,10 @@ pub enum TokenRefusal {
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     /// Too short or too long.
-    #[error("a join token lives from one second to 365 days")]
+    #[error("invalid join token TTL: expected one second to 365 days")]
     Life,
     /// Nothing to revoke.
-    #[error("there is no join token {0:?}; `pintle token list` shows those there are")]
+    #[error("join token {0:?} not found; see `pintle token list`")]
     NoSuchToken(String),
     /// The API refused.
     #[error("{0}")]

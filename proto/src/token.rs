@@ -33,15 +33,17 @@ pub struct JoinToken {
 pub enum TokenFormatError {
     /// There is no `@`.
     #[error(
-        "the token has no `@sha256:…` at its end; copy the whole line that `pintle token create` printed"
+        "invalid token: expected the suffix `@sha256:…`; copy the whole line that `pintle token create` printed"
     )]
     NoHash,
     /// What follows the `@` is no hash.
-    #[error("the token does not end in `sha256:` and 64 hexadecimal digits; copy it whole")]
+    #[error(
+        "invalid token: expected it to end in `sha256:` and 64 hexadecimal digits; copy the whole token"
+    )]
     Hash,
     /// What precedes the `@` is not `ID.SECRET`.
     #[error(
-        "the token does not start with an id of {ID_LENGTH} and a secret of {SECRET_LENGTH} lower-case letters and digits, joined by a dot; copy it whole"
+        "invalid token: expected it to start with ID.SECRET, of {ID_LENGTH} and {SECRET_LENGTH} lowercase letters and digits; copy the whole token"
     )]
     Credential,
 }

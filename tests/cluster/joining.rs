@@ -63,17 +63,14 @@ pub(crate) fn with_other_secret(token: &str) -> String {
 fn refusals(server: &Node, agent: &Node) {
     let good = token(server, &[]);
     let join = |token: &str| refused(agent, &["--join", SERVER, "--token", token]);
+    says(&join(&with_other_secret(&good)), "unknown join token");
     says(
-        &join(&with_other_secret(&good)),
-        "the join token is not known here",
+        &join("nonsense"),
+        "invalid token: expected the suffix `@sha256:…`",
     );
-    says(&join("nonsense"), "the token has no `@sha256:…` at its end");
     let (credential, _) = good.split_once('@').unwrap();
     let foreign = format!("{credential}@sha256:{}", "ab".repeat(32));
-    says(
-        &join(&foreign),
-        "is not of the cluster that the token is for",
-    );
+    says(&join(&foreign), "does not belong to the token's cluster");
 
     let revoked = token(server, &[]);
     server.enter();
@@ -92,7 +89,7 @@ fn refusals(server: &Node, agent: &Node) {
         &refused(agent, &["--join", "198.18.0.1:1", "--token", &good]),
         "--bind",
     );
-    says(&refused(agent, &["--join", SERVER]), "give --token too");
+    says(&refused(agent, &["--join", SERVER]), "requires --token");
     says(&refused(agent, &[]), "has not joined a cluster");
     agent.enter();
     let taken = agent
@@ -122,7 +119,10 @@ fn refusals(server: &Node, agent: &Node) {
         .output()
         .unwrap();
     address("delete");
-    says(&text(&within.stderr), "with 10.96.7.7/32 on up0");
+    says(
+        &text(&within.stderr),
+        "this machine's address 10.96.7.7/32 on up0",
+    );
     run(&mut agent.pintle(&["reset", "--yes"]));
     assert!(!agent.path("data").exists());
 
@@ -132,7 +132,10 @@ fn refusals(server: &Node, agent: &Node) {
         .pintle(&["agent", "--join", SERVER, "--token", &good])
         .output()
         .unwrap();
-    says(&text(&over.stderr), "is a server of a cluster of its own");
+    says(
+        &text(&over.stderr),
+        "is already a server of its own cluster",
+    );
     let beside = server.path("other-data");
     let over = Command::new(pintle_binary())
         .args(["agent", "--join", SERVER, "--token", &good, "--data-dir"])
@@ -141,7 +144,7 @@ fn refusals(server: &Node, agent: &Node) {
         .arg(server.path("run"))
         .output()
         .unwrap();
-    says(&text(&over.stderr), "another instance uses it");
+    says(&text(&over.stderr), "in use by another instance");
     assert!(!beside.exists());
 }
 

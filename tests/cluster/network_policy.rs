@@ -345,9 +345,9 @@ fn pods_are_reached_by_those_whom_policies_allow() {
     assert!(is_through, "{steps}");
     for words in [
         "on this node",
-        "Service default/web leads to Pod default/web",
+        "Service default/web forwards to Pod default/web",
         "an ingress rule of NetworkPolicy allow allows Pod default/web",
-        "to node server1 by way of 198.18.0.1 over up0",
+        "to node server1 via 198.18.0.1 on up0",
     ] {
         assert!(steps.contains(words), "{words}: {steps}");
     }

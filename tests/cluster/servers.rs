@@ -119,22 +119,22 @@ fn one_server_becomes_three_and_one_again() {
         }
         words
     };
-    says(&join(&of_agents, &[]), "make one for the role server");
-    says(&join(&with_other_secret(&good), &[]), "is not known here");
+    says(&join(&of_agents, &[]), "create one for the role server");
+    says(&join(&with_other_secret(&good), &[]), "unknown join token");
     says(
         &join(&good, &["--port", "7443"]),
-        "the API of this cluster's servers is at port 6443",
+        "this cluster's servers serve the API on port 6443",
     );
     says(&join(&good, &["--bind", "127.0.0.1"]), "--bind ADDRESS");
     says(
         &join(&good, &["--raft-advertise", "10.244.9.9"]),
-        "lies in the cluster's range 10.244.0.0/16",
+        "is inside the cluster CIDR 10.244.0.0/16",
     );
     let (credential, _) = good.split_once('@').unwrap();
     let foreign = format!("{credential}@sha256:{}", "ab".repeat(32));
     says(
         &join(&foreign, &[]),
-        "is not of the cluster that the token is for",
+        "does not belong to the token's cluster",
     );
     second.enter();
     let mut taken = second.pintle(&["up", "--bind", "198.18.0.2", "--node-name", "server1"]);
@@ -143,7 +143,7 @@ fn one_server_becomes_three_and_one_again() {
     assert_eq!(members(&first).len(), 1, "nobody half-joined");
     first.enter();
     let own = first.pintle(&["up", "--join", &api(2), "--token", &good]);
-    says(&refused(own), "is a server of a cluster of its own");
+    says(&refused(own), "is already a server of its own cluster");
 
     // Two more, of which one was interrupted in the middle of joining.
     writer.act("the second server came");
@@ -198,10 +198,7 @@ fn one_server_becomes_three_and_one_again() {
     assert_eq!(second.field("configmap/from-third", "{.data.a}"), "1");
     let mut other = second.up_command();
     other.args(["--pod-cidr", "10.99.0.0/16"]);
-    says(
-        &refused(other),
-        "the cluster of this server has 10.244.0.0/16",
-    );
+    says(&refused(other), "this server's cluster uses 10.244.0.0/16");
 
     // And back. What was removed stays out.
     let gone = id_of(&first, 3);

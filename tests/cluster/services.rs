@@ -557,7 +557,7 @@ fn node_ports_and_external_addresses_are_reached_from_outside() {
     for node in &nodes {
         server.wait("packets to go on from the driver", |_| {
             let status = node.pintle(&["status"]).output().expect("pintle runs");
-            text(&status.stdout).contains("served on up0, by XDP")
+            text(&status.stdout).contains("served on up0 via XDP")
         });
     }
     client.enter();

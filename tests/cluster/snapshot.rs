@@ -157,7 +157,7 @@ fn damage(server: &Node, file: &Path) {
         let mut command = Command::new(pintle_binary());
         command.args(["snapshot", verb]).arg(&damaged);
         command.arg("--data-dir").arg(&fresh);
-        says(&refused(command), "a chunk is damaged");
+        says(&refused(command), "a chunk is corrupt");
         assert!(!fresh.exists(), "something is left of a refused {verb}");
     }
 }
@@ -217,9 +217,9 @@ fn a_cluster_comes_back_from_a_snapshot() {
 
     // Not over what is there.
     let restore = |server: &Node| snapshot(server, &["restore"], &file);
-    says(&refused(restore(&server)), "a server runs on it");
+    says(&refused(restore(&server)), "in use by a running server");
     server.signal(Signal::SIGKILL);
-    says(&refused(restore(&server)), "it holds a cluster already");
+    says(&refused(restore(&server)), "already contains a cluster");
     assert_eq!(states(&server), ["control-plane"]);
 
     // Its state is lost, its pods go on. A restore that is killed at any time is repeated.
@@ -292,21 +292,21 @@ fn a_server_goes_on_alone_when_the_others_are_lost() {
     let file = third.path("snapshot");
     let saved = snapshot(&third, &["save"], &file).output();
     let words = text(&saved.expect("pintle runs").stderr);
-    says(
-        &words,
-        "other servers may have more than is in this snapshot",
-    );
+    says(&words, "this snapshot may be behind other servers");
     assert!(status(&third, &file)["keys"].as_u64() > Some(0), "{words}");
     let recover = |third: &Node, args: &[&str]| {
         let mut command = third.pintle(&["member", "recover"]);
         command.args(args).stdin(Stdio::null());
         command
     };
-    says(&refused(recover(&third, &["--yes"])), "a server runs on it");
+    says(
+        &refused(recover(&third, &["--yes"])),
+        "in use by a running server",
+    );
     third.signal(Signal::SIGTERM);
     let words = refused(recover(&third, &[]));
-    says(&words, "this server has everything up to revision");
-    says(&words, "say so with --yes");
+    says(&words, "this server has all data up to revision");
+    says(&words, "confirm with --yes");
     assert_eq!(states(&third), ["control-plane"]);
     let words = run(&mut recover(&third, &["--yes"]));
     says(&words, "at 198.18.0.1:2380");

@@ -141,9 +141,9 @@ fn etcd_goes_away_and_returns(node: &Node, etcd: &mut Etcd, web: SocketAddr) {
     let said = node.kubectl_fails("create configmap lost --from-literal=a=b");
     assert!(said.contains("etcd"), "{said}");
     let said = node.kubectl_fails("get configmap kept");
-    assert!(said.contains("etcd cannot be reached"), "{said}");
+    assert!(said.contains("etcd is unreachable"), "{said}");
     let status = text(&node.pintle(&["status"]).output().expect("it runs").stdout);
-    assert!(status.contains("etcd cannot be reached"), "{status}");
+    assert!(status.contains("etcd is unreachable"), "{status}");
     http::get(web).expect("pods and Services do not need it");
 
     etcd.up(node);
@@ -181,7 +181,7 @@ fn says_what_is_etcds(node: &Node) {
             &["token", "create", "--role", "server"],
             "the same --datastore",
         ),
-        (&["member", "recover", "--yes"], "recover etcd"),
+        (&["member", "recover", "--yes"], "etcd's disaster recovery"),
     ] {
         let said = refused(node, args);
         assert!(
@@ -198,12 +198,12 @@ fn stays_where_it_is(node: &mut Node, etcd: Etcd) {
     let up = ["up", "--node-name", "node1", "--kubeconfig", &kubeconfig];
     let said = refused(node, &up);
     assert!(
-        said.contains("give --datastore etcd://127.0.0.1:2379/pintle"),
+        said.contains("pass --datastore etcd://127.0.0.1:2379/pintle"),
         "{said}"
     );
     let elsewhere = "etcd://127.0.0.1:2379/elsewhere";
     let said = refused(node, &[&up[..], &["--datastore", elsewhere]].concat());
-    assert!(said.contains("it holds no cluster"), "{said}");
+    assert!(said.contains("it contains no cluster"), "{said}");
     drop(etcd);
     let reset = run(&mut node.pintle(&["reset", "--yes"]));
     assert!(reset.contains("`etcdctl del --prefix /pintle/`"), "{reset}");

@@ -124,9 +124,10 @@ fn no_ebpf() {
         let output = nowhere.pintle(&pintle_binary(), "up").output();
         (nowhere, output.expect("pintle runs"))
     });
-    output
-        .0
-        .assert_refused(&output.1, &["no BPF", "CONFIG_BPF_SYSCALL"]);
+    output.0.assert_refused(
+        &output.1,
+        &["cgroup BPF is unavailable", "CONFIG_BPF_SYSCALL"],
+    );
 }
 
 /// Runs in a thread of its own, whose namespaces and filters end with it.

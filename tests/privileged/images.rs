@@ -12,7 +12,7 @@ fn images_come_from_standard_input_and_failures_exit_1() {
     let truncated = node.path("truncated.tar");
     fs::write(&truncated, &whole[..whole.len() / 2]).unwrap();
     for (args, expected) in [
-        (["image", "import", "-"], "importing -"),
+        (["image", "import", "-"], "failed to import -"),
         (["image", "pull", "127.0.0.1:1/app:1"], "Connection refused"),
     ] {
         let input = File::open(&truncated).unwrap();

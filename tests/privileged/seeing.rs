@@ -118,9 +118,9 @@ fn a_denied_connection_is_explained() {
     node.wait("the Service answers", |node| asks(node, "web"));
     let trace = shown(&node, "trace client web");
     for words in [
-        "Service default/web leads to Pod default/web",
+        "Service default/web forwards to Pod default/web",
         "no NetworkPolicy isolates Pod default/web for ingress",
-        "straight into the pod's interface",
+        "local delivery to the pod's interface",
     ] {
         assert!(trace.contains(words), "{words}: {trace}");
     }
@@ -151,7 +151,7 @@ fn a_denied_connection_is_explained() {
     assert!(refused.ends_with("(Service default/empty): no-endpoints"));
     let empty = net(&node, "trace client empty");
     assert!(!empty.status.success());
-    assert!(text(&empty.stderr).contains("has no endpoint that is ready"));
+    assert!(text(&empty.stderr).contains("has no ready endpoints"));
 
     apply(&node, DENY);
     apply(&node, MISTYPED);
@@ -213,6 +213,6 @@ fn a_denied_connection_is_explained() {
     node.signal(Signal::SIGTERM);
     check(&node);
     let error = net(&node, "drops --follow");
-    assert!(text(&error.stderr).contains("no instance runs"));
+    assert!(text(&error.stderr).contains("no instance is running"));
     node.up();
 }

@@ -34,20 +34,20 @@ macro_rules! reasons {
 }
 
 reasons! {
-    PolicyIngress = 0, "policy-ingress", "no rule of the NetworkPolicies of the pod that it was for allows it";
-    PolicyEgress = 1, "policy-egress", "no rule of the NetworkPolicies of the pod that sent it allows it";
-    NoConnection = 2, "no-connection", "from or to a pod with NetworkPolicies, and of no connection that is known";
-    NoEndpoints = 3, "no-endpoints", "the Service has no endpoint that is ready";
-    SourceRange = 4, "source-range", "the load balancer's address is not for this client (loadBalancerSourceRanges)";
-    ForeignSource = 5, "foreign-source", "a pod sent it from an address that is not its own";
-    NotIpv4 = 6, "not-ipv4", "neither IPv4 nor ARP, nor IPv6 where the cluster has that";
-    Malformed = 7, "malformed", "cut short, or an error about a packet that was never sent";
-    Overlay = 8, "overlay", "a pod sent it to the port at which nodes take each other's packets";
-    NoPort = 9, "no-port", "no port is left for connections through this node to the endpoint";
-    Expired = 10, "expired", "it was on its way for too long (time to live)";
-    Unwritable = 11, "unwritable", "its addresses could not be replaced";
+    PolicyIngress = 0, "policy-ingress", "no ingress rule of the destination pod's NetworkPolicies allows it";
+    PolicyEgress = 1, "policy-egress", "no egress rule of the source pod's NetworkPolicies allows it";
+    NoConnection = 2, "no-connection", "a packet of an isolated pod belongs to no tracked connection";
+    NoEndpoints = 3, "no-endpoints", "the Service has no ready endpoints";
+    SourceRange = 4, "source-range", "the client is outside the Service's loadBalancerSourceRanges";
+    ForeignSource = 5, "foreign-source", "a pod spoofed its source address";
+    NotIpv4 = 6, "not-ipv4", "not IPv4, ARP or, with dual stack, IPv6";
+    Malformed = 7, "malformed", "truncated packet, or an ICMP error about a packet that was never sent";
+    Overlay = 8, "overlay", "a pod sent it to the VXLAN port";
+    NoPort = 9, "no-port", "SNAT ports for the endpoint are exhausted";
+    Expired = 10, "expired", "TTL exceeded";
+    Unwritable = 11, "unwritable", "failed to rewrite the packet's addresses";
     NoLocalEndpoints = 12, "no-local-endpoints", "the Service has no endpoint on this node, and its traffic policy is Local";
-    OfLink = 13, "of-link", "IPv6 for one link alone, on which a pod has nobody to talk with";
+    OfLink = 13, "of-link", "link-scoped IPv6 traffic of a pod";
 }
 
 impl Reason {

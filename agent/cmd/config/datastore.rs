@@ -40,7 +40,7 @@ pub(super) fn datastore(
     let Some(address) = address.cloned() else {
         return match given {
             None => Ok(None),
-            Some((option, path)) => refuse(option, &path, "give --datastore etcds://HOST:PORT too"),
+            Some((option, path)) => refuse(option, &path, "requires --datastore etcds://HOST:PORT"),
         };
     };
     let tls = match (address.is_encrypted(), given, ca) {
@@ -49,14 +49,14 @@ pub(super) fn datastore(
             return refuse(
                 option,
                 &path,
-                "etcd:// is not encrypted; write etcds:// for an etcd that is reached over https",
+                "etcd:// is not encrypted; use etcds:// for TLS",
             );
         }
         (true, _, None) => {
             return refuse(
                 "datastore",
                 &address,
-                "give --datastore-ca too, the certificate that etcd's own is signed by",
+                "requires --datastore-ca, the CA bundle used to verify the etcd servers",
             );
         }
         (true, _, Some(ca)) => {
@@ -67,14 +67,14 @@ pub(super) fn datastore(
                     return refuse(
                         "datastore-cert",
                         &path.display(),
-                        "give --datastore-key too",
+                        "requires --datastore-key",
                     );
                 }
                 (None, Some(path)) => {
                     return refuse(
                         "datastore-key",
                         &path.display(),
-                        "give --datastore-cert too",
+                        "requires --datastore-cert",
                     );
                 }
             };

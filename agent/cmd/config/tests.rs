@@ -60,7 +60,7 @@ fn an_error_names_its_option() {
         (["--port", "0"], "--port `0`"),
         (
             ["--etcd-listen", "127.0.0.1:0"],
-            "--etcd-listen `https://127.0.0.1:0`: give a port",
+            "--etcd-listen `https://127.0.0.1:0`: expected a port",
         ),
         (
             ["--cluster-domain", "Cluster_Local"],
@@ -90,31 +90,31 @@ fn a_datastore_has_what_it_needs_and_no_more() {
     for (args, want) in [
         (
             [&tls[..2], &[]].concat(),
-            "--datastore `etcds://db1:2379/pintle`: give --datastore-ca",
+            "--datastore `etcds://db1:2379/pintle`: requires --datastore-ca",
         ),
         (
             [&tls[..], &identity[..2]].concat(),
-            "--datastore-cert `/cert`: give --datastore-key",
+            "--datastore-cert `/cert`: requires --datastore-key",
         ),
         (
             [&etcd[..], &tls[2..]].concat(),
-            "--datastore-ca `/ca`: etcd:// is not encrypted; write etcds://",
+            "--datastore-ca `/ca`: etcd:// is not encrypted; use etcds://",
         ),
         (
             identity.to_vec(),
-            "--datastore-cert `/cert`: give --datastore etcds://HOST:PORT too",
+            "--datastore-cert `/cert`: requires --datastore etcds://HOST:PORT",
         ),
         (
             [&etcd[..], &["--join", "s1:6443"]].concat(),
-            "--join: it cannot be had with --datastore",
+            "--join: cannot be used with --datastore",
         ),
         (
             [&etcd[..], &["--raft-port", "2390"]].concat(),
-            "--raft-port: it cannot be had with --datastore",
+            "--raft-port: cannot be used with --datastore",
         ),
         (
             [&etcd[..], &["--etcd-listen", "127.0.0.1:2390"]].concat(),
-            "--etcd-listen: it cannot be had with --datastore",
+            "--etcd-listen: cannot be used with --datastore",
         ),
     ] {
         let error = resolve(&args).expect_err("refused").to_string();
@@ -155,23 +155,23 @@ fn patience_with_nodes_is_a_setting() {
     for (text, want) in [
         (
             "nodeMonitorGracePeriod: 8s",
-            "nodeMonitorGracePeriod 8s: nodes tell",
+            "nodeMonitorGracePeriod 8s: expected more than the node heartbeat",
         ),
         (
             "nodeEvictionRate: -1",
-            "nodeEvictionRate -1: give nodes per second",
+            "nodeEvictionRate -1: expected nodes per second",
         ),
         (
             "unhealthyZoneThreshold: 55",
-            "unhealthyZoneThreshold 55: give a share",
+            "unhealthyZoneThreshold 55: expected a fraction",
         ),
         (
             "defaultNotReadyTolerationSeconds: -1",
-            "defaultNotReadyTolerationSeconds -1: give seconds",
+            "defaultNotReadyTolerationSeconds -1: expected seconds",
         ),
         (
             "dataPathMemory: 1Mi",
-            "dataPathMemory: `1Mi`: give an amount",
+            "dataPathMemory: invalid size `1Mi`: expected at least",
         ),
         (
             "evictionHard: {nodefs.available: all}",
@@ -197,7 +197,7 @@ fn patience_with_nodes_is_a_setting() {
         .expect_err("refused")
         .to_string();
     assert!(
-        error.contains("`soon` is no length of time such as"),
+        error.contains("invalid duration `soon`: expected a value such as"),
         "{error}"
     );
 }

@@ -38,7 +38,10 @@ fn line(news: &FlowNews, list: &NetList) -> Result<Option<String>> {
         return Ok(Some(if is_json {
             json!({"lost": news.lost}).to_string()
         } else {
-            format!("{} more came too fast to be shown", news.lost)
+            format!(
+                "{} more events were lost: the event rate is too high",
+                news.lost
+            )
         }));
     };
     let words = words(flow);

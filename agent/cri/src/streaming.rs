@@ -129,7 +129,7 @@ impl Streaming {
             drop(incoming);
             let status = Frame::Status(outcome.to_json());
             if sender.frame(status).await.is_err() {
-                tracing::trace!("the client left before the result");
+                tracing::trace!("the client disconnected before the result was sent");
             }
         });
         tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(serve));

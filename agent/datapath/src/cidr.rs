@@ -31,7 +31,7 @@ pub enum CidrError {
         most: u8,
     },
     /// Bits after the prefix are set.
-    #[error("`{0}` has bits set after its prefix; the range is {1}")]
+    #[error("invalid CIDR `{0}`: host bits are set; the network is {1}")]
     HostBits(String, String),
 }
 
@@ -204,7 +204,7 @@ mod tests {
         for text in ["10.0.0.0", "10.0.0/8", "10.0.0.0/33", "fd00::/8"] {
             assert!(error(text).ends_with("an IPv4 address, `/` and a prefix length up to 32"));
         }
-        assert!(error("10.0.0.1/24").contains("the range is 10.0.0.0/24"));
-        assert!(error("10.0.0.0/8,fd00::1/64").contains("the range is fd00::/64"));
+        assert!(error("10.0.0.1/24").contains("the network is 10.0.0.0/24"));
+        assert!(error("10.0.0.0/8,fd00::1/64").contains("the network is fd00::/64"));
     }
 }

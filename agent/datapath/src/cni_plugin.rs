@@ -146,7 +146,7 @@ fn read(
                 })?
         }
         _ => {
-            return Err(invalid("cniVersion", "it must be a text such as \"1.0.0\""));
+            return Err(invalid("cniVersion", "expected a string such as \"1.0.0\""));
         }
     };
     let config = Config {
@@ -172,7 +172,7 @@ fn read(
         }
         _ => {
             return Err(environment(&format!(
-                "CNI_COMMAND {command:?} is none of ADD, DEL, CHECK, GC, STATUS and VERSION"
+                "invalid CNI_COMMAND {command:?}: expected ADD, DEL, CHECK, GC, STATUS or VERSION"
             )));
         }
     };
@@ -212,11 +212,11 @@ fn environment(what: &str) -> PluginError {
 
 fn parse(input: &[u8]) -> Result<Map<String, Value>, PluginError> {
     let refuse = |why: String| {
-        PluginError::new(code::DECODE, "cannot read the network configuration").with(why)
+        PluginError::new(code::DECODE, "failed to read the network configuration").with(why)
     };
     match serde_json::from_slice(input) {
         Ok(Value::Object(document)) => Ok(document),
-        Ok(_) => Err(refuse("it is no object".to_owned())),
+        Ok(_) => Err(refuse("expected a JSON object".to_owned())),
         Err(error) => Err(refuse(error.to_string())),
     }
 }
@@ -233,7 +233,9 @@ fn needs(version: Version, since: Version, command: &str) -> Result<(), PluginEr
     if version >= since {
         return Ok(());
     }
-    let why = format!("{command} is there since {since}, and the configuration is of {version}");
+    let why = format!(
+        "{command} requires CNI version {since}, but the configuration has version {version}"
+    );
     Err(PluginError::new(code::INCOMPATIBLE_VERSION, "incompatible CNI versions").with(why))
 }
 
@@ -248,7 +250,7 @@ impl Config<'_> {
             Some(Value::String(name)) if is_identifier(name) => Ok(name.clone()),
             _ => Err(invalid(
                 "name",
-                "a network is named by letters, digits, `_`, `.` and `-`, a letter or digit first",
+                "expected letters, digits, `_`, `.` and `-`, starting with a letter or digit",
             )),
         }
     }
@@ -258,12 +260,12 @@ impl Config<'_> {
         let [container, interface] = <[String; 2]>::try_from(names).unwrap_or_default();
         if !is_identifier(&container) {
             return Err(environment(&format!(
-                "CNI_CONTAINERID {container:?} is no id of a container"
+                "invalid CNI_CONTAINERID {container:?}: expected a container ID"
             )));
         }
         if !is_interface(&interface) {
             return Err(environment(&format!(
-                "CNI_IFNAME {interface:?} is no name of an interface"
+                "invalid CNI_IFNAME {interface:?}: expected an interface name"
             )));
         }
         Ok(Attachment {
@@ -293,14 +295,14 @@ impl Config<'_> {
             return Err(unsupported(
                 key,
                 value,
-                "Pintle leases addresses and sets its network up by itself",
+                "Pintle does its own IPAM and network setup",
             ));
         }
         if self.document.get("ipMasq") == Some(&Value::Bool(false)) {
             return Err(unsupported(
                 "ipMasq",
                 &Value::Bool(false),
-                "what leaves the cluster has the node's address",
+                "traffic that leaves the cluster is always masqueraded",
             ));
         }
         let (attachment, netns) = self.container(variable)?;
@@ -366,7 +368,7 @@ impl Config<'_> {
             // Without it nobody could stay.
             return Err(invalid(
                 VALID_ATTACHMENTS,
-                "GC needs the list of those that stay",
+                "GC requires the list of valid attachments",
             ));
         };
         let valid = valid.iter().map(|valid| {
@@ -382,7 +384,7 @@ impl Config<'_> {
         let valid = valid.ok_or_else(|| {
             invalid(
                 VALID_ATTACHMENTS,
-                "each one must have a containerID and an ifname",
+                "each attachment must have a containerID and an ifname",
             )
         })?;
         Ok(Operation::Gc { network, valid })

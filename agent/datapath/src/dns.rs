@@ -68,10 +68,10 @@ pub struct DnsConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
     /// The cluster domain is no domain name.
-    #[error("`{0}` is no domain name")]
+    #[error("invalid domain name `{0}`")]
     Domain(String),
     /// The address cannot be listened at.
-    #[error("cannot answer DNS at {address}; hint: another program may use that port")]
+    #[error("failed to listen for DNS on {address}; hint: another program may be using that port")]
     Bind {
         /// The address.
         address: SocketAddr,
@@ -211,7 +211,7 @@ fn sockets(config: &DnsConfig) -> io::Result<(UdpSocket, TcpListener, Option<io:
     let kept = match keeper.start(&udp, &tcp) {
         Ok(kept) => Some(kept),
         Err(error) => {
-            tracing::warn!(%error, "DNS will be silent while no agent runs");
+            tracing::warn!(%error, "DNS queries will not be queued while the agent is down");
             None
         }
     };

@@ -59,7 +59,7 @@ pub(crate) type Mac = [u8; 6];
 
 /// A request the kernel did not carry out.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {request}")]
+#[error("failed to {request}")]
 pub struct NetlinkError {
     /// What was asked for, in words.
     pub request: String,
@@ -158,7 +158,7 @@ pub(crate) struct BalancedAddress {
 pub fn balanced_addresses() -> BTreeSet<Ipv6Addr> {
     let listed = Netlink::open().and_then(|mut netlink| netlink.balanced_addresses());
     let listed = listed.unwrap_or_else(|error| {
-        tracing::debug!(%error, "addresses of load balancers are not known");
+        tracing::debug!(%error, "failed to list LoadBalancer addresses");
         Vec::new()
     });
     listed.iter().map(|balanced| balanced.address).collect()
@@ -229,7 +229,7 @@ impl Netlink {
         let mode = InfoNetkit::Mode(NetkitMode::Other(u32::MAX));
         let link = link_of_kind(InfoKind::Netkit, InfoData::Netkit(vec![mode]));
         let link = link.address(vec![2, 0, 0, 0, 0, 1]).build();
-        let asked = self.add_link("look for netkit".to_owned(), link);
+        let asked = self.add_link("probe for netkit support".to_owned(), link);
         asked.is_err_and(|error| {
             let said = error.source.raw_os_error();
             matches!(said, Some(libc::EINVAL | libc::ERANGE))
@@ -271,7 +271,7 @@ impl Netlink {
     /// Takes a link up.
     pub(crate) fn set_up(&mut self, index: u32) -> Result<(), NetlinkError> {
         let link = LinkUnspec::new_with_index(index).up().build();
-        self.set_link("take an interface up".to_owned(), link)
+        self.set_link("bring an interface up".to_owned(), link)
     }
 
     /// Removes a link and with it addresses, routes and neighbours. Takes some 20 ms.
@@ -507,7 +507,7 @@ impl Netlink {
     pub(crate) fn delete_token_bucket(&mut self, link: &Link) -> Result<(), NetlinkError> {
         let mut request = self.handle.qdisc().del(link.index.cast_signed());
         request.message_mut().header.parent = TcHandle::ROOT;
-        let what = format!("take the bandwidth limit off {}", link.name);
+        let what = format!("remove the bandwidth limit of {}", link.name);
         gone_is_fine(self.run(what, request.execute()))
     }
 

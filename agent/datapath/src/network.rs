@@ -166,7 +166,7 @@ pub struct PeerRoute6 {
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// The PodCIDR has no room for a gateway and pods.
-    #[error("the pod address range {0} is too small; hint: a node needs at least a /29")]
+    #[error("the pod CIDR {0} is too small; hint: a node needs at least a /29")]
     TooSmall(Ipv4Net),
     /// The kernel did not list the addresses of the node's interfaces.
     #[error("failed to list the node's addresses")]
@@ -184,7 +184,7 @@ pub enum NetworkError {
     #[error(transparent)]
     DataPath(#[from] DataPathError),
     /// A pod's network namespace cannot be entered.
-    #[error("cannot enter the network namespace {path}")]
+    #[error("failed to enter the network namespace {path}")]
     Namespace {
         /// The namespace.
         path: PathBuf,
@@ -196,11 +196,11 @@ pub enum NetworkError {
     Plugins(#[from] PluginsError),
     /// A pod asks for an address.
     #[error(
-        "the pod asks for an address of its own choice ({IPS}, {MAC}), which only CNI plugins give; hint: `podNetwork: cni`"
+        "the pod requests a static address ({IPS}, {MAC}), which requires CNI plugins; hint: set `podNetwork: cni`"
     )]
     FixedAddress,
     /// A kernel setting cannot be read or written.
-    #[error("cannot set {path}")]
+    #[error("failed to set {path}")]
     Sysctl {
         /// Its file.
         path: PathBuf,
@@ -209,24 +209,24 @@ pub enum NetworkError {
     },
     /// There is no network of Pintle's for containers of other runtimes.
     #[error(
-        "`podNetwork: cni`: this node's pods are connected by plugins of others, and Pintle has no network for containers"
+        "`podNetwork: cni`: this node uses third-party CNI plugins, so Pintle's pod network is unavailable"
     )]
     NoOwnNetwork,
     /// A container of another runtime is to be connected in the node's place.
-    #[error("this is the node's own network namespace")]
+    #[error("invalid network namespace: it is the host network namespace")]
     OwnNamespace,
     /// A container of another runtime has an interface of the name it is to get.
-    #[error("the container has an interface {0} already")]
+    #[error("the container already has an interface {0}")]
     InterfaceExists(String),
     /// A container of another runtime is not connected as it was.
-    #[error("the container is not connected as it was: {0}")]
+    #[error("the container's network attachment has changed: {0}")]
     Differs(String),
     /// An interface vanished while it was being set up.
-    #[error("the interface {0} has gone while it was being set up")]
+    #[error("interface {0} disappeared during setup")]
     LinkGone(String),
     /// The link cannot be told of a load balancer's address.
     #[error(
-        "cannot announce {address} on {interface}: machines that know another way may not find this one"
+        "failed to announce {address} on {interface}: hosts with a stale neighbour entry may not reach this node"
     )]
     Announce {
         /// The address.
@@ -237,7 +237,7 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// The thread that did the work died.
-    #[error("the network task was ended")]
+    #[error("the network task was cancelled")]
     Stopped(#[source] tokio::task::JoinError),
 }
 
@@ -331,7 +331,7 @@ impl Network {
                 tokio::time::sleep(LINK_GRACE).await;
                 let removed = blocking(move || node.remove_link(&link)).await;
                 if let Err(error) = removed {
-                    tracing::warn!(%error, "an interface is left until the next reconciliation");
+                    tracing::warn!(%error, "failed to remove an interface; retrying at the next reconciliation");
                 }
             });
         }

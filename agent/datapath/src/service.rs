@@ -187,7 +187,9 @@ impl ServiceProxy {
             None => return,
             Some(Ok(_)) => {}
             Some(Err(_elapsed)) => {
-                tracing::warn!("Services go on without the pods, which have no network yet");
+                tracing::warn!(
+                    "timed out waiting for the pod network; syncing Services without local pods"
+                );
             }
         }
         let mut synchroniser = Synchroniser::new(self.data_path.clone(), self.node_name.clone())
@@ -273,7 +275,7 @@ impl ServiceProxy {
                     (&status.shortage, &current.shortage),
                 ] {
                     if let Some(problem) = new.as_ref().filter(|_| new != old) {
-                        tracing::error!(problem, "the service data path is not complete");
+                        tracing::error!(problem, "failed to sync the service data path");
                     }
                 }
                 *current = status;

@@ -80,7 +80,7 @@ fn stage(archive: &Path, staging: &Path) -> Result<(), ImageError> {
     let mut budget = Budget::new("the list of links", MAX_DOCUMENT_BYTES);
     let staged = member::for_each(plain, capacity(staging)?, |entry, content| {
         let name = inside(Path::new(""), &entry.path);
-        let name = name.ok_or_else(|| member::invalid("a name leads out of the archive"))?;
+        let name = name.ok_or_else(|| member::invalid("an entry's path escapes the archive"))?;
         match entry.kind {
             EntryType::Regular | EntryType::Continuous => {
                 let target = staging.join(&name);
@@ -162,7 +162,7 @@ fn read_layout(disk: &Lease, dir: &Path, shown: &Path) -> Result<Vec<Found>, Ima
         }
     }
     if found.is_empty() {
-        return Err(bad(shown, "it holds no image for this machine"));
+        return Err(bad(shown, "it contains no image for this platform"));
     }
     Ok(found)
 }
@@ -328,7 +328,7 @@ fn read_docker(
     for image in images {
         let take = |name: &str| -> Result<(Digest, u64), ImageError> {
             let name = inside(Path::new(""), Path::new(name))
-                .ok_or_else(|| bad(shown, format!("name {name} leads out of it")))?;
+                .ok_or_else(|| bad(shown, format!("path {name} escapes the archive")))?;
             let (digest, copy) = copy_in(disk, &dir.join(name))?;
             let size = copy.metadata().map_err(failed("read", &copy))?.len();
             disk.keep(&copy, &digest)?;

@@ -94,7 +94,7 @@ pub enum ImageError {
         source: serde_json::Error,
     },
     /// A layer that cannot be unpacked.
-    #[error("cannot unpack layer {layer}: {entry}")]
+    #[error("failed to unpack layer {layer}: {entry}")]
     Unpack {
         /// Digest.
         layer: String,
@@ -140,7 +140,7 @@ pub enum ImageError {
         source: tokio::task::JoinError,
     },
     /// The store's own files.
-    #[error("image store: cannot {operation} {path}")]
+    #[error("image store: failed to {operation} {path}")]
     Store {
         /// `write`, ….
         operation: &'static str,

@@ -36,7 +36,7 @@ pub enum CgroupError {
         message: String,
     },
     /// A file or directory of the hierarchy refused.
-    #[error("cannot {operation} {path}")]
+    #[error("failed to {operation} {path}")]
     Io {
         /// `create`, `write "100" to`, ….
         operation: String,
@@ -46,7 +46,7 @@ pub enum CgroupError {
         source: io::Error,
     },
     /// Processes survived SIGKILL for longer than one may wait.
-    #[error("processes in {path} did not die within {waited:?}")]
+    #[error("processes in {path} did not exit within {waited:?}")]
     Busy {
         /// Which cgroup.
         path: PathBuf,
@@ -103,7 +103,7 @@ impl CgroupTree {
         tree.available.retain(|controller| {
             let handed_down = files::enable(parent, [controller.as_str()]);
             if let Err(error) = &handed_down {
-                tracing::debug!(controller, %error, "a cgroup controller cannot be used");
+                tracing::debug!(controller, %error, "failed to enable a cgroup controller");
             }
             handed_down.is_ok()
         });

@@ -196,7 +196,7 @@ impl Runtime {
             Ok(handle) => Ok(handle.sandbox()),
             Err(error) => {
                 if let Err(leftover) = self.remove_sandbox(&pod_uid).await {
-                    tracing::warn!(pod_uid, error = %leftover, "cannot clean up a failed sandbox");
+                    tracing::warn!(pod_uid, error = %leftover, "failed to clean up a failed sandbox");
                 }
                 Err(error)
             }
@@ -494,7 +494,7 @@ impl Runtime {
             if self.handle(&pod_uid).is_err()
                 && let Err(error) = self.adopt_one(&pod_uid).await
             {
-                tracing::debug!(pod_uid, %error, "removing what is left of a sandbox");
+                tracing::debug!(pod_uid, %error, "removing a stale sandbox");
             }
             self.remove_sandbox(&pod_uid).await?;
         }
@@ -586,7 +586,7 @@ impl Reader {
             }
             // Without their shim containers have nobody to reap or log them.
             if let Err(error) = self.cgroups.kill_sandbox(pod_uid, &self.handle.cgroup) {
-                tracing::warn!(pod_uid, %error, "cannot kill what a dead shim left");
+                tracing::warn!(pod_uid, %error, "failed to kill the processes of a dead shim");
             }
             let _no_listener = self.events.send(RuntimeEvent::SandboxGone {
                 pod_uid: pod_uid.clone(),

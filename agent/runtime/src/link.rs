@@ -126,7 +126,7 @@ impl Link {
                     }
                     Ok(None) => break,
                     Err(error) => {
-                        tracing::warn!(%error, "a shim sent a frame that cannot be read");
+                        tracing::warn!(%error, "failed to decode a frame from a shim");
                         self.hang_up();
                         return;
                     }

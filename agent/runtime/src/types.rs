@@ -198,7 +198,7 @@ pub enum RuntimeError {
         pod_uid: String,
     },
     /// A pod UID, container id or similar that cannot be a file name.
-    #[error("{what} {value:?} is not usable as a file name")]
+    #[error("invalid {what} {value:?}: expected a valid file name")]
     BadName {
         /// What it names.
         what: &'static str,
@@ -206,7 +206,7 @@ pub enum RuntimeError {
         value: String,
     },
     /// The sandbox's directory could not be made, read or removed.
-    #[error("cannot {operation} {path}")]
+    #[error("failed to {operation} {path}")]
     Directory {
         /// `create`, `write`, ….
         operation: &'static str,
@@ -224,7 +224,7 @@ pub enum RuntimeError {
         source: CgroupError,
     },
     /// The shim's program could not be started.
-    #[error("cannot start the shim for pod {pod_uid}")]
+    #[error("failed to start the shim for pod {pod_uid}")]
     SpawnShim {
         /// Pod.
         pod_uid: String,
@@ -240,13 +240,13 @@ pub enum RuntimeError {
         message: String,
     },
     /// The shim is gone or does not answer.
-    #[error("lost the shim of pod {pod_uid}")]
+    #[error("lost the connection to the shim of pod {pod_uid}")]
     ShimGone {
         /// Pod.
         pod_uid: String,
     },
     /// Talking to the shim failed.
-    #[error("cannot talk to the shim of pod {pod_uid}")]
+    #[error("failed to communicate with the shim of pod {pod_uid}")]
     Connection {
         /// Pod.
         pod_uid: String,
@@ -254,7 +254,7 @@ pub enum RuntimeError {
         source: io::Error,
     },
     /// The shim answered something that makes no sense.
-    #[error("unexpected answer of the shim of pod {pod_uid}")]
+    #[error("unexpected response from the shim of pod {pod_uid}")]
     Protocol {
         /// Pod.
         pod_uid: String,

@@ -122,7 +122,7 @@ fn prepare_container(context: &Create<'_>) -> Result<Identity, SetupError> {
     let shm = context.namespaces.join_ipc(context.ipc)?;
     lsm::label_new_files(spec, shm.as_ref().map(AsFd::as_fd))?;
     if let (Some(users), Some(shm)) = (&users, &shm) {
-        users.own(shm.as_fd()).map_err(step("own /dev/shm"))?;
+        users.own(shm.as_fd()).map_err(step("chown /dev/shm"))?;
     }
     let sources = rootfs::collect(spec, shm)?;
     let own_namespaces = || {
@@ -235,7 +235,7 @@ fn begin() -> Result<(), SetupError> {
     rustix::process::setsid().map_err(step("start a session"))?;
     // Until exec this process may be seen from containers; its memory and
     // /proc/PID/exe are the host's.
-    sys::prctl(libc::PR_SET_DUMPABLE, 0, 0).map_err(step("hide from containers"))?;
+    sys::prctl(libc::PR_SET_DUMPABLE, 0, 0).map_err(step("clear the dumpable flag"))?;
     // The shim has inherited the agent's choice. Containers get the host's setting.
     sys::prctl(libc::PR_SET_THP_DISABLE, 0, 0).map_err(step("allow transparent huge pages"))?;
     rustix::process::umask(Mode::empty());

@@ -38,9 +38,9 @@ pub(crate) fn step<E: Into<io::Error>>(what: impl Display) -> impl FnOnce(E) -> 
 pub(crate) enum StartError {
     #[error("usage: shim SANDBOX-DIRECTORY")]
     Usage,
-    #[error("read {path}: {source}")]
+    #[error("failed to read {path}: {source}")]
     Read { path: PathBuf, source: io::Error },
-    #[error("parse {path}: {source}")]
+    #[error("failed to parse {path}: {source}")]
     Parse {
         path: PathBuf,
         source: serde_json::Error,

@@ -68,7 +68,7 @@ impl<'a> Hooks<'a> {
             "process": {"args": spec.args, "env": spec.env, "cwd": spec.cwd.to_string_lossy()},
             "annotations": spec.annotations,
         });
-        let (container, runner) = UnixStream::pair().map_err(step("make channel"))?;
+        let (container, runner) = UnixStream::pair().map_err(step("create channel"))?;
         fs::create_dir(&bundle)
             .and_then(|()| fs::write(bundle.join("config.json"), config.to_string()))
             .map_err(step("write the bundle"))?;

@@ -169,7 +169,7 @@ pub(crate) fn file_system(
         rustix::mount::fsconfig_create(context.as_fd())?;
         rustix::mount::fsmount(context.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, attributes)
     };
-    make().map_err(step(format_args!("make {kind} file system")))
+    make().map_err(step(format_args!("create {kind} file system")))
 }
 
 /// Makes a detached copy of the mount at `path`.

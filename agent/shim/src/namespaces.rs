@@ -82,7 +82,7 @@ impl Namespaces {
     pub(crate) fn prepare(&mut self, modes: &[NamespaceMode; 2]) -> Result<(), SetupError> {
         let [pid, _] = modes;
         if modes.contains(&NamespaceMode::Pod) && self.shm.is_none() {
-            self.shm = Some(make_shm(self.shm_size).map_err(step("make /dev/shm"))?);
+            self.shm = Some(make_shm(self.shm_size).map_err(step("create /dev/shm"))?);
         }
         if let (NamespaceMode::Pod, None, Some(shm)) = (pid, &self.init, &self.shm) {
             self.init = Some(start_init(shm.as_fd()).map_err(step("start the pod's init"))?);

@@ -250,7 +250,7 @@ fn standard_mounts(
     for (devices, replaces) in [(host_devices, false), (&spec.devices[..], true)] {
         for device in devices {
             root.device(device, first_id, replaces)
-                .map_err(step(format_args!("make {}", device.target.display())))?;
+                .map_err(step(format_args!("create {}", device.target.display())))?;
         }
     }
     let tty_group = (first_id + 5).to_string();
@@ -300,18 +300,19 @@ fn fill_dev(dev: BorrowedFd<'_>, spec: &ContainerSpec) -> Result<(), SetupError>
         ("ptmx", "pts/ptmx"),
     ];
     for name in ["pts", "shm", "mqueue"] {
-        rustix::fs::mkdirat(dev, name, Mode::from_raw_mode(0o755)).map_err(step("fill /dev"))?;
+        rustix::fs::mkdirat(dev, name, Mode::from_raw_mode(0o755))
+            .map_err(step("populate /dev"))?;
     }
     for (name, major, minor) in devices::NODES {
-        devices::make(dev, name, major, minor).map_err(step(format_args!("make /dev/{name}")))?;
+        devices::make(dev, name, major, minor).map_err(step(format_args!("create /dev/{name}")))?;
     }
     for (name, target) in LINKS {
-        rustix::fs::symlinkat(target, dev, name).map_err(step("fill /dev"))?;
+        rustix::fs::symlinkat(target, dev, name).map_err(step("populate /dev"))?;
     }
     if spec.tty {
         let mode = Mode::from_raw_mode(0o620);
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
-        rustix::fs::openat(dev, "console", flags, mode).map_err(step("make /dev/console"))?;
+        rustix::fs::openat(dev, "console", flags, mode).map_err(step("create /dev/console"))?;
     }
     Ok(())
 }
@@ -419,7 +420,7 @@ impl Root {
         }
         if !spec.cwd.as_os_str().is_empty() {
             ensure(self.directory.as_fd(), &spec.cwd, true)
-                .map_err(step("make working directory"))?;
+                .map_err(step("create working directory"))?;
         }
         if spec.read_only_rootfs {
             sys::mount_setattr(self.directory.as_fd(), SET_READONLY, 0, false)

@@ -345,7 +345,7 @@ impl Server {
 
     fn record(&self) {
         if let Err(error) = self.save() {
-            complain(&format!("write state.json: {error}"));
+            complain(&format!("failed to write state.json: {error}"));
         }
     }
 }

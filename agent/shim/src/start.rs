@@ -147,7 +147,7 @@ fn listen() -> Result<OwnedFd, StartError> {
     use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
-        .map_err(start_step("make the socket"))?;
+        .map_err(start_step("create the socket"))?;
     // Relative, since the directory may be too deep for a socket address.
     let address = SocketAddrUnix::new(SOCKET).map_err(start_step("name the socket"))?;
     rustix::process::umask(Mode::from_raw_mode(0o077));

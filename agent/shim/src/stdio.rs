@@ -42,11 +42,12 @@ pub(crate) fn connect(
     let Some(stdio) = stdio else {
         let terminal = open_terminal(channel, uid).map_err(step("open a terminal"))?;
         adopt([&terminal; 3])?;
-        return sys::set_controlling_terminal(terminal.as_fd()).map_err(step("take the terminal"));
+        return sys::set_controlling_terminal(terminal.as_fd())
+            .map_err(step("set the controlling terminal"));
     };
     for pipe in stdio.pipes() {
         // So that the user can open /dev/stderr and the like.
-        rustix::fs::fchown(pipe, Some(uid), Some(gid)).map_err(step("own standard streams"))?;
+        rustix::fs::fchown(pipe, Some(uid), Some(gid)).map_err(step("chown standard streams"))?;
     }
     // Never the host's /dev/null, whose mode the container could change through the descriptor. If the container has
     // none, the pipe reads as empty too.

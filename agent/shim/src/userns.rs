@@ -131,7 +131,7 @@ impl UserNamespace {
             .and_then(|now| {
                 std::os::unix::fs::chown(&rootfs.upper, shift(now.uid()), shift(now.gid()))
             })
-            .map_err(step("own the writable layer"))?;
+            .map_err(step("chown the writable layer"))?;
         setfsgid(Gid::from_raw(self.ids.first));
         setfsuid(Uid::from_raw(self.ids.first));
         // That cleared the file system capabilities.
@@ -144,7 +144,7 @@ impl UserNamespace {
     pub(crate) fn join(self, stdio: Option<&Stdio>) -> Result<(), SetupError> {
         for pipe in stdio.into_iter().flat_map(Stdio::pipes) {
             self.own(pipe.as_fd())
-                .map_err(step("own standard streams"))?;
+                .map_err(step("chown standard streams"))?;
         }
         setns(&self.fd, CloneFlags::CLONE_NEWUSER).map_err(step("join the user namespace"))?;
         sys::set_ids(0, 0, &[])

@@ -35,7 +35,7 @@ pub(super) async fn follow(
     let mut synced = false;
     let mut attempts = Attempts::default();
     let mut links = LinkMonitor::open(&net.config.instance_id)
-        .inspect_err(|error| tracing::warn!(%error, "cannot hear of links that come and go"))
+        .inspect_err(|error| tracing::warn!(%error, "failed to watch link changes"))
         .ok();
     loop {
         let wanted = Announcement::new(
@@ -83,7 +83,7 @@ pub(super) async fn follow(
             () = retry => {}
             heard = heard => {
                 if let Err(error) = heard {
-                    tracing::warn!(%error, "cannot hear of links any more");
+                    tracing::warn!(%error, "stopped receiving link notifications");
                     links = None;
                 }
                 let Announcement { addresses, uplink } = attempts.last.clone();

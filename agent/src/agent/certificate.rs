@@ -22,7 +22,8 @@ pub(super) fn check(config: &AgentConfig) -> Option<Check> {
     let (_, validity) = identity(config).load().ok()??;
     let now = Clock::system().now();
     let (health, hint) = if !validity.holds(now) {
-        let hint = "it is not valid now: check the clock, or join again with a new token";
+        let hint =
+            "it has expired or is not yet valid: check the clock, or rejoin with a new token";
         (Health::Failed, hint)
     } else if now > validity.part(OVERDUE) {
         let hint = "renewal is overdue: see the agent's log";

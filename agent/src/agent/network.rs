@@ -244,7 +244,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
     let mut links = match LinkMonitor::open(&net.config.instance_id) {
         Ok(links) => Some(links),
         Err(error) => {
-            tracing::warn!(%error, "cannot hear of links that come and go");
+            tracing::warn!(%error, "failed to watch link changes");
             None
         }
     };
@@ -281,7 +281,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
             }
             heard = heard => {
                 if let Err(error) = heard {
-                    tracing::warn!(%error, "cannot hear of links any more");
+                    tracing::warn!(%error, "stopped receiving link notifications");
                     links = None;
                 }
             }
@@ -314,7 +314,7 @@ async fn follow_uplink(net: Networking) {
     let mut links = match LinkMonitor::open(&net.config.instance_id) {
         Ok(links) => links,
         Err(error) => {
-            tracing::warn!(%error, "cannot hear of links; node ports stay at the address there is");
+            tracing::warn!(%error, "failed to watch link changes; NodePorts stay on the current address");
             return std::future::pending().await;
         }
     };
@@ -322,7 +322,7 @@ async fn follow_uplink(net: Networking) {
         // Once more also at the start: it may have changed before the subscription.
         net.services.set_uplink(uplink(&net));
         if let Err(error) = links.changed().await {
-            tracing::warn!(%error, "cannot hear of links any more");
+            tracing::warn!(%error, "stopped receiving link notifications");
             return std::future::pending().await;
         }
     }

@@ -57,20 +57,20 @@ impl Observer {
             let maps = match LiveMaps::open(&dir) {
                 Ok(maps) => maps,
                 Err(error) => {
-                    tracing::warn!("drops are not told of: {}", chain(&error));
+                    tracing::warn!("drop events are unavailable: {}", chain(&error));
                     return;
                 }
             };
             let denials = Denials::new(view.state, view.events);
             if let Err(error) = drops.run(&maps, denials, &Clock::system()).await {
-                tracing::warn!("drops are not told of: {}", chain(&error));
+                tracing::warn!("drop events are unavailable: {}", chain(&error));
             }
         });
         let dir = self.bpffs_dir.clone();
         supervisor.spawn_cancellable("flows", Kind::Work, async move {
             if let Err(error) = flows.run(&dir, &Clock::system()).await {
                 let error = chain(&error);
-                tracing::warn!("connections cannot be followed: {error}");
+                tracing::warn!("connection events are unavailable: {error}");
             }
         });
         let (view, mut status) = (self.view.clone(), service.status());
@@ -208,7 +208,7 @@ pub(super) fn tell_of_policies(
     tasks.spawn_cancellable("policy problems", Kind::Work, async move {
         let tell = follow(&mut problems, |problem| {
             if let Some(problem) = problem {
-                let message = format!("network policies are not enforced in full: {problem}");
+                let message = format!("NetworkPolicies are not fully enforced: {problem}");
                 view.warn("NetworkPolicyNotEnforced", message);
             }
         });
@@ -228,7 +228,7 @@ async fn tell_of_crowded(view: View, bpffs_dir: PathBuf) {
             Ok(maps) => maps,
             Err(error) => {
                 let error = chain(&error);
-                tracing::warn!("nobody can tell how much room connections have: {error}");
+                tracing::warn!("failed to read connection map usage: {error}");
                 continue;
             }
         };

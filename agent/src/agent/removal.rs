@@ -39,7 +39,7 @@ impl Agent {
         inner.stop.cancel();
         let mut running = inner.running.subscribe();
         if running.wait_for(|running| !running).await.is_err() {
-            tracing::debug!("the agent is gone");
+            tracing::debug!("the agent has stopped");
         }
         remove(&inner.config, &inner.runtime, progress).await
     }
@@ -143,7 +143,7 @@ async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
                     .stop_container(&uid, &container.id, TERM, GRACE)
                     .await;
                 if let Err(error) = stopped {
-                    tracing::debug!(uid, error = chain(&error), "stop");
+                    tracing::debug!(uid, error = chain(&error), "failed to stop container");
                 }
             });
         }
@@ -153,6 +153,6 @@ async fn stop_all(runtime: &Runtime, sandboxes: Vec<SandboxState>) {
 
 fn remove_directory(path: &Path) {
     if let Err(error) = pintle_host::remove::tree(path) {
-        tracing::warn!(path = %path.display(), %error, "cannot remove");
+        tracing::warn!(path = %path.display(), %error, "failed to remove path");
     }
 }

@@ -99,7 +99,7 @@ impl NodeAddress {
         let mut known = self.known.write();
         if let Some(found) = found.filter(|found| *found != *known) {
             if !known.is_loopback() {
-                tracing::info!(before = %known, now = %found, "this node has another address");
+                tracing::info!(before = %known, now = %found, "node IP changed");
             }
             *known = found;
         }

@@ -136,7 +136,7 @@ impl Heartbeat {
             loop {
                 control_plane.connected().await;
                 let error = Box::pin(self.beat(&registered, &mut renewals)).await;
-                tracing::debug!(%error, "node status");
+                tracing::debug!(%error, "failed to update node status");
                 if !matches!(error, RequestError::Disconnected) {
                     if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
                         warned = Some(Instant::now());
@@ -330,7 +330,7 @@ impl Heartbeat {
             self.events.node(node.as_deref(), false, reason, message);
         }
         if before.is_none() || held("Ready") != Some(ready) {
-            tracing::info!(node = name, ready, "node status");
+            tracing::info!(node = name, ready, "node readiness changed");
         }
         self.health.announce(ready);
         self.report_volumes(status);

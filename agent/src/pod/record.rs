@@ -19,7 +19,7 @@ use super::machine::Facts;
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// The directory cannot be made, listed or removed.
-    #[error("cannot {operation} {path}")]
+    #[error("failed to {operation} {path}")]
     Directory {
         /// What was tried.
         operation: &'static str,
@@ -29,7 +29,7 @@ pub enum RecordError {
         source: io::Error,
     },
     /// A file cannot be written.
-    #[error("cannot write {path}")]
+    #[error("failed to write {path}")]
     Write {
         /// Which.
         path: PathBuf,
@@ -37,7 +37,7 @@ pub enum RecordError {
         source: io::Error,
     },
     /// The record cannot be encoded.
-    #[error("cannot encode {path}")]
+    #[error("failed to encode {path}")]
     Encode {
         /// Which.
         path: PathBuf,
@@ -140,7 +140,7 @@ fn load<T: Codec>(path: &Path) -> Option<T> {
         Ok(content) => content,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot read");
+            tracing::warn!(path = %path.display(), %error, "failed to read file");
             return None;
         }
     };

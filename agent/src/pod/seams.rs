@@ -268,13 +268,20 @@ impl NetworkSlot {
         for attachment in disconnected {
             if let Err(error) = network.disconnect_container(attachment).await {
                 let error = chain(&error);
-                tracing::warn!(error, "a container's address is kept until the next start");
+                tracing::warn!(
+                    error,
+                    "failed to release a container's address; retrying at the next start"
+                );
             }
         }
         for uid in detached {
             if let Err(error) = network.detach(&uid).await {
                 let error = chain(&error);
-                tracing::warn!(uid, error, "a pod's address is kept until the next start");
+                tracing::warn!(
+                    uid,
+                    error,
+                    "failed to release a pod's address; retrying at the next start"
+                );
             }
         }
     }

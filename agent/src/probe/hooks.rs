@@ -17,7 +17,7 @@ use crate::runtime::RuntimeError;
 #[derive(Debug, thiserror::Error)]
 pub enum HookError {
     /// The command could not be run.
-    #[error("cannot run the command")]
+    #[error("failed to run the command")]
     Run(#[from] RuntimeError),
     /// The command failed.
     #[error("command '{command}' exited with {code}: {output}")]

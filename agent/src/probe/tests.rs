@@ -407,7 +407,7 @@ async fn an_early_failure_costs_nothing_and_an_error_never_counts() {
     let (seen, tries) = reports(ProbeKind::Startup, "missing").await;
     let errored = Report::Event {
         reason: "Unhealthy",
-        message: "Startup probe errored and resulted in unknown state: lost the shim of pod u"
+        message: "Startup probe errored and resulted in unknown state: lost the connection to the shim of pod u"
             .into(),
     };
     assert_eq!(seen, [0, 10, 20].map(|second| (second, errored.clone())));

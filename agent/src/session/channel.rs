@@ -22,13 +22,13 @@ use super::pin::PinnedCa;
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
     /// The server's address is none.
-    #[error("`{server}` is no HOST:PORT such as 192.0.2.10:6443")]
+    #[error("invalid server address `{server}`: expected HOST:PORT, such as 192.0.2.10:6443")]
     Address {
         /// What was given.
         server: String,
     },
     /// A certificate or key is no PEM.
-    #[error("cannot read the {what}")]
+    #[error("failed to read the {what}")]
     Pem {
         /// Which.
         what: &'static str,
@@ -36,10 +36,10 @@ pub enum ChannelError {
         source: rustls_pki_types::pem::Error,
     },
     /// The TLS configuration is refused.
-    #[error("cannot set up TLS")]
+    #[error("failed to set up TLS")]
     Tls(#[source] rustls::Error),
     /// The server does not answer.
-    #[error("cannot connect to {server}")]
+    #[error("failed to connect to {server}")]
     Connect {
         /// The server.
         server: String,

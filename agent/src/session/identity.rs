@@ -18,7 +18,7 @@ use x509_parser::pem::parse_x509_pem;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The directory cannot be made.
-    #[error("cannot create {path}")]
+    #[error("failed to create {path}")]
     CreateDirectory {
         /// The directory.
         path: PathBuf,
@@ -26,7 +26,7 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// A file of the identity cannot be read.
-    #[error("cannot read {path}")]
+    #[error("failed to read {path}")]
     Read {
         /// The file.
         path: PathBuf,
@@ -34,7 +34,7 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// A file of the identity cannot be written.
-    #[error("cannot write {path}")]
+    #[error("failed to write {path}")]
     Write {
         /// The file.
         path: PathBuf,
@@ -42,10 +42,10 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// The key cannot be made or read.
-    #[error("cannot use the node's key")]
+    #[error("failed to load or generate the node's key")]
     Key(#[source] rcgen::Error),
     /// The signing request cannot be made.
-    #[error("cannot make a certificate signing request")]
+    #[error("failed to create a certificate signing request")]
     Request(#[source] rcgen::Error),
 }
 

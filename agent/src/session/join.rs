@@ -44,7 +44,7 @@ pub struct JoinConfig {
 pub enum JoinError {
     /// Nobody answers.
     #[error(
-        "cannot reach a server at {server}; does `pintle up` run there, with --bind set to an address that this machine reaches? (It listens on 127.0.0.1 only unless it is told otherwise.)"
+        "failed to reach a server at {server}; check that `pintle up` is running there with --bind set to an address that this machine can reach (the default is 127.0.0.1)"
     )]
     Unreachable {
         /// The server.
@@ -57,7 +57,7 @@ pub enum JoinError {
     Address(#[source] ChannelError),
     /// Another cluster answers.
     #[error(
-        "the server at {server} is not of the cluster that the token is for{found}; nothing was sent to it. Is the address right? Make the token on a server of the cluster to join"
+        "the server at {server} does not belong to the token's cluster{found}; nothing was sent to it. Check the address, and create the token on a server of the cluster to join"
     )]
     WrongCa {
         /// The server.
@@ -67,7 +67,7 @@ pub enum JoinError {
     },
     /// The certificate does not name the address.
     #[error(
-        "the server at {server} is of the right cluster, but its certificate is not valid for that address; restart it with `pintle up --tls-san {host}`, or join at an address it has"
+        "the server at {server} belongs to the right cluster, but its certificate is not valid for that address; restart it with `pintle up --tls-san {host}`, or join via an address in its certificate"
     )]
     WrongName {
         /// The server.
@@ -77,17 +77,17 @@ pub enum JoinError {
     },
     /// The certificate is not valid now.
     #[error(
-        "by this machine's clock the certificate of the server at {0} is not valid now; set the clock right"
+        "the certificate of the server at {0} has expired or is not yet valid; check this machine's clock"
     )]
     Clock(String),
     /// The server said no.
     #[error("the cluster refused this machine: {0}")]
     Refused(String),
     /// The server did not answer in time.
-    #[error("the server at {0} did not answer within {PATIENCE:?}; see its log")]
+    #[error("the server at {0} did not respond within {PATIENCE:?}; see its log")]
     Slow(String),
     /// The server's answer makes no sense.
-    #[error("the server at {server} answered with {what}; is it of another version?")]
+    #[error("the server at {server} returned {what}; it may run a different version")]
     Answer {
         /// The server.
         server: String,
@@ -95,10 +95,10 @@ pub enum JoinError {
         what: &'static str,
     },
     /// The key cannot be made or the result not be kept.
-    #[error("cannot make or keep this node's identity")]
+    #[error("failed to create or save this node's identity")]
     Identity(#[from] IdentityError),
     /// The result cannot be kept.
-    #[error("cannot keep the membership")]
+    #[error("failed to save the cluster membership")]
     Membership(#[from] MembershipError),
 }
 
@@ -197,7 +197,7 @@ pub async fn connect(
             server: server.to_owned(),
             found: found.map_or_else(String::new, |hash| {
                 format!(
-                    " (its CA's key is sha256:{}, the token says sha256:{})",
+                    " (its CA's key is sha256:{}, the token expects sha256:{})",
                     hex::encode(hash),
                     hex::encode(token.ca_hash)
                 )

@@ -42,38 +42,38 @@ const BACKOFF: Backoff = Backoff::from_millis(50, 5_000);
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     /// The node's identity cannot be used.
-    #[error("cannot use the node's identity")]
+    #[error("failed to load the node's identity")]
     Identity(#[from] IdentityError),
     /// No certificate, and no token to get one.
     #[error(
-        "this node has no certificate for the cluster (any more); join it again: `pintle token create` on a server, then `pintle agent --join HOST:PORT --token TOKEN` here"
+        "this node has no client certificate; to rejoin, run `pintle token create` on a server, then `pintle agent --join HOST:PORT --token TOKEN` here"
     )]
     NoIdentity,
     /// The certificate is not valid now, and there is no token to get another.
     #[error(
-        "this node's certificate is good from {} to {} only; if this machine's clock is right, join it again: `pintle token create` on a server, then `pintle agent --join HOST:PORT --token TOKEN` here", .0.from, .0.until
+        "this node's certificate is valid only from {} to {}; if this machine's clock is correct, rejoin: run `pintle token create` on a server, then `pintle agent --join HOST:PORT --token TOKEN` here", .0.from, .0.until
     )]
     Ended(Validity),
     /// No connection.
-    #[error("cannot reach the control plane")]
+    #[error("failed to reach the control plane")]
     Channel(#[from] ChannelError),
     /// Joining was refused.
     #[error("the control plane refused the join: {}", .0.message())]
     Join(#[source] Box<tonic::Status>),
     /// The stream broke.
-    #[error("the session broke: {}", .0.message())]
+    #[error("the session failed: {}", .0.message())]
     Stream(#[source] Box<tonic::Status>),
     /// The pieces of a message do not make one.
-    #[error("the control plane sent what is no message")]
+    #[error("failed to decode message from the control plane")]
     NoMessage(#[from] prost::DecodeError),
     /// The answer to a join is no certificate of this node.
-    #[error("the control plane answered the join with a certificate for another node")]
+    #[error("the join response contains a certificate for another node")]
     ForeignCertificate,
     /// The server ended the stream.
     #[error("the control plane closed the session")]
     Closed,
     /// The server did not keep to the protocol.
-    #[error("the control plane did not greet")]
+    #[error("the control plane did not complete the session handshake")]
     NoWelcome,
 }
 
@@ -81,10 +81,10 @@ pub enum LinkError {
 #[derive(Debug, thiserror::Error)]
 pub enum LinkBuildError {
     /// The copy of the cluster state cannot be used.
-    #[error("cannot use the copy of the cluster state")]
+    #[error("failed to load the cluster state checkpoint")]
     Checkpoint(#[from] CheckpointError),
     /// The membership cannot be read.
-    #[error("cannot read which cluster this node is of")]
+    #[error("failed to read this node's cluster membership")]
     Membership(#[from] MembershipError),
 }
 
@@ -351,7 +351,7 @@ impl Link {
             }
         }
         if self.servers.set(addresses.clone()) {
-            tracing::info!(servers = ?self.servers.all(), "the cluster's servers");
+            tracing::info!(servers = ?self.servers.all(), "server list updated");
         }
     }
 
@@ -367,7 +367,7 @@ impl Link {
             address = self.servers.current(),
             server = welcome.server_version,
             resumed = welcome.resumed,
-            "session with the control plane"
+            "established session with the control plane"
         );
     }
 
@@ -381,7 +381,7 @@ impl Link {
                 if self.state.apply(&delta)
                     && let Err(error) = self.checkpoint.append(&delta, &self.state)
                 {
-                    tracing::warn!(%error, source = ?std::error::Error::source(&error), "the copy of the cluster state is not on disk");
+                    tracing::warn!(%error, source = ?std::error::Error::source(&error), "failed to write the cluster state checkpoint");
                 }
             }
             server_message::Message::Response(Response { id, result }) => {
@@ -394,17 +394,19 @@ impl Link {
                     None => Ok(Bytes::new()),
                 };
                 if answer.send(result).is_err() {
-                    tracing::trace!(id, "nobody waits for the answer");
+                    tracing::trace!(id, "dropping the response to a cancelled request");
                 }
             }
             server_message::Message::OpenStream(open) => {
                 if self.streams.send(open).is_err() {
-                    tracing::warn!("no one serves streams");
+                    tracing::warn!("no stream handler is running");
                 }
             }
             server_message::Message::Welcome(welcome) => self.welcome(&welcome),
             server_message::Message::Servers(servers) => self.set_servers(&servers),
-            server_message::Message::Piece(_) => tracing::debug!("a piece within a message"),
+            server_message::Message::Piece(_) => {
+                tracing::debug!("ignoring a nested message fragment")
+            }
         }
     }
 
@@ -412,7 +414,7 @@ impl Link {
     fn fail_waiting(&mut self) {
         while let Ok((_, answer)) = self.requests.try_recv() {
             if answer.send(Err(RequestError::Disconnected)).is_err() {
-                tracing::trace!("nobody waits for the answer");
+                tracing::trace!("dropping the response to a cancelled request");
             }
         }
     }
@@ -457,7 +459,7 @@ fn report(error: &LinkError, backoff: Duration) {
     if backoff <= BACKOFF.first {
         tracing::debug!("{error}");
     } else {
-        tracing::warn!("{error}; trying again");
+        tracing::warn!("{error}; retrying");
     }
 }
 
@@ -478,7 +480,7 @@ impl ClusterId {
         if self.value != value {
             value.clone_into(&mut self.value);
             if let Err(error) = std::fs::write(&self.path, value) {
-                tracing::warn!(%error, path = %self.path.display(), "cannot write");
+                tracing::warn!(%error, path = %self.path.display(), "failed to write file");
             }
         }
     }

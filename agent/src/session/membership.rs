@@ -43,7 +43,7 @@ pub enum MembershipError {
     #[error(transparent)]
     File(#[from] IdentityError),
     /// It holds something else.
-    #[error("{path} is damaged; `pintle reset` and join again")]
+    #[error("{path} is corrupt; run `pintle reset` and rejoin")]
     Damaged {
         /// The file.
         path: PathBuf,

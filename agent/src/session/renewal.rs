@@ -27,13 +27,13 @@ const RETRY_MOST: Duration = Duration::from_mins(10);
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
     /// The key cannot be made or the identity not be kept.
-    #[error("cannot make or keep the new identity")]
+    #[error("failed to create or save the new identity")]
     Identity(#[from] IdentityError),
     /// The control plane did not sign.
     #[error("the control plane did not renew the certificate: {}", .0.message())]
     Refused(#[source] Box<tonic::Status>),
     /// The answer is no certificate of this node.
-    #[error("the control plane answered with a certificate for another node")]
+    #[error("the control plane returned a certificate for another node")]
     Foreign,
 }
 

@@ -60,12 +60,12 @@ const BLOCK_IO: &[Family<BlockIo>] = &[
 const NETWORK: &[Family<Interface>] = &[
     ("container_network_receive_bytes_total", "Bytes received.", |it| Some(Integer(it.rx.bytes))),
     ("container_network_receive_packets_total", "Packets received.", |it| Some(Integer(it.rx.packets))),
-    ("container_network_receive_errors_total", "Errors in receiving.", |it| Some(Integer(it.rx.errors))),
-    ("container_network_receive_packets_dropped_total", "Packets dropped in receiving.", |it| Some(Integer(it.rx.dropped))),
+    ("container_network_receive_errors_total", "Receive errors.", |it| Some(Integer(it.rx.errors))),
+    ("container_network_receive_packets_dropped_total", "Packets dropped while receiving.", |it| Some(Integer(it.rx.dropped))),
     ("container_network_transmit_bytes_total", "Bytes transmitted.", |it| Some(Integer(it.tx.bytes))),
     ("container_network_transmit_packets_total", "Packets transmitted.", |it| Some(Integer(it.tx.packets))),
-    ("container_network_transmit_errors_total", "Errors in transmitting.", |it| Some(Integer(it.tx.errors))),
-    ("container_network_transmit_packets_dropped_total", "Packets dropped in transmitting.", |it| Some(Integer(it.tx.dropped))),
+    ("container_network_transmit_errors_total", "Transmit errors.", |it| Some(Integer(it.tx.errors))),
+    ("container_network_transmit_packets_dropped_total", "Packets dropped while transmitting.", |it| Some(Integer(it.tx.dropped))),
 ];
 
 /// cAdvisor's `convertCPUWeightToCPULimit`, which is linear even where the weight came from runc's curve.

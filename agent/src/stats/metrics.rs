@@ -20,10 +20,10 @@ pub enum MetricsError {
     #[error(transparent)]
     Maps(#[from] MapsError),
     /// The page cannot be written.
-    #[error("cannot encode the metrics")]
+    #[error("failed to encode the metrics")]
     Encode(#[from] std::fmt::Error),
     /// The task that makes it has failed.
-    #[error("the metrics were not gathered")]
+    #[error("failed to gather the metrics")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -70,7 +70,7 @@ impl Metrics {
             expiry.get_or_create(&[("certificate", "node")]).set(until);
             root.register(
                 "certificate_expiration_timestamp_seconds",
-                "When this node's certificate expires",
+                "Expiry time of this node's certificate",
                 expiry,
             );
         }

@@ -226,7 +226,7 @@ impl StatusPublisher {
                     }
                 }
                 Some(Some(error)) => {
-                    tracing::debug!(%error, "pod status not written; trying again");
+                    tracing::debug!(%error, "failed to update pod status; retrying");
                     if shutdown
                         .run_until_cancelled(tokio::time::sleep(RETRY))
                         .await
@@ -291,7 +291,7 @@ impl StatusPublisher {
                 Err(error) if error.is_gone() => entry.gone = true,
                 Err(error) if error.is_retryable() => {}
                 Err(error) => {
-                    tracing::warn!(pod = entry.name, %error, "the control plane refuses this pod status");
+                    tracing::warn!(pod = entry.name, %error, "the control plane rejected the pod status");
                     entry.sent = Some(status);
                     entry.refused_until = Some(Instant::now() + REFUSED_RETRY);
                 }

@@ -233,7 +233,7 @@ pub async fn serve(
     let follow = if target.follow && !target.previous {
         match Follow::new(&log, table.clone(), uid, &container.name, attempt) {
             Ok(follow) => Some(follow),
-            Err(error) => return Outcome::Internal(format!("cannot watch the log: {error}")),
+            Err(error) => return Outcome::Internal(format!("failed to watch the log: {error}")),
         }
     } else {
         None
@@ -242,7 +242,7 @@ pub async fn serve(
     let (mut printer, reader) = match send_backlog(log, selection, sender).await {
         Ok(Some(sent)) => sent,
         Ok(None) => return Outcome::Success,
-        Err(error) => return Outcome::Internal(format!("cannot read the log: {error}")),
+        Err(error) => return Outcome::Internal(format!("failed to read the log: {error}")),
     };
     let limit_reached = printer.left == Some(0);
     if let Some(follow) = follow

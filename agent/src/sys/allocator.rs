@@ -28,7 +28,7 @@ static OPTIONS: &[u8; 66] = b"percpu_arena:percpu,dirty_decay_ms:200,muzzy_decay
 pub fn keep_memory(keep: bool) {
     let millis = if keep { KEPT } else { BUILT_IN };
     if let Err(error) = set_all(millis) {
-        tracing::debug!(%error, "the allocator keeps memory for as long as before");
+        tracing::debug!(%error, "failed to set the allocator's decay time");
     }
 }
 

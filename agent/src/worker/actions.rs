@@ -136,7 +136,7 @@ impl Worker {
             let event = future.await;
             // The worker may have ended with the agent.
             if answer.send(Answer::Event(event)).is_err() {
-                tracing::trace!("the worker has ended");
+                tracing::trace!("the pod worker has exited");
             }
         })
     }
@@ -260,7 +260,7 @@ impl Worker {
                     healthy,
                 };
                 if answer.send(Answer::Event(event)).is_err() {
-                    tracing::trace!("the worker has ended");
+                    tracing::trace!("the pod worker has exited");
                 }
             }
         };
@@ -291,7 +291,7 @@ impl Worker {
         self.tasks.spawn(async move {
             let run = run_hook(&handles.cluster.events, &pod, &target, &hook);
             if let Some(Err(error)) = token.run_until_cancelled(run).await {
-                tracing::debug!(error = hooks::words(&error), "pre-stop hook");
+                tracing::debug!(error = hooks::words(&error), "preStop hook failed");
                 let announcement = Announcement {
                     warning: true,
                     reason: "FailedPreStopHook",
@@ -335,7 +335,7 @@ impl Worker {
                 if let Some(hook) = hook {
                     hooked = true;
                     if tokio::time::timeout(grace, hook.cancelled()).await.is_err() {
-                        tracing::debug!(run, "the pre-stop hook outlasts the grace period");
+                        tracing::debug!(run, "preStop hook exceeded the grace period");
                         hook.cancel();
                     }
                 }
@@ -424,7 +424,10 @@ async fn withdraw(state: &ClusterState, uid: &str) {
         Ok(false) => {}
         // The data path has the news by now; connections under way get there.
         Ok(true) => tokio::time::sleep(SETTLING).await,
-        Err(_) => tracing::debug!(uid, "still offered to new connections"),
+        Err(_) => tracing::debug!(
+            uid,
+            "timed out waiting for the pod's removal from Service backends"
+        ),
     }
 }
 
@@ -560,10 +563,14 @@ async fn remove_container(
     attempt: u32,
 ) {
     if let Err(error) = backends.sandboxes.remove_container(uid, id).await {
-        tracing::debug!(id, error = chain(&error), "remove container");
+        tracing::debug!(id, error = chain(&error), "failed to remove container");
     }
     if let Err(error) = backends.images.release(id).await {
-        tracing::debug!(id, error = chain(&error), "release root file system");
+        tracing::debug!(
+            id,
+            error = chain(&error),
+            "failed to release root file system"
+        );
     }
     let Some(older) = attempt.checked_sub(1) else {
         return;
@@ -573,10 +580,10 @@ async fn remove_container(
     let words = backends.volumes.termination_log(uid, container, older);
     let remove = move || logs::remove_run(&record, &name, older);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(remove).await {
-        tracing::debug!(id, %error, "remove log");
+        tracing::debug!(id, %error, "failed to remove log");
     }
     if let Err(error) = tokio::fs::remove_file(&words).await {
-        tracing::trace!(path = %words.display(), %error, "remove");
+        tracing::trace!(path = %words.display(), %error, "failed to remove file");
     }
 }
 
@@ -632,7 +639,7 @@ async fn finalize(cluster: &Cluster, pod: &Pod, uid: &str) -> Event {
             if matches!(error, RequestError::Disconnected) {
                 cluster.control_plane.connected().await;
             }
-            tracing::debug!(pod = meta.name, %error, "finalize");
+            tracing::debug!(pod = meta.name, %error, "failed to finalize pod deletion");
             Event::FinalizeFailed
         }
     }
@@ -648,8 +655,8 @@ pub(super) async fn remove_data(data: PathBuf, log_dir: PathBuf) -> Event {
     .await;
     match result {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(error = chain(&error), "the pod's data"),
-        Err(error) => tracing::warn!(%error, "the pod's data"),
+        Ok(Err(error)) => tracing::warn!(error = chain(&error), "failed to remove the pod's data"),
+        Err(error) => tracing::warn!(%error, "failed to remove the pod's data"),
     }
     Event::DataRemoved
 }

@@ -51,7 +51,7 @@ pub(super) async fn wait(
         }
     };
     if tokio::time::timeout(PATIENCE, listening).await.is_err() {
-        tracing::debug!(pod = ?pod.metadata.name, ?wanted, "does not listen yet");
+        tracing::debug!(pod = ?pod.metadata.name, ?wanted, "timed out waiting for the pod to listen on its ports");
     }
 }
 

@@ -282,7 +282,7 @@ fn started_already(
         .ok_or_else(|| {
             (
                 StartFailure::Run,
-                "the container exists and does not run".to_owned(),
+                "the container exists but is not running".to_owned(),
             )
         })
 }

@@ -54,7 +54,7 @@ fn apply(path: &Path, key: Option<&Key>, state: &ClusterState) -> Result<bool, C
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
     /// The file cannot be read.
-    #[error("cannot read {path}")]
+    #[error("failed to read {path}")]
     Read {
         /// The file.
         path: PathBuf,
@@ -62,7 +62,7 @@ pub enum CheckpointError {
         source: std::io::Error,
     },
     /// The file cannot be written.
-    #[error("cannot write {path}")]
+    #[error("failed to write {path}")]
     Write {
         /// The file.
         path: PathBuf,

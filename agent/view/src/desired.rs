@@ -319,7 +319,7 @@ impl ClusterState {
 /// A subscriber that went away is dropped at the next change.
 fn deliver<T>(to: &mpsc::UnboundedSender<T>, change: T) {
     if to.send(change).is_err() {
-        tracing::debug!("subscriber is gone");
+        tracing::debug!("subscriber was dropped");
     }
 }
 
@@ -336,7 +336,7 @@ fn encode<T: Codec>(
                 key: key.clone(),
                 object: object.into(),
             }),
-            Err(error) => tracing::warn!(%key, %error, "object cannot be encoded"),
+            Err(error) => tracing::warn!(%key, %error, "failed to encode object"),
         }
     }
 }
@@ -345,7 +345,7 @@ fn decode<T: Codec>(change: &Change) -> Option<Arc<T>> {
     match T::from_json(&change.object) {
         Ok(object) => Some(Arc::new(object)),
         Err(error) => {
-            tracing::warn!(key = change.key, %error, "object from the control plane cannot be decoded; the former one stays");
+            tracing::warn!(key = change.key, %error, "failed to decode object from the control plane; keeping the previous version");
             None
         }
     }

@@ -144,7 +144,7 @@ impl EventSink {
 
     fn send(&self, event: Event) {
         if self.sender.try_send(event).is_err() {
-            tracing::debug!("too many events wait for the control plane; one is dropped");
+            tracing::debug!("event queue is full; dropping an Event");
         }
     }
 }
@@ -182,7 +182,7 @@ impl Events {
                         }
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "event refused");
+                        tracing::debug!(%error, "the control plane rejected an Event");
                         break;
                     }
                 }

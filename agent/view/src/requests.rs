@@ -37,7 +37,7 @@ pub enum RequestError {
         message: String,
     },
     /// The object cannot be encoded, or the answer not decoded.
-    #[error("cannot encode or decode the object")]
+    #[error("failed to encode or decode the object")]
     Codec(#[source] std::sync::Arc<serde_json::Error>),
 }
 

@@ -93,7 +93,7 @@ pub fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = Container> {
     let list = pod.spec.iter().flat_map(|spec| &spec.ephemeral_containers);
     list.flatten().filter_map(|it| {
         (it.to_json().and_then(|json| Codec::from_json(&json)))
-            .inspect_err(|error| tracing::warn!(name = it.name, %error, "ephemeral container"))
+            .inspect_err(|error| tracing::warn!(name = it.name, %error, "failed to convert an ephemeral container"))
             .ok()
     })
 }

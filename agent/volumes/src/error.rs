@@ -111,7 +111,7 @@ pub enum VolumeError {
     #[error("failed to fetch token")]
     Token(#[source] RequestError),
     /// A file operation.
-    #[error("cannot {operation} {path}")]
+    #[error("failed to {operation} {path}")]
     File {
         /// What.
         operation: &'static str,

@@ -564,7 +564,7 @@ impl VolumeManager {
                 let plugin = manager.plugin(&volume).ok()?;
                 let stats = plugin.stats(&volume, &publication).await;
                 let stats = stats.inspect_err(|error| {
-                    tracing::debug!(volume = volume.unique_name, %error, "no volume statistics");
+                    tracing::debug!(volume = volume.unique_name, %error, "failed to get volume statistics");
                 });
                 Some(((publication.namespace, claim), stats.ok()??))
             });
@@ -590,7 +590,7 @@ pub async fn unmount_recorded(config: &ManagerConfig) -> Result<usize, VolumeErr
             let machine = Machine::resume(record, |_| false);
             let volume = &machine.volume;
             if let Err(error) = (config.records()).store(&volume.unique_name, machine.record()) {
-                tracing::warn!(volume = volume.unique_name, %error, "the volume's record is behind");
+                tracing::warn!(volume = volume.unique_name, %error, "failed to write the volume's record");
             }
             let targets = machine.uses().filter_map(|it| match &it.publication.target {
                 Target::Managed(path) => Some(path),
@@ -612,8 +612,8 @@ pub async fn unmount_recorded(config: &ManagerConfig) -> Result<usize, VolumeErr
         match timeout_at(deadline, unmounts.join_next()).await {
             Ok(None) => return Ok(count),
             Ok(Some(Ok(Ok(())))) => {}
-            Ok(Some(Ok(Err(error)))) => tracing::warn!(%error, "a volume stays mounted"),
-            Ok(Some(Err(error))) => tracing::warn!(%error, "a volume stays mounted"),
+            Ok(Some(Ok(Err(error)))) => tracing::warn!(%error, "failed to unmount a volume"),
+            Ok(Some(Err(error))) => tracing::warn!(%error, "failed to unmount a volume"),
             Err(_) => {
                 tracing::warn!(volumes = unmounts.len(), "timed out unmounting volumes");
                 return Ok(count);

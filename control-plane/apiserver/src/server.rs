@@ -41,13 +41,13 @@ mod service_addresses;
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     /// The service range is no IPv4 network with room for services.
-    #[error("service CIDR {cidr:?} is not an IPv4 network of between /8 and /30")]
+    #[error("invalid Service CIDR {cidr:?}: expected an IPv4 CIDR from /8 to /30")]
     ServiceCidr {
         /// What was configured.
         cidr: String,
     },
     /// The range of node ports is empty.
-    #[error("node port range {first}-{last} is empty")]
+    #[error("NodePort range {first}-{last} is empty")]
     NodePorts {
         /// First port.
         first: u16,
@@ -58,10 +58,10 @@ pub enum ApiError {
     #[error(transparent)]
     Audit(#[from] audit::OpenError),
     /// The store failed.
-    #[error("read the store")]
+    #[error("failed to read the store")]
     Store(#[from] StoreError),
     /// The objects every cluster has could not be made.
-    #[error("create the cluster's own objects")]
+    #[error("failed to create the default objects")]
     Bootstrap(#[source] Status),
 }
 

@@ -379,8 +379,9 @@ impl Client {
 }
 
 fn typed<T: Codec>(json: &[u8]) -> Result<T, Status> {
-    T::from_json(json)
-        .map_err(|error| Status::internal_error(format!("decoding a stored object: {error}")))
+    T::from_json(json).map_err(|error| {
+        Status::internal_error(format!("failed to decode a stored object: {error}"))
+    })
 }
 
 fn dynamic(json: &[u8]) -> Result<Object, Status> {

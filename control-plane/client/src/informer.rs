@@ -437,7 +437,7 @@ impl<K: Cacheable> Inner<K> {
                 }
                 Some(Err(error)) => {
                     let kind = std::any::type_name::<K>();
-                    tracing::error!(%key, kind, %error, "stored object does not decode");
+                    tracing::error!(%key, kind, %error, "failed to decode a stored object");
                 }
             }
         }

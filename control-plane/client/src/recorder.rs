@@ -137,7 +137,7 @@ async fn write_one(client: &Client, correlator: &mut Correlator, step: Step) {
             Ok(_) => return,
             Err(status) if status.is_not_found() => {}
             Err(status) => {
-                tracing::warn!(%status, "an event could not be counted");
+                tracing::warn!(%status, "failed to update an Event's count");
                 return;
             }
         }
@@ -150,7 +150,7 @@ async fn write_one(client: &Client, correlator: &mut Correlator, step: Step) {
         && !status.is_already_exists()
     {
         // The namespace of a deleted object goes before its last events do.
-        tracing::debug!(%status, "an event could not be written");
+        tracing::debug!(%status, "failed to write an Event");
         return;
     }
     correlator.named(&step.key, event.metadata.name.unwrap_or_default());

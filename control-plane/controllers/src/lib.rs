@@ -121,7 +121,7 @@ impl ControllersConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum ControllersError {
     /// The pod range is not usable.
-    #[error("pod range `{cidr}` cannot be divided into /{mask} ranges: {reason}")]
+    #[error("failed to divide pod CIDR `{cidr}` into /{mask} subnets: {reason}")]
     PodCidr {
         /// The range.
         cidr: String,
@@ -131,13 +131,13 @@ pub enum ControllersError {
         reason: &'static str,
     },
     /// The addresses for load balancers are none.
-    #[error("load balancer range `{cidr}` is no IPv4 range such as 192.0.2.240/28")]
+    #[error("invalid load balancer range `{cidr}`: expected an IPv4 CIDR such as 192.0.2.240/28")]
     LoadBalancerRange {
         /// What was given.
         cidr: String,
     },
     /// A controller's task panicked; the log tells which.
-    #[error("a controller ended unexpectedly")]
+    #[error("a controller exited unexpectedly")]
     Panicked,
 }
 

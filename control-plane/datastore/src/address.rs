@@ -45,13 +45,13 @@ impl EtcdAddress {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// Another scheme, or none.
-    #[error("write etcd://HOST:PORT, or etcds://HOST:PORT for an etcd that is reached over https")]
+    #[error("expected etcd://HOST:PORT, or etcds://HOST:PORT for TLS")]
     Scheme,
     /// One of the members is no host.
-    #[error("{0:?} is no HOST:PORT")]
+    #[error("invalid endpoint {0:?}: expected HOST:PORT")]
     Member(String),
     /// The place of the keys cannot be one.
-    #[error("the keys' prefix {0:?} is no path such as /clusters/one")]
+    #[error("invalid key prefix {0:?}: expected a path such as /clusters/one")]
     Prefix(String),
 }
 

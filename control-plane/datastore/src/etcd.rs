@@ -234,7 +234,7 @@ impl EtcdStore {
                     tracing::debug!(
                         cause,
                         keys = request.limit,
-                        "reading less of etcd at a time"
+                        "reducing the page size of etcd reads"
                     );
                     continue;
                 }
@@ -272,10 +272,10 @@ impl EtcdStore {
             self.compacted_up_to(revision);
             tracing::warn!(
                 revision,
-                "etcd was compacted while it could not be reached: reading it anew"
+                "etcd was compacted while it was unreachable; relisting"
             );
             while let Err(error) = self.load().await {
-                tracing::warn!(%error, "reading etcd");
+                tracing::warn!(%error, "failed to read from etcd");
                 tokio::time::sleep(RETRY).await;
             }
         }
@@ -355,9 +355,9 @@ impl EtcdStore {
         if now < seen {
             self.inner.ended.get_or_init(|| {
                 let cause = format!(
-                    "etcd is at revision {now} and was at {seen}: it was restored from a snapshot, or is another one; restart pintle to go on with what it has"
+                    "etcd is at revision {now} and was at {seen}: it was restored from a snapshot or replaced; restart pintle to continue with its current data"
                 );
-                tracing::error!(cause, "the datastore cannot be used any more");
+                tracing::error!(cause, "the datastore is no longer usable");
                 self.inner.lost.cancel();
                 cause
             });
@@ -389,7 +389,7 @@ impl EtcdStore {
         timeout(CATCH_UP, marked).await.unwrap_or_else(|_elapsed| {
             Err(StoreError::Unavailable {
                 cause: self.inner.client.trouble().unwrap_or_else(|| {
-                    "etcd answers, and does not say what has changed".to_owned()
+                    "etcd is reachable, but its watch is not making progress".to_owned()
                 }),
             })
         })
@@ -432,7 +432,7 @@ impl EtcdStore {
             LAG
         };
         if let Err(error) = self.reach(answer.revision, lag).await {
-            tracing::debug!(%error, "a transaction is not seen here yet");
+            tracing::debug!(%error, "the watch has not observed a committed transaction yet");
         }
         Ok(answer)
     }

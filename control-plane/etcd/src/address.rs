@@ -22,7 +22,9 @@ pub struct EtcdListen {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EtcdListenError {
     /// Not an address and a port.
-    #[error("not ADDR:PORT such as 127.0.0.1:2379, https://ADDR:PORT or http://127.0.0.1:PORT")]
+    #[error(
+        "expected ADDR:PORT such as 127.0.0.1:2379, https://ADDR:PORT or http://127.0.0.1:PORT"
+    )]
     Form,
     /// Whoever reaches the port could read and write everything.
     #[error("without TLS only a loopback address can be served; use https://")]

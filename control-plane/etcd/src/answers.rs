@@ -148,7 +148,7 @@ impl HttpBody for Sent {
         let mut trailers = HeaderMap::new();
         let well = Status::ok("");
         if let Err(invalid) = self.end.get().unwrap_or(&well).add_header(&mut trailers) {
-            tracing::debug!(%invalid, "the end of a watch stream");
+            tracing::debug!(%invalid, "failed to encode the trailers of a watch stream");
         }
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }

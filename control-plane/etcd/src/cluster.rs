@@ -21,8 +21,8 @@ impl pb::cluster_server::Cluster for Etcd {
         _request: Request<pb::MemberAddRequest>,
     ) -> Answer<pb::MemberAddResponse> {
         Err(Status::failed_precondition(
-            "etcdserver: a member is not added through this API: a server joins by itself, with a \
-             token of the cluster",
+            "etcdserver: adding members through this API is not supported: servers join with a \
+             join token",
         ))
     }
 
@@ -51,7 +51,8 @@ impl pb::cluster_server::Cluster for Etcd {
     ) -> Answer<pb::MemberUpdateResponse> {
         self.known(request.into_inner().id)?;
         Err(Status::failed_precondition(
-            "etcdserver: a member says itself where its peers reach it, when it starts",
+            "etcdserver: updating members is not supported: each member advertises its peer \
+             address at startup",
         ))
     }
 

@@ -71,7 +71,7 @@ pub(super) fn stopped() -> Status {
 
 pub(super) fn stalled() -> Status {
     Status::deadline_exceeded(
-        "etcdserver: the client took nothing of the snapshot for too long; take it again",
+        "etcdserver: timed out waiting for the client to read the snapshot; try again",
     )
 }
 
@@ -96,7 +96,7 @@ pub(super) fn from_store(error: &StoreError) -> Status {
         }
         other => {
             let error = other as &dyn std::error::Error;
-            tracing::error!(error, "answer a client of the etcd API");
+            tracing::error!(error, "etcd API request failed");
             Status::internal(format!("etcdserver: {other}"))
         }
     }

@@ -41,8 +41,8 @@ impl pb::maintenance_server::Maintenance for Etcd {
                 };
                 if alarms.iter().any(stands) {
                     return Err(Status::failed_precondition(
-                        "etcdserver: the alarm stands while its cause does: free disk space or \
-                         repair the disk, then restart that member",
+                        "etcdserver: the alarm cannot be disarmed while its cause persists: free \
+                         disk space or repair the disk, then restart that member",
                     ));
                 }
                 alarms.clear();
@@ -92,8 +92,8 @@ impl pb::maintenance_server::Maintenance for Etcd {
 
     async fn hash(&self, _request: Request<pb::HashRequest>) -> Answer<pb::HashResponse> {
         Err(Status::unimplemented(
-            "etcdserver: the hash of a member's whole database means nothing to other members; \
-             use `etcdctl endpoint hashkv`",
+            "etcdserver: database hashes are not comparable between members; use `etcdctl \
+             endpoint hashkv`",
         ))
     }
 
@@ -125,7 +125,9 @@ impl pb::maintenance_server::Maintenance for Etcd {
         let end = stream::once(sent).filter_map(async |sent| match sent {
             Ok(Ok(())) => None,
             Ok(Err(status)) => Some(Err(status)),
-            Err(_ended) => Some(Err(Status::internal("etcdserver: the snapshot broke off"))),
+            Err(_ended) => Some(Err(Status::internal(
+                "etcdserver: the snapshot was interrupted",
+            ))),
         });
         let answers = ReceiverStream::new(answers).map(Ok).chain(end);
         Ok(Response::new(answers.boxed()))
@@ -154,7 +156,7 @@ impl pb::maintenance_server::Maintenance for Etcd {
         _request: Request<pb::DowngradeRequest>,
     ) -> Answer<pb::DowngradeResponse> {
         Err(Status::unimplemented(
-            "etcdserver: the store's format has no older version to go back to",
+            "etcdserver: downgrade is not supported: the store has no older format",
         ))
     }
 }

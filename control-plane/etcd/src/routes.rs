@@ -44,8 +44,8 @@ impl Etcd {
             }
             unknown => {
                 let reason = if unknown == "etcdserverpb.Auth" {
-                    "users, roles and passwords are not supported: a client certificate of the \
-                     group system:masters may do everything, others nothing"
+                    "users, roles and passwords are not supported: a client certificate in the \
+                     group system:masters has full access, and all others are denied"
                 } else {
                     "etcdserver: no such service"
                 };

@@ -72,9 +72,9 @@ pub(super) fn send(
     };
     match stream.run() {
         Ok(()) => Ok(()),
-        Err(Ended::Gone) => Err(Status::cancelled("etcdserver: the client left")),
+        Err(Ended::Gone) => Err(Status::cancelled("etcdserver: the client disconnected")),
         Err(Ended::Failed(status)) => {
-            tracing::warn!(reason = status.message(), "a snapshot is not finished");
+            tracing::warn!(reason = status.message(), "failed to complete a snapshot");
             Err(status)
         }
     }
@@ -105,7 +105,7 @@ impl Stream<'_> {
         if written != layout {
             // Both are made of one view: a bug, and the client must not take the file for good.
             return Err(Ended::Failed(Status::internal(
-                "etcdserver: the snapshot came out different from its plan",
+                "etcdserver: the snapshot does not match its computed layout",
             )));
         }
         self.flush()?;

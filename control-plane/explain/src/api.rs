@@ -164,7 +164,7 @@ mod tests {
         let proxy = ApiError::from_response(502, b" Bad Gateway\n");
         assert_eq!(
             proxy.to_string(),
-            "the server answered with status 502: Bad Gateway"
+            "the server responded with status 502: Bad Gateway"
         );
     }
 

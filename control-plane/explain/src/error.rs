@@ -85,7 +85,7 @@ impl ApiError {
                 let body = String::from_utf8_lossy(body);
                 let start: String = body.trim().chars().take(FOREIGN_MESSAGE_CHARS).collect();
                 let separator = if start.is_empty() { "" } else { ": " };
-                format!("the server answered with status {code}{separator}{start}")
+                format!("the server responded with status {code}{separator}{start}")
             }
         };
         let message = message.replace('\n', " ");

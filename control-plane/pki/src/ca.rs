@@ -52,7 +52,7 @@ pub const ADMIN_GROUP: &str = "system:masters";
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// The directory or a file cannot be read or written.
-    #[error("access {path}")]
+    #[error("failed to access {path}")]
     Access {
         /// The file or directory.
         path: PathBuf,
@@ -61,7 +61,7 @@ pub enum PkiError {
     },
     /// A PEM file holds something else than it should.
     #[error(
-        "{path} is damaged: {what}; restore it from a backup (making a new one would cut off \
+        "{path} is corrupt: {what}; restore it from a backup (regenerating it would lock out \
          every node and client)"
     )]
     Damaged {
@@ -71,7 +71,7 @@ pub enum PkiError {
         what: &'static str,
     },
     /// Key generation or signing failed.
-    #[error("sign the certificate of {subject}")]
+    #[error("failed to sign the certificate of {subject}")]
     Sign {
         /// Common name.
         subject: String,
@@ -79,10 +79,10 @@ pub enum PkiError {
         source: rcgen::Error,
     },
     /// The certificate signing request is no PKCS#10 or its signature is wrong.
-    #[error("read the certificate signing request")]
+    #[error("failed to read the certificate signing request")]
     SigningRequest(#[source] rcgen::Error),
     /// The groups could not be written into a certificate.
-    #[error("name {subject} and its groups in a certificate")]
+    #[error("failed to encode the certificate subject for {subject} and its groups")]
     Subject {
         /// Common name.
         subject: String,
@@ -90,13 +90,13 @@ pub enum PkiError {
         source: subject::SubjectError,
     },
     /// A certificate made just now cannot be read.
-    #[error("read a new certificate")]
+    #[error("failed to read a new certificate")]
     Pem(#[source] rustls_pki_types::pem::Error),
     /// The TLS library refuses the keys.
-    #[error("build the TLS configuration")]
+    #[error("failed to build the TLS configuration")]
     Tls(#[source] rustls::Error),
     /// The CA cannot be used to verify clients.
-    #[error("build the client certificate verifier")]
+    #[error("failed to build the client certificate verifier")]
     ClientVerifier(#[source] rustls::server::VerifierBuilderError),
 }
 
@@ -215,13 +215,13 @@ impl Pki {
         };
         let ca_key = KeyPair::from_pem(&ca.key_pem)
             .ok()
-            .ok_or(damaged(&ca_path, "the private key is unusable"))?;
+            .ok_or(damaged(&ca_path, "invalid private key"))?;
         let ca_der = der(&ca_path, &ca.certificate_pem)?;
         check_pair(&ca_path, &ca_der, &ca_key)?;
         let ca_hash = key_hash(&ca_key.subject_public_key_info());
         let issuer = Issuer::from_ca_cert_der(&ca_der, ca_key)
             .ok()
-            .ok_or(damaged(&ca_path, "the certificate is no CA"))?;
+            .ok_or(damaged(&ca_path, "the certificate is not a CA"))?;
 
         let admin = RwLock::new(open_admin(directory, &issuer, &ca_der, now)?);
 
@@ -240,10 +240,9 @@ impl Pki {
 
         let service_account_path = directory.join("service-account.key");
         let service_account_key = if let Some(pem) = read_file(&service_account_path)? {
-            KeyPair::from_pem(&pem).ok().ok_or(damaged(
-                &service_account_path,
-                "the private key is unusable",
-            ))?
+            KeyPair::from_pem(&pem)
+                .ok()
+                .ok_or(damaged(&service_account_path, "invalid private key"))?
         } else {
             let key = generate("service accounts")?;
             write_file(&service_account_path, &key.serialize_pem())?;
@@ -270,7 +269,7 @@ impl Pki {
     /// The CA's certificate and private key, PEM: what every server of the cluster has.
     pub fn ca_with_key(&self) -> Result<String, PkiError> {
         let path = self.directory.join("ca.pem");
-        read_file(&path)?.ok_or(damaged(&path, "it is gone"))
+        read_file(&path)?.ok_or(damaged(&path, "the file is missing"))
     }
 
     /// The CA's private key, byte for byte as every server stores it.
@@ -599,11 +598,14 @@ fn alternative_names(certificate: &CertificateDer<'_>) -> Option<ServingNames> {
 fn check_pair(path: &Path, ca: &CertificateDer<'_>, key: &KeyPair) -> Result<(), PkiError> {
     let (_, certificate) = X509Certificate::from_der(ca)
         .ok()
-        .ok_or(damaged(path, "the certificate cannot be parsed"))?;
+        .ok_or(damaged(path, "failed to parse the certificate"))?;
     if certificate.public_key().raw == key.subject_public_key_info() {
         Ok(())
     } else {
-        Err(damaged(path, "the certificate is not for this private key"))
+        Err(damaged(
+            path,
+            "the certificate does not match the private key",
+        ))
     }
 }
 
@@ -615,7 +617,7 @@ fn certified_key(
 ) -> Result<Arc<CertifiedKey>, PkiError> {
     let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes())
         .ok()
-        .ok_or(damaged(path, "the private key is unusable"))?;
+        .ok_or(damaged(path, "invalid private key"))?;
     CertifiedKey::from_der(
         vec![der(path, &identity.certificate_pem)?, ca.clone()],
         key,
@@ -628,7 +630,7 @@ fn certified_key(
 fn der(path: &Path, pem: &str) -> Result<CertificateDer<'static>, PkiError> {
     CertificateDer::from_pem_slice(pem.as_bytes())
         .ok()
-        .ok_or(damaged(path, "it holds no certificate"))
+        .ok_or(damaged(path, "no certificate found"))
 }
 
 fn damaged(path: &Path, what: &'static str) -> PkiError {
@@ -656,11 +658,11 @@ fn read(path: &Path) -> Result<Option<Identity>, PkiError> {
         return Ok(None);
     };
     let Some(at) = text.find(CERTIFICATE) else {
-        return Err(damaged(path, "it holds no certificate"));
+        return Err(damaged(path, "no certificate found"));
     };
     let (key, certificate) = text.split_at(at);
     if !key.contains("PRIVATE KEY-----") {
-        return Err(damaged(path, "it holds no private key"));
+        return Err(damaged(path, "no private key found"));
     }
     Ok(Some(Identity {
         certificate_pem: certificate.to_owned(),

@@ -29,10 +29,10 @@ const DEFAULT_EXPIRATION: u64 = 3600;
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     /// The signing key cannot be used.
-    #[error("load the service account signing key")]
+    #[error("failed to load the service account signing key")]
     Key(#[source] jsonwebtoken::errors::Error),
     /// Signing failed.
-    #[error("sign a service account token")]
+    #[error("failed to sign a service account token")]
     Sign(#[source] jsonwebtoken::errors::Error),
     /// Not one of our tokens: damaged, foreign or expired.
     #[error("the token is not valid")]

@@ -94,7 +94,7 @@ impl SchedulerConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum SchedulerError {
     /// A task panicked; the log tells more.
-    #[error("the scheduler ended unexpectedly")]
+    #[error("the scheduler exited unexpectedly")]
     Panicked,
 }
 

@@ -534,7 +534,7 @@ pub(super) fn json<K: Kind>(object: &K) -> Option<Bytes> {
     match object.to_json() {
         Ok(json) => Some(Bytes::from(json)),
         Err(error) => {
-            tracing::error!(%error, kind = K::KIND, key = object_key(object.metadata()), "encode object");
+            tracing::error!(%error, kind = K::KIND, key = object_key(object.metadata()), "failed to encode object");
             None
         }
     }

@@ -13,7 +13,7 @@ pub fn peer_node<T>(request: &Request<T>) -> Result<(String, KeyHash), Status> {
         .extensions()
         .get::<PeerCertificate>()
         .and_then(certificate_node)
-        .ok_or_else(|| Status::unauthenticated("a node's client certificate is needed"))
+        .ok_or_else(|| Status::unauthenticated("a node client certificate is required"))
 }
 
 /// The node of a certificate, if it is of one, and its key.
@@ -36,7 +36,7 @@ pub(crate) async fn knows(keys: &NodeKeys, node: &str, key: &KeyHash) -> Result<
 /// What a machine hears whose name was given away.
 pub fn replaced(node: &str) -> Status {
     Status::permission_denied(format!(
-        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate; to join this machine again: `pintle reset`, then `pintle agent --join … --token … --node-name ANOTHER`, or with the name of before after `kubectl delete node {node}`"
+        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate; to rejoin, run `pintle reset`, then `pintle agent --join … --token … --node-name ANOTHER`, or reuse the name after `kubectl delete node {node}`"
     ))
 }
 

@@ -63,16 +63,16 @@ pub enum ClaimError {
     Taken(String),
     /// Another machine got a certificate for it a moment ago.
     #[error(
-        "the node name {0:?} is being taken by another machine that joins right now. Give this machine another name with --node-name, or try again in two minutes"
+        "the node name {0:?} is being claimed by another machine that is joining. Give this machine another name with --node-name, or try again in two minutes"
     )]
     Joining(String),
     /// A server has it whose agent never came.
     #[error(
-        "the node name {0:?} is kept for a server that joined and has not started its node yet. Give this machine another name with --node-name or, if that server is gone for good, remove it first (pintle member remove)"
+        "the node name {0:?} is reserved for a server that joined and has not started its node yet. Give this machine another name with --node-name or, if that server is permanently lost, remove it first (pintle member remove)"
     )]
     Server(String),
     /// The cluster's state cannot be read or written.
-    #[error("the node's name cannot be claimed: {0}")]
+    #[error("failed to claim the node name: {0}")]
     Api(Status),
 }
 

@@ -68,7 +68,7 @@ async fn follow(store: Datastore, outage: watch::Sender<Option<String>>) {
         };
         tracing::warn!(
             cause,
-            "this server cannot serve nodes: their agents go to others"
+            "this server cannot serve nodes; agents fail over to other servers"
         );
         outage.send_replace(Some(cause));
         store.works().await;

@@ -143,7 +143,7 @@ impl Relay {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(server));
         let channel = connecting
             .await
-            .map_err(|_elapsed| unasked("connecting took too long".to_owned()))?
+            .map_err(|_elapsed| unasked("timed out connecting".to_owned()))?
             .map_err(|error| unasked(chain(&error)))?;
         let mut client = NodeRelayClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)

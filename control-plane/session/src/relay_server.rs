@@ -41,20 +41,21 @@ impl NodeRelay for RelayServer {
         let mut inbound = request.into_inner();
         let first = tokio::time::timeout(OPEN_TIMEOUT, inbound.message())
             .await
-            .map_err(|_elapsed| Status::deadline_exceeded("no request came in time"))??;
+            .map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for the request"))??;
         let Some(Frame::Relay(request)) = first.and_then(|first| first.frame) else {
-            return Err(Status::invalid_argument("the first frame is no request"));
+            return Err(Status::invalid_argument(
+                "invalid first frame: expected a request",
+            ));
         };
         if !self.cluster.has(&request) {
             return Err(Status::permission_denied(format!(
-                "member {} of cluster {} is no server of this cluster",
+                "member {} of cluster {} is not a server of this cluster",
                 request.member_id, request.cluster_id
             )));
         }
         let target = request.stream.and_then(|stream| stream.target);
-        let target = target.ok_or_else(|| {
-            Status::invalid_argument("the request is for no stream, or for one of a newer kind")
-        })?;
+        let target =
+            target.ok_or_else(|| Status::invalid_argument("missing or unsupported stream type"))?;
         let opened = self.sessions.open_here(&request.node, target).await;
         let stream = opened.map_err(|error| match &error {
             OpenError::NotConnected(_) => Status::not_found(error.to_string()),

@@ -43,9 +43,9 @@ async fn check(node: &str, keys: &NodeKeys, sessions: &Sessions) {
     };
     match keys.knows(node, &key).await {
         Ok(true) => return,
-        Ok(false) => tracing::info!(node, "another machine has the node's name now"),
+        Ok(false) => tracing::info!(node, "another machine has joined with this node's name"),
         // Its agent comes back, and is looked at again then.
-        Err(status) => tracing::warn!(node, %status, "read the node's keys"),
+        Err(status) => tracing::warn!(node, %status, "failed to read the node's keys"),
     }
     sessions.end(node, number);
 }

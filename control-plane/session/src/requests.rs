@@ -101,9 +101,7 @@ impl Requests {
     pub(super) async fn perform(&self, request: Request) -> Response {
         let result = match request.request {
             Some(body) => Box::pin(self.body(body)).await,
-            None => Err(Status::bad_request(
-                "the request is empty or of a newer kind",
-            )),
+            None => Err(Status::bad_request("empty or unsupported request")),
         };
         Response {
             id: request.id,
@@ -131,7 +129,7 @@ impl Requests {
     async fn register_node(&self, node: Node) -> Result<Bytes, Status> {
         if node.metadata.name.as_deref() != Some(&*self.node) {
             return Err(Status::bad_request(
-                "the Node object is not the one of this session",
+                "the Node object does not belong to this session",
             ));
         }
         let mut stored: Node = match self.client.create(&node).await {
@@ -444,21 +442,21 @@ fn timestamp() -> Timestamp {
 
 pub(super) fn decode<T: Codec>(json: &[u8]) -> Result<T, Status> {
     T::from_json(json)
-        .map_err(|error| Status::bad_request(format!("the object cannot be decoded: {error}")))
+        .map_err(|error| Status::bad_request(format!("failed to decode the object: {error}")))
 }
 
 fn encode<T: Codec>(object: &T) -> Result<Bytes, Status> {
     object
         .to_json()
         .map(Bytes::from)
-        .map_err(|error| Status::internal_error(format!("the object cannot be encoded: {error}")))
+        .map_err(|error| Status::internal_error(format!("failed to encode the object: {error}")))
 }
 
 fn encode_status(status: &Status) -> Bytes {
     match serde_json::to_vec(status) {
         Ok(json) => Bytes::from(json),
         Err(error) => {
-            tracing::error!(%error, "encode a Status");
+            tracing::error!(%error, "failed to encode a Status");
             Bytes::new()
         }
     }

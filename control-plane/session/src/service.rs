@@ -176,7 +176,7 @@ impl NodeSession for SessionServer {
             node,
             resumed = resumed.is_some(),
             agent_version = hello.agent_version,
-            "node session begins"
+            "node session started"
         );
         let mut servers = config.servers.clone();
         let addresses = servers.borrow_and_update().clone();
@@ -188,7 +188,7 @@ impl NodeSession for SessionServer {
             resources: resources.names(),
         }));
         if outbound.send(welcome).await.is_err() {
-            return Err(Status::cancelled("the agent has left"));
+            return Err(Status::cancelled("the agent disconnected"));
         }
 
         let as_node = config.client.impersonate(UserInfo::node(&node));
@@ -254,9 +254,11 @@ impl NodeSession for SessionServer {
 async fn read_hello(inbound: &mut Streaming<AgentMessage>, node: &str) -> Result<Hello, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message())
         .await
-        .map_err(|_elapsed| Status::deadline_exceeded("no Hello came in time"))??;
+        .map_err(|_elapsed| Status::deadline_exceeded("timed out waiting for Hello"))??;
     let Some(agent_message::Message::Hello(hello)) = first.and_then(|m| m.message) else {
-        return Err(Status::invalid_argument("the first message is no Hello"));
+        return Err(Status::invalid_argument(
+            "invalid first message: expected Hello",
+        ));
     };
     if hello.node_name == node {
         Ok(hello)
@@ -324,10 +326,10 @@ async fn serve_requests(
             Ok(Some(AgentMessage {
                 message: Some(agent_message::Message::Request(request)),
             })) => lanes.put(request, &requests, &outbound),
-            Ok(Some(_)) => tracing::debug!("ignored an agent's message of another kind"),
+            Ok(Some(_)) => tracing::debug!("ignored an unexpected message from an agent"),
             Ok(None) => break,
             Err(error) => {
-                tracing::debug!(%error, "node session broke");
+                tracing::debug!(%error, "node session failed");
                 break;
             }
         }
@@ -389,7 +391,7 @@ impl Lanes {
                 .await
                 .is_err()
             {
-                tracing::debug!("the agent left before it was answered");
+                tracing::debug!("the agent disconnected before the response was sent");
             }
             lane
         });

@@ -33,7 +33,7 @@ pub(super) enum OpenError {
     Silent(String),
     /// It may have one with a server that does not answer.
     #[error(
-        "node {node:?} is not connected to this server, and another one cannot be asked for it: {cause}"
+        "node {node:?} is not connected to this server, and relaying via another server failed: {cause}"
     )]
     Unasked {
         /// The node.
@@ -127,7 +127,9 @@ impl PendingStreams {
     > {
         let first = inbound.message().await?;
         let Some(Frame::StreamId(id)) = first.and_then(|f| f.frame) else {
-            return Err(Status::invalid_argument("the first frame names no stream"));
+            return Err(Status::invalid_argument(
+                "invalid first frame: expected a stream ID",
+            ));
         };
         let pending = {
             let mut all = self.pending.lock();
@@ -138,7 +140,7 @@ impl PendingStreams {
                     all.insert(id, pending);
                     return Err(Status::permission_denied("the stream is for another node"));
                 }
-                None => return Err(Status::not_found("the stream is unknown or was given up")),
+                None => return Err(Status::not_found("the stream is unknown or was cancelled")),
             }
         };
         let (to_api, frames_in) = mpsc::channel(FRAMES);
@@ -149,7 +151,7 @@ impl PendingStreams {
             frames_out,
         };
         if pending.ready.send(stream).is_err() {
-            return Err(Status::cancelled("the client has left"));
+            return Err(Status::cancelled("the client disconnected"));
         }
         let carry = async move {
             let up = pass_on(inbound, to_api);

@@ -11,7 +11,7 @@ pub const PROGRAM_VERSION: &str = env!("CARGO_PKG_VERSION");
 pub enum SkewError {
     /// Too far apart.
     #[error(
-        "the agent is pintle {agent} and the control plane pintle {server}, more than one minor version apart; upgrade the {older} first, one minor version at a time"
+        "the agent runs pintle {agent} and the control plane pintle {server}, more than one minor version apart; upgrade the {older} first, one minor version at a time"
     )]
     TooFar {
         /// The agent's version.
@@ -23,7 +23,7 @@ pub enum SkewError {
     },
     /// Not a version.
     #[error(
-        "the agent does not say which version it is ({0:?}); use the pintle of the control plane, version {PROGRAM_VERSION}"
+        "invalid agent version {0:?}; use the control plane's version, pintle {PROGRAM_VERSION}"
     )]
     Unknown(String),
 }

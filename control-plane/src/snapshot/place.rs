@@ -103,7 +103,7 @@ impl Place {
         if self.is_new
             && let Err(error) = std::fs::remove_dir(&self.data_dir)
         {
-            tracing::debug!(%error, "the data directory stays");
+            tracing::debug!(%error, "failed to remove the data directory");
         }
     }
 
@@ -112,7 +112,7 @@ impl Place {
         if let Err(error) = remove(&self.data_dir.join(NEW)) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
-                "a folder stays that nobody needs; the next attempt removes it"
+                "failed to remove a temporary directory; the next attempt removes it"
             );
         }
     }

@@ -154,7 +154,7 @@ fn write_rows(base: Arc<Base>, out: &mut Out<'_>) -> Result<u64, StoreError> {
         }
         let read = reading.join().unwrap_or_else(|_panic| {
             Err(StoreError::Failed {
-                cause: "the thread that read the state for a snapshot was given up".to_owned(),
+                cause: "the snapshot reader thread was cancelled".to_owned(),
             })
         });
         read.map(|()| keys)
@@ -176,7 +176,7 @@ fn read_rows(base: Arc<Base>, to: &SyncSender<Bytes>) -> Result<(), StoreError> 
 
 fn failed(error: &dyn std::error::Error) -> StoreError {
     StoreError::Failed {
-        cause: format!("encode a snapshot: {error}"),
+        cause: format!("failed to encode a snapshot: {error}"),
     }
 }
 

@@ -151,7 +151,9 @@ fn identity(disk: &dyn Disk, root: &Path, config: &StoreConfig) -> Result<Identi
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => {
             if disk.exists(&root.join("state.redb")) || disk.exists(&root.join("wal")) {
-                return Err(corrupt("it is missing beside existing data".to_owned()));
+                return Err(corrupt(
+                    "the file is missing, but the directory contains data".to_owned(),
+                ));
             }
             let identity = Identity {
                 format: FORMAT,

@@ -11,20 +11,22 @@ use crate::key_value::{LeaseId, Revision};
 
 /// What to do about a server whose data is damaged. One of several must not go on with less than it had: the
 /// others count on what it has acknowledged.
-pub(crate) const REPLACE: &str = "one of several servers is replaced: `pintle member remove` on another, \
-    `pintle reset` here, then join it again; one that is alone is made anew of a snapshot, by `pintle snapshot \
-    restore`";
+pub(crate) const REPLACE: &str = "with several servers, replace this one: run `pintle member \
+                                  remove` on another and `pintle reset` here, then rejoin; with a \
+                                  single server, run `pintle snapshot restore`";
 /// As [`REPLACE`], where the damage can be left out.
-pub(crate) const REPLACE_OR_SALVAGE: &str = "one of several servers is replaced: `pintle member remove` on \
-    another, `pintle reset` here, then join it again; one that is alone is made anew of a snapshot, by `pintle \
-    snapshot restore`, or goes on without what is damaged and, at worst, what follows it in the log, when it finds \
-    an empty file named `salvage` beside the folder `wal`";
+pub(crate) const REPLACE_OR_SALVAGE: &str = "with several servers, replace this one: run `pintle \
+                                             member remove` on another and `pintle reset` here, \
+                                             then rejoin; with a single server, run `pintle \
+                                             snapshot restore`, or create an empty file named \
+                                             `salvage` next to the `wal` directory to discard the \
+                                             corrupt entries and, at worst, all later ones";
 
 /// Failure of a store operation.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The revision asked for was compacted away.
-    #[error("revision {requested} is compacted, the oldest kept is {compacted}")]
+    #[error("revision {requested} is compacted; the oldest available is {compacted}")]
     Compacted {
         /// What was asked for.
         requested: Revision,
@@ -60,7 +62,7 @@ pub enum StoreError {
     },
     /// The data directory was written by a newer version.
     #[error(
-        "{} has format {found}, this program reads up to {supported}; run a newer pintle on it",
+        "{} has format {found}, but this version supports up to {supported}; use a newer pintle",
         path.display()
     )]
     FormatTooNew {
@@ -73,7 +75,7 @@ pub enum StoreError {
     },
     /// The data directory belongs to another cluster or member.
     #[error(
-        "{} belongs to {field} {found}, not {expected}; start with another --data-dir, or delete what is in this \
+        "{} belongs to {field} {found}, not {expected}; use a different --data-dir, or erase this \
          one with `pintle reset`",
         path.display()
     )]
@@ -94,13 +96,13 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// This member does not lead; ask the one that does.
-    #[error("this member is not the leader{}", leader.map(|id| format!(", member {id} is")).unwrap_or_default())]
+    #[error("this member is not the leader{}", leader.map(|id| format!("; the leader is member {id}")).unwrap_or_default())]
     NotLeader {
         /// The leader, when known.
         leader: Option<u64>,
     },
     /// A write was begun, and whether it happened is not known. It is never done twice.
-    #[error("the outcome is unknown: {cause}; look whether it happened before trying again")]
+    #[error("the outcome is unknown: {cause}; check whether it was applied before retrying")]
     OutcomeUnknown {
         /// What went wrong on the way.
         cause: String,
@@ -128,7 +130,7 @@ pub enum StoreError {
     Closed,
     /// The disk is full; the store takes no writes until there is space again.
     #[error(
-        "no space left on the disk of {}: writes are refused until there is some again",
+        "no space left on the disk of {}: writes are refused until space is freed",
         path.display()
     )]
     DiskFull {
@@ -136,7 +138,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// An operation of the operating system failed.
-    #[error("{operation} {}", path.display())]
+    #[error("failed to {operation} {}", path.display())]
     Io {
         /// What was tried.
         operation: &'static str,
@@ -147,7 +149,7 @@ pub enum StoreError {
         source: io::Error,
     },
     /// The state database failed.
-    #[error("state database: {operation}")]
+    #[error("state database: failed to {operation}")]
     Database {
         /// What was tried.
         operation: &'static str,
@@ -162,7 +164,7 @@ pub enum StoreError {
         cause: String,
     },
     /// The replication engine could not be started.
-    #[error("start the replication engine: {cause}")]
+    #[error("failed to start Raft: {cause}")]
     Start {
         /// Text of the failure.
         cause: String,
@@ -213,13 +215,13 @@ pub enum Rejection {
         id: LeaseId,
     },
     /// The lease exists already.
-    #[error("lease {id:x} exists already")]
+    #[error("lease {id:x} already exists")]
     LeaseExists {
         /// The lease.
         id: LeaseId,
     },
     /// A range inside a transaction, or a compaction, names a compacted revision.
-    #[error("revision {requested} is compacted, the oldest kept is {compacted}")]
+    #[error("revision {requested} is compacted; the oldest available is {compacted}")]
     Compacted {
         /// What was asked for.
         requested: Revision,

@@ -34,7 +34,7 @@ impl Failure {
             },
         });
         if first.is_ok() {
-            tracing::error!(error = chain(error), "storage failed, the store stops");
+            tracing::error!(error = chain(error), "storage failed; stopping the store");
         }
     }
 

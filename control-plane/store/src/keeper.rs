@@ -119,7 +119,10 @@ impl Keeper {
                 proposals.push(
                     async move { submitter.submit(request).await }.map(|outcome| {
                         if let Err(error) = outcome {
-                            tracing::debug!(error = chain(&error), "keeper's proposal failed");
+                            tracing::debug!(
+                                error = chain(&error),
+                                "store maintenance proposal failed"
+                            );
                         }
                     }),
                 );
@@ -256,7 +259,7 @@ impl Keeper {
         let rest = self.checkpoint_delay;
         Some(async move {
             if takes_checkpoint && let Err(error) = engine.checkpoint().await {
-                tracing::debug!(error = chain(&error), "checkpoint was not taken");
+                tracing::debug!(error = chain(&error), "failed to take a checkpoint");
                 // The engine has stopped, and would say so again at once.
                 sleep(rest).await;
             }

@@ -97,7 +97,7 @@ impl Settings {
             && let Err(error) = File::open(path).and_then(|file| write_out(&file, rest))
         {
             // The sync finds the same, for it has a descriptor of its own.
-            tracing::debug!(%error, "write the state before it is synced");
+            tracing::debug!(%error, "failed to write back the state before syncing");
         }
     }
 }
@@ -523,10 +523,13 @@ impl Machine {
                 supported: FORMAT,
             }),
             Some(found) => Err(is_not_ours(
-                format!("format {found} is that of a version before the first release"),
+                format!("format {found} is an unsupported pre-release format"),
                 "start with an empty data directory",
             )),
-            None => Err(is_not_ours("it has no format".to_owned(), REPLACE)),
+            None => Err(is_not_ours(
+                "the format version is missing".to_owned(),
+                REPLACE,
+            )),
         }
     }
 

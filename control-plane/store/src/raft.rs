@@ -414,10 +414,7 @@ impl Engine {
         self.group.set_shape(false, false);
         self.group.set_fresh(false);
         if let Err(error) = self.raft.shutdown().await {
-            tracing::error!(
-                error = chain(&error),
-                "the replication engine did not stop cleanly"
-            );
+            tracing::error!(error = chain(&error), "Raft did not shut down cleanly");
         }
     }
 

@@ -183,20 +183,20 @@ fn others(machine: &Machine, was: u64, may_start: bool) -> Result<Vec<(u64, Stri
     let refused = |cause: String| Err(StoreError::Members { cause });
     let Some(stored) = machine.applied_state()?.1 else {
         return refused(
-            "this member never got the group's state from the others, so there is nothing to go \
-             on from: use another member's, or a snapshot"
+            "this member never received the cluster state, so it cannot be recovered: use another \
+             member or a snapshot"
                 .to_owned(),
         );
     };
     let membership = decode_membership(&stored.body)?;
     if membership.get_node(&was).is_none() {
         return refused(format!(
-            "member {was} was removed from its group before: use one that was not, or a snapshot"
+            "member {was} was removed from the cluster: use a current member or a snapshot"
         ));
     }
     if may_start && membership.voter_ids().eq([was]) {
         return refused(format!(
-            "member {was} is the only one that votes, so there is nothing to recover from: start it"
+            "member {was} is the only voter, so no recovery is needed: start it"
         ));
     }
     let others = membership.nodes().filter(|(id, _node)| **id != was);
@@ -322,9 +322,7 @@ pub(crate) fn check_agreement(
         return Err(StoreError::Corrupt {
             path: machine.path().to_path_buf(),
             offset: None,
-            detail: format!(
-                "it holds entries up to {applied}, and the log starts only at {purged_next}"
-            ),
+            detail: format!("it has entries up to {applied}, but the log starts at {purged_next}"),
             way_out: REPLACE,
         });
     }
@@ -342,7 +340,7 @@ pub(crate) fn check_agreement(
     // Until the log is purged after a snapshot was installed it ends before the state.
     if log_next < applied && log_next >= machine.installed_next() {
         return lost(format!(
-            "the log ends before entry {log_next}, and the state holds entries up to {applied}"
+            "the log ends before entry {log_next}, but the state has entries up to {applied}"
         ));
     }
     // The vote for a leader is saved before anything that it sends, a snapshot too. Without its votes a member
@@ -351,7 +349,7 @@ pub(crate) fn check_agreement(
     let term = machine.applied_state()?.0.map_or(0, |last| last.term);
     if voted < term {
         return lost(format!(
-            "the log knows of no vote after term {voted}, and the state holds entries of term {term}"
+            "the log has no vote after term {voted}, but the state has entries of term {term}"
         ));
     }
     Ok(())
@@ -374,13 +372,13 @@ pub(crate) fn check_alone(machine: &Machine, identity: &Identity) -> Result<(), 
     let cause = match (votes_alone, is_followed) {
         (true, false) => return Ok(()),
         (true, true) => format!(
-            "member {id} is the only one that votes, and others follow it, which may hold what would be lost with \
-             the file `salvage`: leave the file there and run `pintle member recover`, with which this server goes \
-             on without them; then `pintle reset` them and join them again"
+            "member {id} is the only voter, but its learners may have entries that `salvage` \
+             would discard: keep the file and run `pintle member recover` to continue without \
+             them; then run `pintle reset` on them and rejoin"
         ),
         (false, _) => format!(
-            "member {id} is one of several, which may count on what would be lost with the file \
-             `salvage`: {REPLACE}"
+            "member {id} is one of several, and the others may depend on entries that `salvage` \
+             would discard: {REPLACE}"
         ),
     };
     Err(StoreError::Members { cause })

@@ -72,19 +72,19 @@ pub(crate) type Outcome = Result<Reply, Rejection>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DecodeError {
     /// It ends too early.
-    #[error("the record ends early")]
+    #[error("the record is truncated")]
     Short,
     /// A tag has no meaning.
     #[error("{field} has the unknown tag {tag}")]
     Tag { field: &'static str, tag: u8 },
     /// A newer program wrote it.
-    #[error("the record has encoding {found}, this program reads {ENCODING}")]
+    #[error("unsupported record encoding {found}: expected {ENCODING}")]
     Encoding { found: u8 },
     /// Transactions lie in each other too deep.
     #[error("transactions are nested more than {MAX_DEPTH} deep")]
     Deep,
     /// Bytes are left over.
-    #[error("{left} bytes follow the record")]
+    #[error("{left} trailing bytes after the record")]
     Trailing { left: usize },
 }
 

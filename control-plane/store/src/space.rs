@@ -113,14 +113,14 @@ impl Space {
         if raised {
             tracing::error!(
                 path = %path.display(),
-                "no space left on the disk: the store takes no writes until there is some again"
+                "no space left on the disk: the store rejects writes until space is freed"
             );
         }
         let mut held = self.held.lock();
         if std::mem::take(&mut *held)
             && let Err(error) = self.disk.remove(&self.reserve)
         {
-            tracing::error!(%error, path = %self.reserve.display(), "the reserve cannot be given up");
+            tracing::error!(%error, path = %self.reserve.display(), "failed to release the reserved disk space");
         }
     }
 
@@ -157,7 +157,7 @@ impl Space {
             .is_ok_and(|free| free >= self.bytes * 2 + MARGIN);
         if enough && self.take_reserve().is_ok() {
             self.full.send_replace(None);
-            tracing::info!(path = %self.root.display(), "there is space on the disk again");
+            tracing::info!(path = %self.root.display(), "disk space is available again");
         }
     }
 

@@ -228,7 +228,7 @@ impl Store {
         match self.submit(request).await? {
             Reply::Txn(response) => Ok(response),
             Reply::Done => Err(StoreError::Failed {
-                cause: "a transaction was answered without a result".to_owned(),
+                cause: "a transaction's response has no result".to_owned(),
             }),
         }
     }
@@ -311,7 +311,7 @@ impl Store {
         let path = self.inner.machine.path();
         std::fs::metadata(path)
             .map(|file| file.len())
-            .map_err(|source| StoreError::io("look at", path, source))
+            .map_err(|source| StoreError::io("stat", path, source))
     }
 
     /// The members of the group, as this one knows them.
@@ -714,7 +714,7 @@ async fn announce_address(engine: &Engine, address: &str) {
     while let Err(error) = engine.advertise(address).await {
         tracing::debug!(
             error = chain(&error),
-            "the group does not know this address yet"
+            "failed to advertise this member's address"
         );
         tokio::time::sleep(ADDRESS_RETRY).await;
     }

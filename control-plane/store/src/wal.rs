@@ -403,7 +403,7 @@ impl Wal {
             .map_err(|error| corrupt(error.to_string()))?;
         match frame::decode_body(body).map_err(|error| corrupt(error.to_string()))? {
             Record::Entries { entries, .. } => Ok((length, entries)),
-            other => Err(corrupt(format!("{other:?} where entries belong"))),
+            other => Err(corrupt(format!("expected entries, found {other:?}"))),
         }
     }
 
@@ -468,7 +468,7 @@ impl Wal {
         if let Some(segment) = self.segments.back() {
             let cut = self.active.cut(segment.bytes);
             let cut =
-                cut.map_err(|source| StoreError::io("cut log segment", &segment.path, source));
+                cut.map_err(|source| StoreError::io("truncate log segment", &segment.path, source));
             self.unless_broken(cut)?;
         }
         self.sync_target().sync()?;
@@ -533,8 +533,8 @@ pub(crate) fn segment_path(dir: &Path, number: u64) -> PathBuf {
 fn broken(path: &Path) -> StoreError {
     StoreError::Failed {
         cause: format!(
-            "an earlier write or sync of {} failed, so the log takes no more; look at its disk \
-             and start this member again",
+            "an earlier write or sync of {} failed, so the log rejects writes; check the disk and \
+             restart this member",
             path.display()
         ),
     }

@@ -69,10 +69,10 @@ pub struct WatchEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The consumer fell too far behind; list again and watch from there.
-    #[error("the watcher was too slow and was cut off")]
+    #[error("the watch was cancelled because the watcher was too slow")]
     SlowConsumer,
     /// The revisions still to deliver were compacted; list again and watch from there.
-    #[error("the revision to watch from is compacted, the oldest kept is {compacted}")]
+    #[error("the watch's start revision is compacted; the oldest available is {compacted}")]
     Compacted {
         /// The oldest revision that can be read.
         compacted: Revision,

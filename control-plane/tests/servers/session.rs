@@ -896,7 +896,10 @@ async fn only_a_server_may_ask_for_a_stream_to_a_node() {
             .await
             .unwrap_err();
         assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
-        assert!(refused.message().contains("no member"), "{refused}");
+        assert!(
+            refused.message().contains("not a cluster member"),
+            "{refused}"
+        );
     }
     server.stop().await;
 }

@@ -166,7 +166,7 @@ impl Balancing {
             meaningless.push(Meaningless {
                 annotation: FORWARDING,
                 value: "dsr".to_owned(),
-                wanted: format!("possible unless {ALGORITHM} is maglev, or nothing"),
+                wanted: format!("supported unless {ALGORITHM} is maglev or unset"),
             });
         }
         let entries = get(WEIGHTS).into_iter().flat_map(|value| value.split(','));
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(forwarding, [Snat, Snat]);
         assert_eq!(
             words,
-            ["\"dsr\" is not possible unless pintle.io/load-balancing is maglev, or nothing"]
+            ["\"dsr\" is not supported unless pintle.io/load-balancing is maglev or unset"]
         );
         for (name, forwarding) in Forwarding::ALL {
             assert_eq!((forwarding.name(), name.parse()), (name, Ok(forwarding)));

@@ -19,7 +19,7 @@ pub enum ObjectError {
     #[error("the object is not valid JSON")]
     Parse(#[source] serde_json::Error),
     /// The object does not fit the type asked for.
-    #[error("the object does not fit type {type_name}")]
+    #[error("failed to decode the object as {type_name}")]
     Decode {
         /// The Rust type.
         type_name: &'static str,

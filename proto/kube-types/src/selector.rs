@@ -58,7 +58,7 @@ pub enum SelectorError {
         operator: String,
     },
     /// A typed selector whose values do not fit the operator.
-    #[error("{key}: values do not fit operator {operator}")]
+    #[error("{key}: invalid values for operator {operator}")]
     Values {
         /// The key.
         key: String,

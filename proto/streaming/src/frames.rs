@@ -37,7 +37,7 @@ pub struct Sender(mpsc::Sender<StreamFrame>);
 
 /// The other side has gone.
 #[derive(Clone, Copy, Debug, thiserror::Error, PartialEq, Eq)]
-#[error("the other side has gone")]
+#[error("the peer disconnected")]
 pub struct Hangup;
 
 impl Sender {

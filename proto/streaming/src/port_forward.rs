@@ -142,7 +142,10 @@ impl Forwarder {
             None => Ok(()),
         };
         if told.is_err() || error.outgoing.finish().await.is_err() {
-            tracing::trace!(port, "the client left before its connection ended");
+            tracing::trace!(
+                port,
+                "the client disconnected before the forwarded connection closed"
+            );
         }
     }
 
@@ -156,7 +159,7 @@ impl Forwarder {
 
     async fn open(&self, port: u16) -> Result<NodeStream, Status> {
         if port == 0 {
-            return Err(Status::bad_request("the port is not between 1 and 65535"));
+            return Err(Status::bad_request("invalid port: expected 1 to 65535"));
         }
         self.0.dial(port).await
     }
@@ -187,7 +190,7 @@ async fn carry(data: SpdyStream, node: NodeStream) -> Option<Status> {
         let close = Frame::Close(Channel::Stdin.into());
         let close = StreamFrame { frame: Some(close) };
         if frames_out.send(close).await.is_err() {
-            tracing::trace!("the pod's side ended first");
+            tracing::trace!("the pod closed the connection first");
         }
         std::future::pending::<()>().await;
     };
@@ -211,7 +214,7 @@ async fn carry(data: SpdyStream, node: NodeStream) -> Option<Status> {
             }
         }
         if !finished && outgoing.finish().await.is_err() {
-            tracing::trace!("the client ended first");
+            tracing::trace!("the client closed the connection first");
         }
         failure
     };

@@ -251,7 +251,7 @@ async fn to_client(
         reason: Utf8Bytes::default(),
     };
     if let Err(error) = sink.send(Message::Close(Some(normal))).await {
-        tracing::debug!(%error, "close WebSocket");
+        tracing::debug!(%error, "failed to close WebSocket");
     }
 }
 
@@ -477,7 +477,7 @@ async fn output(
         }
     }
     if ended.is_err() {
-        tracing::trace!("the client left before the result");
+        tracing::trace!("the client disconnected before the result was sent");
     }
 }
 

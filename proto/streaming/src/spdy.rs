@@ -124,7 +124,7 @@ async fn write<W: Sink<Bytes>>(sink: W, mut frames: mpsc::Receiver<Frame>) {
         }
     }
     if sink.send(encoder.encode(&Frame::GoAway)).await.is_ok() && sink.close().await.is_err() {
-        tracing::debug!("the SPDY connection broke as it was closed");
+        tracing::debug!("failed to close the SPDY connection");
     }
 }
 
@@ -149,7 +149,7 @@ where
                 Ok(Some(frame)) => frame,
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::debug!(%error, "SPDY");
+                    tracing::debug!(%error, "SPDY connection failed");
                     return End::Left;
                 }
             };
@@ -206,7 +206,7 @@ async fn receive(
             if fin {
                 streams.remove(&id);
             } else if swallowed {
-                tracing::trace!(id, "bytes for a finished SPDY stream");
+                tracing::trace!(id, "received data for a closed SPDY stream");
             }
             true
         }

@@ -112,7 +112,7 @@ pub async fn upgraded(upgrade: OnUpgrade) -> Option<Upgraded> {
     match tokio::time::timeout(UPGRADE_TIMEOUT, upgrade).await {
         Ok(Ok(upgraded)) => Some(upgraded),
         Ok(Err(error)) => {
-            tracing::debug!(%error, "upgrade a connection");
+            tracing::debug!(%error, "failed to upgrade a connection");
             None
         }
         Err(_elapsed) => None,

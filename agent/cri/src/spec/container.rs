@@ -199,7 +199,7 @@ fn namespaces(
     let Some(options) = &security.namespace_options else {
         return Ok((None, None));
     };
-    let reason = "expected that of the sandbox";
+    let reason = "expected the same value as the sandbox";
     let network: Mode = known("namespace_options.network", options.network)?;
     let is_shared = network == Mode::Pod || (network == Mode::Node && sandbox.host_network);
     ensure(is_shared, "namespace_options.network", reason)?;

@@ -45,7 +45,7 @@ pub(crate) fn sandbox(
     let hostname = given(&config.hostname).unwrap_or(node_name);
     let is_name = hostname.len() <= MAX_HOSTNAME && !hostname.contains(char::is_control);
     ensure(is_name, "hostname", "expected at most 64 printable bytes")?;
-    let reason = "a sandbox on the node's network has the node's name";
+    let reason = "a host-network sandbox uses the node's host name";
     ensure(!host_network || hostname == node_name, "hostname", reason)?;
     for port in &config.port_mappings {
         check_port(port, host_network)?;

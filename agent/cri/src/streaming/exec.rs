@@ -91,7 +91,7 @@ pub async fn exec(
                 .signal_exec(uid, run, &session.exec_id, HANGUP)
                 .await
         {
-            tracing::debug!(error = chain(&error), "hang up");
+            tracing::debug!(error = chain(&error), "failed to hang up the terminal");
         }
         return Outcome::Success;
     }
@@ -210,7 +210,7 @@ async fn to_process(
                 if let Some(terminal) = terminal
                     && let Err(error) = terminal.resize(side(size.width), side(size.height))
                 {
-                    tracing::debug!(%error, "resize");
+                    tracing::debug!(%error, "failed to resize the terminal");
                 }
             }
             Some(Frame::Close(channel)) if channel == i32::from(Channel::Stdin) => {

@@ -75,7 +75,7 @@ pub async fn serve(
         let (up, down): (io::Result<()>, Result<(), Hangup>) =
             tokio::join!(Box::pin(up), Box::pin(down));
         if up.is_err() || down.is_err() {
-            tracing::trace!("a side of the forwarded connection has gone");
+            tracing::trace!("forwarded connection closed");
         }
     };
     tokio::select! {
@@ -101,7 +101,7 @@ async fn connect(netns: PathBuf, address: Option<SocketAddr>, port: u16) -> io::
                     .or_else(|_: io::Error| StdStream::connect(("::1", port)))
             });
             if answer.send(result).is_err() {
-                tracing::trace!("nobody waits for the connection");
+                tracing::trace!("port-forward request was cancelled");
             }
         })?;
     let stream = answered

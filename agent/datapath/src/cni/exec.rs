@@ -32,13 +32,13 @@ pub struct CallError {
 #[derive(Debug, thiserror::Error)]
 pub enum CallFailure {
     /// There is no such program.
-    #[error("it is in none of {0}")]
+    #[error("not found in {0}")]
     Missing(String),
     /// The program cannot be started, or spoken to.
-    #[error("cannot run it: {0}")]
+    #[error("failed to execute: {0}")]
     Run(io::Error),
     /// It took too long.
-    #[error("it did not end within {0:?}")]
+    #[error("timed out after {0:?}")]
     Late(Duration),
     /// It says why.
     #[error("{0}")]
@@ -140,7 +140,7 @@ impl Caller<'_> {
                 if let Some(group) = group
                     && let Err(error) = killpg(Pid::from_raw(group), Signal::SIGKILL)
                 {
-                    tracing::debug!(plugin, %error, "a late plugin ended");
+                    tracing::debug!(plugin, %error, "failed to kill a CNI plugin that timed out");
                 }
                 Err(CallFailure::Late(self.patience))
             }
@@ -155,7 +155,7 @@ fn answer(output: &Output) -> Result<Value, CallFailure> {
         return match document {
             Ok(document) => Ok(document),
             Err(_) if is_silent => Ok(Value::Null),
-            Err(error) => Err(unclear(output, &format!("it answered no JSON ({error}): "))),
+            Err(error) => Err(unclear(output, &format!("invalid JSON output ({error}): "))),
         };
     }
     let error = document.ok().and_then(|document| {

@@ -34,7 +34,7 @@ pub struct NetworkList {
 #[derive(Debug, thiserror::Error)]
 pub enum ListError {
     /// The folder cannot be read.
-    #[error("cannot read the networks in {path}")]
+    #[error("failed to read the CNI configuration directory {path}")]
     Folder {
         /// The folder.
         path: PathBuf,
@@ -42,10 +42,12 @@ pub enum ListError {
         source: io::Error,
     },
     /// No file is a network.
-    #[error("no CNI network in {0}; hint: put a .conflist there, or leave `podNetwork: cni` out")]
+    #[error(
+        "no CNI network configuration in {0}; hint: add a .conflist file, or unset `podNetwork: cni`"
+    )]
     None(PathBuf),
     /// A file cannot be read.
-    #[error("cannot read {path}")]
+    #[error("failed to read {path}")]
     Read {
         /// The file.
         path: PathBuf,
@@ -53,7 +55,7 @@ pub enum ListError {
         source: io::Error,
     },
     /// A file is not what it should be.
-    #[error("{path} is no CNI network: {reason}")]
+    #[error("invalid CNI network configuration {path}: {reason}")]
     Invalid {
         /// The file.
         path: PathBuf,
@@ -149,7 +151,7 @@ fn not_a_flag(key: &str) -> String {
 fn name(document: &Value) -> Result<String, String> {
     match document.get("name") {
         Some(Value::String(name)) if is_identifier(name) => Ok(name.clone()),
-        Some(name) => Err(format!("{name} cannot be its name")),
+        Some(name) => Err(format!("invalid network name {name}")),
         None => Err("it has no name".to_owned()),
     }
 }
@@ -173,7 +175,7 @@ fn plugin(document: &Value) -> Result<Map<String, Value>, String> {
     };
     match plugin.get("type") {
         Some(Value::String(kind)) if is_program(kind) => Ok(plugin.clone()),
-        Some(kind) => Err(format!("{kind} cannot be the type of a plugin")),
+        Some(kind) => Err(format!("invalid plugin type {kind}")),
         None => Err("a plugin has no type".to_owned()),
     }
 }
@@ -253,13 +255,17 @@ mod tests {
         assert_eq!(find(&files).unwrap().name, "a");
         let found = find(&[("x.conf", single)]).unwrap();
         assert_eq!((found.version, found.plugins.len()), (Version::V0_3_1, 1));
-        assert!(find(&[]).unwrap_err().contains("no CNI network in"));
+        assert!(
+            find(&[])
+                .unwrap_err()
+                .contains("no CNI network configuration in")
+        );
         let files = [
             ("1.conflist", json!({"name": "x"})),
             ("2.conflist", list("b")),
         ];
         let error = find(&files).unwrap_err();
-        assert!(error.contains("1.conflist is no CNI network"), "{error}");
+        assert!(error.contains("1.conflist: it has no"), "{error}");
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub enum Version {
 
 /// A version that Pintle does not speak.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("CNI version {0:?} is not among 0.3.1, 0.4.0, 1.0.0 and 1.1.0")]
+#[error("unsupported CNI version {0:?}: expected 0.3.1, 0.4.0, 1.0.0 or 1.1.0")]
 pub struct UnknownVersion(pub String);
 
 impl Version {

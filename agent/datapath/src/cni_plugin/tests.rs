@@ -116,7 +116,7 @@ fn what_is_wrong_has_the_code_of_the_specification() {
         document
     };
     for (command, document, code, words) in [
-        ("ADD", json!([]), code::DECODE, "no object"),
+        ("ADD", json!([]), code::DECODE, "expected a JSON object"),
         (
             "ADD",
             without("cniVersion"),
@@ -129,7 +129,7 @@ fn what_is_wrong_has_the_code_of_the_specification() {
             "CHECK",
             config("0.3.1"),
             code::INCOMPATIBLE_VERSION,
-            "since 0.4.0",
+            "requires CNI version 0.4.0",
         ),
         ("ADD", without("name"), code::INVALID_CONFIGURATION, "name"),
         (

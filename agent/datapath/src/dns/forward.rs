@@ -30,9 +30,9 @@ const CACHE_SIZE: usize = 10_000;
 /// Why a name could not be resolved.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ForwardError {
-    #[error("the host has no DNS server to ask")]
+    #[error("no upstream nameservers configured")]
     NoServers,
-    #[error("no DNS server answered")]
+    #[error("no upstream nameserver responded")]
     NoAnswer(#[source] io::Error),
 }
 
@@ -139,7 +139,7 @@ impl Forwarder {
                     Ok(message) if is_final(message.metadata.response_code) => return Ok(message),
                     Ok(message) => refusal = Some(message),
                     Err(error) => {
-                        tracing::debug!(%server, %error, name = %query.name(), "no DNS answer");
+                        tracing::debug!(%server, %error, name = %query.name(), "upstream DNS query failed");
                         last = error;
                     }
                 }
@@ -210,8 +210,8 @@ async fn ask_udp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Res
         let length = socket.recv(&mut buffer).await?;
         match Message::from_vec(&buffer[..length]) {
             Ok(answer) if is_answer(request, &answer) => return Ok(answer),
-            Ok(_) => tracing::debug!(%server, "DNS answer to another question"),
-            Err(error) => tracing::debug!(%server, %error, "unreadable DNS answer"),
+            Ok(_) => tracing::debug!(%server, "DNS response does not match the query"),
+            Err(error) => tracing::debug!(%server, %error, "failed to decode DNS response"),
         }
     }
 }

@@ -119,7 +119,7 @@ impl Handler {
                 authoritative: false,
             },
             Err(error) => {
-                tracing::debug!(name = %question.name(), %error, "name not resolved");
+                tracing::debug!(name = %question.name(), %error, "failed to resolve name");
                 failure(ResponseCode::ServFail)
             }
         }
@@ -173,7 +173,7 @@ impl RequestHandler for Handler {
         match response_handle.send_response(response).await {
             Ok(info) => info,
             Err(error) => {
-                tracing::debug!(client = %request.src(), %error, "DNS answer not sent");
+                tracing::debug!(client = %request.src(), %error, "failed to send DNS response");
                 let mut metadata = Metadata::response_from_request(&request.metadata);
                 metadata.response_code = ResponseCode::ServFail;
                 hickory_proto::op::Header {

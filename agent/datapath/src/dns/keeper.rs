@@ -54,7 +54,7 @@ impl Keeper {
 
     pub(super) fn end(self) {
         if let Err(error) = pidfd_send_signal(&self.0, Signal::KILL) {
-            tracing::debug!(%error, "the keeper of the DNS sockets had ended");
+            tracing::debug!(%error, "the process that holds the DNS sockets had already exited");
         }
     }
 }

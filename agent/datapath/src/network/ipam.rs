@@ -34,10 +34,10 @@ pub enum IpamError {
     #[error("no free pod address in {0}; hint: remove pods from this node")]
     Exhausted(Ipv4Net),
     /// The uid cannot be a file name.
-    #[error("`{0}` is no pod uid")]
+    #[error("invalid pod UID `{0}`")]
     Uid(String),
     /// The directory of the leases cannot be used.
-    #[error("cannot use the directory of address leases {path}")]
+    #[error("failed to access the address lease directory {path}")]
     Directory {
         /// The directory.
         path: PathBuf,
@@ -45,7 +45,7 @@ pub enum IpamError {
         source: io::Error,
     },
     /// A lease cannot be written.
-    #[error("cannot write the address lease {path}")]
+    #[error("failed to write the address lease {path}")]
     Write {
         /// The file.
         path: PathBuf,
@@ -53,7 +53,7 @@ pub enum IpamError {
         source: io::Error,
     },
     /// A lease cannot be removed.
-    #[error("cannot remove the address lease {path}")]
+    #[error("failed to remove the address lease {path}")]
     Remove {
         /// The file.
         path: PathBuf,
@@ -102,7 +102,7 @@ impl Ipam {
             let address = read(&entry.path())
                 .filter(|address| is_uid(&name) && !ipam.taken.contains(address));
             let Some(address) = address else {
-                tracing::warn!(lease = %entry.path().display(), "removing what is no address lease");
+                tracing::warn!(lease = %entry.path().display(), "removing an invalid address lease");
                 remove_file(&entry.path())?;
                 continue;
             };

@@ -310,7 +310,7 @@ impl Node {
             tracing::warn!(
                 pod = pod.name,
                 error,
-                "the pod may get answers to datagrams of the node"
+                "failed to reserve UDP hostPorts; the pod may receive replies meant for the node"
             );
         }
     }
@@ -319,7 +319,10 @@ impl Node {
     fn release_ports(&self, is_gone: impl Fn(&str) -> bool) {
         if let Err(error) = self.reserved.release(is_gone) {
             let error = error::chain(&error);
-            tracing::warn!(error, "ports of pods that are gone stay reserved");
+            tracing::warn!(
+                error,
+                "failed to release the reserved ports of deleted pods"
+            );
         }
     }
 
@@ -527,13 +530,13 @@ impl Node {
         let present = netlink.addresses(link.index)?;
         for address in &present {
             if !own.contains(&Some(*address)) && !addresses.contains(address) {
-                tracing::info!(%address, "this node does not answer for a load balancer's address any more");
+                tracing::info!(%address, "stopped announcing a LoadBalancer address");
                 netlink.delete_address(link.index, *address)?;
             }
         }
         for address in addresses {
             if !present.contains(address) {
-                tracing::info!(%address, "this node answers for a load balancer's address");
+                tracing::info!(%address, "announcing a LoadBalancer address");
                 netlink.add_address(link.index, *address)?;
             }
         }
@@ -550,11 +553,11 @@ impl Node {
         let mut present = netlink.balanced_addresses()?;
         present.retain(|balanced| balanced.metric == metric);
         for balanced in present.iter().filter(|it| !wanted.contains(it)) {
-            tracing::info!(address = %balanced.address, "this node does not answer for a load balancer's address any more");
+            tracing::info!(address = %balanced.address, "stopped announcing a LoadBalancer address");
             netlink.delete_address(balanced.index, balanced.address)?;
         }
         for balanced in wanted.iter().filter(|it| !present.contains(it)) {
-            tracing::info!(address = %balanced.address, "this node answers for a load balancer's address");
+            tracing::info!(address = %balanced.address, "announcing a LoadBalancer address");
             netlink.add_balanced_address(balanced)?;
         }
         Ok(())
@@ -596,7 +599,7 @@ impl Node {
             {
                 continue;
             }
-            tracing::info!(uid, "giving back the address of a pod that is gone");
+            tracing::info!(uid, "releasing the address of a deleted pod");
             self.desired.lock().sandboxes.remove(&uid);
             ipam.release(&uid)?;
         }
@@ -617,10 +620,7 @@ impl Node {
                 && is_marked(link.alias.as_deref(), instance)
                 && !kept.iter().any(|(name, _)| *name == link.name)
             {
-                tracing::info!(
-                    link = link.name,
-                    "removing the interface of a pod that is gone"
-                );
+                tracing::info!(link = link.name, "removing the interface of a deleted pod");
                 netlink.delete_link(link.index)?;
             }
         }
@@ -864,7 +864,7 @@ fn remove_masquerade(instance: &str) {
         nft::remove::<Ipv6Addr>(&name),
     ] {
         if let Err(error) = removed {
-            tracing::debug!(%error, "no masquerade table removed");
+            tracing::debug!(%error, "failed to remove the masquerade table");
         }
     }
 }
@@ -877,7 +877,7 @@ fn listen_to_routers() {
         let setting = interface.path().join("accept_ra");
         let listens = std::fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1");
         if listens && let Err(error) = std::fs::write(&setting, "2") {
-            tracing::warn!(%error, setting = %setting.display(), "routes of IPv6 may be lost");
+            tracing::warn!(%error, setting = %setting.display(), "failed to set accept_ra; IPv6 routes may be lost");
         }
     }
 }

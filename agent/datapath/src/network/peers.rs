@@ -65,7 +65,7 @@ impl Peers<'_> {
             }
             let was_overlaid = present.overlaid.contains(&peer.pods);
             let Err(error) = self.connect(netlink, peer) else {
-                tracing::info!(node = peer.name, pods = %peer.pods, via = %peer.address, "route to a node's pods");
+                tracing::info!(node = peer.name, pods = %peer.pods, via = %peer.address, "using a direct route to a node's pods");
                 if let Some(link) = link.filter(|_| was_overlaid) {
                     overlay::disconnect(netlink, link, peer.pods)?;
                 }
@@ -84,13 +84,13 @@ impl Peers<'_> {
             };
             if let Err(error) = overlaid {
                 problems.push(format!(
-                    "cannot reach the pods of node {} ({}): it shares no link with this one, and VXLAN setup failed ({}); hint: load the vxlan kernel module",
+                    "cannot reach the pods of node {} ({}): it is not on this node's L2 network, and VXLAN setup failed ({}); hint: load the vxlan kernel module",
                     peer.name, peer.pods, error::chain(&error)
                 ));
                 continue;
             }
             if !was_overlaid {
-                tracing::info!(node = peer.name, pods = %peer.pods, at = %peer.address, "overlay to a node's pods");
+                tracing::info!(node = peer.name, pods = %peer.pods, at = %peer.address, "using VXLAN to reach a node's pods");
             }
         }
         if let Some(link) = link.filter(|_| overlay.is_none()) {

@@ -61,7 +61,7 @@ pub enum PluginsError {
     Plugin(#[from] CallError),
     /// A pod asks for what no plugin of the network can do.
     #[error(
-        "the pod asks for {what}, and no plugin of the network {network} has the capability `{capability}`"
+        "the pod requests {what}, and no plugin of the network {network} has the capability `{capability}`"
     )]
     Capability {
         /// In words.
@@ -72,10 +72,10 @@ pub enum PluginsError {
         network: String,
     },
     /// The plugins gave the pod no address.
-    #[error("the plugins of the network {0} gave the pod no address")]
+    #[error("the CNI plugins of network {0} assigned no address to the pod")]
     NoAddress(String),
     /// A file or mount cannot be made, read or removed.
-    #[error("cannot {operation} {path}")]
+    #[error("failed to {operation} {path}")]
     File {
         /// What was tried.
         operation: &'static str,
@@ -264,11 +264,11 @@ impl Plugins {
     pub(super) async fn reconcile(&self, live: impl Fn(&str) -> bool) -> Vec<IpAddr> {
         let uids: Vec<String> = self.entries.lock().keys().cloned().collect();
         for uid in uids.iter().filter(|uid| !live(uid)) {
-            tracing::info!(uid, "taking a pod that is gone off its network");
+            tracing::info!(uid, "detaching a deleted pod from its CNI network");
             if let Err(error) = self.detach(uid).await {
                 tracing::warn!(
                     uid,
-                    "tried again at the next start: {}",
+                    "CNI DEL failed; retrying at the next start: {}",
                     error::chain(&error)
                 );
             }
@@ -276,7 +276,10 @@ impl Plugins {
         if self.are_wanted()
             && let Err(error) = self.collect().await
         {
-            tracing::warn!("plugins may keep what pods had: {}", error::chain(&error));
+            tracing::warn!(
+                "CNI GC failed; plugins may leak resources of deleted pods: {}",
+                error::chain(&error)
+            );
         }
         let entries: Vec<Entry> = self.entries.lock().values().cloned().collect();
         let mut stay = Vec::new();
@@ -329,16 +332,8 @@ fn check_capabilities(
     network: &NetworkList,
 ) -> Result<Option<String>, PluginsError> {
     for (is_asked, what, capability) in [
-        (
-            !pod.addresses.is_empty(),
-            "an address of its own choice",
-            "ips",
-        ),
-        (
-            pod.hardware.is_some(),
-            "a hardware address of its own choice",
-            "mac",
-        ),
+        (!pod.addresses.is_empty(), "a static IP address", "ips"),
+        (pod.hardware.is_some(), "a static MAC address", "mac"),
     ] {
         if is_asked && !network.has_capability(capability) {
             return Err(PluginsError::Capability {
@@ -461,7 +456,7 @@ fn read_all(state_dir: &Path) -> Result<Vec<(String, Joined)>, PluginsError> {
             // What was not in its place yet is older than what is there.
             Ok(joined) if !uid.starts_with('.') => all.push((uid, joined)),
             _ => {
-                tracing::warn!(path = %path.display(), "removing what says nothing of a pod");
+                tracing::warn!(path = %path.display(), "removing an invalid CNI attachment record");
                 remove(&path, |path| std::fs::remove_file(path))?;
             }
         }
@@ -497,7 +492,7 @@ fn hold(netns: &Path, held: &Path) -> Result<(), PluginsError> {
         mount_change(held, MountPropagationFlags::PRIVATE)?;
         Ok(())
     };
-    bound().map_err(file("hold a network namespace at", held))
+    bound().map_err(file("bind-mount a network namespace at", held))
 }
 
 fn release(held: &Path) -> Result<(), PluginsError> {

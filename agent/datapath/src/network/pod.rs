@@ -257,7 +257,7 @@ pub(super) fn set_ipv6(interface: &str, on: bool) {
     for (name, value) in settings {
         let setting = format!("net/ipv6/conf/{interface}/{name}");
         if let Err(error) = set_sysctl(&setting, value) {
-            tracing::debug!(%error, "IPv6 stays as it is");
+            tracing::debug!(%error, "failed to set an IPv6 sysctl");
         }
     }
 }

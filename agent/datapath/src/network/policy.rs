@@ -98,7 +98,9 @@ impl Policies {
             if self.synchroniser.is_synced() {
                 for asker in waiting.drain(..) {
                     if asker.send(()).is_err() {
-                        tracing::debug!("a pod is not connected any more");
+                        tracing::debug!(
+                            "pod network setup was cancelled before the policy sync finished"
+                        );
                     }
                 }
             }
@@ -112,7 +114,7 @@ impl Policies {
                 return false;
             }
             if let Some(problem) = &problem {
-                tracing::error!(problem, "network policies are not enforced in full");
+                tracing::error!(problem, "NetworkPolicies are not fully enforced");
             }
             *known = problem;
             true
@@ -139,8 +141,6 @@ impl PolicyHandle {
     /// What is wrong, in one line for people.
     pub(super) fn problem(&self) -> Option<String> {
         let problem = self.problem.borrow().clone()?;
-        Some(format!(
-            "network policies are not enforced in full: {problem}"
-        ))
+        Some(format!("NetworkPolicies are not fully enforced: {problem}"))
     }
 }

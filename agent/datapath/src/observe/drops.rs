@@ -61,10 +61,10 @@ impl Default for Drops {
 #[derive(Debug, thiserror::Error)]
 pub enum DropsError {
     /// The ring buffer cannot be opened.
-    #[error("cannot open the BPF ring buffer {}", map::DROPPED)]
+    #[error("failed to open the BPF ring buffer {}", map::DROPPED)]
     Open(#[from] MapError),
     /// It cannot be waited for.
-    #[error("cannot wait for the BPF ring buffer {}", map::DROPPED)]
+    #[error("failed to poll the BPF ring buffer {}", map::DROPPED)]
     Wait(#[from] io::Error),
 }
 

@@ -47,7 +47,7 @@ pub enum FlowsError {
     #[error(transparent)]
     Maps(#[from] MapsError),
     /// One of them cannot be used.
-    #[error("cannot access the BPF map {map}")]
+    #[error("failed to access the BPF map {map}")]
     Access {
         /// Its name.
         map: &'static str,
@@ -55,10 +55,10 @@ pub enum FlowsError {
         source: MapError,
     },
     /// The clock that the programs read cannot be read.
-    #[error("cannot read the monotonic clock")]
+    #[error("failed to read the monotonic clock")]
     Clock(#[source] io::Error),
     /// The ring buffer cannot be waited for.
-    #[error("cannot wait for the BPF ring buffer {}", map::FLOW_EVENTS)]
+    #[error("failed to poll the BPF ring buffer {}", map::FLOW_EVENTS)]
     Wait(#[source] io::Error),
 }
 
@@ -198,7 +198,7 @@ impl FlowReader {
 
     pub(super) fn tell(&self, news: News) {
         if self.news.send(news).is_err() {
-            tracing::trace!("the last subscriber has left");
+            tracing::trace!("the last subscriber disconnected");
         }
     }
 }

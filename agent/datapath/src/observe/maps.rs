@@ -23,11 +23,11 @@ use crate::sys::bpf::entries::{Layout, count, count_of, entries, sums};
 pub enum MapsError {
     /// There are none.
     #[error(
-        "no data path is at {0}: no node has run here since the machine started, or its `pintle` is of another version"
+        "no data path found at {0}: no node has run since boot, or it runs a different `pintle` version"
     )]
     None(PathBuf),
     /// One of them cannot be read.
-    #[error("cannot read the BPF map {map}")]
+    #[error("failed to read the BPF map {map}")]
     Read {
         /// Its name.
         map: String,

@@ -55,7 +55,7 @@ pub fn register(maps: &LiveMaps, names: &Names, root: &mut Registry) -> Result<(
     }
     registry.register(
         "dropped",
-        "Packets and connections that did not get through, by reason",
+        "Dropped packets and rejected connections, by reason",
         dropped,
     );
     pods(maps, names, registry)?;
@@ -70,8 +70,12 @@ pub fn register(maps: &LiveMaps, names: &Names, root: &mut Registry) -> Result<(
         entries.get_or_create(&labels).set(number(usage.entries));
         capacity.get_or_create(&labels).set(number(usage.capacity));
     }
-    registry.register("map_entries", "Entries of the BPF maps", entries);
-    registry.register("map_capacity", "Entries they have room for", capacity);
+    registry.register("map_entries", "Number of entries in each BPF map", entries);
+    registry.register(
+        "map_capacity",
+        "Maximum number of entries in each BPF map",
+        capacity,
+    );
     Ok(())
 }
 
@@ -90,7 +94,7 @@ fn pods(maps: &LiveMaps, names: &Names, registry: &mut Registry) -> Result<(), M
     }
     registry.register(
         "pod_policy_dropped",
-        "Packets that a pod's NetworkPolicies did not let pass",
+        "Packets denied by a pod's NetworkPolicies",
         denied,
     );
     Ok(())
@@ -113,12 +117,12 @@ fn services(maps: &LiveMaps, names: &Names, registry: &mut Registry) -> Result<(
     }
     registry.register(
         "service_connections",
-        "Connections, and flows over UDP, that this node gave an endpoint, by Service",
+        "Connections and UDP flows that this node load-balanced to an endpoint, by Service",
         connections,
     );
     registry.register(
         "service_refused",
-        "Those that it refused, because there is no endpoint or the client may not",
+        "Connections refused because the Service has no endpoint or the client is not allowed",
         refused,
     );
     Ok(())

@@ -31,17 +31,17 @@ const TCP: u8 = 6;
 pub enum TraceError {
     /// Nothing has that name.
     #[error(
-        "{0}: this node knows no {1} of that name; give NAMESPACE/NAME where the namespace is not `default`, or an address"
+        "{0}: no such {1} is known to this node; use NAMESPACE/NAME outside the `default` namespace, or an address"
     )]
     Unknown(String, &'static str),
     /// It has an address nobody knows yet.
     #[error("{0} has no address yet")]
     NoAddress(String),
     /// The port is missing, and there is not just one.
-    #[error("{0}: to which port? It has {1}; give one, as in {0}:80 or {0}:53/UDP")]
+    #[error("{0}: a port is required (known ports: {1}), as in {0}:80 or {0}:53/UDP")]
     WhichPort(String, String),
     /// What is given as a port is none.
-    #[error("{0}: there is no port {1}; it has {2}")]
+    #[error("{0}: port {1} not found (known ports: {2})")]
     NoSuchPort(String, String, String),
     /// The maps cannot be read.
     #[error(transparent)]
@@ -50,7 +50,7 @@ pub enum TraceError {
     #[error("failed to list the addresses of this machine")]
     Addresses(#[source] std::io::Error),
     /// The kernel's routes cannot be read.
-    #[error("cannot read the routes of this machine")]
+    #[error("failed to read the routes of this machine")]
     Routes(#[from] NetlinkError),
 }
 
@@ -176,15 +176,13 @@ impl View {
         }
         let (all, none) = (endpoints.len(), blocked.len());
         if all > TOLD {
-            let words = format!("{} more endpoints were looked at", all - TOLD);
+            let words = format!("{} more endpoints were checked", all - TOLD);
             trace.step("service", Outcome::Ok, words);
         }
         if none == all {
             trace.blocked_by = blocked.into_iter().next();
         } else if none > 0 {
-            let words = format!(
-                "connections that get one of {none} of the {all} endpoints do not get through"
-            );
+            let words = format!("connections to {none} of the {all} endpoints are blocked");
             trace.step("service", Outcome::Blocked, words);
         }
         Ok(trace)
@@ -333,10 +331,10 @@ impl View {
                         service.metadata.name.as_ref() == Some(&owner.name) && !is_proxied(service)
                     });
                 let words = if is_foreign {
-                    format!("{owner} is left to another proxy by its label {PROXY_NAME}")
+                    format!("{owner} is handled by another proxy (label {PROXY_NAME})")
                 } else {
                     format!(
-                        "{owner} has this address, but this node's data path does not translate it for such a client; see `pintle status`"
+                        "{owner} has this address, but this node's data path does not translate it for this client; see `pintle status`"
                     )
                 };
                 trace.block("service", words);
@@ -364,8 +362,9 @@ impl View {
         };
         let name = own.map_or_else(|| "a Service".to_owned(), ToString::to_string);
         if !self.admits(frontend, source)? {
-            let words =
-                format!("{name} is not for this client there: see its loadBalancerSourceRanges");
+            let words = format!(
+                "{name} does not allow this client at this address: see its loadBalancerSourceRanges"
+            );
             trace.block("service", words);
             return Ok(None);
         }
@@ -383,7 +382,7 @@ impl View {
         backends.sort_unstable();
         if backends.is_empty() {
             let words = if frontend.flags & ELSEWHERE == 0 {
-                format!("{name} has no endpoint that is ready, so it is refused at once")
+                format!("{name} has no ready endpoints, so the connection is refused")
             } else {
                 format!(
                     "{name} has no endpoint on this node, and its traffic policy is Local, so it is not served here"
@@ -398,7 +397,7 @@ impl View {
             .map(|(address, port)| format!("{} port {port}", self.names.describe(*address)))
             .collect();
         let more = if backends.len() > TOLD { ", …" } else { "" };
-        let words = format!("{name} leads to {}{more}", listed.join(", "));
+        let words = format!("{name} forwards to {}{more}", listed.join(", "));
         trace.step("service", Outcome::Ok, words);
         Ok(Some(backends))
     }
@@ -504,7 +503,7 @@ impl View {
             let is_exempt = own == remote || is_own_node;
             if set != 0 && !is_exempt && !sets.allow(set, remote, end.protocol, end.port) {
                 let words = format!(
-                    "{words}, but the kernel does not have it yet (rule set {set}); see `pintle status`"
+                    "{words}, but the BPF maps are not updated yet (rule set {set}); see `pintle status`"
                 );
                 trace.block("policy", words);
                 return Ok(());
@@ -519,8 +518,8 @@ impl View {
         if !source.is_here {
             let node = self.node_of(source.address);
             let words = match node {
-                Some(node) => format!("is decided on node {node}; run this there to see it"),
-                None => "is decided outside the cluster".to_owned(),
+                Some(node) => format!("determined on node {node}; run the trace there to see it"),
+                None => "determined outside the cluster".to_owned(),
             };
             trace.step("route", Outcome::Ok, words);
             return Ok(());
@@ -531,10 +530,10 @@ impl View {
             // nix returns an empty name for an index that does not exist.
             match name.filter(|name| !name.is_empty()) {
                 Some(name) => {
-                    let words = format!("on this node, straight into the pod's interface ({name})");
+                    let words = format!("local delivery to the pod's interface ({name})");
                     trace.step("route", Outcome::Ok, words);
                 }
-                None => trace.block("route", "the pod's interface is gone".to_owned()),
+                None => trace.block("route", "the pod's interface no longer exists".to_owned()),
             }
             return Ok(());
         }
@@ -543,7 +542,11 @@ impl View {
         if (own.is_some() && self.names.node(end.address) == own.as_deref())
             || local_addresses().any(|(_, address)| address == end.address)
         {
-            trace.step("route", Outcome::Ok, "to this node itself".to_owned());
+            trace.step(
+                "route",
+                Outcome::Ok,
+                "local delivery to this node".to_owned(),
+            );
             return self.filter(source, end, None, trace);
         }
         let node = self.node_of(end.address);
@@ -553,8 +556,8 @@ impl View {
         match way {
             Some(way) if way.interface.is_some() => {
                 let by = way.gateway.map_or_else(
-                    || "on the link of".to_owned(),
-                    |gateway| format!("by way of {gateway} over"),
+                    || "directly on".to_owned(),
+                    |gateway| format!("via {gateway} on"),
                 );
                 let interface = way.interface.unwrap_or_default();
                 let words = format!("{node}{by} {interface} (route {})", way.range);
@@ -563,7 +566,7 @@ impl View {
             }
             Some(way) => {
                 let words = format!(
-                    "nobody is at {}: the route {} ends here",
+                    "{} is unreachable: route {} has no next hop",
                     end.address, way.range
                 );
                 trace.block("route", words);
@@ -652,7 +655,7 @@ fn choose(
             .map(|(_, port, protocol)| format!("{port}/{}", protocol_name(*protocol)));
         let ports: Vec<String> = ports.collect();
         if ports.is_empty() {
-            "none that is known".to_owned()
+            "none".to_owned()
         } else {
             ports.join(", ")
         }

@@ -53,7 +53,7 @@ pub(super) fn unmount_own(directory: &Path) {
         return;
     }
     if let Err(error) = rustix::mount::unmount(&point, UnmountFlags::DETACH) {
-        tracing::debug!(path = %point.display(), %error, "bpffs stays mounted");
+        tracing::debug!(path = %point.display(), %error, "failed to unmount bpffs");
     }
 }
 

@@ -76,7 +76,7 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../agent-ebpf/pintl
 #[derive(Debug, thiserror::Error)]
 pub enum DataPathError {
     /// bpffs is not mounted and cannot be.
-    #[error("cannot mount bpffs at {path}; hint: `pintle` needs to run as root")]
+    #[error("failed to mount bpffs at {path}; hint: `pintle` needs to run as root")]
     Mount {
         /// The mount point.
         path: PathBuf,
@@ -84,7 +84,7 @@ pub enum DataPathError {
         source: io::Error,
     },
     /// A directory for pins cannot be made.
-    #[error("cannot create {path} for pinned BPF objects")]
+    #[error("failed to create {path} for pinned BPF objects")]
     CreateDirectory {
         /// The directory.
         path: PathBuf,
@@ -92,7 +92,7 @@ pub enum DataPathError {
         source: io::Error,
     },
     /// A pin cannot be removed.
-    #[error("cannot remove {path}")]
+    #[error("failed to remove {path}")]
     RemovePin {
         /// The pin.
         path: PathBuf,
@@ -100,15 +100,17 @@ pub enum DataPathError {
         source: io::Error,
     },
     /// The kernel does not take the object.
-    #[error("cannot load the BPF programs; hint: Linux 6.1 with BPF and BTF is needed")]
+    #[error(
+        "failed to load the BPF programs; hint: Linux 6.1 or newer with BPF and BTF is required"
+    )]
     Load(#[source] Box<EbpfError>),
     /// The object lacks a program or map that this program knows.
     #[error(
-        "the BPF programs in this `pintle` are older than it: they have no `{0}`; hint: build it with `cargo xtask build`"
+        "the BPF object embedded in `pintle` is out of date: `{0}` is missing; hint: rebuild with `cargo xtask build`"
     )]
     Missing(&'static str),
     /// The kernel does not take one program.
-    #[error("cannot load the BPF program `{name}`")]
+    #[error("failed to load the BPF program `{name}`")]
     LoadProgram {
         /// Its name.
         name: &'static str,
@@ -116,7 +118,7 @@ pub enum DataPathError {
         source: Box<ProgramError>,
     },
     /// The cgroup to attach to cannot be opened.
-    #[error("cannot open the cgroup {path}; hint: cgroup v2 must be mounted")]
+    #[error("failed to open the cgroup {path}; hint: cgroup v2 must be mounted")]
     OpenCgroup {
         /// Its directory.
         path: PathBuf,
@@ -124,7 +126,7 @@ pub enum DataPathError {
         source: io::Error,
     },
     /// A program cannot be attached.
-    #[error("cannot attach the BPF program `{name}` to {target}")]
+    #[error("failed to attach the BPF program `{name}` to {target}")]
     Attach {
         /// Its name.
         name: &'static str,
@@ -134,7 +136,7 @@ pub enum DataPathError {
         source: Box<ProgramError>,
     },
     /// A link or map cannot be pinned.
-    #[error("cannot pin a BPF object at {path}")]
+    #[error("failed to pin a BPF object at {path}")]
     Pin {
         /// The pin.
         path: PathBuf,
@@ -142,7 +144,7 @@ pub enum DataPathError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// A pinned link cannot be opened or given another program.
-    #[error("cannot replace the program of the BPF link {path}")]
+    #[error("failed to replace the program of the BPF link {path}")]
     ReplaceLink {
         /// The pin.
         path: PathBuf,
@@ -150,10 +152,10 @@ pub enum DataPathError {
         source: io::Error,
     },
     /// The network namespace cannot be identified.
-    #[error("cannot identify the network namespace")]
+    #[error("failed to identify the network namespace")]
     Namespace(#[source] io::Error),
     /// The monotonic clock cannot be read.
-    #[error("cannot read the monotonic clock")]
+    #[error("failed to read the monotonic clock")]
     Clock(#[source] io::Error),
     /// A map has no room for another entry.
     #[error(
@@ -164,7 +166,7 @@ pub enum DataPathError {
         map: &'static str,
     },
     /// A map cannot be read or written.
-    #[error("cannot access the BPF map {map}")]
+    #[error("failed to access the BPF map {map}")]
     Map {
         /// Its name.
         map: &'static str,

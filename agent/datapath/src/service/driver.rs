@@ -41,22 +41,22 @@ pub(crate) enum Driver {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Hindrance {
     /// The driver hides from programs which of the interface's networks a frame is from.
-    #[error("VLANs are on top of it")]
+    #[error("it has VLAN subinterfaces")]
     Vlans,
     /// There is no such thing in the driver.
-    #[error("its driver runs no XDP programs")]
+    #[error("its driver does not support XDP")]
     Driver,
     /// A veth whose other end does not look for frames.
-    #[error("the other end of this veth takes no frames of XDP programs; hint: turn GRO on there")]
+    #[error("the veth peer does not accept XDP frames; hint: enable GRO on the peer")]
     OtherEnd,
     /// The kernel does not tell of what is at the other end of a veth.
-    #[error("it is a veth, and this kernel does not tell whether XDP can send there (Linux 6.3)")]
+    #[error("it is a veth, and detecting its XDP support requires Linux 6.3")]
     Unknown,
     /// The interface is gone, or nothing can be asked.
-    #[error("its driver is not known")]
+    #[error("its driver is unknown")]
     Netlink(#[from] NetlinkError),
     /// The kernel answers something else.
-    #[error("what its driver can is not known")]
+    #[error("its driver's XDP features are unknown")]
     Features(#[source] io::Error),
 }
 

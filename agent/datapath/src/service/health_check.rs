@@ -91,7 +91,7 @@ async fn serve(port: u16, checks: watch::Receiver<HealthChecks>) {
     let listener = loop {
         match listen(port) {
             Ok(listener) => break listener,
-            Err(error) => tracing::warn!(port, %error, "cannot answer health checks"),
+            Err(error) => tracing::warn!(port, %error, "failed to serve the healthCheckNodePort"),
         }
         tokio::time::sleep(RETRY).await;
     };
@@ -110,7 +110,7 @@ async fn serve(port: u16, checks: watch::Receiver<HealthChecks>) {
                     connections.spawn(http.serve_connection(TokioIo::new(stream), service));
                 }
                 Err(error) => {
-                    tracing::debug!(port, %error, "accept");
+                    tracing::debug!(port, %error, "failed to accept a connection");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             },

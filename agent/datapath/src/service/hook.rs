@@ -97,7 +97,7 @@ impl Hook<'_> {
         let program = classifier(ebpf, self.program)?;
         // Fails when the qdisc is there already; if it is not, attaching says so.
         if let Err(error) = qdisc_add_clsact(self.interface) {
-            tracing::debug!(interface = self.interface, %error, "clsact not added");
+            tracing::debug!(interface = self.interface, %error, "failed to add the clsact qdisc");
         }
         let id = match self.attached() {
             Some(existing) => program.attach_to_link(existing).ok(),

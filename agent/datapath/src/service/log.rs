@@ -52,7 +52,7 @@ impl ProgramLog {
         let watched = match watched {
             Ok(watched) => watched,
             Err(error) => {
-                tracing::warn!(%error, "the BPF programs' log cannot be read");
+                tracing::warn!(%error, "failed to read the BPF programs' log");
                 return;
             }
         };

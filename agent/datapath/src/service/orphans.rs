@@ -119,7 +119,7 @@ pub(super) async fn end(orphans: Vec<Orphan>) {
         Ok(found) => {
             join_all(found.into_iter().map(Suspects::end)).await;
         }
-        Err(error) => tracing::error!(%error, "connections to endpoints that are gone stay"),
+        Err(error) => tracing::error!(%error, "failed to abort connections to removed endpoints"),
     }
 }
 
@@ -244,7 +244,7 @@ async fn is_unanswered(to: SocketAddr, socket: TcpSocket) -> bool {
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "connections to endpoints that are gone wait until TCP gives up");
+    tracing::warn!(%error, "connections to removed endpoints will hang until the TCP timeout");
 }
 
 #[cfg(test)]

@@ -116,7 +116,7 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
     match bytes {
         Some(bytes) if bytes >= LEAST => Ok(bytes),
         _ => Err(format!(
-            "`{text}`: give an amount such as 64Mi, of at least {}Mi",
+            "invalid size `{text}`: expected at least {}Mi, such as 64Mi",
             LEAST >> 20
         )),
     }

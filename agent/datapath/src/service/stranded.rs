@@ -83,12 +83,12 @@ pub(super) fn reconnect(data_path: &DataPath, stranded: &[Stranded]) {
         let one = same.swap_remove(current);
         if let Err(error) = one.connect(data_path, &socket) {
             let error = error::chain(&error);
-            tracing::warn!(service = %one.service(&aliases), error, "a UDP socket goes on sending to an endpoint that is gone");
+            tracing::warn!(service = %one.service(&aliases), error, "failed to reconnect a UDP socket; it keeps sending to a removed endpoint");
         }
     }
     for closed in named.into_values().flatten() {
         if let Err(error) = data_path.forget_closed(&closed.flow, closed.backend) {
-            tracing::debug!(%error, "a closed socket stays in the map");
+            tracing::debug!(%error, "failed to remove a closed socket from the BPF map");
         }
     }
 }
@@ -98,7 +98,7 @@ pub(super) fn reconnect(data_path: &DataPath, stranded: &[Stranded]) {
 enum ReconnectError {
     #[error(transparent)]
     Map(#[from] DataPathError),
-    #[error("cannot connect it to {to}")]
+    #[error("failed to reconnect the socket to {to}")]
     Connect { to: SocketAddr, source: io::Error },
 }
 
@@ -197,7 +197,7 @@ fn find(peers: &Peers) -> Vec<(UdpSocket, Backend)> {
                     found.push((socket, peer));
                 }
                 Some(Err(error)) => {
-                    tracing::debug!(?pid, %error, "cannot reach a process's socket");
+                    tracing::debug!(?pid, %error, "failed to access a process's socket");
                 }
                 None => {}
             }

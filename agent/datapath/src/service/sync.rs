@@ -348,7 +348,7 @@ impl Synchroniser {
             Ok(connections) => departures.orphans(connections, table, &self.site.aliases),
             Err(error) => {
                 let error = error::chain(&error);
-                tracing::warn!(error, "connections to endpoints that are gone stay");
+                tracing::warn!(error, "failed to abort connections to removed endpoints");
                 Vec::new()
             }
         }
@@ -418,7 +418,7 @@ impl Synchroniser {
                 if outside != self.outside
                     && let Some(how) = &outside
                 {
-                    tracing::info!("clients outside the cluster are served {how}");
+                    tracing::info!("external traffic is served {how}");
                 }
                 self.outside = outside;
                 (self.serving, self.unreachable) = (wanted, None);
@@ -494,7 +494,7 @@ impl Synchroniser {
                 let error = error::chain(&error);
                 tracing::warn!(
                     error,
-                    "IPv6 addresses that are gone take room in the BPF maps"
+                    "failed to remove stale IPv6 addresses from the BPF maps"
                 );
             }
         }
@@ -655,9 +655,9 @@ impl Synchroniser {
         let crowded = || {
             let owner = self.table.as_ref()?.crowded()?;
             Some(format!(
-                "{owner}: any endpoint gets its connections, since no more than {TABLES} ports can have a \
-                 table for Maglev or weights; hint: a Service with the annotation {ALGORITHM}: random \
-                 needs none"
+                "{owner}: falling back to random endpoint selection, because at most {TABLES} \
+                 ports can have a lookup table for Maglev or weights; hint: a Service with the \
+                 annotation {ALGORITHM}: random needs none"
             ))
         };
         ServiceStatus {

@@ -81,7 +81,7 @@ impl Uplink {
         if !is_ethernet(name) {
             tracing::warn!(
                 interface = name,
-                "node ports are not served: this is no Ethernet link"
+                "NodePorts are not served: not an Ethernet interface"
             );
             return None;
         }

@@ -71,9 +71,9 @@ fn refusal(error: &ProgramError) -> String {
     };
     match code {
         Some(libc::EBUSY) => "another XDP program is attached to it".to_owned(),
-        Some(libc::EOPNOTSUPP) => "its driver runs no XDP programs".to_owned(),
+        Some(libc::EOPNOTSUPP) => "its driver does not support XDP".to_owned(),
         _ => format!(
-            "its driver refuses the XDP program: {}",
+            "its driver rejected the XDP program: {}",
             error::chain(error)
         ),
     }

@@ -153,9 +153,12 @@ impl Server {
             spec.ipc_namespace.as_ref(),
         );
         let log = Log::open(&spec.log_path).map_err(refused("open log"))?;
-        let (ours, theirs) = channel::pair().map_err(from_errno("make channel"))?;
+        let (ours, theirs) = channel::pair().map_err(from_errno("create channel"))?;
         let streams = (!spec.tty).then(|| pipes(spec.stdin));
-        let (stdio, streams) = streams.transpose().map_err(refused("make pipes"))?.unzip();
+        let (stdio, streams) = streams
+            .transpose()
+            .map_err(refused("create pipes"))?
+            .unzip();
         let (pid, pidfd) = self.fork_container(&spec, &modes, &cgroup, stdio, theirs)?;
         let shared_pids = modes[0] != NamespaceMode::Container;
         let state = ContainerState {
@@ -187,7 +190,7 @@ impl Server {
                 (Source::Stdout, streams.stdout),
                 (Source::Stderr, streams.stderr),
             ] {
-                nonblocking(&fd).map_err(refused("make pipes"))?;
+                nonblocking(&fd).map_err(refused("create pipes"))?;
                 container.outputs.push(Output::new(source, fd));
             }
             container.stdin = streams.stdin;
@@ -220,9 +223,12 @@ impl Server {
             return Err(CallError::WrongState { container, state });
         };
         let cgroup = open_cgroup(&crate::cgroup::for_exec(&target.cgroup, target.state.pid))?;
-        let (ours, theirs) = channel::pair().map_err(from_errno("make channel"))?;
+        let (ours, theirs) = channel::pair().map_err(from_errno("create channel"))?;
         let streams = (!spec.tty).then(|| pipes(spec.stdin));
-        let (stdio, streams) = streams.transpose().map_err(refused("make pipes"))?.unzip();
+        let (stdio, streams) = streams
+            .transpose()
+            .map_err(refused("create pipes"))?
+            .unzip();
         let forked = self.namespaces.fork(Choice::Of(member), cgroup.as_fd())?;
         drop(cgroup);
         let sys::Fork::Parent { pid, pidfd } = forked else {

@@ -147,7 +147,7 @@ impl Container {
             .and_then(|mut file| io::Write::write_all(&mut file, b"1"));
         let first = self.signal(libc::SIGKILL);
         if let (Err(error), Err(_)) = (whole, first) {
-            complain(&format!("kill {}: {error}", self.state.id));
+            complain(&format!("failed to kill {}: {error}", self.state.id));
         }
     }
 
@@ -187,7 +187,10 @@ impl Container {
         if !grace.is_zero()
             && let Err(error) = self.signal(signal)
         {
-            complain(&format!("signal {signal} to {}: {error}", self.state.id));
+            complain(&format!(
+                "failed to send signal {signal} to {}: {error}",
+                self.state.id
+            ));
         }
         self.stop = Some(Stop {
             deadline: Some(deadline),

@@ -146,7 +146,7 @@ impl Server {
             let setup = self.setups.swap_remove(index);
             let error = CallError::Setup {
                 step: "start".to_owned(),
-                message: "the process ended while it was set up".to_owned(),
+                message: "the process exited during setup".to_owned(),
             };
             return self.reply(setup.caller, Err(error), Vec::new());
         }

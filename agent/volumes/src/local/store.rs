@@ -38,7 +38,7 @@ pub enum StoreError {
     Lost(PathBuf),
     /// The volumes were on a disk of their own, which is not there.
     #[error(
-        "the disk of {} is not mounted: mount it, or remove {} if it is gone for good",
+        "the disk of {} is not mounted: mount it, or remove {} if it is permanently lost",
         root.display(), note.display()
     )]
     NoDisk {

@@ -126,7 +126,7 @@ impl Task {
         };
         if let Err(error) = &outcome {
             if matches!(error, PluginError::Waiting(_)) {
-                tracing::debug!(volume = self.name, ?operation, %error, "volume operation waits");
+                tracing::debug!(volume = self.name, ?operation, %error, "volume operation is waiting");
             } else {
                 tracing::warn!(volume = self.name, ?operation, %error, "volume operation failed");
             }
@@ -147,7 +147,7 @@ impl Task {
                 after.record()
             });
             if let Err(error) = self.store(record.flatten()).await {
-                tracing::warn!(volume = self.name, %error, "the volume's record is behind");
+                tracing::warn!(volume = self.name, %error, "failed to write the volume's record");
             }
         }
         self.with(|machine| machine.finish(Instant::now(), step, outcome));

@@ -65,7 +65,7 @@ pub(super) async fn fetch(room: &Volumes, pod: &Pod) -> Result<Tokens, VolumeErr
                 (Ok(token), _) => token,
                 // The old one may still do.
                 (Err(error), Some((value, times))) if times.expires() > now => {
-                    tracing::warn!(%error, "cannot renew a service-account token");
+                    tracing::warn!(%error, "failed to renew a service-account token");
                     Token {
                         value,
                         refresh_at: Some(clock::add(now, RETRY)),

@@ -56,7 +56,7 @@ impl<T> Configurations<T> {
                     _ => match entry.object_with_version() {
                         Ok(object) => Arc::new((self.compile)(&object)),
                         Err(status) => {
-                            tracing::error!(key = entry.object_key(), %status, "stored object does not decode");
+                            tracing::error!(key = entry.object_key(), %status, "failed to decode a stored object");
                             continue;
                         }
                     },

@@ -191,7 +191,10 @@ impl Aggregator {
         if code.is_redirection() && response.headers().contains_key(LOCATION) {
             return Err(bad_gateway(backend, "attempted to redirect this request"));
         } else if switches && !upgrades {
-            return Err(bad_gateway(backend, "switched protocols unasked"));
+            return Err(bad_gateway(
+                backend,
+                "switched protocols without an upgrade request",
+            ));
         } else if switches {
             let spliced = splice(client_upgrade, hyper::upgrade::on(&mut response));
             let spliced = crate::audit::inherit(spliced);

@@ -146,18 +146,12 @@ impl Collector for Metrics {
             Some(("reason", &REASONS[..])),
             Some(("execute", &["false", "true"][..])),
         );
-        out.by_schema(
-            "dispatched_requests",
-            "Requests that got seats",
-            None,
-            |it| one(&it.dispatched),
-        )?;
-        out.by_schema(
-            "rejected_requests",
-            "Requests that got none",
-            reason,
-            |it| &it.rejected[..],
-        )?;
+        out.by_schema("dispatched_requests", "Requests dispatched", None, |it| {
+            one(&it.dispatched)
+        })?;
+        out.by_schema("rejected_requests", "Requests rejected", reason, |it| {
+            &it.rejected[..]
+        })?;
         out.by_schema("current_inqueue_requests", "Queued requests", None, |it| {
             one(&it.queued)
         })?;
@@ -175,25 +169,36 @@ impl Collector for Metrics {
         )?;
         out.by_schema(
             "request_wait_duration_seconds",
-            "Time in a queue",
+            "Time that requests spent queued",
             execute,
             |it| &it.waited[..],
         )?;
-        out.by_schema("request_execution_seconds", "Time with seats", None, |it| {
-            one(&it.executed)
-        })?;
-        out.by_level("nominal_limit_seats", "Seats by shares", |it| {
-            it.limits.nominal
-        })?;
-        out.by_level("lower_limit_seats", "Seats that are not lent", |it| {
-            it.limits.nominal.saturating_sub(it.limits.lendable)
-        })?;
-        out.by_level("upper_limit_seats", "Most seats with borrowing", |it| {
-            it.limits.nominal + it.limits.borrowable
-        })?;
-        out.by_level("current_limit_seats", "Seats available now", |it| {
-            self.0.seats.lock().current_limit(&it.name)
-        })
+        out.by_schema(
+            "request_execution_seconds",
+            "Time that requests spent executing",
+            None,
+            |it| one(&it.executed),
+        )?;
+        out.by_level(
+            "nominal_limit_seats",
+            "Nominal concurrency limit, in seats",
+            |it| it.limits.nominal,
+        )?;
+        out.by_level(
+            "lower_limit_seats",
+            "Lower concurrency limit after lending, in seats",
+            |it| it.limits.nominal.saturating_sub(it.limits.lendable),
+        )?;
+        out.by_level(
+            "upper_limit_seats",
+            "Upper concurrency limit with borrowing, in seats",
+            |it| it.limits.nominal + it.limits.borrowable,
+        )?;
+        out.by_level(
+            "current_limit_seats",
+            "Current concurrency limit, in seats",
+            |it| self.0.seats.lock().current_limit(&it.name),
+        )
     }
 }
 

@@ -110,7 +110,7 @@ impl Collector for DiskCollector {
         encoder
             .encode_descriptor(
                 "store_log_sync_duration_seconds",
-                "Time until the log was on disk",
+                "Latency of WAL syncs",
                 None,
                 MetricType::Histogram,
             )?
@@ -123,7 +123,7 @@ impl Collector for DiskCollector {
         encoder
             .encode_descriptor(
                 "store_disk_full",
-                "1 while the store takes no writes because its disk is full",
+                "1 while the store rejects writes because its disk is full",
                 None,
                 MetricType::Gauge,
             )?
@@ -158,24 +158,24 @@ impl Default for Metrics {
         );
         registry.register(
             "apiserver_request_duration_seconds",
-            "Time until the response began",
+            "Request latency until the start of the response",
             durations.clone(),
         );
         registry.register("apiserver_open_watches", "Open watches", watches.clone());
         registry.register(
             "apiserver_store_revision",
-            "Newest revision of the store",
+            "Current revision of the store",
             store_revision.clone(),
         );
         registry.register(
             "apiserver_hub_revision",
-            "Newest revision the watch hub has seen",
+            "Current revision of the watch cache",
             hub_revision.clone(),
         );
         let certificates = Family::default();
         registry.register(
             "pintle_certificate_expiration_timestamp_seconds",
-            "When this server's certificates expire",
+            "Expiry time of this server's certificates",
             certificates.clone(),
         );
         let disk = Arc::<Mutex<Option<Disk>>>::default();
@@ -246,7 +246,7 @@ impl Metrics {
             ),
             Err(error) => respond::text(
                 StatusCode::INTERNAL_SERVER_ERROR,
-                format!("encoding metrics: {error}\n"),
+                format!("failed to encode metrics: {error}\n"),
             ),
         }
     }

@@ -291,7 +291,7 @@ fn decode(
         ),
         _ => Object::from_value(value)
             .map(|object| (object, Vec::new()))
-            .ok_or_else(|| Status::bad_request("the request body is no object")),
+            .ok_or_else(|| Status::bad_request("invalid request body: expected an object")),
     }
 }
 

@@ -426,7 +426,7 @@ fn check_version(
             Ok(version) if version == current.revision => Ok(()),
             Ok(_) => Err(Status::modified(&resource.group_resource(), name)),
             Err(error) => {
-                tracing::debug!(%error, version, "a resourceVersion that is no number");
+                tracing::debug!(%error, version, "invalid resourceVersion");
                 Err(Status::invalid(
                     &resource.group_kind(),
                     name,

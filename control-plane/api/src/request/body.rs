@@ -35,8 +35,9 @@ async fn read_frames(mut body: Body) -> Result<Bytes, Status> {
     let mut whole = BytesMut::new();
     let mut length = 0;
     while let Some(frame) = body.frame().await {
-        let frame = frame
-            .map_err(|error| Status::bad_request(format!("reading the request body: {error}")))?;
+        let frame = frame.map_err(|error| {
+            Status::bad_request(format!("failed to read the request body: {error}"))
+        })?;
         let Ok(data) = frame.into_data() else {
             continue;
         };

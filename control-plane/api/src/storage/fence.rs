@@ -118,9 +118,7 @@ impl Fence {
 
 /// What a deposed leader hears.
 pub(crate) fn deposed() -> Status {
-    Status::service_unavailable(
-        "the write was refused: it comes from a leader that was replaced meanwhile",
-    )
+    Status::service_unavailable("the write was rejected: it comes from a former leader")
 }
 
 impl From<Fence> for FencingToken {

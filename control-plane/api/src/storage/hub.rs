@@ -168,7 +168,7 @@ impl Entry {
                 fields: super::fields::values(fields, &object),
             },
             Err(error) => {
-                tracing::error!(key = %self.object_key(), %error, "stored object does not decode");
+                tracing::error!(key = %self.object_key(), %error, "failed to decode a stored object");
                 Selectable::default()
             }
         }
@@ -596,14 +596,14 @@ impl Hub {
                             continue;
                         }
                         Some(Err(error)) => {
-                            tracing::error!(%error, "the watch hub cannot read the store");
+                            tracing::error!(%error, "the watch cache failed to read the store");
                             return;
                         }
                         None => return,
                     }
                 }
                 Err(error) => {
-                    tracing::error!(%error, "the watch hub cannot watch the store");
+                    tracing::error!(%error, "the watch cache failed to watch the store");
                     return;
                 }
             };
@@ -617,7 +617,7 @@ impl Hub {
                     Some(Err(WatchError::Closed)) | None => return,
                     // Opened again at the next revision; the store's history has what was missed.
                     Some(Err(error)) => {
-                        tracing::warn!(%error, "the watch hub fell behind the store");
+                        tracing::warn!(%error, "the watch cache fell behind the store");
                         clock.missed(store.revision());
                         break;
                     }
@@ -655,7 +655,7 @@ impl Hub {
     /// What is here may itself be older than what was compacted away.
     async fn reload_when_there(&self, store: &Datastore) -> Result<(), StoreError> {
         while let Err(error) = store.linearizable().await {
-            tracing::warn!(%error, "the watch hub waits for the store");
+            tracing::warn!(%error, "the watch cache is waiting for the store");
             tokio::time::sleep(RETRY).await;
         }
         self.reload(store).await
@@ -697,7 +697,7 @@ pub(crate) fn decode_entry(store_key: Bytes, value: Bytes, revision: u64) -> Opt
     match Encoded::from_stored(value) {
         Ok(value) => Some(Entry::new(store_key, prefix, value, revision)),
         Err(error) => {
-            tracing::error!(key = %String::from_utf8_lossy(&store_key), %error, "stored value is unreadable");
+            tracing::error!(key = %String::from_utf8_lossy(&store_key), %error, "failed to decode a stored value");
             None
         }
     }

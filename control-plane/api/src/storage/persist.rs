@@ -335,12 +335,12 @@ impl Committed {
 pub fn store_failed(error: StoreError) -> Status {
     match error {
         StoreError::Rejected(Rejection::TooLarge { .. }) => {
-            Status::request_entity_too_large("the object is larger than the store takes")
+            Status::request_entity_too_large("the object exceeds the store's size limit")
         }
         // 504 without a hint to retry: a client that repeats a write by itself might do it twice.
         StoreError::OutcomeUnknown { .. } => Status::timeout(error.to_string(), 0),
         StoreError::NotLeader { .. } | StoreError::Refused { .. } | StoreError::Closed => {
-            Status::service_unavailable(format!("the store cannot be reached: {error}"))
+            Status::service_unavailable(format!("the store is unavailable: {error}"))
         }
         StoreError::DiskFull { .. } | StoreError::Unavailable { .. } => {
             Status::service_unavailable(error.to_string())

@@ -28,7 +28,7 @@ pub enum ValueError {
     #[error("the stored value has no valid header")]
     Header,
     /// The JSON does not decode.
-    #[error("the stored value is no object")]
+    #[error("the stored value is not an object")]
     Json(#[source] ObjectError),
 }
 

@@ -43,7 +43,7 @@ pub async fn page(
                 page.extend_from_slice(&data.data);
             }
             Some(Frame::Data(_)) => {
-                return Err(Status::internal_error("the node's page is too long"));
+                return Err(Status::internal_error("the node's response is too large"));
             }
             Some(Frame::Status(status)) => {
                 if let Some(failure) = failure_of(&status) {

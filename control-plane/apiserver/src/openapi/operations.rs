@@ -48,7 +48,7 @@ static LIST: &[Parameter] = &[
     parameter(
         "continue",
         "string",
-        "Token of the page before, to get the next one.",
+        "Continue token from the previous page.",
     ),
     parameter(
         "fieldSelector",
@@ -133,13 +133,17 @@ static DELETE: &[Parameter] = &[
 ];
 static LOG: &[Parameter] = &[
     parameter("container", "string", "Container to read the log of."),
-    parameter("follow", "boolean", "Go on as the log grows."),
+    parameter("follow", "boolean", "Follow the log."),
     parameter(
         "insecureSkipTLSVerifyBackend",
         "boolean",
         "Do not verify the node's certificate.",
     ),
-    parameter("limitBytes", "integer", "End after so many bytes."),
+    parameter(
+        "limitBytes",
+        "integer",
+        "Maximum number of bytes to return.",
+    ),
     parameter(
         "previous",
         "boolean",
@@ -148,11 +152,19 @@ static LOG: &[Parameter] = &[
     parameter(
         "sinceSeconds",
         "integer",
-        "Only lines of the last so many seconds.",
+        "Return only lines newer than this many seconds.",
     ),
     parameter("stream", "string", "All, Stdout or Stderr."),
-    parameter("tailLines", "integer", "Only so many lines from the end."),
-    parameter("timestamps", "boolean", "Begin each line with its time."),
+    parameter(
+        "tailLines",
+        "integer",
+        "Number of lines to return from the end of the log.",
+    ),
+    parameter(
+        "timestamps",
+        "boolean",
+        "Prefix each line with its timestamp.",
+    ),
 ];
 static CONNECT: &[Parameter] = &[
     parameter("command", "string", "Command to execute, without a shell."),
@@ -160,7 +172,7 @@ static CONNECT: &[Parameter] = &[
     parameter("stderr", "boolean", "Connect the standard error stream."),
     parameter("stdin", "boolean", "Connect the standard input stream."),
     parameter("stdout", "boolean", "Connect the standard output stream."),
-    parameter("tty", "boolean", "Give the command a terminal."),
+    parameter("tty", "boolean", "Allocate a TTY for the command."),
 ];
 static PORT_FORWARD: &[Parameter] = &[parameter("ports", "integer", "Ports to forward.")];
 

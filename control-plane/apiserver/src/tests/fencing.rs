@@ -41,10 +41,7 @@ async fn a_deposed_leader_reads_but_does_not_write() {
     ] {
         let status = refused.unwrap_err();
         assert_eq!(status.code, 503, "{status}");
-        assert!(
-            status.message.contains("a leader that was replaced"),
-            "{status}"
-        );
+        assert!(status.message.contains("a former leader"), "{status}");
     }
     let seen: ConfigMap = first.get(Some("default"), "kept").await.unwrap();
     assert_eq!(

@@ -80,7 +80,7 @@ impl GarbageCollector {
                 .await
                 .is_err()
             {
-                tracing::warn!("collecting garbage although some resources are not listed yet");
+                tracing::warn!("starting garbage collection before all resources have synced");
             }
         });
     }
@@ -153,7 +153,7 @@ impl GarbageCollector {
                     return;
                 }
                 Err(error) => {
-                    tracing::warn!(resource = %resource.gvr, %error, "cannot watch");
+                    tracing::warn!(resource = %resource.gvr, %error, "failed to watch");
                     tokio::time::sleep(WATCH_RETRY).await;
                     continue;
                 }

@@ -269,7 +269,7 @@ impl Reconcile for Namespaces {
             return Ok(());
         }
         Err(ReconcileError::Waiting {
-            what: format!("the content of namespace {key} to go"),
+            what: format!("the content of namespace {key} to be deleted"),
         })
     }
 }

@@ -170,10 +170,10 @@ impl NodeLifecycle {
     /// Looks again at the nodes a change of the zones is about.
     fn follow(&self, shift: &Shift) {
         if shift.stopped {
-            tracing::info!("no node is ready: no pods are taken off any");
+            tracing::info!("all nodes are NotReady; pausing evictions");
         }
         if shift.resumed {
-            tracing::info!("some nodes are ready again");
+            tracing::info!("some nodes are Ready again; resuming evictions");
             let now = Instant::now();
             for heard in self.heard.lock().values_mut() {
                 *heard = now;
@@ -214,7 +214,7 @@ impl NodeLifecycle {
             return Ok(next);
         }
         let next = self.client.update_status(&next).await?;
-        tracing::warn!(node = name, "the node is silent");
+        tracing::warn!(node = name, "node stopped sending heartbeats");
         if was_ready {
             self.recorder.record(
                 objects::reference(node),

@@ -221,7 +221,7 @@ impl Reconcile for PodGc {
         let Some(cause) = self.cause(&pod).await? else {
             return Ok(());
         };
-        tracing::info!(pod = key, ?cause, "deleting a pod that nobody else will");
+        tracing::info!(pod = key, ?cause, "force-deleting a pod");
         self.fail(&pod, cause).await?;
         self.delete(&pod).await
     }

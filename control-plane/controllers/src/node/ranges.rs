@@ -37,22 +37,22 @@ impl NodeRanges {
         let cidr: Ipv4Net = cidr
             .parse()
             .ok()
-            .ok_or_else(|| wrong("it is no IPv4 range such as 10.244.0.0/16"))?;
+            .ok_or_else(|| wrong("expected an IPv4 CIDR such as 10.244.0.0/16"))?;
         let prefix = cidr.prefix_len();
         if mask > 30 {
-            return Err(wrong("a node needs room for at least two addresses"));
+            return Err(wrong("a node needs at least two addresses"));
         }
         if prefix > mask {
-            return Err(wrong("it is smaller than one node's range"));
+            return Err(wrong("it is smaller than one node's podCIDR"));
         }
         if mask - prefix > 16 {
-            return Err(wrong("it would make more than 65536 ranges"));
+            return Err(wrong("it would yield more than 65536 subnets"));
         }
         let is_large = |net: &Ipv6Net| net.prefix_len() <= 64 - (mask - prefix);
         let cidr_6 = match second.map(|second| second.parse().ok().filter(is_large)) {
             Some(None) => {
                 return Err(wrong(
-                    "the second one is no IPv6 range that has as many /64s",
+                    "the second CIDR must be IPv6, with a /64 for each IPv4 subnet",
                 ));
             }
             Some(net) => net,

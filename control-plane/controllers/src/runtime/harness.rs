@@ -19,7 +19,7 @@ pub(crate) enum ReconcileError {
     #[error(transparent)]
     Api(#[from] Status),
     /// Our caches do not show our own last writes yet.
-    #[error("the cache is behind our own writes")]
+    #[error("the informer cache has not observed the controller's writes yet")]
     Stale,
     /// Something we wait for has not happened, and no event will tell.
     #[error("waiting for {what}")]
@@ -28,7 +28,7 @@ pub(crate) enum ReconcileError {
         what: String,
     },
     /// An object could not be turned into the form needed.
-    #[error("cannot encode {what}")]
+    #[error("failed to encode {what}")]
     Encode {
         /// What could not be encoded.
         what: &'static str,
@@ -129,7 +129,7 @@ impl Host {
                 () = shutdown.cancelled() => {}
                 // Workers end only by panicking before the queue is closed.
                 Some(Err(error)) = running.join_next() => {
-                    tracing::error!(controller = R::NAME, %error, "a worker ended badly");
+                    tracing::error!(controller = R::NAME, %error, "a controller worker failed");
                     if let Ok(panic) = error.try_into_panic() {
                         std::panic::resume_unwind(panic);
                     }
@@ -138,7 +138,7 @@ impl Host {
             queue.close();
             while let Some(ended) = running.join_next().await {
                 if let Err(error) = ended {
-                    tracing::error!(controller = R::NAME, %error, "a worker ended badly");
+                    tracing::error!(controller = R::NAME, %error, "a controller worker failed");
                 }
             }
         });
@@ -149,7 +149,7 @@ impl Host {
         let mut clean = true;
         while let Some(ended) = self.tasks.join_next().await {
             if let Err(error) = ended {
-                tracing::error!(%error, "a controller's task ended badly");
+                tracing::error!(%error, "a controller task failed");
                 clean = false;
                 self.shutdown.cancel();
             }
@@ -165,9 +165,11 @@ async fn worker<R: Reconcile>(reconciler: Arc<R>, queue: WorkQueue) {
             Err(error) => {
                 match &error {
                     ReconcileError::Api(status) if !status.is_conflict() => {
-                        tracing::warn!(controller = R::NAME, key, %error, "will retry");
+                        tracing::warn!(controller = R::NAME, key, %error, "failed to reconcile; retrying");
                     }
-                    _ => tracing::debug!(controller = R::NAME, key, %error, "will retry"),
+                    _ => {
+                        tracing::debug!(controller = R::NAME, key, %error, "failed to reconcile; retrying")
+                    }
                 }
                 queue.add_rate_limited(key.clone());
             }

@@ -34,7 +34,7 @@ pub(super) fn report(
             "Warning",
             "AddressInUse",
             format!(
-                "{} leads to Service {}, which is older or has it as its ClusterIP; choose another address or port",
+                "{} is already used by Service {}, which is older or has it as its ClusterIP; choose another address or port",
                 loss.port, loss.owner
             ),
         );

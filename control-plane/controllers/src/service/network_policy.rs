@@ -83,7 +83,7 @@ impl Reconcile for NetworkPolicies {
                 "Warning",
                 "NoPodSelected",
                 format!(
-                    "spec.podSelector selects no pod of namespace {namespace}, so the policy isolates none; do their labels match?"
+                    "spec.podSelector selects no pods in namespace {namespace}, so the policy has no effect; check the pods' labels"
                 ),
             );
         }

@@ -63,18 +63,16 @@ pub(crate) enum Refused {
     )]
     Unmanaged,
     /// There are none of this family.
-    #[error("no range of `loadBalancerRanges` is one of {0}")]
+    #[error("`loadBalancerRanges` has no {0} CIDR")]
     NoRange(Family),
     /// All are taken.
-    #[error("every {0} address of `loadBalancerRanges` is taken")]
+    #[error("all {0} addresses in `loadBalancerRanges` are allocated")]
     Exhausted(Family),
     /// It was asked for and is none of these.
-    #[error(
-        "spec.loadBalancerIP {0} is no address of the Service's families in `loadBalancerRanges`"
-    )]
+    #[error("spec.loadBalancerIP {0} is not in `loadBalancerRanges` for the Service's IP families")]
     Foreign(String),
     /// It was asked for and somebody has it.
-    #[error("spec.loadBalancerIP {address} is that of Service {owner}")]
+    #[error("spec.loadBalancerIP {address} is already allocated to Service {owner}")]
     Taken {
         /// What was asked for.
         address: IpAddr,

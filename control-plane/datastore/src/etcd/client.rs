@@ -89,7 +89,7 @@ impl Client {
                 Err(error) => causes.push(format!("{}: {error}", member.address)),
             }
         }
-        let cause = format!("etcd cannot be reached: {}", causes.join("; "));
+        let cause = format!("etcd is unreachable: {}", causes.join("; "));
         self.failed(cause.clone());
         Err(cause)
     }
@@ -99,7 +99,7 @@ impl Client {
         self.trouble.send_if_modified(|trouble| {
             let passed = trouble.take();
             if let Some(cause) = &passed {
-                tracing::info!(cause, "etcd answers again");
+                tracing::info!(cause, "etcd is reachable again");
             }
             passed.is_some()
         });
@@ -113,7 +113,7 @@ impl Client {
         self.trouble.send_if_modified(|trouble| {
             let is_news = trouble.is_none();
             if is_news {
-                tracing::warn!(cause, "etcd does not answer");
+                tracing::warn!(cause, "etcd is not responding");
             }
             *trouble = Some(cause);
             is_news
@@ -210,7 +210,7 @@ impl Client {
                     let mut answers = client.lease_keep_alive(once).await?.into_inner();
                     let answer = answers.message().await?;
                     Ok(Response::new(answer.ok_or_else(|| {
-                        Status::unavailable("etcd ended the call without an answer")
+                        Status::unavailable("etcd closed the call without a response")
                     })?))
                 }
             })
@@ -273,7 +273,7 @@ impl Client {
                 Ok(Err(status)) => return Err(CallError::Refused(status)),
                 Err(_elapsed) => {
                     was_sent = true;
-                    format!("no answer within {}s", limit.as_secs())
+                    format!("no response within {}s", limit.as_secs())
                 }
             };
             causes.push(format!("{}: {cause}", member.address));
@@ -281,7 +281,7 @@ impl Client {
                 break;
             }
         }
-        let cause = format!("etcd cannot be reached: {}", causes.join("; "));
+        let cause = format!("etcd is unreachable: {}", causes.join("; "));
         self.failed(cause.clone());
         Err(match refused {
             _ if was_sent => CallError::Unanswered(cause),

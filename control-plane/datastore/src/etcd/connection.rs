@@ -114,7 +114,7 @@ impl Member {
         }
         let made = timeout(CONNECT_LIMIT, self.connect()).await;
         let made = made
-            .unwrap_or_else(|_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer")));
+            .unwrap_or_else(|_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, "no response")));
         match &made {
             Ok(connection) => slot.open = Some(connection.clone()),
             Err(error) => {
@@ -160,7 +160,7 @@ impl Connection {
             .map_err(io::Error::other)?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection to etcd");
+                tracing::debug!(%error, "connection to etcd failed");
             }
         });
         Ok(Self { sender })

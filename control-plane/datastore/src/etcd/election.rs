@@ -39,7 +39,7 @@ pub(super) async fn run(store: EtcdStore, server: String, stop: CancellationToke
             None => return,
             Some(Ok(term)) => term,
             Some(Err(error)) => {
-                tracing::debug!(%error, "standing for election");
+                tracing::debug!(%error, "failed to campaign for leadership");
                 if stop.run_until_cancelled(sleep(RETRY)).await.is_none() {
                     return;
                 }
@@ -47,7 +47,7 @@ pub(super) async fn run(store: EtcdStore, server: String, stop: CancellationToke
             }
         };
         let lease = term.lease;
-        tracing::info!("this server leads");
+        tracing::info!("acquired leadership");
         store.inner.leads.send_replace(true);
         let lead = async {
             tokio::select! {
@@ -61,10 +61,10 @@ pub(super) async fn run(store: EtcdStore, server: String, stop: CancellationToke
         if stop.is_cancelled() {
             // Who is next need not wait for the lease to end.
             let resigned = timeout(RETRY, store.revoke_lease(lease)).await;
-            tracing::debug!(?resigned, "this server does not lead any more");
+            tracing::debug!(?resigned, "lost leadership");
             return;
         }
-        tracing::warn!("this server does not lead any more");
+        tracing::warn!("lost leadership");
     }
 }
 
@@ -126,7 +126,7 @@ async fn hold(store: &EtcdStore, mut term: Term) {
                 }
                 Ok(Err(StoreError::Rejected(_))) | Err(_) => return,
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "keeping the lead");
+                    tracing::debug!(%error, "failed to renew the leader lease");
                     pause = RETRY;
                 }
             }
@@ -155,7 +155,7 @@ async fn forget(store: &EtcdStore) {
             Ok(()) => tracing::debug!(revision, "etcd was compacted"),
             // Somebody else compacted further.
             Err(StoreError::Compacted { .. }) => {}
-            Err(error) => tracing::warn!(%error, revision, "compacting etcd"),
+            Err(error) => tracing::warn!(%error, revision, "failed to compact etcd"),
         }
     }
 }

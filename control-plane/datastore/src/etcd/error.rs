@@ -61,9 +61,9 @@ impl About {
             })
         } else if says("database space exceeded") {
             StoreError::Unavailable {
-                cause: "etcd's database is full, and takes no writes: `etcdctl compact`, \
-                    `etcdctl defrag` and `etcdctl alarm disarm` mend it, or a larger \
-                    --quota-backend-bytes"
+                cause: "etcd's database is full and rejects writes: run `etcdctl compact`, \
+                        `etcdctl defrag` and `etcdctl alarm disarm`, or raise \
+                        --quota-backend-bytes"
                     .to_owned(),
             }
         // The leader may have had it when etcd gave up waiting.
@@ -73,7 +73,7 @@ impl About {
             }
         } else {
             StoreError::Unavailable {
-                cause: format!("etcd refuses: {text}"),
+                cause: format!("etcd rejected the request: {text}"),
             }
         }
     }

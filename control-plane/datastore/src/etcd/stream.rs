@@ -114,10 +114,10 @@ impl Stream {
         if self.open.is_none() {
             self.open = Some(open(&self.client, self.purpose, self.request()).await?);
         }
-        let open = self.open.as_mut().ok_or("it is closed")?;
+        let open = self.open.as_mut().ok_or("the stream is closed")?;
         let answer = open.answers.message().await;
         let answer = answer.map_err(|status| status.message().to_owned())?;
-        let answer = answer.ok_or("the member ended it")?;
+        let answer = answer.ok_or("closed by the etcd member")?;
         if answer.canceled && answer.compact_revision == 0 {
             return Err(answer.cancel_reason);
         }

@@ -22,7 +22,7 @@ pub struct EtcdTls {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// One cannot be read.
-    #[error("{option} {}: cannot be read", path.display())]
+    #[error("{option} {}: failed to read the file", path.display())]
     Read {
         /// The option that names it.
         option: &'static str,
@@ -32,7 +32,7 @@ pub enum TlsError {
         source: io::Error,
     },
     /// One holds something else.
-    #[error("{option} {}: it holds no {what} in PEM", path.display())]
+    #[error("{option} {}: no PEM {what} found", path.display())]
     Pem {
         /// The option that names it.
         option: &'static str,
@@ -44,7 +44,7 @@ pub enum TlsError {
         source: pem::Error,
     },
     /// The TLS library refuses them.
-    #[error("--datastore-ca, --datastore-cert, --datastore-key: they cannot be used")]
+    #[error("--datastore-ca, --datastore-cert, --datastore-key: invalid TLS configuration")]
     Refused(#[from] rustls::Error),
 }
 

@@ -222,7 +222,7 @@ pub(super) fn restarted(inquiry: &Inquiry<'_>, pod: &Document, container: Contai
     let command = pod.kubectl("logs", &["-c", name, "--previous"]);
     cause
         .fact(last_exit(inquiry, container))
-        .step("Read the log of the run that ended", command)
+        .step("Read the log of the previous run", command)
 }
 
 pub(super) async fn initializing(

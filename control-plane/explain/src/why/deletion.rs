@@ -89,7 +89,7 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
     let mut causes = Vec::new();
     for (index, finalizer) in items(&object["metadata"]["finalizers"]).iter().enumerate() {
         let name = text(finalizer);
-        let summary = format!("finalizer {name} holds the deletion of {}", object.link());
+        let summary = format!("finalizer {name} blocks the deletion of {}", object.link());
         let cause = Cause::new(Code::Finalizer, severity, summary)
             .fact(format!("the deletion has been due for {}", duration(age)));
         match name {
@@ -128,7 +128,7 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
                 let command = object.kubectl("patch", &["--type=json", "-p", &patch.to_string()]);
                 let advice = match object["metadata"]["annotations"][LOCAL_NODE].as_str() {
                     Some(node) if name == LOCAL_FINALIZER => {
-                        format!("Check node {node}, which is to delete the data")
+                        format!("Check node {node}, which must delete the data")
                     }
                     _ => "Check that the controller of this finalizer runs, and read its log"
                         .to_owned(),
@@ -136,7 +136,7 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
                 let cause = cause
                     .facts(manager(object, name).map(|it| format!("the finalizer was set by {it}")))
                     .advise(advice)
-                    .step("Only if it is gone for good, skip its cleanup", command);
+                    .step("Only if it is permanently gone, skip its cleanup", command);
                 causes.push(cause);
             }
         }
@@ -224,7 +224,7 @@ async fn content(inquiry: &mut Inquiry<'_>, namespace: &Document) -> Vec<Cause> 
         causes.push(
             cause
                 .fact(describe(condition))
-                .advise("Repair what the message names"),
+                .advise("Fix the cause given in the message"),
         );
     }
     let remaining = holds("NamespaceContentRemaining").map_or("", |it| text(&it["message"]));
@@ -245,7 +245,7 @@ async fn content(inquiry: &mut Inquiry<'_>, namespace: &Document) -> Vec<Cause> 
             causes.push(
                 cause
                     .facts(finalizers)
-                    .step("Ask about one of them", command),
+                    .step("Run `pintle why` on one of them", command),
             );
             continue;
         }

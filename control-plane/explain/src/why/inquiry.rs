@@ -122,7 +122,7 @@ impl<'a> Inquiry<'a> {
     /// Whether one more object or group of pods may be examined.
     pub(super) fn spend(&mut self) -> bool {
         if self.budget == 0 {
-            let reason = format!("one question examines at most {BUDGET} of them");
+            let reason = format!("one query examines at most {BUDGET} of them");
             self.skip("further objects and groups of pods", &reason, Need::Verdict);
             return false;
         }

@@ -98,5 +98,5 @@ async fn not_ready(inquiry: &mut Inquiry<'_>, node: &Document) -> Cause {
         .fact(state)
         .facts(heartbeat)
         .advise("Check the machine's power and its route to the servers, then run `pintle status` on it")
-        .step("Only if the machine is off for good, release its pods", node.kubectl("delete", &[]))
+        .step("Only if the machine is permanently down, release its pods", node.kubectl("delete", &[]))
 }

@@ -34,7 +34,7 @@ pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Ve
             inquiry.overdue(pod.created(), CONTROLLER_TIMEOUT),
             format!("scheduling gates hold the pod: {gates}"),
         )
-        .advise("Check the controller that is to remove them")
+        .advise("Check the controller that should remove them")
         .step("Or remove them yourself", pod.kubectl("patch", &patch));
         return vec![cause];
     }
@@ -272,7 +272,7 @@ pub(super) fn queue(queue: &Document) -> Finding {
         let command = kubectl(&["get", "pods,podgroups", "-A", "-l", &label], "", &[]);
         (severity == Severity::Problem).then(|| {
             Cause::note(Code::WaitingForQueue, "pods wait in it")
-                .step("Ask about one of them", command)
+                .step("Run `pintle why` on one of them", command)
         })
     };
     Finding::new(usage(queue), cause)

@@ -99,7 +99,7 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
             format!("claim {name} is not bound: {why}"),
         )
         .fact(format!(
-            "it has asked for {size} ({modes}) for {}",
+            "it has requested {size} ({modes}) for {}",
             duration(age)
         ))
     };
@@ -201,7 +201,7 @@ async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {
         } else {
             cause(
                 Severity::Progressing,
-                &format!("the provisioner {provisioner} is to create its volume"),
+                &format!("waiting for the provisioner {provisioner} to create its volume"),
             )
         }
         .at(link)
@@ -224,7 +224,10 @@ pub(super) async fn volume(inquiry: &mut Inquiry<'_>, volume: &Document) -> Find
                 Some(event) => Cause::problem(Code::VolumeFailed, "the volume cannot be deleted")
                     .fact(event.describe())
                     .advise("Repair the provisioner or the node that holds the data"),
-                None => Cause::progressing(Code::Terminating, "its provisioner is to delete it"),
+                None => Cause::progressing(
+                    Code::Terminating,
+                    "waiting for its provisioner to delete it",
+                ),
             }
         }
         "Released" => {

@@ -129,7 +129,7 @@ pub(super) async fn deployment(inquiry: &mut Inquiry<'_>, deployment: &Document)
         }
         if sets.len() > 1 {
             cause = cause.step(
-                "To go back to the previous revision",
+                "To roll back to the previous revision",
                 deployment.kubectl("rollout undo", &[]),
             );
         }

@@ -25,7 +25,7 @@ const ORGANIZATION: [u8; 3] = [0x55, 0x04, 0x0a];
 #[derive(Debug, thiserror::Error)]
 pub enum SubjectError {
     /// It is not what `rcgen` makes.
-    #[error("the certificate is no v3 certificate in DER")]
+    #[error("invalid certificate: expected DER-encoded X.509 v3")]
     Layout,
     /// It could not be signed.
     #[error(transparent)]

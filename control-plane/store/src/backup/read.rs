@@ -21,7 +21,7 @@ use crate::raft::snapshot::Sink;
 use crate::recovery::{self, BUILT};
 use crate::request::take_bytes;
 
-const WAY_OUT: &str = "nothing was changed; use another snapshot, or copy this one anew";
+const WAY_OUT: &str = "nothing was changed; use another snapshot, or copy this one again";
 /// How many bytes are read at once.
 const READ_BYTES: usize = 256 << 10;
 /// Where a database file of etcd's has its own magic number, and the number.
@@ -121,7 +121,7 @@ impl In<'_> {
         match self.file.read_exact(bytes) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                return Err(self.corrupt(self.offset, "the snapshot ends too early"));
+                return Err(self.corrupt(self.offset, "the snapshot is truncated"));
             }
             Err(source) => return Err(StoreError::io("read", self.path, source)),
         }
@@ -138,12 +138,12 @@ impl In<'_> {
         }
         let format = u32::from_le_bytes([found[8], found[9], found[10], found[11]]);
         if found != preamble(format) {
-            return Err(self.corrupt(0, "the checksum of its beginning is wrong"));
+            return Err(self.corrupt(0, "header checksum mismatch"));
         }
         match format {
             FORMAT => Ok(()),
             old @ ..FORMAT => {
-                let detail = format!("format {old} is that of a version before the first release");
+                let detail = format!("format {old} is an unsupported pre-release format");
                 Err(self.corrupt(0, detail))
             }
             newer => Err(StoreError::FormatTooNew {
@@ -162,11 +162,11 @@ impl In<'_> {
         if at as u64 == self.offset && self.take(&mut next).is_ok() && next == magic {
             return self.corrupt(
                 0,
-                "it is a database file of etcd's, as `etcdctl snapshot save` writes, which \
-                 `etcdctl snapshot restore` reads; it does not hold a cluster of Pintle",
+                "it is an etcd database file from `etcdctl snapshot save`, not a Pintle snapshot; \
+                 restore it with `etcdctl snapshot restore`",
             );
         }
-        self.corrupt(0, "it is no snapshot of Pintle")
+        self.corrupt(0, "not a Pintle snapshot")
     }
 
     fn frame(&mut self) -> Result<(u8, Bytes), StoreError> {
@@ -176,7 +176,7 @@ impl In<'_> {
         let [kind, length @ ..] = head;
         let length = u32::from_le_bytes(length) as usize;
         if length > MAX_FRAME {
-            return Err(self.corrupt(start, "a chunk's length is damaged"));
+            return Err(self.corrupt(start, "invalid chunk length"));
         }
         // Taken back from the frame before, if nobody has that any more.
         let mut body = std::mem::take(&mut self.body);
@@ -185,7 +185,7 @@ impl In<'_> {
         let mut sum = [0; 4];
         self.take_unsummed(&mut sum)?;
         if u32::from_le_bytes(sum) != self.checksum {
-            return Err(self.corrupt(start, "a chunk is damaged, or one before it is missing"));
+            return Err(self.corrupt(start, "a chunk is corrupt, or a preceding chunk is missing"));
         }
         let frame = body.split().freeze();
         self.body = body;
@@ -221,7 +221,7 @@ fn read_from(
     let at = input.offset;
     let (kind, body) = input.frame()?;
     if kind != HEADER {
-        return Err(input.corrupt(at, "it does not begin with a header"));
+        return Err(input.corrupt(at, "the header is missing"));
     }
     let header: HeaderBody = input.json(at, &body)?;
     let mut files = Vec::new();
@@ -244,13 +244,13 @@ fn read_from(
             END => {
                 let end: EndBody = input.json(at, &body)?;
                 if end.keys != keys {
-                    let detail = format!("it holds {keys} keys and should hold {}", end.keys);
+                    let detail = format!("found {keys} keys, expected {}", end.keys);
                     return Err(input.corrupt(at, detail));
                 }
                 let bytes = input.offset;
                 let rest = input.file.read(&mut [0]);
                 if rest.map_err(|source| StoreError::io("read", path, source))? != 0 {
-                    return Err(input.corrupt(bytes, "something follows its end"));
+                    return Err(input.corrupt(bytes, "trailing data after the end of the snapshot"));
                 }
                 return Ok(SnapshotInfo {
                     format: FORMAT,

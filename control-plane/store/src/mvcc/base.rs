@@ -68,7 +68,7 @@ impl Base {
         nth: u32,
     ) -> Result<AccessGuard<'static, Bytestring>, redb::Error> {
         let row = self.versions.get((revision, nth))?;
-        row.ok_or_else(|| corrupted("of versions, which is not there,").into())
+        row.ok_or_else(|| corrupted("of versions is missing or").into())
     }
 
     /// The membership it was written with.

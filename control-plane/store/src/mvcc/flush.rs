@@ -78,7 +78,7 @@ impl Machine {
     /// the rows: these lie all over the file, and the disk would be waited for at each.
     pub(crate) fn read_ahead(&self, is_over: &AtomicBool) {
         if let Err(error) = self.disk.read_ahead(&self.path, is_over) {
-            tracing::debug!(%error, "the state is not read ahead");
+            tracing::debug!(%error, "failed to read ahead the state database");
         }
     }
 

@@ -150,14 +150,14 @@ impl Remote {
                 Some(answered) = self.appends.under_way.next() => {
                     let Ok(answered) = answered else {
                         self.appends = Appends::default();
-                        return Err(self.body("an append was given up".to_owned()));
+                        return Err(self.body("an append was cancelled".to_owned()));
                     };
                     if let Some(refusal) = self.take(answered)? {
                         return Ok(refusal);
                     }
                 }
                 () = self.log.reaches(next), if has_room => follows = self.send_ahead(next)?,
-                else => return Err(self.body("nothing is under way".to_owned())),
+                else => return Err(self.body("no append is in flight".to_owned())),
             }
         }
     }
@@ -255,7 +255,7 @@ impl Remote {
         match response? {
             // openraft knows by now that the member has what comes before, so this one overtook another.
             AppendEntriesResponse::Conflict if !is_first => {
-                Err(self.body("an append came before the one that it follows".to_owned()))
+                Err(self.body("an append arrived out of order".to_owned()))
             }
             refusal => Ok(Some(refusal)),
         }
@@ -443,7 +443,7 @@ mod tests {
         assert_eq!(answer, Success);
         // That it lacks what comes before would be news to openraft, and wrong.
         let error = attempt(&mut remote, 2, 2).await.unwrap_err().to_string();
-        assert!(error.contains("came before the one"), "{error}");
+        assert!(error.contains("arrived out of order"), "{error}");
         assert_eq!(replicate(&mut remote, 1, 3).await, Success);
         let sent = network.sent.lock();
         assert_eq!(*sent, [(0, 0, 0), (1, 1, 0), (2, 3, 1), (1, 3, 0)]);

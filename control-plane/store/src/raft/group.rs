@@ -298,7 +298,7 @@ impl Group {
     pub(crate) fn refuse(&self, cause: &str) {
         let mut refused = self.refused.lock();
         if refused.as_deref() != Some(cause) {
-            tracing::error!(cause, "the group refuses this member");
+            tracing::error!(cause, "the Raft group rejects this member");
             *refused = Some(cause.to_owned());
         }
     }
@@ -306,7 +306,11 @@ impl Group {
     /// Somebody else lives where a member should; told once.
     pub(crate) fn met_stranger(&self, member: u64, cause: &str) {
         if self.displaced.lock().insert(member) {
-            tracing::warn!(member, cause, "another server has the address of a member");
+            tracing::warn!(
+                member,
+                cause,
+                "a member's address is used by a different server"
+            );
         }
     }
 

@@ -103,7 +103,7 @@ impl GrpcTransport {
         *slot = None;
         let made = timeout(CONNECT_LIMIT, Connection::make(&self.tls, &peer.address)).await;
         let connection = made
-            .map_err(|_elapsed| TransportError::unsent(peer, "connecting took too long"))?
+            .map_err(|_elapsed| TransportError::unsent(peer, "timed out connecting"))?
             .map_err(|error| NoConnection::new(peer, &error))?;
         *slot = Some(connection.clone());
         Ok(connection)
@@ -161,7 +161,7 @@ impl NoConnection {
             )) => Self::Foreign(Refusal {
                 reason: Reason::ForeignCluster.into(),
                 text: format!(
-                    "a server of another cluster answers at {}: {}",
+                    "the server at {} belongs to another cluster: {}",
                     peer.address,
                     displaced(peer.id)
                 ),
@@ -201,7 +201,7 @@ impl Connection {
             .map_err(io::Error::other)?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection to a member");
+                tracing::debug!(%error, "outbound peer connection failed");
             }
         });
         Ok(Self { sender })
@@ -255,20 +255,20 @@ pub async fn serve_peers(
                 let serving = serve_connection(handshake, service.clone(), shutdown.clone());
                 connections.spawn(async move {
                     if let Err(error) = serving.await {
-                        tracing::debug!(%error, %address, "connection of a member");
+                        tracing::debug!(%error, %address, "inbound peer connection failed");
                     }
                 });
             }
             Err(error) => {
                 // Out of file descriptors or memory: give connections time to end.
-                tracing::warn!(%error, "accept a member's connection");
+                tracing::warn!(%error, "failed to accept a member's connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }
     connections.close();
     if timeout(DRAIN_LIMIT, connections.wait()).await.is_err() {
-        tracing::debug!("members' connections still open at the end of the drain time");
+        tracing::debug!("timed out draining peer connections");
     }
 }
 
@@ -324,7 +324,7 @@ pub fn verify_member(certificate: Option<&CertificateDer<'_>>) -> io::Result<()>
     let refuse = |cause: String| {
         io::Error::new(
             io::ErrorKind::PermissionDenied,
-            format!("the client is no member of the group: {cause}"),
+            format!("the client is not a cluster member: {cause}"),
         )
     };
     let certificate = certificate.ok_or_else(|| refuse("it has no certificate".to_owned()))?;

@@ -82,7 +82,7 @@ impl From<MessageError> for Refusal {
     fn from(error: MessageError) -> Self {
         refusal(
             Reason::Invalid,
-            format!("the message cannot be understood: {}", chain(&error)),
+            format!("failed to decode the message: {}", chain(&error)),
         )
     }
 }
@@ -102,7 +102,7 @@ impl Engine {
             return Err(refusal(
                 Reason::ForeignCluster,
                 format!(
-                    "member {sender} belongs to cluster {cluster_id}, and this is a member of \
+                    "member {sender} belongs to cluster {cluster_id}, but this is a member of \
                      cluster {own}: {}",
                     displaced(*target)
                 ),
@@ -114,7 +114,7 @@ impl Engine {
                 Reason::Removed,
                 format!(
                     "member {sender} was removed from cluster {own}: stop it, delete its data \
-                     directory and let it join anew"
+                     directory and rejoin"
                 ),
             ));
         }
@@ -122,7 +122,7 @@ impl Engine {
             return Err(refusal(
                 Reason::WrongMember,
                 format!(
-                    "this is member {}, and the message is for member {target}: {}",
+                    "this is member {}, but the message is for member {target}: {}",
                     self.node_id,
                     displaced(*target)
                 ),
@@ -217,7 +217,7 @@ impl Engine {
                 Ok(Bytes::new())
             }
             Kind::TakeOver => {
-                tracing::info!(from = sender, "taking over the leadership");
+                tracing::info!(from = sender, "accepting a leadership transfer");
                 let taken = self.raft.trigger().elect().await;
                 taken.map_err(|_error| self.stopped_refusal())?;
                 Ok(Bytes::new())
@@ -225,8 +225,7 @@ impl Engine {
             Kind::Unspecified => Err(refusal(
                 Reason::Invalid,
                 format!(
-                    "message kind {} is unknown here: members of a group run versions that are \
-                     at most one apart",
+                    "unknown message kind {}: members must be at most one version apart",
                     request.kind
                 ),
             )),
@@ -277,7 +276,7 @@ impl Engine {
         let broken = |error: &StoreError| {
             refusal(
                 Reason::Failed,
-                format!("the snapshot cannot be stored: {}", chain(error)),
+                format!("failed to store the snapshot: {}", chain(error)),
             )
         };
         match step {
@@ -308,7 +307,7 @@ impl Engine {
                 };
                 if offset == now.sink.offset() {
                     if crc32c::crc32c(&data) != crc {
-                        let text = format!("the chunk at {offset} of a snapshot is damaged");
+                        let text = format!("the snapshot chunk at offset {offset} is corrupt");
                         *receiving = Some(now);
                         return Err(refusal(Reason::Invalid, text));
                     }
@@ -344,7 +343,7 @@ impl Engine {
                     return Err(refusal(
                         Reason::Invalid,
                         format!(
-                            "the snapshot has {bytes} bytes, and {} arrived",
+                            "incomplete snapshot: expected {bytes} bytes, received {}",
                             now.sink.offset()
                         ),
                     ));
@@ -371,7 +370,10 @@ impl Engine {
         self.machine.expect_install(0);
         let installed = installed.map_err(|_error| self.stopped_refusal())?;
         if let Err(error) = discard(&**self.machine.disk(), &path) {
-            tracing::warn!(error = chain(&error), "a superfluous snapshot stays");
+            tracing::warn!(
+                error = chain(&error),
+                "failed to remove an obsolete snapshot"
+            );
         }
         Ok(message::encode_installed(&installed))
     }
@@ -387,7 +389,7 @@ impl Engine {
         match failed {
             Failed::Untouched { leader } => Refusal {
                 reason: Reason::NotLeader.into(),
-                text: format!("member {} does not lead", self.node_id),
+                text: format!("member {} is not the leader", self.node_id),
                 leader: leader.unwrap_or(0),
             },
             Failed::Unknown { cause } => refusal(Reason::OutcomeUnknown, cause),
@@ -665,7 +667,10 @@ mod tests {
         };
         let first = attempt(&peers, &view, std::future::pending().boxed()).await;
         let refused = first.unwrap_err();
-        assert!(refused.contains("of a snapshot is damaged"), "{refused}");
+        assert!(
+            refused.contains("the snapshot chunk at offset"),
+            "{refused}"
+        );
         let second = attempt(&peers, &view, std::future::pending().boxed()).await;
         second.unwrap();
         let mut chunks = std::mem::take(&mut *chunks.lock());

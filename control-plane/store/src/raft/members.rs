@@ -172,7 +172,7 @@ impl Engine {
                 cause: error.to_string(),
             }),
             Err(_) => Err(StoreError::OutcomeUnknown {
-                cause: format!("member {id}, which led, has not answered in time"),
+                cause: format!("timed out waiting for the leader, member {id}"),
             }),
         }
     }
@@ -183,7 +183,7 @@ impl Engine {
         let changed = runtime::spawn(async move { engine.make_change(&change).await });
         changed.await.unwrap_or_else(|error| {
             Err(StoreError::OutcomeUnknown {
-                cause: format!("changing the members: {error}"),
+                cause: format!("failed to change the membership: {error}"),
             })
         })
     }
@@ -196,7 +196,7 @@ impl Engine {
             });
         }
         if change.id() == 0 {
-            return Err(refused("a member's id is never 0".to_owned()));
+            return Err(refused("invalid member ID 0".to_owned()));
         }
         self.finish_change().await?;
         match change {
@@ -227,7 +227,10 @@ impl Engine {
                 // It may be under way, and then is finished after this.
                 let _one_at_a_time = self.changing.lock().await;
                 if let Err(error) = self.finish_change().await {
-                    tracing::debug!(error = chain(&error), "a change of voters is not finished");
+                    tracing::debug!(
+                        error = chain(&error),
+                        "failed to complete a membership change"
+                    );
                 }
             }
             changes.changed_within(LEASE).await;
@@ -246,7 +249,7 @@ impl Engine {
             self.hand_over(None).await?;
             return Err(StoreError::NotLeader { leader: None });
         }
-        tracing::info!("finishing a change of voters that was interrupted");
+        tracing::info!("completing an interrupted membership change");
         let none = ChangeMembers::AddVoterIds(BTreeSet::new());
         self.submit_change(none, false).await
     }
@@ -260,14 +263,12 @@ impl Engine {
     async fn add(&self, id: u64, address: &str) -> Result<(), StoreError> {
         if self.machine.is_removed(id) {
             return Err(refused(format!(
-                "member {id} was removed, and its id is not used again: join with an empty data \
-                 directory and another id"
+                "member {id} was removed, and its ID cannot be reused: join with an empty data \
+                 directory and a new ID"
             )));
         }
         if address.is_empty() {
-            return Err(refused(format!(
-                "member {id} needs an address to be reached at"
-            )));
+            return Err(refused(format!("member {id} requires a peer address")));
         }
         let members = self.members();
         let node = BTreeMap::from([(id, BasicNode::new(address))]);
@@ -281,7 +282,7 @@ impl Engine {
         }
         if let Some(other) = members.iter().find(|other| other.address == address) {
             return Err(refused(format!(
-                "{address} is the address of member {} already",
+                "{address} is already used by member {}",
                 other.id
             )));
         }
@@ -308,8 +309,8 @@ impl Engine {
                     "member {id} is {entries} entries behind: promote it when it has caught up"
                 ),
                 None => format!(
-                    "member {id} has not been reached yet: check that it runs and that its \
-                     address is right"
+                    "member {id} has not been reached yet: check that it is running and that its \
+                     address is correct"
                 ),
             }));
         }
@@ -331,7 +332,7 @@ impl Engine {
         }
         if members.iter().filter(|member| member.voter).count() == 1 {
             return Err(refused(format!(
-                "member {id} is the last that votes: a group cannot be without one"
+                "member {id} is the last voter: a cluster needs at least one"
             )));
         }
         if id == self.node_id {
@@ -357,20 +358,20 @@ impl Engine {
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 // The first of two steps may have been made.
                 Err(StoreError::OutcomeUnknown {
-                    cause: "this member lost the leadership during the change".to_owned(),
+                    cause: "this member lost leadership during the change".to_owned(),
                 })
             }
             Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
                 Err(refused(match error {
                     ChangeMembershipError::InProgress(_) => {
-                        "another change of the members is not finished: try again soon".to_owned()
+                        "another membership change is in progress: try again soon".to_owned()
                     }
                     error => chain(&error),
                 }))
             }
             Ok(Err(RaftError::Fatal(_))) => Err(self.failure.error()),
             Err(_) => Err(StoreError::OutcomeUnknown {
-                cause: "no quorum of the group has stored the change in time".to_owned(),
+                cause: "timed out waiting for a quorum to commit the membership change".to_owned(),
             }),
         }
     }
@@ -390,7 +391,8 @@ impl Engine {
         };
         if !answers {
             return Err(refused(format!(
-                "member {id} does not answer: let another one lead, or try again when it runs"
+                "member {id} is not responding: transfer leadership to another member, or try \
+                 again when it is running"
             )));
         }
         let mut metrics = self.raft.metrics();
@@ -402,7 +404,7 @@ impl Engine {
             return Err(StoreError::NotLeader { leader: None });
         }
         Err(refused(format!(
-            "member {id} lacks a part of the log: try again when it has caught up"
+            "member {id} is behind the leader: try again when it has caught up"
         )))
     }
 
@@ -422,7 +424,9 @@ impl Engine {
             .max_by_key(|(_, matched)| **matched)
             .and_then(|(id, _)| peer(&server, *id));
         let Some(next) = next else {
-            return Err(refused("no other member could lead".to_owned()));
+            return Err(refused(
+                "no other member is eligible for leadership".to_owned(),
+            ));
         };
         let limit = Instant::now() + LEASE * 4;
         self.group.hand_over(Some(limit));
@@ -435,7 +439,7 @@ impl Engine {
                     .mail
                     .send(next.clone(), Kind::TakeOver, bytes::Bytes::new());
                 if let Ok(Err(error)) = timeout(LEASE, asked).await {
-                    tracing::warn!(%error, "handing the leadership over");
+                    tracing::warn!(%error, "leadership transfer request failed");
                 }
                 let lost = turns.wait_for(|()| !self.is_leader());
                 drop(timeout(LEASE, lost).await);
@@ -445,7 +449,7 @@ impl Engine {
         self.group.hand_over(None);
         handed.map_err(|_elapsed| {
             refused(format!(
-                "member {} did not take the leadership over: try again",
+                "leadership transfer to member {} failed: try again",
                 next.id
             ))
         })

@@ -102,7 +102,7 @@ pub(crate) fn decode_append(
     let leader_commit = take_log_id(&mut input)?;
     let (_, body) = frame::check_frame(input, 0, Seal::default())?;
     let Record::Entries { entries, .. } = frame::decode_body(body)? else {
-        return Err(MessageError::Content("no entries where they belong".into()));
+        return Err(MessageError::Content("expected log entries".into()));
     };
     Ok(AppendEntriesRequest {
         vote,
@@ -144,7 +144,7 @@ pub(crate) fn decode_appended(
         3 => AppendEntriesResponse::HigherVote(take_vote(&mut input)?),
         tag => {
             return Err(DecodeError::Tag {
-                field: "append's answer",
+                field: "append response",
                 tag,
             }
             .into());
@@ -382,7 +382,7 @@ pub(crate) fn decode_change(mut input: Bytes) -> Result<MemberChange, MessageErr
         3 => MemberChange::Lead { id },
         tag => {
             return Err(DecodeError::Tag {
-                field: "change of members",
+                field: "membership change",
                 tag,
             }
             .into());

@@ -60,7 +60,7 @@ pub(crate) enum MailError {
     #[error("message to member {peer}: {cause}")]
     Body { peer: u64, cause: String },
     /// It would be sent in the name of a leader that is none any more.
-    #[error("this member does not lead any more in term {term}")]
+    #[error("this member is no longer the leader in term {term}")]
     Deposed { term: u64 },
 }
 
@@ -245,7 +245,7 @@ impl Remote {
         loop {
             match self.step(step).await {
                 Err(MailError::Transport(error)) if Instant::now() < deadline => {
-                    tracing::debug!(%error, "a part of a snapshot is sent again");
+                    tracing::debug!(%error, "resending a snapshot chunk");
                     sleep(PAUSE).await;
                 }
                 answer => return answer,
@@ -257,7 +257,7 @@ impl Remote {
         let body = message::encode_snapshot(step).map_err(|error| self.unusable(chain(&error)))?;
         let answer = timeout(SNAPSHOT_ANSWER, self.ask(Kind::Snapshot, body)).await;
         answer.unwrap_or_else(|_elapsed| {
-            Err(TransportError::unanswered(&self.peer, "it took too long").into())
+            Err(TransportError::unanswered(&self.peer, "timed out").into())
         })
     }
 
@@ -368,7 +368,7 @@ mod tests {
         let sent = refusal(1).await;
         assert!(sent.contains("is not reachable"), "{sent}");
         let late = refusal(2).await;
-        assert!(late.contains("does not lead any more in term 1"), "{late}");
+        assert!(late.contains("is no longer the leader in term 1"), "{late}");
 
         let snapshot = Snapshot {
             meta: SnapshotMeta::default(),
@@ -382,6 +382,6 @@ mod tests {
             RPCOption::new(ANSWER),
         );
         let late = sent.await.unwrap_err().to_string();
-        assert!(late.contains("does not lead any more in term 1"), "{late}");
+        assert!(late.contains("is no longer the leader in term 1"), "{late}");
     }
 }

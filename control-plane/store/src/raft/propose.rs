@@ -230,8 +230,8 @@ impl Sent {
             answer = receiver => answer,
             // openraft neither applies such an entry nor answers who waits for it.
             _ = self.replaced.wait_for(is_replaced) => return Err(Failed::Unknown {
-                cause: "this member lost the leadership, and another's state took the place of \
-                        the write"
+                cause: "this member lost leadership, and a snapshot from the new leader \
+                        superseded the write"
                     .to_owned(),
             }),
         };
@@ -245,7 +245,7 @@ impl Sent {
                 if self.appended.get().is_some() {
                     // Overwritten here; another member may still bring it back.
                     Err(Failed::Unknown {
-                        cause: "this member lost the leadership before the write was replicated"
+                        cause: "this member lost leadership before the write was replicated"
                             .to_owned(),
                     })
                 } else {
@@ -274,7 +274,7 @@ impl Engine {
             biased;
             answer = answer => answer,
             () = self.machine.space().stuck() => Err(Failed::Unknown {
-                cause: "no space is left on the disk, and the write waits for some".to_owned(),
+                cause: "no space left on the disk; the write is pending until space is freed".to_owned(),
             }),
         }
     }
@@ -307,13 +307,13 @@ impl Engine {
             && requests.iter().any(Request::grows)
         {
             return Err(Failed::Refused {
-                cause: format!("member {}, which leads: {full}", self.node_id),
+                cause: format!("member {} (leader): {full}", self.node_id),
             });
         }
         match timeout(PATIENCE, self.commit(requests)).await {
             Ok(answer) => answer,
             Err(_) => Err(Failed::Unknown {
-                cause: "no quorum of the group has stored the write in time".to_owned(),
+                cause: "timed out waiting for a quorum to commit the write".to_owned(),
             }),
         }
     }
@@ -336,7 +336,7 @@ impl Engine {
                         // What was written is readable here when this returns.
                         self.wait_applied(written.index).await.map_err(|error| {
                             StoreError::OutcomeUnknown {
-                                cause: format!("it is written, but not applied here: {error}"),
+                                cause: format!("the write is committed, but not applied on this member: {error}"),
                             }
                         })?;
                         let find = |key: &Bytes, written| self.version(key, written);
@@ -365,11 +365,11 @@ impl Engine {
     /// What a write that is applied here has read or deleted.
     fn version(&self, key: &Bytes, written: Revision) -> Result<KeyValue, StoreError> {
         let unknown = |cause| StoreError::OutcomeUnknown {
-            cause: format!("it is written, but what it met is not known: {cause}"),
+            cause: format!("the write is committed, but its result is unknown: {cause}"),
         };
         let found = self.machine.version(key, written);
         let found = found.map_err(|error| unknown(chain(&error)))?;
-        found.ok_or_else(|| unknown("it is not there".to_owned()))
+        found.ok_or_else(|| unknown("the result was not found".to_owned()))
     }
 
     async fn write_there(&self, leader: Peer, body: Bytes) -> Result<Written, Failed> {
@@ -381,7 +381,7 @@ impl Engine {
             Ok(Ok(body)) => match message::decode_proposed(body) {
                 Ok((index, outcomes)) => Ok(Written { index, outcomes }),
                 Err(error) => Err(Failed::Unknown {
-                    cause: format!("the answer of member {id} cannot be understood: {error}"),
+                    cause: format!("failed to decode the response of member {id}: {error}"),
                 }),
             },
             Ok(Err(MailError::Refused { refusal, .. })) => Err(match refusal.reason() {
@@ -402,7 +402,7 @@ impl Engine {
                 cause: error.to_string(),
             }),
             Err(_) => Err(Failed::Unknown {
-                cause: format!("member {id}, which led, has not answered in time"),
+                cause: format!("timed out waiting for the leader, member {id}"),
             }),
         }
     }

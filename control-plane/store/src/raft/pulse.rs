@@ -179,7 +179,7 @@ impl Engine {
             return;
         };
         *resigned = full;
-        tracing::warn!(why, "this member lets another one lead");
+        tracing::warn!(why, "stepping down as leader");
         self.group.hand_over(Some(Instant::now() + LEASE * 4));
         self.group.set_fresh(false);
     }
@@ -233,7 +233,7 @@ impl Engine {
         if Instant::now() < self.group.gives_way_until() {
             return Stood::No;
         }
-        tracing::info!(term, "standing for election");
+        tracing::info!(term, "starting an election");
         match self.raft.trigger().elect().await {
             // openraft counts from its own term, and learns of the newer one by being refused.
             Ok(()) if term > own + 1 => Stood::Behind,

@@ -31,7 +31,7 @@ pub enum TransportError {
         cause: String,
     },
     /// It left, and no answer came: it may have been acted on.
-    #[error("member {id} at {address:?} did not answer: {cause}")]
+    #[error("member {id} at {address:?} did not respond: {cause}")]
     Unanswered {
         /// The member.
         id: u64,
@@ -65,8 +65,8 @@ impl TransportError {
 /// What an operator can do when another server has the address of a member.
 pub(super) fn displaced(member: u64) -> String {
     format!(
-        "if member {member} has another address now, restart it there and it tells the others; if it is gone for \
-         good, `pintle member remove {member}`"
+        "if the address of member {member} has changed, restart it to advertise the new one; if \
+         it is permanently lost, run `pintle member remove {member}`"
     )
 }
 
@@ -94,7 +94,7 @@ impl Transport for Unconnected {
         Box::pin(async move {
             Err(TransportError::unsent(
                 &peer,
-                "this member was started without an address for other members",
+                "this member was started without a peer address",
             ))
         })
     }

@@ -234,7 +234,7 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> Result<RaftMembership, StoreErr
 
 fn undecodable(error: &dyn std::error::Error) -> StoreError {
     StoreError::Failed {
-        cause: format!("a log entry cannot be understood: {}", chain(error)),
+        cause: format!("failed to decode a log entry: {}", chain(error)),
     }
 }
 

@@ -200,7 +200,10 @@ async fn a_damaged_snapshot_is_refused_with_the_offset() {
     for length in [0, 5, 12, 100, good.len() / 2, last] {
         std::fs::write(&path, &good[..length]).unwrap();
         let error = verify_snapshot(&path).unwrap_err();
-        assert!(error.to_string().contains("ends too early"), "{error}");
+        assert!(
+            error.to_string().contains("the snapshot is truncated"),
+            "{error}"
+        );
     }
     let mut newer = good.clone();
     newer[..16].copy_from_slice(&backup::preamble(3));
@@ -445,7 +448,7 @@ async fn a_member_that_has_nothing_of_the_group_is_refused() {
     joining.await.unwrap().shutdown().await;
     let into = empty(dir.path(), "into");
     let nothing = recover_member(&dir.path().join("joining"), &into, RAISE).unwrap_err();
-    assert!(nothing.to_string().contains("never got"), "{nothing}");
+    assert!(nothing.to_string().contains("never received"), "{nothing}");
     let single = empty(dir.path(), "single");
     open(&single).await.shutdown().await;
     let needless = recover_member(&single, &empty(dir.path(), "into-2"), RAISE).unwrap_err();

@@ -151,10 +151,7 @@ async fn grows_to_three_and_shrinks_to_one_while_clients_write() {
         .remove_member(leader)
         .await
         .unwrap_err();
-    assert!(
-        refused.to_string().contains("the last that votes"),
-        "{refused}"
-    );
+    assert!(refused.to_string().contains("the last voter"), "{refused}");
     load.end(&cluster.stores[&leader]).await;
     // Alone again: silent.
     let sent = cluster.network.sent(Kind::Append);
@@ -297,7 +294,9 @@ async fn members_of_other_clusters_are_refused() {
     };
     let refusal = service.handle(wrong).await.refusal.unwrap();
     assert!(
-        refusal.text.contains("if member 7 has another address now"),
+        refusal
+            .text
+            .contains("if the address of member 7 has changed"),
         "{}",
         refusal.text
     );
@@ -851,7 +850,7 @@ async fn a_member_without_data_joins_anew() {
         .await
         .unwrap_err();
     assert!(
-        taken.to_string().contains("the address of member 4"),
+        taken.to_string().contains("already used by member 4"),
         "{taken}"
     );
     cluster.shutdown().await;

@@ -61,7 +61,7 @@ async fn a_removed_member_that_comes_back_is_refused() {
         .add_learner(3, "member-3:1")
         .await
         .unwrap_err();
-    assert!(again.to_string().contains("another id"), "{again}");
+    assert!(again.to_string().contains("a new ID"), "{again}");
     // The others were not disturbed.
     assert_eq!(cluster.leader().await, 1);
     put(&cluster.stores[&2], "a", "1").await.unwrap();

@@ -153,7 +153,7 @@ async fn foreign_newer_and_beheaded_directories_are_refused() {
         }
     ));
     let text = refused.to_string();
-    assert!(text.contains("not other; start with another"), "{text}");
+    assert!(text.contains("not other; use a different"), "{text}");
     let other_member = StoreConfig {
         node_id: 2,
         ..config(dir.path())

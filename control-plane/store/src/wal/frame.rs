@@ -128,17 +128,17 @@ impl Seal {
 /// Why bytes are not what they should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
-    #[error("it ends early")]
+    #[error("truncated data")]
     Short,
-    #[error("the length {0} is impossible")]
+    #[error("invalid length {0}")]
     Length(usize),
-    #[error("the checksum does not match")]
+    #[error("checksum mismatch")]
     Checksum,
-    #[error("sequence {found} follows where {expected} belongs")]
+    #[error("found sequence {found}, expected {expected}")]
     Sequence { expected: u64, found: u64 },
     #[error("it is not a log segment")]
     Magic,
-    #[error("the format {0} is newer than this program")]
+    #[error("format {0} requires a newer pintle")]
     Format(u32),
     #[error(transparent)]
     Body(#[from] DecodeError),

@@ -78,7 +78,7 @@ pub(super) fn recover(
             End::TornTail(offset) => {
                 // A frame half-written looks like the zeros, or what was in a spare, that are after
                 // the last frame of every log.
-                tracing::debug!(path = %path.display(), offset, "cut off what follows the log's end");
+                tracing::debug!(path = %path.display(), offset, "truncating data after the end of the log");
                 cut(disk, path, offset)?;
                 if let Some(segment) = found.segments.back_mut() {
                     segment.bytes = offset as u64;
@@ -110,8 +110,7 @@ pub(super) fn recover(
             segment: 0,
             offset: 0,
             detail: format!(
-                "the log goes on with entry {} here, and entry {}, in a segment before it, is \
-                 missing",
+                "the log continues at entry {}, but entry {} is missing from an earlier segment",
                 missing.end, missing.start
             ),
         });
@@ -122,7 +121,7 @@ pub(super) fn recover(
             return Err(corrupt(path, damage.offset, damage.detail));
         }
         tracing::warn!(path = %path.display(), offset = damage.offset, detail = damage.detail,
-            "salvage: the log ends where it is damaged");
+            "salvage: truncating the log at the corrupt entry");
         // In this order, so that the next start sees where one was interrupted: the damage is still
         // there, or the segment ends too early for the one after it. Newest first, as a gap would
         // look like what a purge leaves.
@@ -166,7 +165,7 @@ fn begin_after(
     let path = &paths[damage.segment].1;
     let skipped = || {
         tracing::warn!(path = %path.display(), offset = damage.offset, detail = damage.detail,
-            "salvage: the state has what is damaged in the log, and what precedes it");
+            "salvage: skipping corrupt log entries that are already applied to the state");
     };
     // Without its header nothing in a segment can be told from what was there before.
     if let Some(segment) = found.segments.back().filter(|last| last.path == *path) {
@@ -499,7 +498,7 @@ fn cut(disk: &dyn Disk, path: &Path, offset: usize) -> Result<(), StoreError> {
         file.cut(offset as u64)?;
         file.sync_data()
     };
-    cut().map_err(|source| StoreError::io("cut log segment", path, source))
+    cut().map_err(|source| StoreError::io("truncate log segment", path, source))
 }
 
 fn aside(path: &Path) -> PathBuf {
@@ -509,7 +508,7 @@ fn aside(path: &Path) -> PathBuf {
 /// Gives a segment another name, for good when this returns.
 fn set_aside(disk: &dyn Disk, dir: &Path, path: &Path) -> Result<(), StoreError> {
     disk.rename(path, &aside(path))
-        .map_err(|source| StoreError::io("move damaged log segment aside", path, source))?;
+        .map_err(|source| StoreError::io("move corrupt log segment aside", path, source))?;
     sync_directory(disk, dir)
 }
 

@@ -191,7 +191,7 @@ impl Watcher {
     }
 
     fn unreadable(&mut self, error: &StoreError) -> Said {
-        tracing::error!(error = error as &dyn std::error::Error, "watch ends");
+        tracing::error!(error = error as &dyn std::error::Error, "watch failed");
         self.fail(WatchError::Closed)
     }
 

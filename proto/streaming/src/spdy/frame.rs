@@ -45,7 +45,7 @@ pub(crate) enum Frame {
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum FrameError {
     /// Another version.
-    #[error("SPDY version {0} is not 3")]
+    #[error("unsupported SPDY version {0}: expected 3")]
     Version(u16),
     /// Longer than anything sensible.
     #[error("a frame of {0} bytes is too long")]
@@ -54,7 +54,7 @@ pub(crate) enum FrameError {
     #[error("a frame of type {0} is too short")]
     Truncated(u16),
     /// The header block cannot be inflated or parsed.
-    #[error("a header block is damaged")]
+    #[error("invalid header block")]
     Headers,
 }
 
@@ -261,7 +261,7 @@ impl Encoder {
         let mut deflate = Compress::new(Compression::fast(), true);
         if let Err(error) = deflate.set_dictionary(&dictionary()) {
             // Only a stream already in use refuses a dictionary.
-            tracing::error!(%error, "set the SPDY dictionary");
+            tracing::error!(%error, "failed to set the SPDY dictionary");
         }
         Self { deflate }
     }

@@ -166,10 +166,10 @@ async fn errors_name_the_plugin_and_what_it_says() {
     assert!(said.contains("exit status: 3: oops"), "{said}");
     plugins.put("first", "echo '{'");
     let said = add().await;
-    assert!(said.contains("no JSON"), "{said}");
+    assert!(said.contains("invalid JSON output"), "{said}");
     fs::remove_file(plugins.0.path().join("first")).unwrap();
     let said = add().await;
-    assert!(said.contains("it is in none of /nowhere, "), "{said}");
+    assert!(said.contains("not found in /nowhere, "), "{said}");
     assert_eq!(joined.check_plugins().unwrap_err().to_string(), said);
 }
 

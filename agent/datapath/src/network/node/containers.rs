@@ -84,7 +84,7 @@ impl Node {
         if connection.is_err()
             && let Err(error) = self.disconnect(&mut state, &uid)
         {
-            tracing::warn!(uid, %error, "what is left of a container goes with the next start");
+            tracing::warn!(uid, %error, "failed to clean up a container's network; retrying at the next start");
         }
         connection
     }
@@ -182,7 +182,7 @@ impl Node {
         let second = self.ipv6_of(address).map(|(second, _)| second);
         let second = second.filter(|_| addresses.iter().any(IpAddr::is_ipv6));
         let Some(link) = netlink.link(&link_name(&self.config.instance_id, &uid))? else {
-            return differs("its interface on the node has gone".to_owned());
+            return differs("its host-side interface no longer exists".to_owned());
         };
         let mut pod = Inside::open(netns)?;
         let name = &attachment.interface;
@@ -201,7 +201,7 @@ impl Node {
         if let Some(data_path) = &self.data_path
             && !data_path.pods()?.contains(&(address, link.index))
         {
-            return differs("the data path does not know it".to_owned());
+            return differs("it is missing from the data path".to_owned());
         }
         Ok(())
     }

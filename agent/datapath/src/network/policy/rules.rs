@@ -172,7 +172,7 @@ impl Block {
 
 fn selector(selector: &TypedSelector) -> LabelSelector {
     LabelSelector::from_typed(Some(selector)).unwrap_or_else(|error| {
-        tracing::warn!(%error, "a selector of a NetworkPolicy selects nothing");
+        tracing::warn!(%error, "invalid NetworkPolicy selector; it matches nothing");
         LabelSelector::nothing()
     })
 }

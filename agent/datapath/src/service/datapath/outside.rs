@@ -127,7 +127,11 @@ impl DataPath {
             match attached {
                 Err(error) if uplink.is_some_and(|uplink| uplink.ifindex != *index) => {
                     let error = error::chain(&error);
-                    tracing::warn!(interface, error, "no Service is reached by this interface");
+                    tracing::warn!(
+                        interface,
+                        error,
+                        "failed to attach to the interface; Services are not reachable through it"
+                    );
                 }
                 attached => attached?,
             }
@@ -146,8 +150,8 @@ impl DataPath {
             return Ok((reach == Reach::Here).then(|| format!("on {interface}")));
         }
         Ok(Some(match xdp::attach(&mut loaded.ebpf, uplink, &pin)? {
-            None => format!("on {interface}, by XDP"),
-            Some(reason) => format!("on {interface}, by TC: {reason}"),
+            None => format!("on {interface} via XDP"),
+            Some(reason) => format!("on {interface} via TC: {reason}"),
         }))
     }
 

@@ -54,7 +54,7 @@ pub(super) fn resize(bpffs_dir: &Path, sizes: &Sizes) -> Result<(), DataPathErro
             _ => tracing::info!(
                 map = name,
                 entries,
-                "this BPF map takes its new size after a reboot or `pintle down`"
+                "BPF map resize takes effect after a reboot or `pintle down`"
             ),
         }
     }
@@ -110,7 +110,7 @@ where
 fn keep(name: &'static str, error: MapError) -> Result<(), DataPathError> {
     match map_error(name, error) {
         DataPathError::MapFull { map } => {
-            tracing::warn!(map, "this BPF map has too many entries to be made smaller");
+            tracing::warn!(map, "BPF map has too many entries to shrink");
             Ok(())
         }
         error => Err(error),
@@ -128,6 +128,6 @@ fn replace<E: std::error::Error + Send + Sync + 'static>(
     super::remove_pin(&beside)?;
     put(&beside).map_err(|source| pin_error(&beside, source))?;
     std::fs::rename(&beside, pin).map_err(|source| pin_error(pin, source))?;
-    tracing::info!(map = name, "this BPF map has another size now");
+    tracing::info!(map = name, "resized BPF map");
     Ok(())
 }

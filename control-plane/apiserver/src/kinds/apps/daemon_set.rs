@@ -143,7 +143,7 @@ static TABLE: Printer = Printer {
     columns: &[
         NAME,
         column("Desired", "integer", "Nodes that should run the pod."),
-        column("Current", "integer", "Those that have one."),
+        column("Current", "integer", "Nodes that run the pod."),
         column("Ready", "integer", "Nodes whose pod is ready."),
         column("Up-to-date", "integer", "Nodes whose pod is updated."),
         column("Available", "integer", "Nodes whose pod is available."),

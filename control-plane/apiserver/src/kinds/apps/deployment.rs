@@ -236,12 +236,12 @@ fn deployment_status(
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Ready", "string", "Pods that are ready, of those wanted."),
+        column("Ready", "string", "Ready pods out of desired pods."),
         column("Up-to-date", "string", "Pods of the newest template."),
         column(
             "Available",
             "string",
-            "Pods that have been ready long enough.",
+            "Pods that have been ready for minReadySeconds.",
         ),
         AGE,
         wide(

@@ -116,8 +116,8 @@ fn replica_set_status(status: &ReplicaSetStatus, errors: &mut ErrorList) {
 pub(crate) static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Desired", "integer", "Pods wanted."),
-        column("Current", "integer", "Pods that exist."),
+        column("Desired", "integer", "Desired number of pods."),
+        column("Current", "integer", "Current number of pods."),
         column("Ready", "integer", "Pods that are ready."),
         AGE,
         wide(

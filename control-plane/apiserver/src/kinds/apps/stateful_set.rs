@@ -242,7 +242,7 @@ fn validate_strategy(strategy: &StatefulSetUpdateStrategy, path: &Path, errors: 
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Ready", "string", "Pods that are ready, of those wanted."),
+        column("Ready", "string", "Ready pods out of desired pods."),
         AGE,
         wide("Containers", "string", "Names of the containers."),
         wide("Images", "string", "Images of the containers."),

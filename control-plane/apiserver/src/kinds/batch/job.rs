@@ -295,7 +295,7 @@ static TABLE: Printer = Printer {
         column(
             "Completions",
             "string",
-            "Pods that succeeded, of those wanted.",
+            "Succeeded pods out of desired completions.",
         ),
         column("Duration", "string", "Time from start to completion."),
         AGE,

@@ -58,7 +58,7 @@ fn lease(lease: &Lease, errors: &mut ErrorList) {
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Holder", "string", "Who holds the lease."),
+        column("Holder", "string", "Identity of the lease holder."),
         AGE,
     ],
     cells: |object, now| {

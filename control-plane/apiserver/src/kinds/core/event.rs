@@ -94,11 +94,15 @@ pub(crate) static TABLE: Printer = Printer {
     columns: &[
         column("Last Seen", "string", "Time since it last happened."),
         column("Type", "string", "Normal or Warning."),
-        column("Reason", "string", "What happened, in one word."),
-        column("Object", "string", "What it happened to."),
-        wide("Subobject", "string", "Which part of it."),
-        wide("Source", "string", "Who noticed."),
-        column("Message", "string", "What happened, for people."),
+        column("Reason", "string", "Machine-readable reason."),
+        column("Object", "string", "The involved object."),
+        wide(
+            "Subobject",
+            "string",
+            "Field path within the involved object.",
+        ),
+        wide("Source", "string", "The reporting component."),
+        column("Message", "string", "Human-readable description."),
         wide("First Seen", "string", "Time since it first happened."),
         wide("Count", "string", "How often it happened."),
         Column {

@@ -149,11 +149,7 @@ fn namespace(namespace: &Namespace, errors: &mut ErrorList) {
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column(
-            "Status",
-            "string",
-            "Whether the namespace is in use or going away.",
-        ),
+        column("Status", "string", "Phase of the namespace."),
         AGE,
     ],
     cells: |object, now| {

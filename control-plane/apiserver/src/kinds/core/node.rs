@@ -235,19 +235,23 @@ fn node_update(new: &Node, old: &Node, errors: &mut ErrorList) {
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Status", "string", "Whether the node takes pods."),
+        column(
+            "Status",
+            "string",
+            "Readiness and schedulability of the node.",
+        ),
         column("Roles", "string", "Roles named by its labels."),
         AGE,
         column("Version", "string", "Version of its agent."),
-        wide(
-            "Internal-IP",
-            "string",
-            "Address inside the cluster's network.",
-        ),
-        wide("External-IP", "string", "Address outside of it."),
+        wide("Internal-IP", "string", "Internal IP address of the node."),
+        wide("External-IP", "string", "External IP address of the node."),
         wide("OS-Image", "string", "Operating system."),
         wide("Kernel-Version", "string", "Version of its kernel."),
-        wide("Container-Runtime", "string", "What runs its containers."),
+        wide(
+            "Container-Runtime",
+            "string",
+            "Container runtime and its version.",
+        ),
     ],
     cells,
     conditions: no_conditions,

@@ -332,7 +332,7 @@ static TABLE: Printer = Printer {
     columns: &[
         NAME,
         column("Capacity", "string", "Size of the volume."),
-        column("Access Modes", "string", "Ways in which it can be mounted."),
+        column("Access Modes", "string", "Access modes of the volume."),
         column(
             "Reclaim Policy",
             "string",

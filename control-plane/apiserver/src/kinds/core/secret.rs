@@ -129,7 +129,7 @@ fn json_key(data: &BTreeMap<String, ByteString>, key: &str, errors: &mut ErrorLi
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Type", "string", "What the secret is for."),
+        column("Type", "string", "Type of the Secret."),
         column("Data", "string", "Number of entries."),
         AGE,
     ],

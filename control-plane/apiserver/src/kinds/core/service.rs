@@ -124,19 +124,19 @@ static TABLE: Printer = Printer {
     columns: &[
         NAME,
         column("Type", "string", "How the Service is exposed."),
-        column("Cluster-IP", "string", "Its address inside the cluster."),
+        column("Cluster-IP", "string", "ClusterIP of the Service."),
         column(
             "External-IP",
             "string",
-            "Its addresses outside the cluster.",
+            "External addresses of the Service.",
         ),
         column(
             "Port(s)",
             "string",
-            "Its ports, with node ports after a colon.",
+            "Its ports, with NodePorts after a colon.",
         ),
         AGE,
-        wide("Selector", "string", "Labels of the pods behind it."),
+        wide("Selector", "string", "Label selector of the Service."),
     ],
     cells,
     conditions: no_conditions,

@@ -182,7 +182,7 @@ fn hints(hints: &EndpointHints, path: &Path, errors: &mut ErrorList) {
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("AddressType", "string", "Kind of its addresses."),
+        column("AddressType", "string", "Address type of the endpoints."),
         column("Ports", "string", "Ports of every endpoint."),
         column("Endpoints", "string", "Addresses of its endpoints."),
         AGE,

@@ -271,7 +271,11 @@ static TABLE: Printer = Printer {
             "string",
             "The lowest matching schema applies.",
         ),
-        column("DistinguisherMethod", "string", "What tells flows apart."),
+        column(
+            "DistinguisherMethod",
+            "string",
+            "Flow distinguisher method.",
+        ),
         AGE,
         column(
             "MissingPL",

@@ -51,10 +51,10 @@ impl Defined for Journey {
             ("error", text("The last failure of an unfinished phase.")),
         ];
         let node = [
-            ("unknown", text("Why nothing is known.")),
+            ("unknown", text("Why the node's data is unavailable.")),
             (
                 "clockErrorMicros",
-                number("The most by which these times differ from the server's clock."),
+                number("Maximum offset of these times from the server's clock."),
             ),
             ("received", step("The node received the pod.")),
             ("ready", step("The node first found the pod ready.")),
@@ -81,7 +81,7 @@ impl Defined for Journey {
                 "skipped",
                 number("Nodes that a traffic policy or topology keeps from using it."),
             ),
-            ("unknown", number("Nodes that did not say.")),
+            ("unknown", number("Nodes that did not report.")),
         ];
         let service = [
             ("name", text("The Service's name.")),

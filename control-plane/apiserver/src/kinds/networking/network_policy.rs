@@ -212,7 +212,11 @@ fn cidr(text: &str, path: &Path, accepted: &[&str], errors: &mut ErrorList) -> O
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Pod-Selector", "string", "Labels of the pods it is for."),
+        column(
+            "Pod-Selector",
+            "string",
+            "Selector of the pods that the policy applies to.",
+        ),
         AGE,
     ],
     cells,

@@ -157,7 +157,7 @@ fn validate_topologies(terms: &[Value], errors: &mut ErrorList) {
 static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Provisioner", "string", "The creator of its volumes."),
+        column("Provisioner", "string", "Provisioner of its volumes."),
         column("ReclaimPolicy", "string", "Delete or Retain."),
         column("VolumeBindingMode", "string", "When its claims are bound."),
         column("AllowVolumeExpansion", "string", "Whether claims can grow."),

@@ -86,16 +86,13 @@ fn connections_go_on_from_the_driver() {
     // As it is made, a veth takes no frames that a program at its other end sends.
     let (services, status) = serve(&host, &test, test.config());
     let how = status.outside.unwrap();
-    assert!(
-        how.starts_with("on uplink, by TC: the other end of this veth"),
-        "{how}"
-    );
+    assert!(how.starts_with("on uplink via TC: the veth peer"), "{how}");
     drop(services);
 
     set_features(&outside, "eth0", "gro on");
     let (_services, status) = serve(&host, &test, test.config());
     assert_eq!(status.problem, None);
-    assert_eq!(status.outside.as_deref(), Some("on uplink, by XDP"));
+    assert_eq!(status.outside.as_deref(), Some("on uplink via XDP"));
     let open = |node: IpAddr| {
         outside.run(move || {
             let stream = TcpStream::connect((node, NODE_PORT))?;
@@ -144,11 +141,11 @@ fn another_program_in_the_driver_is_left_alone() {
         ..test.config()
     };
     let (_other, status) = serve(&host, &test, other);
-    assert_eq!(status.outside.as_deref(), Some("on uplink, by XDP"));
+    assert_eq!(status.outside.as_deref(), Some("on uplink via XDP"));
     let (_services, status) = serve(&host, &test, test.config());
     assert_eq!(status.problem, None);
     assert_eq!(
         status.outside.as_deref(),
-        Some("on uplink, by TC: another XDP program is attached to it")
+        Some("on uplink via TC: another XDP program is attached to it")
     );
 }

@@ -45,7 +45,12 @@ async fn a_failed_start_is_retried_without_a_change() {
     };
     let ((), (failed, recovered)) = tokio::join!(Box::pin(proxy.run(shutdown.clone())), operator);
     assert!(!failed.synced);
-    assert!(failed.problem.unwrap().contains("cannot open the cgroup"));
+    assert!(
+        failed
+            .problem
+            .unwrap()
+            .contains("failed to open the cgroup")
+    );
     assert_eq!((recovered.synced, recovered.problem), (true, None));
     assert_eq!((recovered.frontends, recovered.backends), (1, 1));
     assert_eq!(ask(vip(80)).unwrap().0, "127.0.0.1");

@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 pub(super) static TABLE: Printer = Printer {
     columns: &[
         NAME,
-        column("Ready", "string", "Containers that are ready, of all."),
-        column("Status", "string", "What the pod is doing."),
+        column("Ready", "string", "Ready containers out of all containers."),
+        column("Status", "string", "Aggregate status of the pod."),
         column(
             "Restarts",
             "string",
-            "Restarts of its containers, and when the last was.",
+            "Number of container restarts, and time since the last one.",
         ),
         AGE,
         wide("IP", "string", "Address of the pod."),
@@ -26,12 +26,12 @@ pub(super) static TABLE: Printer = Printer {
         wide(
             "Nominated Node",
             "string",
-            "Node on which others are evicted for the pod.",
+            "Node nominated for the pod by preemption.",
         ),
         wide(
             "Readiness Gates",
             "string",
-            "Extra conditions for readiness that are true, of all.",
+            "Satisfied readiness gates out of all gates.",
         ),
     ],
     cells,
