@@ -19,6 +19,8 @@ pub struct Mount {
     pub point: PathBuf,
     /// The file system type.
     pub fs_type: String,
+    /// The device, or the name given in its place.
+    pub source: PathBuf,
     /// Whether mounts propagate to and from a peer group.
     pub is_shared: bool,
     /// Whether mounts propagate from a master.
@@ -44,6 +46,7 @@ fn line(line: &[u8]) -> Option<Mount> {
         root: unescape(root),
         point: unescape(point),
         fs_type: String::from_utf8_lossy(rest.get(1)?).into_owned(),
+        source: unescape(rest.get(2)?),
         is_shared: tags.iter().any(|it| it.starts_with(b"shared:")),
         is_slave: tags.iter().any(|it| it.starts_with(b"master:")),
     })
@@ -77,6 +80,7 @@ mod tests {
             root: "/sub".into(),
             point: OsString::from_vec(b"/a b\\040\xff\\x".into()).into(),
             fs_type: "ext4".into(),
+            source: "/dev/a".into(),
             is_shared: true,
             is_slave: true,
         };

@@ -82,11 +82,8 @@ fn is_bpffs(path: &Path) -> bool {
 }
 
 fn is_own(point: &Path) -> bool {
-    let Ok(mounts) = std::fs::read_to_string("/proc/self/mounts") else {
-        return false;
-    };
-    mounts.lines().any(|line| {
-        let mut fields = line.split(' ');
-        fields.next() == Some(SOURCE) && fields.next().map(Path::new) == Some(point)
-    })
+    let mounts = pintle_util::mountinfo::read().unwrap_or_default();
+    mounts
+        .iter()
+        .any(|it| it.source == Path::new(SOURCE) && it.point == point)
 }
