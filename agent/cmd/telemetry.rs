@@ -18,7 +18,10 @@ const DEFAULT: &str = "warn,pintle=info";
 const ALIASES: &[(&str, &str)] = &[
     ("pintle_agent", "pintle_datapath"),
     ("pintle_agent", "pintle_view"),
+    ("pintle_agent::pod::manager", "pintle_agent::manager"),
+    ("pintle_agent::pod::worker", "pintle_agent::worker"),
     ("pintle_agent::volume", "pintle_volumes"),
+    ("pintle_api", "pintle_apiserver"),
     ("pintle_control_plane::etcd", "pintle_etcd"),
     ("pintle_control_plane::pki", "pintle_pki"),
     ("pintle_control_plane::session", "pintle_session"),
