@@ -28,7 +28,7 @@ pub enum ReservedError {
     #[error("invalid resource {0:?}: expected cpu, memory, ephemeral-storage or pid")]
     Resource(String),
     /// The value is malformed or negative.
-    #[error("invalid {0} {1:?}: expected a quantity such as 500m or 1Gi")]
+    #[error("invalid {0} {1:?}: expected a quantity such as 500m of CPU or 1Gi of memory")]
     Value(String, String),
     /// Nothing would be left for pods.
     #[error("invalid kubeReserved and systemReserved: expected less {0} than the machine has")]
