@@ -129,8 +129,9 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         Some(targets) => run(targets),
         None if !options.includes(Part::Default) => run(&PRODUCT),
         None => run(&XTASK).and_then(|()| run(&PRODUCT)),
-    })
-    .and_then(|()| {
+    });
+    // As one failed test does not stop the others, it does not stop the VMs.
+    let vms = || {
         if options.quick || selection.is_some() {
             return Ok(());
         }
@@ -150,7 +151,8 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
             })?;
         }
         Ok(())
-    });
+    };
+    let outcome = outcome.and(vms().inspect_err(|error| eprintln!("{error:#}")));
     println!("\n{report}");
     outcome?;
     if std::env::var_os("CI").is_some() {
