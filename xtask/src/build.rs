@@ -13,8 +13,13 @@ pub(crate) const MAX_BINARY_MIB: f64 = 100.0;
 
 /// Builds `target/release/pintle` and returns its path.
 pub(crate) fn run_build(workspace: &Path) -> Result<PathBuf> {
-    release(workspace, &["--bin", "pintle"])?;
-    let binary = target_dir(workspace).join("release/pintle");
+    with_profile(workspace, "release")
+}
+
+/// Builds `target/PROFILE/pintle` and returns its path.
+pub(crate) fn with_profile(workspace: &Path, profile: &str) -> Result<PathBuf> {
+    cargo_build(workspace, profile, &["--bin", "pintle"])?;
+    let binary = target_dir(workspace).join(profile).join("pintle");
     println!("build: {} ({:.1} MiB)", binary.display(), mib(&binary)?);
     Ok(binary)
 }
@@ -31,15 +36,19 @@ pub(crate) fn check_size(binary: &Path) -> Result<()> {
 
 /// Builds an example of `package` with the release profile and returns its path.
 pub(crate) fn example(workspace: &Path, package: &str, name: &str) -> Result<PathBuf> {
-    release(workspace, &["--package", package, "--example", name])?;
+    cargo_build(
+        workspace,
+        "release",
+        &["--package", package, "--example", name],
+    )?;
     Ok(target_dir(workspace).join("release/examples").join(name))
 }
 
 /// `pintle` is always selected, so that every build resolves the same features and shares its dependencies.
-fn release(workspace: &Path, targets: &[&str]) -> Result<()> {
+fn cargo_build(workspace: &Path, profile: &str, targets: &[&str]) -> Result<()> {
     build_ebpf::refresh(workspace)?;
     run(Command::new("cargo")
-        .args(["build", "--release", "--package", "pintle"])
+        .args(["build", "--profile", profile, "--package", "pintle"])
         .args(targets)
         .current_dir(workspace))
 }

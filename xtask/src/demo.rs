@@ -10,7 +10,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use pintle_lab::Wait;
 
 use crate::command::{find, is_root, output, run};
 use crate::journey::{Kubectl, fetch_until};
@@ -28,12 +29,12 @@ const REFERENCES: [&str; 2] = [
 ];
 
 /// Runs the whole demo.
-pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
+pub(crate) fn run_demo(workspace: &Path, release: bool) -> Result<()> {
     if !is_root() {
         bail!("the demo starts a node, which needs root: sudo cargo xtask demo");
     }
     setup::require(&setup::BUILD_NEEDS)?;
-    let pintle = build::run_build(workspace)?;
+    let pintle = build::with_profile(workspace, if release { "release" } else { "demo" })?;
     let data_dir = std::env::var_os("PINTLE_DATA_DIR").unwrap_or("/var/lib/pintle".into());
     let data_dir = Path::new(&data_dir);
     let existed = data_dir.exists() && data_dir.read_dir()?.next().is_some();
@@ -90,6 +91,12 @@ pub(crate) fn run_demo(workspace: &Path) -> Result<()> {
         pintle.display(),
         pintle.display()
     );
+    if !release {
+        println!(
+            "demo: this build is only partly optimised. For measurements and real use, run \
+             `cargo xtask demo --release` or `cargo xtask dist`."
+        );
+    }
     Ok(())
 }
 
@@ -147,47 +154,33 @@ fn pulls(pintle: &Path, reference: &str) -> bool {
         .stderr(Stdio::null())
         .spawn();
     let Ok(mut pull) = pull else { return false };
-    let started = Instant::now();
-    loop {
-        match pull.try_wait() {
-            Ok(Some(status)) => return status.success(),
-            Ok(None) if started.elapsed() < REGISTRY_PATIENCE => {
-                std::thread::park_timeout(Duration::from_millis(50));
-            }
-            _ => {
-                drop(pull.kill());
-                drop(pull.wait());
-                return false;
-            }
-        }
+    let exited = || !matches!(pull.try_wait(), Ok(None));
+    if Wait::up_to(REGISTRY_PATIENCE)
+        .until("the pull", exited)
+        .is_err()
+    {
+        drop(pull.kill());
     }
+    pull.wait().is_ok_and(|status| status.success())
 }
 
 /// Fetches the page inside the cluster, by the Service's short name.
 fn from_pod(namespaced: impl Fn(&str) -> Command) -> Result<String> {
     let mut client = namespaced("run web-client --image=busybox:1.36 --restart=Never --command --");
     output(client.args(["wget", "-q", "-O-", "http://web-api/"]))?;
-    let started = Instant::now();
-    loop {
+    let phase = Wait::default().retry("the client pod to end", || {
         let phase = output(&mut namespaced(
             "get pod web-client -o jsonpath={.status.phase}",
         ))?;
-        match phase.as_str() {
-            "Succeeded" => break,
-            "Failed" => bail!(
-                "the client pod failed:\n{}",
-                output(&mut namespaced("logs web-client"))?
-            ),
-            _ if started.elapsed() > Duration::from_mins(1) => {
-                bail!(
-                    "the client pod is {phase}:\n{}",
-                    output(&mut namespaced("describe pod web-client"))?
-                );
-            }
-            _ => std::thread::park_timeout(Duration::from_millis(50)),
-        }
-    }
+        ensure!(
+            ["Succeeded", "Failed"].contains(&phase.as_str()),
+            "it is {phase}:\n{}",
+            output(&mut namespaced("describe pod web-client"))?
+        );
+        Ok(phase)
+    })?;
     let page = output(&mut namespaced("logs web-client"))?;
+    ensure!(phase == "Succeeded", "the client pod failed:\n{page}");
     output(&mut namespaced("delete pod web-client --wait=false"))?;
     Ok(page)
 }

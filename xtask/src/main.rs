@@ -61,7 +61,11 @@ enum Task {
         pintle: Option<PathBuf>,
     },
     /// Install, build, start a node, apply web.yaml and show it reachable
-    Demo,
+    Demo {
+        /// Use the fully optimised build, which takes longer to compile
+        #[arg(long)]
+        release: bool,
+    },
     /// Install what is missing, lint, and run the tests
     Test(test::Options),
     /// Build Kubernetes' conformance suite from Debian's packages and run it on two nodes
@@ -253,7 +257,7 @@ fn run(task: Task) -> Result<()> {
         Task::Setup => setup::run_test_setup(&workspace),
         Task::BuildEbpf => build_ebpf::run(&workspace),
         Task::Build => build::run_build(&workspace).map(drop),
-        Task::Demo => demo::run_demo(&workspace),
+        Task::Demo { release } => demo::run_demo(&workspace, release),
         Task::Test(options) => test::run_tests(&workspace, &options),
         Task::Conformance(options) => conformance::run(&workspace, &options),
         Task::Dist { pintle } => dist::run(&workspace, &binary(&workspace, pintle)?),
