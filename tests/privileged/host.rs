@@ -88,11 +88,9 @@ fn no_cgroup_v2() {
             None::<&str>,
         )
         .expect("private mounts");
-        let mounts = fs::read_to_string("/proc/thread-self/mounts").expect("mounts");
-        for line in mounts.lines().rev() {
-            let words: Vec<_> = line.split(' ').collect();
-            if words[2] == "cgroup2" {
-                umount2(words[1], MntFlags::MNT_DETACH).expect("unmounted");
+        for mount in pintle_util::mountinfo::read().expect("mounts").iter().rev() {
+            if mount.fs_type == "cgroup2" {
+                umount2(&mount.point, MntFlags::MNT_DETACH).expect("unmounted");
             }
         }
         let output = nowhere.pintle(&pintle_binary(), "up").output();

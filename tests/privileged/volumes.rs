@@ -29,8 +29,8 @@ fn start() -> Option<Node> {
 /// The mount points in the node's kubelet directory, sorted.
 fn mounts(node: &Node) -> Vec<String> {
     let prefix = format!("{}/", node.path("data/kubelet").display());
-    let table = fs::read_to_string("/proc/thread-self/mounts").unwrap();
-    let points = table.lines().filter_map(|line| line.split(' ').nth(1));
+    let table = pintle_util::mountinfo::read().unwrap();
+    let points = table.iter().filter_map(|it| it.point.to_str());
     let inner = points.filter_map(|point| point.strip_prefix(&prefix));
     let mut found: Vec<_> = inner.map(str::to_owned).collect();
     found.sort();

@@ -13,12 +13,10 @@ static ORIGINAL: OnceLock<PathBuf> = OnceLock::new();
 
 /// The mount point of cgroup v2.
 pub fn root() -> Result<PathBuf> {
-    let mounts = fs::read_to_string("/proc/self/mounts").context("failed to list mounts")?;
+    let mounts = pintle_util::mountinfo::read().context("failed to list mounts")?;
     mounts
-        .lines()
-        .map(|line| line.split(' ').collect::<Vec<_>>())
-        .find(|words| words.get(2) == Some(&"cgroup2"))
-        .map(|words| PathBuf::from(words[1]))
+        .into_iter()
+        .find_map(|it| (it.fs_type == "cgroup2").then_some(it.point))
         .context("cgroup v2 is not mounted")
 }
 

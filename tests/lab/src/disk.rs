@@ -128,11 +128,9 @@ pub(crate) fn unmount_below(dir: &Path, keep: Option<&str>) -> Result<()> {
     let dir = dir.canonicalize()?;
     let keep = keep.map(|name| dir.join(name));
     loop {
-        // A test may have moved its thread to another mount namespace.
-        let mounts = fs::read_to_string("/proc/thread-self/mounts")?;
-        let outermost = mounts
-            .lines()
-            .filter_map(|line| Some(PathBuf::from(line.split(' ').nth(1)?.replace("\\040", " "))))
+        let outermost = pintle_util::mountinfo::read()?
+            .into_iter()
+            .map(|it| it.point)
             .filter(|point| point.starts_with(&dir) && Some(point) != keep.as_ref())
             .min();
         let Some(point) = outermost else {
