@@ -121,7 +121,7 @@ pub struct Link {
 }
 
 /// One reason for an object's state.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Cause {
     /// Its kind.
     pub code: Code,
@@ -142,7 +142,7 @@ pub struct Cause {
 }
 
 /// Something to do.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Step {
     /// In words.
     pub text: String,

@@ -119,6 +119,15 @@ pub(super) async fn exits(
             "Correct the container's command, image or mounts",
         );
     }
+    if container.was_lost() && has_ended(pod) {
+        let summary = format!("container {name} was lost with its sandbox, as when a node reboots");
+        return Cause::problem(Code::ContainerFailed, summary)
+            .fact(last_exit(inquiry, container))
+            .step(
+                "A failed pod never restarts; remove it",
+                pod.kubectl("delete", &[]),
+            );
+    }
     let cause = if exit["reason"] == "OOMKilled" {
         out_of_memory(pod, container, Severity::Problem, "was killed")
     } else if let Some(cause) = probe::killed(inquiry, pod, container).await {

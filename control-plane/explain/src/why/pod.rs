@@ -69,6 +69,8 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, pod: &Document) -> Findin
     for symptom in &found {
         causes.extend(examine(inquiry, pod, symptom, 1).await);
     }
+    // Several containers may wait for one volume.
+    causes.dedup();
     let has_host_port = (items(&pod["spec"]["containers"]).iter())
         .flat_map(|container| items(&container["ports"]))
         .any(|port| !port["hostPort"].is_null());
@@ -156,6 +158,7 @@ pub(super) async fn causes(
         }
         causes.extend(found);
     }
+    causes.dedup();
     causes
 }
 
@@ -227,7 +230,12 @@ async fn examine(
             vec![container::blocked(inquiry, pod, Container::of(pod, container)).await]
         }
         Symptom::Exits { container, .. } => {
-            vec![container::exits(inquiry, pod, Container::of(pod, container)).await]
+            let container = Container::of(pod, container);
+            if references::blocks_restart(inquiry, pod, container).await {
+                references::creating(inquiry, pod).await
+            } else {
+                vec![container::exits(inquiry, pod, container).await]
+            }
         }
         Symptom::Unscheduled { .. } => scheduling::unscheduled(inquiry, pod).await,
         Symptom::Unready { container, started } => {

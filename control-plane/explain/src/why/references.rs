@@ -5,7 +5,7 @@
 use pintle_kube_types::lookup::{entries, items, text};
 use serde_json::Value;
 
-use super::document::{Document, containers, find, time};
+use super::document::{Document, containers, find, has_ended, time};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::symptom::Container;
@@ -20,6 +20,29 @@ const STUCK: i64 = 300;
 
 const CONFIG_MAP: &str = "ConfigMap";
 const SECRET: &str = "Secret";
+
+/// Whether a volume or the sandbox has failed since the container ended, as after a reboot. Its exit is history then.
+pub(super) async fn blocks_restart(
+    inquiry: &mut Inquiry<'_>,
+    pod: &Document,
+    container: Container<'_>,
+) -> bool {
+    let exit = &container.status["state"]["terminated"];
+    if has_ended(pod) || exit.is_null() {
+        return false;
+    }
+    let since = inquiry.age(time(&exit["finishedAt"])).min(CURRENT_EVENT);
+    let events = inquiry.events(pod, Need::Detail).await;
+    let mut later = events
+        .iter()
+        .take_while(|it| it.age < since && it.reason != "Started");
+    later.any(|it| {
+        matches!(
+            it.reason.as_str(),
+            "FailedMount" | "FailedAttachVolume" | "FailedCreatePodSandBox"
+        )
+    })
+}
 
 fn missing(pod: &Document, user: &str, kind: &str, name: &str) -> Cause {
     let (code, create) = if kind == SECRET {

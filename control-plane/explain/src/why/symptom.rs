@@ -110,6 +110,11 @@ impl<'a> Container<'a> {
         number(&exit["exitCode"]) != 0 || (self.is_init && exit["reason"] == "OOMKilled")
     }
 
+    /// Whether its last run ended with its sandbox, as in a power loss, and not by an exit.
+    pub(super) fn was_lost(self) -> bool {
+        self.last_exit()["reason"] == "ContainerStatusUnknown"
+    }
+
     fn exits(self) -> Symptom {
         let exit = self.last_exit();
         Symptom::Exits {
@@ -122,6 +127,9 @@ impl<'a> Container<'a> {
     fn symptom(self, pod: &Document, now: Timestamp) -> Option<Symptom> {
         let (state, container) = (&self.status["state"], self.name.to_owned());
         if !state["terminated"].is_null() {
+            if self.was_lost() && pod["spec"]["restartPolicy"] != "Never" {
+                return Some(Symptom::Creating);
+            }
             return (self.has_failed() || self.must_keep_running(pod)).then(|| self.exits());
         }
         if !self.is_running() {
@@ -152,6 +160,7 @@ impl<'a> Container<'a> {
         // outlived its last run.
         let last_run = self.last_run().unwrap_or(0);
         let is_looping = has_restarted
+            && !self.was_lost()
             && (number(&self.status["restartCount"]) > 1 || !is_ready)
             && last_run < STABLE_RUN
             && since(self.running_since()).unwrap_or(0) < (2 * last_run).max(MIN_RECOVERY);

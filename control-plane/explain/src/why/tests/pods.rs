@@ -379,3 +379,36 @@ fn an_invalid_network_annotation_is_not_blamed_on_the_node() {
     let text = problem(&fake, "pod/p", &[Code::SandboxFailed], &parts);
     assert!(!text.contains("Check the node"), "{text}");
 }
+
+#[test]
+fn a_container_that_a_reboot_ended_has_not_crashed() {
+    const LOST: &str = "ContainerStatusUnknown";
+    let ended = |code, reason, at| last_exit(code, reason, at).replace("lastState", "state");
+    // A power loss, and two graceful shutdowns.
+    for (code, reason) in [(137, LOST), (143, "Error"), (0, "Completed")] {
+        let pod = POD.bound("p", false, &ended(code, reason, A_MINUTE_AGO));
+        for (warning, cause) in [
+            ("FailedMount", Code::MountFailed),
+            ("FailedCreatePodSandBox", Code::SandboxFailed),
+        ] {
+            let fake = cluster(&[&pod, &event("pod-p", warning, "no such disk")]);
+            problem(&fake, "pod/p", &[cause], &["no such disk"]);
+        }
+    }
+    let lost = ended(137, LOST, A_MINUTE_AGO);
+    let fake = cluster(&[&POD.bound("p", false, &lost)]);
+    assert_eq!(ask(&fake, "pod/p").causes[0].code, Code::Starting);
+
+    let (runs, exit) = (running(A_MOMENT_AGO), last_exit(137, LOST, A_MOMENT_AGO));
+    fake.apply(&POD.bound("p", true, &format!("restartCount: 2, {runs}, {exit}")));
+    healthy(&fake, "pod/p", &[Code::Restarted]);
+
+    let failed = format!("phase: Failed, containerStatuses: [{{name: app, {lost}}}]");
+    fake.apply(&POD.with_status("p", &failed));
+    problem(&fake, "pod/p", &[Code::ContainerFailed], &["was lost"]);
+
+    // A crash after the volume was mounted is one.
+    fake.apply(&event("pod-p", "FailedMount", "no such disk"));
+    fake.apply(&POD.bound("p", false, &ended(1, "Error", NOW)));
+    problem(&fake, "pod/p", &[Code::CrashLoop], &[]);
+}
