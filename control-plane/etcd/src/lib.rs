@@ -140,7 +140,7 @@ impl Etcd {
         let own = Registration {
             node: self.inner.member_name.clone(),
             etcd: Some(self.inner.client_url.clone()),
-            is_full: self.store().health().full.is_some(),
+            is_full: self.store().condition().full.is_some(),
         };
         let servers = (self.inner.registrations)(self.store()).await;
         let mut servers = servers.map_err(|error| error::from_store(&error))?;

@@ -72,7 +72,7 @@ impl Etcd {
     }
 
     pub(super) fn health(&self) -> (http::StatusCode, axum::Json<serde_json::Value>) {
-        let health = self.store().health();
+        let health = self.store().condition();
         let reason = match (&health.failure, health.leader) {
             (Some(failure), _) => failure.clone(),
             (None, None) => "no leader".to_owned(),

@@ -50,7 +50,7 @@ impl Etcd {
     ) -> Result<(), Status> {
         // Clients that ask for it rather hear of a lost leader, and go to another member, than wait.
         let needs_leader = headers.contains_key("hasleader");
-        if needs_leader && self.store().health().leader.is_none() {
+        if needs_leader && self.store().condition().leader.is_none() {
             return Err(no_leader());
         }
         let stream = Stream {
@@ -79,6 +79,8 @@ struct Stream {
 
 /// One watch.
 struct Watch {
+    /// Its `start_revision`; 0 if it has none.
+    from: Revision,
     start: Bytes,
     end: Bytes,
     prev_kv: bool,
@@ -193,6 +195,7 @@ impl Stream {
         };
         let (start, end) = keyspace::range(key, &request.range_end);
         let watch = Watch {
+            from: request.start_revision.try_into().unwrap_or(0),
             start,
             end,
             prev_kv: request.prev_kv,
@@ -352,6 +355,10 @@ impl Stream {
             return Ok(());
         }
         self.progress = None;
+        if self.watches.values().any(|watch| watch.from > wanted + 1) {
+            // The client would resume that watch from before its start.
+            return Ok(());
+        }
         self.send(pb::WatchResponse {
             header: Some(self.etcd.header(wanted)),
             watch_id: NO_WATCH,

@@ -47,7 +47,7 @@
 //! | `raft` | proposals, members | log, via openraft | `mvcc`, submitters |
 //! | `wal` | - | `wal/*.wal` | `raft` |
 //! | `disk` | - | the files of all of them | - |
-//! | `space` | writes that find no space | `reserve` | `store`, `keeper`, `raft` |
+//! | `space` | writes that find no space | `reserve.*` | `store`, `keeper`, `raft` |
 //! | `mvcc` | committed entries | `state.redb` | `watch`, `keeper` |
 //! | `watch` | applied changes | watchers' queues | the API |
 //! | `keeper` | positions, leases, leadership | checkpoints, lease ends, compaction | `raft` |
@@ -104,9 +104,12 @@ pub use mvcc::versions::{Version, VersionIter, Versions};
 pub use raft::grpc::{GrpcTransport, MEMBER_NAME, serve_peers, verify_member};
 pub use raft::inbox::PeerService;
 pub use raft::members::Member;
+pub use raft::status::{MemberHealth, MemberStatus};
 pub use raft::transport::{Peer, Transport, TransportError, Unconnected};
 pub use recovery::{OldDirectory, Recovered, recover_member};
+pub use space::Priority;
 pub use store::Store;
+pub use store::condition::Condition;
 pub use watch::{
     EventKind, Said, WatchBatch, WatchError, WatchEvent, WatchRequest, WatchSet, Watcher,
 };

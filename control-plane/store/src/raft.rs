@@ -23,6 +23,7 @@
 //! | [`reads`] | linearizable reads that wait | nothing: finds how far they must have applied |
 //! | [`pulse`] | silence, while there are other members | heartbeats, elections |
 //! | [`members`] | calls to change the group | the membership |
+//! | [`status`], [`quorum`] | the members' health, on demand | nothing: refuse a removal that loses the quorum |
 //! | [`inbox`] | messages of other members | what they say, after checking whose they are |
 //! | [`network`], [`appends`], [`transport`], [`grpc`] | openraft's calls | sends them |
 //! | [`snapshot`] | - | a state's way to another member |
@@ -40,10 +41,12 @@ pub(crate) mod message;
 pub(crate) mod network;
 pub(crate) mod propose;
 pub(crate) mod pulse;
+mod quorum;
 pub(crate) mod reads;
 pub(crate) mod rhythm;
 pub(crate) mod runtime;
 pub(crate) mod snapshot;
+pub(crate) mod status;
 #[cfg(test)]
 mod suite;
 pub(crate) mod transport;
@@ -382,6 +385,11 @@ impl Engine {
             .purge_log(upto)
             .await
             .map_err(|error| self.stopped(&error))
+    }
+
+    /// A round trip through openraft's core; false if it has stopped.
+    pub(crate) async fn ping(&self) -> bool {
+        self.raft.with_raft_state(|_state| ()).await.is_ok()
     }
 
     /// This member's id.

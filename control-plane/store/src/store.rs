@@ -6,6 +6,7 @@
 
 #[cfg(test)]
 mod backups;
+pub(crate) mod condition;
 #[cfg(test)]
 mod crash;
 #[cfg(test)]
@@ -20,6 +21,8 @@ mod leases;
 mod linearizable;
 #[cfg(test)]
 mod nested;
+#[cfg(test)]
+mod quorum;
 #[cfg(test)]
 mod removed;
 #[cfg(test)]
@@ -61,11 +64,12 @@ use crate::raft::log::LogStore;
 use crate::raft::members::Member;
 use crate::raft::message::MemberChange;
 use crate::raft::propose::{self, Proposer, Submitter};
+use crate::raft::status::MemberStatus;
 use crate::raft::transport::{Transport, Unconnected};
 use crate::raft::{Engine, Leadership, Start, pulse};
 use crate::recovery::{check_agreement, check_alone};
 use crate::request::{Reply, Request, size_hint};
-use crate::space::{Patience, Space};
+use crate::space::{Patience, Priority, Space};
 use crate::wal::frame::Vote;
 use crate::wal::{Salvage, Wal};
 use crate::watch::hub::{Hub, HubLimits};
@@ -212,6 +216,11 @@ impl Store {
 
     /// Runs a transaction. When it returns, its writes are on disk, readable and announced.
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
+        self.txn_with(txn, Priority::Normal).await
+    }
+
+    /// As [`Store::txn`], with a priority for its puts on a full disk.
+    pub async fn txn_with(&self, txn: Txn, priority: Priority) -> Result<TxnResponse, StoreError> {
         validate(&txn)?;
         if !txn.writes() {
             self.inner.engine.read_barrier().await?;
@@ -225,7 +234,7 @@ impl Store {
                 limit: MAX_TXN_BYTES,
             }));
         }
-        match self.submit(request).await? {
+        match self.submit_with(request, priority).await? {
             Reply::Txn(response) => Ok(response),
             Reply::Done => Err(StoreError::Failed {
                 cause: "a transaction's response has no result".to_owned(),
@@ -350,8 +359,25 @@ impl Store {
     }
 
     /// Removes a member for ever; the leader hands over first. What it still sends is refused.
+    /// Fails if the remaining members would have no quorum.
     pub async fn remove_member(&self, id: u64) -> Result<(), StoreError> {
+        self.inner.engine.check_health_without(id).await?;
         self.change(MemberChange::Remove { id }).await
+    }
+
+    /// As [`Store::remove_member`], even if that loses the quorum. The outcome is unknown then, and the
+    /// removal completes when the quorum returns.
+    pub async fn force_remove_member(&self, id: u64) -> Result<(), StoreError> {
+        // A leader of 0.2.0 knows only the first, and does not check it.
+        match self.change(MemberChange::Remove { id }).await {
+            Err(StoreError::Members { .. }) => self.change(MemberChange::ForceRemove { id }).await,
+            removed => removed,
+        }
+    }
+
+    /// Asks every member for its health and progress. Needs no quorum, and takes up to three seconds.
+    pub async fn member_statuses(&self) -> Vec<MemberStatus> {
+        self.inner.engine.statuses().await
     }
 
     /// Lets a member lead that votes; nothing is written for about half a second.
@@ -432,14 +458,21 @@ impl Store {
     }
 
     async fn submit(&self, request: Request) -> Result<Reply, StoreError> {
-        if let Some(full) = self.inner.machine.space().refusal()
-            && request.grows()
-        {
+        self.submit_with(request, Priority::Normal).await
+    }
+
+    async fn submit_with(&self, request: Request, priority: Priority) -> Result<Reply, StoreError> {
+        let priority = if request.grows() {
+            priority
+        } else {
+            Priority::Cleanup
+        };
+        if let Some(full) = self.inner.machine.space().refusal_of(priority) {
             return Err(full);
         }
         self.inner
             .submitter
-            .submit(request)
+            .submit(request, priority)
             .await?
             .map_err(StoreError::rejected)
     }
@@ -698,6 +731,7 @@ impl Running {
         machine.hub().close();
         if !crashed
             && engine.failure().text().is_none()
+            && !machine.space().is_full()
             && machine.durable_next() < machine.applied_next()
             && let Err(error) = machine.checkpoint()
         {

@@ -424,10 +424,10 @@ impl Cursor {
         self.subscription = self.cache.subscribe(query);
     }
 
-    /// Revision up to which the hub has seen everything; a bookmark may name it once the
-    /// cursor has delivered what it holds.
-    pub fn hub_revision(&self) -> u64 {
-        *self.cache.hub.borrow()
+    /// The revision that a bookmark may name once the cursor has delivered what it holds. The position is ahead of
+    /// the hub if the watch started from another server's revision.
+    pub fn bookmark_revision(&self) -> u64 {
+        self.position.max(*self.cache.hub.borrow())
     }
 
     /// Events already there.

@@ -235,7 +235,7 @@ impl ObjectWatch {
         let revision = match &mut self.source {
             Source::Hub(cursor) => {
                 // Read before looking for events: what comes between has a later revision.
-                let revision = cursor.hub_revision();
+                let revision = cursor.bookmark_revision();
                 if let Some(change) = cursor.take() {
                     self.accept(change);
                     return None;
@@ -303,7 +303,7 @@ impl ObjectWatch {
                                 self.failure = Some(too_old(*reached, batch.revision));
                                 continue;
                             }
-                            *reached = batch.revision;
+                            *reached = batch.revision.max(*reached);
                             let prefix = self.filter.prefix;
                             for event in batch.events {
                                 if let Some(event) = stored_event(event, prefix)

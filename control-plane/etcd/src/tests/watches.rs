@@ -260,6 +260,22 @@ async fn progress_is_told_when_asked_for() {
 }
 
 #[tokio::test]
+async fn progress_is_never_older_than_the_start_of_a_watch() {
+    let server = Server::start().await;
+    let mut stream = Stream::open(&server).await;
+    let ahead = pb::WatchCreateRequest {
+        start_revision: 100,
+        ..watch("a")
+    };
+    stream.create(ahead).await;
+    stream
+        .ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))
+        .await;
+    stream.ask(RequestUnion::CreateRequest(watch("b"))).await;
+    assert!(stream.next().await.created);
+}
+
+#[tokio::test]
 async fn progress_notifications_come_by_themselves() {
     let quick = |config: &mut pintle_store::StoreConfig| {
         config.progress_interval = std::time::Duration::from_millis(1);

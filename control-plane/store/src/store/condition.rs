@@ -1,0 +1,46 @@
+//! Whether this member can serve, found without a lock that a stalled disk could hold.
+
+use super::Store;
+
+/// The part of [`StoreHealth`](crate::StoreHealth) that decides whether a member can serve.
+#[derive(Debug, Clone)]
+pub struct Condition {
+    /// The leader, if it was heard recently.
+    pub leader: Option<u64>,
+    /// Why writes that need space are refused.
+    pub full: Option<String>,
+    /// Why the group rejects this member.
+    pub refused: Option<String>,
+    /// The storage failure that stopped the store.
+    pub failure: Option<String>,
+}
+
+impl Store {
+    /// The current condition. Never blocks.
+    pub fn condition(&self) -> Condition {
+        let inner = &self.inner;
+        let leader = inner.leadership.borrow().leader;
+        let full = inner.machine.space().refusal().map(|it| it.to_string());
+        Condition {
+            leader,
+            full: full.or_else(|| inner.engine.quorum_lacks_space()),
+            refused: inner.engine.group().refusal(),
+            failure: inner.engine.failure().text(),
+        }
+    }
+
+    /// Whether this member is a quorum by itself, so that its state is never stale.
+    pub fn is_alone(&self) -> bool {
+        self.inner.engine.group().is_alone()
+    }
+
+    /// Whether the log makes progress. Stays pending while a write blocks the store's thread.
+    pub async fn is_responsive(&self) -> bool {
+        self.inner.engine.ping().await && !self.inner.engine.log().is_stalled()
+    }
+
+    /// Waits until the disk is full.
+    pub async fn filled(&self) {
+        self.inner.machine.space().filled().await;
+    }
+}
