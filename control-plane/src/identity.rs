@@ -213,6 +213,15 @@ impl Authenticate for BoundAuthenticator {
         ))
     }
 
+    fn is_bound(&self, token: Option<&str>, peer: Option<&PeerCertificate>) -> bool {
+        let tokens = &self.verifier.tokens;
+        peer.and_then(certificate_node).is_some()
+            || token.is_some_and(|token| {
+                tokens.verify(token, &[tokens.issuer()]).is_ok()
+                    || tokens.verify_legacy(token).is_some()
+            })
+    }
+
     fn admit_connection(&self, parts: &Parts) -> Result<(), Status> {
         let connection = parts.extensions.get::<Connection>();
         let admitted = connection.map_or(Ok(()), Connection::authenticate);

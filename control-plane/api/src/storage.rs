@@ -9,6 +9,7 @@
 //! - `timeline`: when each step of a cached workload or pod was committed.
 //! - [`watch`]: what one client sees of it, through its namespace and selectors.
 
+mod confirm;
 pub mod convert;
 pub mod encryption;
 pub mod fence;
@@ -17,6 +18,7 @@ pub mod hub;
 pub mod key;
 pub mod lister;
 pub mod persist;
+mod priority;
 pub mod projection;
 pub mod stored;
 pub mod timeline;

@@ -38,6 +38,11 @@ pub trait Authenticate: Send + Sync {
         peer: Option<&PeerCertificate>,
     ) -> Result<UserInfo, Status>;
 
+    /// Whether these credentials are genuine and valid only with a stored object, which a stale server may lack.
+    fn is_bound(&self, _token: Option<&str>, _peer: Option<&PeerCertificate>) -> bool {
+        false
+    }
+
     /// Counts the request's connection as authenticated, or 429 if there are too many.
     fn admit_connection(&self, _parts: &Parts) -> Result<(), Status> {
         Ok(())

@@ -23,6 +23,13 @@ impl Core {
     ) -> Result<(), Status> {
         self.authorize(attributes).await?;
         let subresource = attributes.subresource.as_deref().unwrap_or_default();
+        if self
+            .storage
+            .read(&attributes.key(attributes.name()?))?
+            .is_none()
+        {
+            self.storage.catch_up().await?;
+        }
         if subresource == "log" {
             // It is a read.
             return Ok(());

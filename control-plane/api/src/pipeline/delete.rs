@@ -49,8 +49,8 @@ impl Core {
             return Err(Status::method_not_allowed());
         }
 
-        self.delete_named(attributes, options, Some(&self.admission))
-            .await
+        let delete = || self.delete_named(attributes, options, Some(&self.admission));
+        self.storage.confirm_refusal(delete).await
     }
 
     /// Deletes the objects a list selects, and answers them.
@@ -124,7 +124,11 @@ impl Core {
                 ..
             } = review;
             let done = match decide(&*resource.strategy, &object, options, self.clock().now()) {
-                Step::Wait => Some(Deletion::Pending(current.stored().with_warnings(warnings))),
+                Step::Wait => self
+                    .storage
+                    .is_latest(&current.key, current.revision)
+                    .await?
+                    .then(|| Deletion::Pending(current.stored().with_warnings(warnings))),
                 Step::Mark(marked) => resource
                     .replace(&self.storage, &current, &marked, effects, options.dry_run)
                     .await?

@@ -172,6 +172,8 @@ impl Core {
         start: &str,
         limit: usize,
     ) -> Result<Page, Status> {
+        // Another server may have served the previous page.
+        self.storage.wait_for(revision).await?;
         let cache = self.hub().resource(&filter.scope[..filter.prefix]);
         let Some(selected) = cache.select_at(&query(filter, start, limit), revision) else {
             return self.list_store(filter, revision, start, limit).await;
@@ -281,6 +283,9 @@ impl Core {
             return Ok(ObjectWatch::with_initial(filter, cache.cursor(), mark_end));
         }
         let Some(after) = version.filter(|version| *version > 0) else {
+            if version.is_none() {
+                self.storage.catch_up().await?;
+            }
             return Ok(ObjectWatch::from_hub(filter, cache.cursor()));
         };
         if let Some(cursor) = cache.cursor_at(after) {

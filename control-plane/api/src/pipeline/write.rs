@@ -26,6 +26,9 @@ const GENERATED_NAMES: usize = 8;
 /// Decisions taken anew because somebody else wrote in between.
 pub const ATTEMPTS: usize = 64;
 
+/// Derives the wanted object and its warnings from the stored one.
+type Make<'a> = dyn Fn(Option<&Object>) -> Result<(Object, Vec<String>), Status> + Send + Sync + 'a;
+
 impl Core {
     /// Creates an object, or passes it to the handler of a subresource or virtual kind.
     pub(crate) async fn create(
@@ -37,9 +40,9 @@ impl Core {
         match self.authorize(attributes).await? {
             None => {}
             Some(Action::Handler(handler)) => {
-                return self
-                    .create_virtual(&**handler, attributes, options, object)
-                    .await;
+                let create =
+                    || self.create_virtual(&**handler, attributes, options, object.clone());
+                return self.storage.confirm_refusal(create).await;
             }
             Some(_) => return Err(Status::method_not_allowed()),
         }
@@ -91,7 +94,7 @@ impl Core {
         manager: &Manager<'_>,
         mut object: Object,
     ) -> Result<Stored, Status> {
-        let (resource, options) = (&attributes.resource, manager.options);
+        let resource = &attributes.resource;
         let sent = manager.replacement(&mut object, &ManagedFields::default());
         let mut object = normalise(resource, object);
         check_namespace(attributes, &mut object)?;
@@ -105,14 +108,27 @@ impl Core {
         }
         clear_system_fields(&mut object);
         resource.apply_defaults(&mut object);
+        let insert = || self.insert(attributes, manager, &object, sent.as_ref());
+        self.storage.confirm_refusal(insert).await
+    }
+
+    /// Admits and stores a new object; `sent` is the ownership that its client stated.
+    async fn insert(
+        &self,
+        attributes: &Attributes,
+        manager: &Manager<'_>,
+        object: &Object,
+        sent: Option<&ManagedFields>,
+    ) -> Result<Stored, Status> {
+        let (resource, options) = (&attributes.resource, manager.options);
         // The manager owns the defaults, but not what admission and the strategy add.
-        let record = |fields: &mut ManagedFields, _: &Object| manager.record(fields, None, &object);
+        let record = |fields: &mut ManagedFields, _: &Object| manager.record(fields, None, object);
         let mut names_left = GENERATED_NAMES;
         let mut tracked = true;
         for _ in 0..ATTEMPTS {
             let mut new = object.clone();
             let mut review = Review::new(self, attributes, Options::Create(options), None);
-            review.ownership = Ownership::new(sent.clone().unwrap_or_default(), &record, None);
+            review.ownership = Ownership::new(sent.cloned().unwrap_or_default(), &record, None);
             self.admission.mutate(&mut review, &mut new).await?;
             check_namespace(attributes, &mut new)?;
             let is_generated = generate_name(resource, &mut new);
@@ -253,6 +269,17 @@ impl Core {
         missing: Missing,
         make: impl Fn(Option<&Object>) -> Result<(Object, Vec<String>), Status> + Send + Sync,
     ) -> Result<Stored, Status> {
+        let mutate = || self.mutate_unconfirmed(attributes, manager, missing, &make);
+        self.storage.confirm_refusal(mutate).await
+    }
+
+    async fn mutate_unconfirmed(
+        &self,
+        attributes: &Attributes,
+        manager: &Manager<'_>,
+        missing: Missing,
+        make: &Make<'_>,
+    ) -> Result<Stored, Status> {
         let resource = &attributes.resource;
         let subresource = attributes.subresource.as_deref();
         let name = attributes.name()?;
@@ -260,6 +287,7 @@ impl Core {
 
         let options = manager.options;
         let mut tracked = true;
+        let mut is_current = false;
         let action = attributes.action()?;
         let scale_paths = match action {
             Some(Action::Scale(paths)) => Some(paths),
@@ -345,6 +373,10 @@ impl Core {
             }
             same_ownership &= !review.ownership.edited;
             if same_ownership && new == old && !resource.is_outdated(&stored) {
+                if !is_current && !self.storage.is_latest(&key, current.revision).await? {
+                    is_current = true;
+                    continue;
+                }
                 return Ok(current.stored().with_warnings(warnings));
             }
             restore_unchanged(&mut new, &old, stored_spec);

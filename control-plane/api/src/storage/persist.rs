@@ -14,7 +14,7 @@ use pintle_datastore::Datastore;
 use pintle_kube_types::depth::{MAX_DEPTH, TooDeep};
 use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::{Object, depth};
-use pintle_store::{Compare, Op, Rejection, StoreError, Txn};
+use pintle_store::{Compare, Op, Priority, Rejection, StoreError, Txn};
 
 use super::encryption::{ActiveKey, EncryptionError, SECRETS};
 use super::fence::deposed;
@@ -149,7 +149,7 @@ impl Storage {
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
         check_depth(object, None)?;
-        self.put(ttl, key, object, 0, effects, dry_run).await
+        self.put(ttl, key, object, None, effects, dry_run).await
     }
 
     /// Writes an object's next revision. `None` when somebody else wrote in between.
@@ -162,15 +162,8 @@ impl Storage {
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
         check_depth(object, Some(current))?;
-        self.put(
-            ttl,
-            &current.key,
-            object,
-            current.revision,
-            effects,
-            dry_run,
-        )
-        .await
+        self.put(ttl, &current.key, object, Some(current), effects, dry_run)
+            .await
     }
 
     async fn put(
@@ -178,13 +171,15 @@ impl Storage {
         ttl: Option<Duration>,
         key: &Bytes,
         object: &Object,
-        revision: u64,
+        current: Option<&Current>,
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
         let value = Encoded::encode(object);
+        let revision = current.map_or(0, |current| current.revision);
         if dry_run {
-            return Ok(Some(Stored::new(value, revision)));
+            let is_latest = self.is_latest(key, revision).await?;
+            return Ok(is_latest.then(|| Stored::new(value, revision)));
         }
         let lease = match ttl {
             Some(ttl) => self.lease(ttl).await?,
@@ -205,7 +200,10 @@ impl Storage {
             value: stored,
             lease,
         });
-        let response = self.commit(compares, success).await;
+        let priority = current.map_or(Priority::Normal, |current| {
+            super::priority::of_update(&current.value, &value, object)
+        });
+        let response = self.commit(compares, success, priority).await;
         if lease != 0
             && matches!(
                 &response,
@@ -239,13 +237,14 @@ impl Storage {
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
         if dry_run {
-            return Ok(Some(current.stored()));
+            let is_latest = self.is_latest(&current.key, current.revision).await?;
+            return Ok(is_latest.then(|| current.stored()));
         }
         let mut compares = effects.compares;
         compares.push(Compare::mod_revision(current.key.clone(), current.revision));
         let mut success = effects.ops;
         success.push(Op::delete(current.key.clone()));
-        let committed = self.commit(compares, success).await;
+        let committed = self.commit(compares, success, Priority::Cleanup).await;
         let removed = committed.map_err(store_failed)?.revision()?;
         self.publish(&current.key, removed).await;
         Ok(removed.map(|revision| Stored::new(current.value.clone(), revision)))
@@ -255,18 +254,17 @@ impl Storage {
         &self,
         mut compares: Vec<Compare>,
         success: Vec<Op>,
+        priority: Priority,
     ) -> Result<Committed, StoreError> {
         let fence = Fence::current();
         compares.extend(fence.as_ref().map(Fence::compare));
         let failure = fence.as_ref().map(Fence::read).into_iter().collect();
-        let response = self
-            .store()
-            .txn(Txn {
-                compares,
-                success,
-                failure,
-            })
-            .await?;
+        let txn = Txn {
+            compares,
+            success,
+            failure,
+        };
+        let response = self.store().txn_with(txn, priority).await?;
         if response.succeeded {
             return Ok(Committed::At(response.revision));
         }

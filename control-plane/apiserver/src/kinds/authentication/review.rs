@@ -60,7 +60,16 @@ impl Handler for ReviewToken {
             ));
         }
         let audiences = strings(review.pointer("/spec/audiences"));
-        let status = match review_token(context.config(), token, &audiences).await {
+        let mut reviewed = review_token(context.config(), token, &audiences).await;
+        if reviewed.is_err() {
+            // The token's service account or pod may not have reached this server yet.
+            context.storage().catch_up().await?;
+            let authenticator = &context.config().authenticator;
+            reviewed = authenticator
+                .review_token(token, &audiences)
+                .map_or(reviewed, Ok);
+        }
+        let status = match reviewed {
             Ok((user, audiences)) => {
                 json!({"authenticated": true, "user": user_fields(&user), "audiences": audiences})
             }

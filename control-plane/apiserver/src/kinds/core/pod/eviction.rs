@@ -91,7 +91,12 @@ async fn evict(
                     return Ok(success(201));
                 }
             }
-            Step::Wait if target == object => return Ok(success(201)),
+            Step::Wait if target == object => {
+                let storage = context.storage();
+                if storage.is_latest(&current.key, current.revision).await? {
+                    return Ok(success(201));
+                }
+            }
             Step::Wait => {
                 if write(&target).await?.is_some() {
                     return Ok(success(201));
