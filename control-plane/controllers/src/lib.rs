@@ -22,6 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_client::Client;
+use pintle_kube_types::cluster_config::{self, Spec};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 // Layer: what controllers share
@@ -52,10 +54,10 @@ pub struct ControllersConfig {
     pub root_ca_pem: String,
     /// Without one, the controllers of token Secrets and certificate requests do not run.
     pub signer: Option<Arc<dyn Signer>>,
-    /// What becomes of nodes that fail, and of their pods.
+    /// The defaults of the node-failure settings that the ClusterConfig leaves unset.
     pub node_life: NodeLife,
-    /// Addresses for Services of type LoadBalancer, as ranges such as `192.0.2.240/28`.
-    pub load_balancer_ranges: Vec<String>,
+    /// Whether this server can record heartbeats. While it cannot, no time counts against a node.
+    pub can_commit: watch::Receiver<bool>,
     /// How often each HorizontalPodAutoscaler reads its metrics.
     pub autoscaler_sync_period: Duration,
 }
@@ -97,6 +99,31 @@ impl Default for NodeLife {
     }
 }
 
+impl NodeLife {
+    /// These defaults, overridden by the cluster's settings.
+    fn with(self, spec: &Spec) -> Self {
+        // A longer deadline could overflow an `Instant`.
+        let century = Duration::from_hours(100 * 365 * 24);
+        Self {
+            grace: spec.grace.unwrap_or(self.grace).min(century),
+            startup_grace: spec
+                .startup_grace
+                .unwrap_or(self.startup_grace)
+                .min(century),
+            eviction_rate: spec.eviction_rate.unwrap_or(self.eviction_rate),
+            secondary_eviction_rate: spec
+                .secondary_eviction_rate
+                .unwrap_or(self.secondary_eviction_rate),
+            unhealthy_zone_threshold: spec
+                .unhealthy_zone_threshold
+                .unwrap_or(self.unhealthy_zone_threshold),
+            large_zone: spec.large_zone.unwrap_or(self.large_zone),
+            terminated_pods: spec.terminated_pods.unwrap_or(self.terminated_pods),
+            ..self
+        }
+    }
+}
+
 impl ControllersConfig {
     /// The usual settings: /24 per node, and Kubernetes' patience with nodes.
     pub fn new(
@@ -111,7 +138,7 @@ impl ControllersConfig {
             root_ca_pem: root_ca_pem.into(),
             signer: None,
             node_life: NodeLife::default(),
-            load_balancer_ranges: Vec::new(),
+            can_commit: watch::channel(true).1,
             autoscaler_sync_period: Duration::from_secs(15),
         }
     }
@@ -130,12 +157,6 @@ pub enum ControllersError {
         /// What is wrong.
         reason: &'static str,
     },
-    /// The addresses for load balancers are none.
-    #[error("invalid load balancer range `{cidr}`: expected an IPv4 CIDR such as 192.0.2.240/28")]
-    LoadBalancerRange {
-        /// What was given.
-        cidr: String,
-    },
     /// A controller's task panicked; the log tells which.
     #[error("a controller exited unexpectedly")]
     Panicked,
@@ -147,11 +168,17 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<(), ControllersError> {
     let ranges = node::ranges::NodeRanges::new(&config.pod_cidr, config.node_cidr_mask)?;
-    let addresses = service::pool::AddressPool::new(&config.load_balancer_ranges)?;
+    // No controller may act on a default that the cluster overrides.
+    let settings = config.client.dyn_informer(&cluster_config::RESOURCE);
+    let Some(()) = shutdown.run_until_cancelled(settings.synced()).await else {
+        return Ok(());
+    };
     let mut host = Host::new(config.client, Clock::system(), &shutdown);
     node::ipam::NodeIpam::start(&mut host, ranges);
-    node::lifecycle::NodeLifecycle::start(&mut host, config.node_life);
-    node::taint_eviction::TaintEviction::start(&mut host);
+    let uptime = node::uptime::Uptime::new();
+    host.spawn(uptime.clone().run(config.can_commit));
+    node::lifecycle::NodeLifecycle::start(&mut host, uptime.clone(), config.node_life);
+    node::taint_eviction::TaintEviction::start(&mut host, uptime);
     node::pod_gc::PodGc::start(&mut host, config.node_life);
     access::aggregation::Aggregation::start(&mut host);
     if let Some(signer) = config.signer {
@@ -177,7 +204,7 @@ pub async fn run(
     service::endpointslice::EndpointSlices::start(&mut host);
     service::endpoints::EndpointsController::start(&mut host);
     service::mirroring::Mirroring::start(&mut host);
-    service::load_balancer::LoadBalancers::start(&mut host, addresses);
+    service::load_balancer::LoadBalancers::start(&mut host);
     service::network_policy::NetworkPolicies::start(&mut host);
     if host.join().await {
         Ok(())

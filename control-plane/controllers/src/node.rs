@@ -5,4 +5,5 @@ pub(crate) mod lifecycle;
 pub(crate) mod pod_gc;
 pub(crate) mod ranges;
 pub(crate) mod taint_eviction;
+pub(crate) mod uptime;
 mod zones;

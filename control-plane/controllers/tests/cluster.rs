@@ -28,7 +28,7 @@ use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
 };
 use pintle_api::clock::SystemClock;
-use pintle_api::config::{ApiConfig, DefaultTolerations, VersionInfo};
+use pintle_api::config::{ApiConfig, VersionInfo};
 use pintle_api::storage::fence::Fence;
 use pintle_api::stream::{NodeProxy, NodeStream};
 use pintle_apiserver::ApiServer;
@@ -72,6 +72,8 @@ mod quota;
 mod registry;
 #[path = "cluster/scheduling.rs"]
 mod scheduling;
+#[path = "cluster/settings.rs"]
+mod settings;
 #[path = "cluster/stateful_set.rs"]
 mod stateful_set;
 #[path = "cluster/storage.rs"]
@@ -152,7 +154,6 @@ impl Cluster {
             token_issuer: Arc::new(Nobody),
             front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
             node_proxy: Arc::new(Nobody),
-            default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
             exempt_dns: None,
             audit: None,
@@ -206,6 +207,7 @@ impl Cluster {
         follow::<CronJob>(&client, &sender, &stop, &mut tasks);
         storage::follow_all(&client, &sender, &stop, &mut tasks);
         follow::<EndpointSlice>(&client, &sender, &stop, &mut tasks);
+        follow::<Service>(&client, &sender, &stop, &mut tasks);
         follow::<Endpoints>(&client, &sender, &stop, &mut tasks);
         follow::<Namespace>(&client, &sender, &stop, &mut tasks);
         follow::<ServiceAccount>(&client, &sender, &stop, &mut tasks);
@@ -914,7 +916,8 @@ async fn a_pod_tolerates_a_taint_for_as_long_as_it_says() {
     };
     let wait_out = async || {
         tokio::time::pause();
-        tokio::time::advance(TOLERATED).await;
+        // One jump would be a pause of the leader, which does not count.
+        tokio::time::sleep(TOLERATED).await;
         tokio::time::resume();
     };
     let toleration = json!({

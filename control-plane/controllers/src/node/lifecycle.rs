@@ -8,10 +8,11 @@
 //! `NoSchedule` taints follow the conditions at once; `NoExecute` taints, which cost pods, come at
 //! the pace of the node's zone ([`super::zones`]).
 //!
-//! One delayed key per node, moved ahead by each heartbeat; no other timer.
+//! One delayed key per node, moved ahead by each heartbeat. Silence is measured in [`Uptime`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -22,6 +23,7 @@ use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch};
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::uptime::Uptime;
 use super::zones::{Member, Shift, Turn, Zones};
 use crate::NodeLife;
 use crate::runtime::clock::Clock;
@@ -47,10 +49,11 @@ pub(crate) struct NodeLifecycle {
     nodes: Informer<Node>,
     pods: Informer<Pod>,
     recorder: EventRecorder,
-    rules: NodeLife,
+    rules: Mutex<NodeLife>,
     /// When we last heard of a node, by our own clock: a lease that was old when we started says
     /// nothing about the node.
-    heard: Mutex<HashMap<String, Instant>>,
+    heard: Mutex<HashMap<String, Duration>>,
+    uptime: Uptime,
     zones: Mutex<Zones>,
     clock: Clock,
     queue: WorkQueue,
@@ -58,15 +61,16 @@ pub(crate) struct NodeLifecycle {
 
 impl NodeLifecycle {
     /// Starts the controller's tasks.
-    pub(crate) fn start(host: &mut Host, rules: NodeLife) {
+    pub(crate) fn start(host: &mut Host, uptime: Uptime, rules: NodeLife) {
         let client = host.client(NAME);
         let queue = WorkQueue::new();
         let this = Arc::new(Self {
             nodes: client.informer(),
             pods: client.informer(),
             recorder: host.recorder(NAME, NAME),
-            rules,
+            rules: Mutex::new(rules),
             heard: Mutex::default(),
+            uptime,
             zones: Mutex::new(Zones::new(rules)),
             clock: host.clock(),
             queue: queue.clone(),
@@ -85,6 +89,10 @@ impl NodeLifecycle {
             let controller = Arc::clone(&this);
             host.watch(&this.pods, move |event| controller.on_pod(&event));
         }
+        {
+            let controller = Arc::clone(&this);
+            host.watch_settings(move |spec| controller.set_rules(rules.with(spec)));
+        }
         let controller = Arc::clone(&this);
         host.work(&this, &queue, 2, async move {
             controller.nodes.synced().await;
@@ -97,8 +105,17 @@ impl NodeLifecycle {
         });
     }
 
+    /// Every node's deadline and turn may have moved.
+    fn set_rules(&self, rules: NodeLife) {
+        *self.rules.lock() = rules;
+        self.zones.lock().set_rules(rules, Instant::now());
+        for node in self.nodes.list() {
+            self.queue.add(objects::name(&node.metadata).to_owned());
+        }
+    }
+
     fn heard_from(&self, node: &str) {
-        self.heard.lock().insert(node.to_owned(), Instant::now());
+        self.heard.lock().insert(node.to_owned(), self.uptime.now());
     }
 
     fn on_lease(&self, event: &InformerEvent<Lease>) {
@@ -174,7 +191,7 @@ impl NodeLifecycle {
         }
         if shift.resumed {
             tracing::info!("some nodes are Ready again; resuming evictions");
-            let now = Instant::now();
+            let now = self.uptime.now();
             for heard in self.heard.lock().values_mut() {
                 *heard = now;
             }
@@ -190,19 +207,21 @@ impl NodeLifecycle {
     }
 
     /// How long until the node counts as silent; zero when it does.
-    fn patience(&self, node: &Node) -> std::time::Duration {
+    fn patience(&self, node: &Node) -> Duration {
         let grace = if ready_status(node).is_some() {
-            self.rules.grace
+            self.rules.lock().grace
         } else {
-            self.rules.startup_grace
+            self.rules.lock().startup_grace
         };
-        let quiet = self
+        if ready_status(node).is_some() {
+            self.uptime.set_grace(grace);
+        }
+        let heard = *self
             .heard
             .lock()
             .entry(objects::name(&node.metadata).to_owned())
-            .or_insert_with(Instant::now)
-            .elapsed();
-        grace.saturating_sub(quiet)
+            .or_insert_with(|| self.uptime.now());
+        self.uptime.until(heard.saturating_add(grace))
     }
 
     /// Says on a silent node that nothing is known of it; gives the node as it is then.

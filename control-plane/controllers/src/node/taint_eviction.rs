@@ -19,8 +19,8 @@ use pintle_client::{
 use pintle_kube_types::Status;
 use pintle_kube_types::placement::tolerated_by;
 use serde_json::json;
-use tokio::time::Instant;
 
+use super::uptime::Uptime;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
@@ -35,7 +35,8 @@ pub(crate) struct TaintEviction {
     pods: Informer<Pod>,
     recorder: EventRecorder,
     /// Since when a pod is exposed to taints it tolerates only for a while, by uid.
-    exposed: Mutex<HashMap<String, Instant>>,
+    exposed: Mutex<HashMap<String, Duration>>,
+    uptime: Uptime,
     clock: Clock,
     queue: WorkQueue,
 }
@@ -50,7 +51,7 @@ enum Verdict {
 
 impl TaintEviction {
     /// Starts the controller's tasks.
-    pub(crate) fn start(host: &mut Host) {
+    pub(crate) fn start(host: &mut Host, uptime: Uptime) {
         let client = host.client(NAME);
         let queue = WorkQueue::new();
         let this = Arc::new(Self {
@@ -58,6 +59,7 @@ impl TaintEviction {
             pods: client.informer(),
             recorder: host.recorder(NAME, NAME),
             exposed: Mutex::default(),
+            uptime,
             clock: host.clock(),
             queue: queue.clone(),
             client,
@@ -140,13 +142,12 @@ impl Reconcile for TaintEviction {
             }
             return Ok(());
         };
-        let exposed = self
+        let exposed = *self
             .exposed
             .lock()
             .entry(uid.clone())
-            .or_insert_with(Instant::now)
-            .elapsed();
-        let left = after.saturating_sub(exposed);
+            .or_insert_with(|| self.uptime.now());
+        let left = self.uptime.until(exposed.saturating_add(after));
         if !left.is_zero() {
             self.queue.add_after(key.to_owned(), left);
             return Ok(());
