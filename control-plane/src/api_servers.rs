@@ -19,6 +19,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pintle_api::serving::State;
 use pintle_apiserver::ApiServer;
 use pintle_client::{Client, InformerEvent, InformerEvents, Kind, object_key};
 use pintle_datastore::{Datastore, Watcher};
@@ -195,15 +196,21 @@ pub(crate) fn in_order(
         .collect()
 }
 
-/// Keeps this server's key alive until `shutdown`, then removes it.
+/// Keeps this server's key alive until `shutdown`, then removes it. It expires while the server is unavailable.
 pub(crate) async fn announce(
     store: Datastore,
+    mut states: watch::Receiver<State>,
     own: SocketAddr,
     announced: Announced,
     shutdown: CancellationToken,
 ) {
     let mut lease = None;
     loop {
+        // A server with a stalled disk or a one-way link could still renew its lease.
+        let available = states.wait_for(|state| !matches!(state, State::Unavailable(_)));
+        if shutdown.run_until_cancelled(available).await.is_none() {
+            break;
+        }
         let kept = match lease {
             Some(lease) => store.keep_lease_alive(lease).await.map(|_left| lease),
             None => register(&store, own, &announced).await,
@@ -231,9 +238,10 @@ pub(crate) async fn announce(
                 RETRY
             }
         };
-        let pause = shutdown.run_until_cancelled(tokio::time::sleep(pause));
-        if pause.await.is_none() {
-            break;
+        tokio::select! {
+            () = shutdown.cancelled() => break,
+            () = tokio::time::sleep(pause) => {}
+            Ok(()) = states.changed() => {}
         }
     }
     // A single server is there again at its next start, before anybody could mind.
@@ -280,7 +288,7 @@ fn has_space(own: SocketAddr, lease: LeaseId) -> Op {
 
 /// Tells when this server's disk has become full, and when it has space again.
 async fn tell_space(store: &Datastore, own: SocketAddr, lease: LeaseId) -> Result<(), StoreError> {
-    let health = store.own().map(Store::health);
+    let health = store.own().map(Store::condition);
     let is_full = health.is_some_and(|health| health.full.is_some());
     let key = format!("{PREFIX}{own}{SPACE}");
     let is_told = store.get(key.as_bytes())?.is_none();
@@ -455,7 +463,15 @@ impl Publishing {
         loop {
             // Endpoints have one port for all addresses, which joining sees to.
             let port = self.own.port();
-            let servers = list.now.iter().filter(|server| server.port() == port);
+            let mut ready = list.now.clone();
+            for (address, server) in others(&self.store, "").await? {
+                if server.is_full {
+                    ready.remove(&address);
+                }
+            }
+            // Full servers still serve reads and deletes.
+            let servers = if ready.is_empty() { &list.now } else { &ready };
+            let servers = servers.iter().filter(|server| server.port() == port);
             let addresses: Vec<_> = servers.map(SocketAddr::ip).collect();
             // Writes nothing where all is as it should be.
             self.api.advertise(client, &addresses, port).await?;

@@ -19,20 +19,25 @@ pub mod cidr;
 pub mod config;
 mod endpoints;
 mod health;
+mod startup;
 
 // Layer: listeners
 mod connections;
 mod etcd_listener;
 pub mod peers;
+mod probe;
 mod server;
 
 // Layer: the cluster's state and its servers
 mod api_servers;
+mod cluster_config;
 pub mod datastore;
 pub mod encryption;
+mod failover;
 mod guards;
 pub mod joined;
 mod leader;
+pub mod members;
 pub mod snapshot;
 
 // Layer: credentials
@@ -51,19 +56,20 @@ pub mod fuzzing;
 mod group;
 mod join_server;
 pub mod run;
+mod standby;
 mod state;
 #[cfg(test)]
 mod testing;
 
 pub use cidr::ClusterCidr;
 pub use config::{ControlPlaneConfig, DatastoreConfig, GivenRange, Joins};
-pub use error::{BuildError, RunError};
+pub use error::{BuildError, MoveError, RunError};
 pub use pintle_api::audit;
 pub use pintle_api::auth::jwt::JwtAuthenticators;
-pub use pintle_api::config::DefaultTolerations;
-pub use pintle_controllers::NodeLife;
 pub use pintle_datastore::{EtcdAddress, EtcdTls};
 pub use pintle_etcd::EtcdListen;
 pub use pintle_kube_types::balancing::Forwarding;
 pub use pintle_kube_types::quantity::Quantity;
+pub use pintle_kube_types::time::parse_duration;
 pub use run::ControlPlane;
+pub use startup::Startup;

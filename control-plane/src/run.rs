@@ -38,11 +38,13 @@ use tokio_util::task::TaskTracker;
 
 use crate::api_servers::{Announced, Publishing};
 use crate::certificates::Certificates;
+use crate::cluster_config::ConfigFile;
 use crate::config::{ControlPlaneConfig, Joins};
 use crate::connections::Connections;
 use crate::datastore::{self, DatastoreError, Shared};
 use crate::encryption::{Encryption, SecretsError};
 use crate::error::{BuildError, RunError};
+use crate::failover::{self, Failover};
 use crate::group::Group;
 use crate::health::check;
 use crate::identity::{BoundTokenVerifier, Minter};
@@ -50,13 +52,14 @@ use crate::join::JoinServer;
 use crate::join_server::ServerJoiner;
 use crate::kubeconfig::KubeconfigError;
 use crate::leader::{Candidate, while_leading};
+use crate::members::Members;
 use crate::peers::PeerError;
 use crate::server::{self, Services};
 use crate::signer::ClusterSigner;
 use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
 use crate::token::JoinTokens;
-use crate::{api_servers, etcd_listener, guards, kubeconfig};
+use crate::{api_servers, etcd_listener, guards, kubeconfig, standby};
 
 /// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.0+pintle";
@@ -75,6 +78,7 @@ struct Inner {
     store: Datastore,
     state: Arc<State>,
     api: ApiServer,
+    config_file: ConfigFile,
     encryption: Encryption,
     pki: Arc<Pki>,
     /// What this server shows to the others, and asks them for.
@@ -86,6 +90,7 @@ struct Inner {
     servers: watch::Sender<Vec<String>>,
     tokens: Arc<ServiceAccountTokens>,
     sessions: Sessions,
+    failover: Failover,
     settings: ClusterSettings,
     listeners: Mutex<Option<Vec<TcpListener>>>,
     etcd: Option<EtcdListen>,
@@ -108,7 +113,13 @@ impl ControlPlane {
     pub async fn build(config: ControlPlaneConfig) -> Result<Self, BuildError> {
         let state_dir = config.state_dir();
         let is_new = config.datastore.is_some() && !state_dir.exists();
+        let startup = config.startup.clone();
         let built = Box::pin(Self::open(config)).await;
+        if built.is_ok() {
+            startup.set_store(None);
+        } else {
+            startup.close().await;
+        }
         // A machine that a cluster refused does not look like its server afterwards.
         if is_new
             && matches!(
@@ -120,6 +131,28 @@ impl ControlPlane {
             tracing::debug!(%error, "failed to remove the incomplete cluster state");
         }
         built
+    }
+
+    /// Repeats [`build`](Self::build) while a quorum or the etcd is unavailable.
+    pub async fn build_with_retries(config: ControlPlaneConfig) -> Result<Self, BuildError> {
+        loop {
+            match Box::pin(Self::build(config.clone())).await {
+                Err(error) if error.is_transient() && config.startup.is_blocked() => {
+                    let error = pintle_util::error::chain(&error);
+                    tracing::warn!(error, "failed to start the control plane; retrying");
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+                built => return built,
+            }
+        }
+    }
+
+    /// The CA certificate in the data directory, which a node needs before the control plane is built.
+    pub fn stored_ca(config: &ControlPlaneConfig) -> Result<Option<String>, BuildError> {
+        Pki::stored_ca(&config.state_dir().join("pki")).map_err(|source| BuildError::Pki {
+            path: config.data_dir.clone(),
+            source,
+        })
     }
 
     async fn open(config: ControlPlaneConfig) -> Result<Self, BuildError> {
@@ -137,7 +170,8 @@ impl ControlPlane {
         })?;
         let names = serving_names(&config, etcd);
         let endpoint = SocketAddr::new(config.advertise_address(), address.port());
-        let (pki, member_tls, state) = Box::pin(open_state(&config, names, endpoint)).await?;
+        let (pki, member_tls, state) =
+            Box::pin(open_state(&config, names, endpoint, &listeners)).await?;
         let store = state.datastore();
         let refused = |source| BuildError::Store {
             path: config.data_dir.clone(),
@@ -184,7 +218,6 @@ impl ControlPlane {
             token_issuer: Arc::new(Minter(Arc::clone(&tokens))),
             front_proxy,
             node_proxy: Arc::new(sessions.clone()),
-            default_tolerations: config.default_tolerations,
             usual_forwarding: config.forwarding,
             exempt_dns: (!config.strict_network_policy).then(|| config.dns_peer()),
             audit: config.audit.clone(),
@@ -199,11 +232,13 @@ impl ControlPlane {
             claimed.await.map_err(DatastoreError::Name)?;
         }
 
+        let config_file = Box::pin(ConfigFile::open(&config, &system, &store, server)).await;
         let pki = Arc::new(pki);
         let certificates = Certificates {
             pki: Arc::clone(&pki),
             member: Arc::clone(&member_tls.certificate),
             kubeconfig: config.kubeconfig.clone(),
+            skew: Mutex::default(),
             server: config.local_endpoint(address.port()).to_string(),
         };
         let written = certificates.write_kubeconfig();
@@ -219,7 +254,8 @@ impl ControlPlane {
             service_cidr: config.service_cidr.to_string(),
             pod_cidr: config.pod_cidr.to_string(),
         };
-        let join_tokens = JoinTokens::new(system, pki.ca_hash());
+        let join_tokens =
+            JoinTokens::new(system, pki.ca_hash()).with_own(config.startup.own_token());
         let public = config.public_endpoint(address.port());
         let servers = api_servers::in_order(public, endpoint, &known);
         Ok(Self {
@@ -230,6 +266,7 @@ impl ControlPlane {
                 store,
                 state: Arc::new(state),
                 api,
+                config_file,
                 encryption,
                 pki,
                 member_tls,
@@ -239,6 +276,7 @@ impl ControlPlane {
                 servers: watch::Sender::new(servers),
                 tokens,
                 sessions,
+                failover: Failover::default(),
                 settings,
                 listeners: Mutex::new(Some(listeners)),
                 etcd,
@@ -263,8 +301,15 @@ impl ControlPlane {
         tasks.spawn(async move { api.run(stop).await });
         tasks.spawn(renew_certificates(self.clone(), shutdown.clone()));
         tasks.spawn(take_part(self.clone(), shutdown.clone()));
+        let (states, store) = (inner.api.serving().subscribe(), inner.store.clone());
+        let failover = inner
+            .failover
+            .clone()
+            .run(states.clone(), store, inner.state.server());
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(failover));
         tasks.spawn(api_servers::announce(
             inner.store.clone(),
+            states,
             inner.endpoint,
             Announced {
                 node: inner.config.node_name.clone(),
@@ -284,6 +329,7 @@ impl ControlPlane {
             },
             shutdown.clone(),
         ));
+        tasks.spawn(inner.config_file.clone().run(shutdown.clone()));
         self.spawn_leader_work(&shutdown, &tasks);
         self.spawn_etcd(&tls, services.connections.clone(), &shutdown, &tasks);
         inner.ready.send_replace(true);
@@ -312,11 +358,6 @@ impl ControlPlane {
         self.inner.config.local_endpoint(self.inner.address.port())
     }
 
-    /// See [`ControlPlaneConfig::endpoints`].
-    pub fn endpoints(&self) -> Vec<String> {
-        self.inner.config.endpoints()
-    }
-
     /// Where the etcd API is served.
     pub fn etcd(&self) -> Option<EtcdListen> {
         self.inner.etcd
@@ -329,7 +370,7 @@ impl ControlPlane {
 
     /// What the agent of this process joins with.
     pub fn own_join_token(&self) -> String {
-        self.inner.join_tokens.issue_own().credential()
+        self.inner.config.startup.own_token().to_owned()
     }
 
     /// The join tokens of the cluster.
@@ -390,9 +431,9 @@ impl ControlPlane {
         self.inner.state.add_member(address).await
     }
 
-    /// Removes a server for ever; what it still sends is refused.
-    pub async fn remove_member(&self, id: u64) -> Result<(), PeerError> {
-        Ok(self.group()?.store.remove_member(id).await?)
+    /// Lists and removes members.
+    pub fn membership(&self) -> Result<Members, PeerError> {
+        Ok(Members::new(self.group()?.store.clone()))
     }
 
     /// Waits until this server has all that any of them has; an error says why it may lack some.
@@ -426,29 +467,13 @@ impl ControlPlane {
     /// What `pintle status` shows of the control plane.
     pub fn status(&self) -> Vec<Check> {
         let serving = *self.inner.ready.borrow();
-        let api = check(
-            "control plane",
-            "api",
-            serving,
-            format!(
-                "https://{}, Kubernetes {KUBERNETES_VERSION}",
-                self.address()
-            ),
-            "see the log of `pintle up` for why it stopped",
+        let detail = format!(
+            "https://{}, Kubernetes {KUBERNETES_VERSION}",
+            self.address()
         );
+        let api = failover::api_status(&self.inner.api.serving().state(), serving, detail);
         let store = self.inner.state.status();
-        let nodes = self.connected_nodes();
-        let sessions = check(
-            "control plane",
-            "node sessions",
-            !nodes.is_empty(),
-            if nodes.is_empty() {
-                "no node is connected".to_owned()
-            } else {
-                nodes.join(", ")
-            },
-            "agents reconnect automatically; check their logs for connection errors",
-        );
+        let sessions = self.inner.failover.status(&self.connected_nodes());
         let mut checks = vec![api, store, sessions];
         checks.push(self.inner.certificates.status(clock::now()));
         checks.push(self.inner.encryption.status());
@@ -456,6 +481,7 @@ impl ControlPlane {
         addresses.extend(self.inner.servers.borrow().iter().cloned());
         let registration = |address: &String| api_servers::registration(&self.inner.store, address);
         let servers: Vec<_> = addresses.iter().filter_map(registration).collect();
+        checks.push(self.inner.config_file.status(&servers));
         checks.extend(guards::check(&servers));
         if let Some(etcd) = self.inner.etcd {
             checks.push(check(
@@ -525,17 +551,10 @@ impl ControlPlane {
             shutdown.clone(),
             move |stop, client| pintle_controllers::run(server.controllers(client), stop),
         ));
-        let scoring = self.inner.config.scoring;
         tasks.spawn(while_leading(
             candidate("scheduler", UserInfo::scheduler()),
             shutdown.clone(),
-            move |stop, client| {
-                let config = SchedulerConfig {
-                    scoring,
-                    ..SchedulerConfig::new(client)
-                };
-                pintle_scheduler::run(config, stop)
-            },
+            |stop, client| pintle_scheduler::run(SchedulerConfig::new(client), stop),
         ));
         let api = self.inner.api.clone();
         tasks.spawn(while_leading(
@@ -583,11 +602,9 @@ impl ControlPlane {
     /// What the controllers need to know, with the client that they are to use.
     fn controllers(&self, client: Client) -> ControllersConfig {
         let config = &self.inner.config;
-        let balanced = config.load_balancer_ranges.iter();
         ControllersConfig {
             node_cidr_mask: config.node_cidr_mask(),
-            node_life: config.node_life,
-            load_balancer_ranges: balanced.map(ToString::to_string).collect(),
+            can_commit: self.inner.failover.can_commit.subscribe(),
             signer: Some(Arc::new(ClusterSigner {
                 pki: Arc::clone(&self.inner.pki),
                 tokens: Arc::clone(&self.inner.tokens),
@@ -621,6 +638,7 @@ impl ControlPlane {
             keys: self.inner.node_keys.clone(),
             servers: self.inner.servers.subscribe(),
             store: self.inner.store.clone(),
+            outage: self.inner.failover.outage.subscribe(),
             member_tls: self.inner.member_tls.client.clone(),
             settings: self.inner.settings.clone(),
             server_version: KUBERNETES_VERSION.to_owned(),
@@ -668,25 +686,43 @@ async fn open_state(
     config: &ControlPlaneConfig,
     names: ServingNames,
     endpoint: SocketAddr,
+    listeners: &[TcpListener],
 ) -> Result<(Pki, MemberTls, State), BuildError> {
-    let shared = if let Some(datastore) = &config.datastore {
-        let shared = Shared::open(config, datastore, &names).await?;
-        shared.check_others(config, endpoint).await?;
-        Some(shared)
-    } else {
-        datastore::check_own(config)?;
-        None
-    };
-    let path = config.state_dir().join("pki");
     let failed = |source| BuildError::Pki {
         path: config.data_dir.clone(),
         source,
     };
-    let pki = Pki::open(&path, names, clock::now()).map_err(failed)?;
-    let tls = pki.member_tls(MEMBER_NAME, clock::now()).map_err(failed)?;
-    let state = match shared {
-        Some(shared) => State::Shared(shared),
-        None => State::Group(Box::new(Group::open(config, &tls).await?)),
+    let open_keys = || -> Result<_, BuildError> {
+        let path = config.state_dir().join("pki");
+        let pki = Pki::open(&path, names.clone(), clock::now()).map_err(failed)?;
+        let tls = pki.member_tls(MEMBER_NAME, clock::now()).map_err(failed)?;
+        Ok((pki, tls))
+    };
+    let startup = &config.startup;
+    let ((pki, tls), state) = if let Some(datastore) = &config.datastore {
+        let open = Box::pin(Shared::open(config, datastore, &names));
+        let is_known = datastore::address_of(&config.data_dir)?.is_some();
+        let shared = if is_known && ControlPlane::stored_ca(config)?.is_some() {
+            let hint = "check etcd (`etcdctl endpoint health`) and this server's log";
+            startup.wait_for(
+                "datastore",
+                format!("waiting for {}", datastore.address),
+                hint,
+            );
+            standby::during(open, startup, &open_keys()?, listeners).await?
+        } else {
+            open.await?
+        };
+        startup.set_store(Some(shared.store.clone().into()));
+        shared.check_others(config, endpoint).await?;
+        (open_keys()?, State::Shared(shared))
+    } else {
+        datastore::check_own(config)?;
+        let keys = open_keys()?;
+        let open = Box::pin(Group::open(config, &keys.1));
+        let group = standby::during(open, startup, &keys, listeners).await?;
+        startup.set_store(Some(group.store.clone().into()));
+        (keys, State::Group(Box::new(group)))
     };
     Ok((pki, tls, state))
 }
@@ -773,7 +809,10 @@ fn check_creatable(path: &Path) -> io::Result<()> {
 
 async fn renew_certificates(control_plane: ControlPlane, shutdown: CancellationToken) {
     let inner = &control_plane.inner;
-    inner.certificates.run(&inner.api, &shutdown).await;
+    let renewal = inner
+        .certificates
+        .run(&inner.api, inner.store.own(), &inner.member_tls);
+    shutdown.run_until_cancelled(renewal).await;
 }
 
 pub(crate) fn version(commit: Option<&str>) -> VersionInfo {

@@ -21,6 +21,7 @@ use hyper_util::service::TowerToHyperService;
 use pintle_api::audit::PeerAddress;
 use pintle_api::auth::authenticate::PeerCertificate;
 use pintle_api::auth::impersonate;
+use pintle_api::http::Reconnect;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -155,10 +156,13 @@ async fn connection(
         tracing::debug!(%error, "connection failed");
     }
     let expired = client.clone();
+    let closing = shutdown.child_token();
+    let close = Arc::new(closing.clone());
     let service = tower::service_fn(move |mut request: Request<hyper::body::Incoming>| {
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
+        request.extensions_mut().insert(PeerAddress(peer.ip()));
         let (router, request) = if is_grpc(&request) {
             let router = if impersonate::is_requested(request.headers()) {
                 // The gRPC services identify a caller by its own key or token.
@@ -172,12 +176,17 @@ async fn connection(
             (router, client.limit_grpc(request).map(Body::new))
         } else {
             request.extensions_mut().insert(client.clone());
-            request.extensions_mut().insert(PeerAddress(peer.ip()));
             (services.rest.clone(), request.map(Body::new))
         };
         let in_flight = client.request();
         let response = router.oneshot(request);
-        response.map_ok(|response| in_flight.until_sent(response))
+        let close = Arc::clone(&close);
+        response.map_ok(move |response| {
+            if response.extensions().get::<Reconnect>().is_some() {
+                close.cancel();
+            }
+            in_flight.until_sent(response)
+        })
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
@@ -199,7 +208,7 @@ async fn connection(
     let mut connection = std::pin::pin!(connection);
     let served = tokio::select! {
         served = connection.as_mut() => served,
-        _ = shutdown.run_until_cancelled(expired.expired()) => {
+        _ = closing.run_until_cancelled(expired.expired()) => {
             connection.as_mut().graceful_shutdown();
             connection.as_mut().await
         }
@@ -291,6 +300,24 @@ mod tests {
     fn request(path: &str, body: Body) -> Request<Body> {
         let uri = format!("https://localhost/{path}");
         Request::post(uri).body(body).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_server_that_is_not_ready_makes_its_client_reconnect() {
+        let rest = Router::new().route("/down", post(async || axum::Extension(Reconnect)));
+        let mut sender = connect(rest, &CancellationToken::new()).await;
+        for (path, code) in [("other", 404), ("down", 200)] {
+            let response = sender.send_request(request(path, Body::empty())).await;
+            assert_eq!(response.unwrap().status(), code);
+        }
+        let closed = async {
+            while sender
+                .send_request(request("other", Body::empty()))
+                .await
+                .is_ok()
+            {}
+        };
+        tokio::time::timeout(LIMIT, closed).await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,6 +18,7 @@
 #![allow(dead_code, reason = "the harness serves other tests too")]
 
 mod addresses;
+mod cluster_config;
 mod cni_network;
 mod datastore;
 mod departures;
@@ -26,16 +27,21 @@ mod dual_stack;
 mod etcdctl;
 mod five;
 mod foreign;
+mod full_disk;
 mod gangs;
 mod joining;
 mod linearizable;
+mod members;
 mod network_policy;
 mod node_failure;
+mod node_identity;
 mod playground;
+mod restarts;
 mod routed;
 mod servers;
 mod service_kinds;
 mod services;
+mod serving;
 mod slow_streams;
 mod snapshot;
 mod static_pods;
@@ -44,6 +50,7 @@ mod survival;
 mod traffic;
 mod upgrade;
 mod virtual_machine;
+mod volume_pressure;
 mod webhooks;
 mod workloads;
 

@@ -129,10 +129,11 @@ impl Definitions {
         }
     }
 
-    /// Includes the CRDs that other servers have acknowledged, unless quorum is lost.
-    pub(crate) async fn catch_up(&self) {
-        drop(tokio::time::timeout(CATCH_UP_TIMEOUT, self.storage.catch_up()).await);
+    /// Includes the CRDs that other servers have acknowledged; false if quorum is lost.
+    pub(crate) async fn catch_up(&self) -> bool {
+        let result = tokio::time::timeout(CATCH_UP_TIMEOUT, self.storage.catch_up()).await;
         drop(self.refresh());
+        matches!(result, Ok(Ok(())))
     }
 
     /// The resource that a request is for. A 404 is confirmed by a linearizable read.

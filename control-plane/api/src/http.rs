@@ -35,6 +35,7 @@ use crate::request::negotiate;
 use crate::request::path::ResourcePath;
 
 mod compress;
+mod gate;
 mod health;
 mod info;
 mod list;
@@ -43,6 +44,8 @@ mod protobuf;
 mod resource;
 mod respond;
 mod watch;
+
+pub use gate::Reconnect;
 
 /// Serves a path below `/openapi`, or returns `None` if there is no such document.
 pub type OpenApi = fn(&Registry, &[Extension], &Parts) -> Option<Response<Body>>;
@@ -126,8 +129,9 @@ async fn handle(
         response = audited(response, record);
     }
     if failures_in_protobuf {
-        return protobuf::failure(response);
+        response = protobuf::failure(response);
     }
+    gate::mark(&frontend.core.serving, &mut response);
     response
 }
 
@@ -172,8 +176,17 @@ async fn dispatch(
             }
         }
     }
+    let (is_gated, method) = (
+        path.as_ref().is_some_and(gate::applies_to),
+        parts.method.clone(),
+    );
     let serving = pin!(admit(frontend, requester?, path, parts, body, class));
-    audit::scope(record.clone(), serving).await
+    let serving = pin!(audit::scope(record.clone(), serving));
+    if is_gated {
+        gate::while_available(&core.serving, method, serving).await
+    } else {
+        serving.await
+    }
 }
 
 /// Applies impersonation, and serves the request once it has its seats.
@@ -233,16 +246,22 @@ async fn route(
     core.authorizers
         .check(&Access::path(&user, &verb, parts.uri.path()))
         .await?;
-    if matches!(parts.uri.path().split('/').nth(1), Some("apis" | "openapi")) {
-        Box::pin(core.custom.catch_up()).await;
-    }
+    let is_dynamic = matches!(parts.uri.path().split('/').nth(1), Some("apis" | "openapi"));
+    let may_be_stale = is_dynamic && !Box::pin(core.custom.catch_up()).await;
+    let not_found = || {
+        if may_be_stale {
+            let message = "failed to confirm that this server knows all API groups";
+            return respond::failure(&Status::service_unavailable(message));
+        }
+        respond::page_not_found()
+    };
     let registry = core.registry.snapshot();
     if parts.uri.path().starts_with("/openapi/") {
         let (serve, extensions) = (frontend.openapi, aggregator.openapi());
         // The first request after many new definitions takes seconds.
         let served = tokio::task::spawn_blocking(move || serve(&registry, &extensions, &parts));
         let response = served.await.map_err(Status::internal_error)?;
-        return Ok(response.unwrap_or_else(respond::page_not_found));
+        return Ok(response.unwrap_or_else(not_found));
     }
     if let Some(response) = (aggregator.discovery(&registry, &parts).await)
         .or_else(|| discovery::serve(&registry, &parts))
@@ -257,14 +276,30 @@ async fn route(
     }
     match parts.uri.path() {
         "/metrics" if parts.method == Method::GET => Ok(frontend.metrics.render(core)),
-        _ => Ok(respond::page_not_found()),
+        _ => Ok(not_found()),
     }
 }
 
 /// The cluster's own credentials come first, so they never wait for an OIDC issuer.
 async fn authenticate(core: &Core, parts: &Parts) -> Result<UserInfo, Status> {
     let own = &core.config.authenticator;
-    let result = own.authenticate(parts, parts.extensions.get::<PeerCertificate>());
+    let peer = parts.extensions.get::<PeerCertificate>();
+    let mut result = own.authenticate(parts, peer);
+    if result.as_ref().is_err_and(|status| status.code == 401)
+        && !core.store().is_alone()
+        && !is_open(parts.uri.path())
+        && own.is_bound(bearer_token(parts), peer)
+    {
+        let catch_up = Box::pin(core.storage.catch_up());
+        let caught_up = gate::while_available(&core.serving, Method::GET, catch_up).await;
+        // The cause is withheld, because the credential may be revoked.
+        caught_up.map_err(|_cause| {
+            Status::service_unavailable(
+                "failed to verify the credentials: the store is unavailable",
+            )
+        })?;
+        result = own.authenticate(parts, peer);
+    }
     if result.as_ref().is_err_and(|status| status.code == 401)
         && let Some(token) = bearer_token(parts)
         && let Some(Ok(user)) =

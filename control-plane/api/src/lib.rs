@@ -21,6 +21,7 @@
 pub mod access;
 pub mod clock;
 pub mod request;
+pub mod serving;
 pub mod storage;
 pub mod table;
 

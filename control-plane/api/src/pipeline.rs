@@ -21,6 +21,7 @@ use crate::outbound::Outbound;
 use crate::registry::strategy::Caller;
 use crate::registry::{Action, Attributes, Context, Registry, SharedRegistry};
 use crate::request::options::DeleteOptions;
+use crate::serving::Serving;
 use crate::storage::hub::{Entry, Hub};
 use crate::storage::persist::Storage;
 
@@ -55,6 +56,8 @@ pub struct Core {
     pub custom: Arc<Definitions>,
     /// The store and its watch cache.
     pub storage: Arc<Storage>,
+    /// Whether this server is current and can commit.
+    pub serving: Serving,
     /// The authorizer chain.
     pub authorizers: Authorizers,
     /// The admission chain.

@@ -17,6 +17,7 @@ use pintle_api::http::Frontend;
 use pintle_api::outbound::Outbound;
 use pintle_api::pipeline::Core;
 use pintle_api::registry::SharedRegistry;
+use pintle_api::serving::Serving;
 use pintle_api::storage::hub::Hub;
 use pintle_api::storage::lister::{HubSource, Lister};
 use pintle_api::storage::persist::Storage;
@@ -116,7 +117,11 @@ impl ApiServer {
         let custom = Definitions::load(storage.clone(), registry.clone(), outbound.clone());
         let following = custom.clone().run();
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(following));
+        let serving = Serving::new(shutdown.clone());
+        let monitor = Box::pin(serving.clone().monitor(storage.clone()));
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(monitor));
         let core = Arc::new(Core {
+            serving,
             registry,
             custom,
             admission: chains::admission(&config, &lister, &authorizers, &webhook_metrics),
@@ -181,6 +186,11 @@ impl ApiServer {
     pub fn set_certificate_expiry(&self, name: &'static str, unix_seconds: i64) {
         let metrics = &self.frontend.metrics;
         metrics.set_certificate_expiry(name, unix_seconds);
+    }
+
+    /// Whether this server is current and can commit.
+    pub fn serving(&self) -> &Serving {
+        &self.core.serving
     }
 
     /// Makes HTTPS clients of Services and URLs.

@@ -14,7 +14,7 @@ use pintle_api::auth::authenticate::{
 use pintle_api::auth::front_proxy::FrontProxy;
 use pintle_api::auth::{GROUP_AUTHENTICATED, GROUP_MASTERS, UserInfo};
 use pintle_api::clock::SystemClock;
-use pintle_api::config::{ApiConfig, DefaultTolerations, VersionInfo};
+use pintle_api::config::{ApiConfig, VersionInfo};
 use pintle_api::stream::{NodeProxy, NodeStream};
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::status::Status;
@@ -33,6 +33,7 @@ mod autoscalers;
 mod bad_input;
 mod batch;
 mod certificates;
+mod cluster_config;
 mod crud;
 mod custom;
 mod definitions;
@@ -62,6 +63,7 @@ mod protobuf;
 mod rbac;
 mod registry;
 mod services;
+mod stale;
 mod streams;
 mod subresources;
 mod tables;
@@ -187,7 +189,6 @@ impl Api {
             token_issuer: Arc::new(Issuer),
             front_proxy: FrontProxy::derive(b"secret", "the cluster CA").unwrap(),
             node_proxy: Arc::new(Nodes),
-            default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
             exempt_dns: None,
             audit: None,
@@ -344,7 +345,13 @@ impl Frames {
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 /// The built-in kinds without a protobuf encoding.
-const JSON_ONLY: [&str; 4] = ["Journey", "NodeMetrics", "PodMetrics", "Queue"];
+const JSON_ONLY: [&str; 5] = [
+    "ClusterConfig",
+    "Journey",
+    "NodeMetrics",
+    "PodMetrics",
+    "Queue",
+];
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";

@@ -338,6 +338,20 @@ impl EtcdStore {
 
     /// See [`Datastore::linearizable`](crate::Datastore::linearizable).
     pub async fn linearizable(&self) -> Result<Revision, StoreError> {
+        self.reach(self.committed().await?, LAG).await?;
+        Ok(self.revision())
+    }
+
+    /// Why etcd refuses writes that need space, if it has raised that alarm.
+    pub(crate) async fn full(&self) -> Result<Option<String>, StoreError> {
+        let status = self.inner.client.status().await;
+        let status = status.map_err(|error| self.about(false).error(error))?;
+        let is_full = status.errors.iter().any(|it| it.contains("NOSPACE"));
+        Ok(is_full.then(|| error::FULL.to_owned()))
+    }
+
+    /// etcd's revision, by a linearizable read.
+    pub(crate) async fn committed(&self) -> Result<Revision, StoreError> {
         let seen = self.revision();
         let bookmark = RangeRequest {
             keys_only: true,
@@ -345,8 +359,7 @@ impl EtcdStore {
         };
         let now = self.read(&bookmark).await?.revision;
         self.check(seen, now)?;
-        self.reach(now, LAG).await?;
-        Ok(self.revision())
+        Ok(now)
     }
 
     /// Refuses to go on with an etcd that does not know what was `seen` here: no watcher would

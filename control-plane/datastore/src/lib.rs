@@ -17,19 +17,21 @@
 
 mod address;
 mod etcd;
+mod probe;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
 use pintle_store::{
-    KeyValue, LeaseId, RangeRequest, RangeResponse, Revision, Store, StoreError, Txn, TxnResponse,
-    WatchBatch, WatchError, WatchRequest,
+    KeyValue, LeaseId, Priority, RangeRequest, RangeResponse, Revision, Store, StoreError, Txn,
+    TxnResponse, WatchBatch, WatchError, WatchRequest,
 };
 use tokio::sync::watch;
 
 pub use address::{AddressError, EtcdAddress};
 pub use etcd::{EtcdConfig, EtcdStore, EtcdTls, OpenError, TlsError};
+pub use probe::{Probe, State};
 
 /// See the crate. Clones share it.
 #[derive(Clone, Debug)]
@@ -70,6 +72,11 @@ impl Datastore {
         }
     }
 
+    /// Whether no other server can commit, so that local reads are linearizable.
+    pub fn is_alone(&self) -> bool {
+        self.own().is_some_and(Store::is_alone)
+    }
+
     /// The newest revision that is here.
     pub fn revision(&self) -> Revision {
         match self {
@@ -106,8 +113,13 @@ impl Datastore {
 
     /// Runs a transaction. When it returns, its writes are on disk, readable and announced.
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
+        self.txn_with(txn, Priority::Normal).await
+    }
+
+    /// The same, with a priority on a full disk. etcd has none.
+    pub async fn txn_with(&self, txn: Txn, priority: Priority) -> Result<TxnResponse, StoreError> {
         match self {
-            Self::Own(store) => store.txn(txn).await,
+            Self::Own(store) => store.txn_with(txn, priority).await,
             Self::Etcd(store) => Box::pin(store.txn(&txn)).await,
         }
     }
@@ -156,7 +168,7 @@ impl Datastore {
     pub fn trouble(&self) -> Option<Trouble> {
         match self {
             Self::Own(store) => {
-                let health = store.health();
+                let health = store.condition();
                 match (health.failure, health.leader) {
                     (Some(failure), _) => Some(Trouble::Lasting(failure)),
                     (None, None) => {

@@ -1,41 +1,21 @@
 //! When this server cannot serve nodes: their agents go to another one.
 //!
-//! Watches the datastore. A server that hears of no leader, whose storage failed or that was removed
-//! from the group neither takes heartbeats nor learns of new pods, while another one may. Changes
-//! an [`Outage`], by which [`super::SessionServer`] ends its sessions and refuses new ones. What
-//! reacts next are the agents: they try the servers they know in turn, and pause after the last.
+//! The control plane derives an [`Outage`] from its serving state. During one, sessions end and new ones are
+//! refused; the agents try the servers they know in turn, and pause after the last.
 
 use std::time::Duration;
 
-use pintle_datastore::{Datastore, Trouble};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-/// As long as requests wait for a leader. Electing one takes a tenth of it.
-const PATIENCE: Duration = Duration::from_secs(5);
 /// Agents leave at any time within this: the next server has to tell each of them everything.
 const SPREAD: Duration = Duration::from_secs(1);
 
 /// Why nodes cannot be served here, while that is so.
 #[derive(Clone, Debug)]
-pub(crate) struct Outage(watch::Receiver<Option<String>>);
+pub(crate) struct Outage(pub(crate) watch::Receiver<Option<String>>);
 
 impl Outage {
-    /// Follows the datastore until `shutdown`.
-    pub(crate) fn follow(
-        store: Datastore,
-        shutdown: CancellationToken,
-        tasks: &TaskTracker,
-    ) -> Self {
-        let (sender, outage) = watch::channel(None);
-        tasks.spawn(async move {
-            shutdown.run_until_cancelled(follow(store, sender)).await;
-        });
-        Self(outage)
-    }
-
     /// What an agent is told that comes now, if it has to go elsewhere.
     pub(super) fn refusal(&self) -> Option<Status> {
         self.0.borrow().as_deref().map(refused)
@@ -57,24 +37,6 @@ impl Outage {
 
 fn refused(cause: &str) -> Status {
     Status::unavailable(format!("this server cannot serve nodes now: {cause}"))
-}
-
-async fn follow(store: Datastore, outage: watch::Sender<Option<String>>) {
-    loop {
-        store.fails(PATIENCE).await;
-        let Some(Trouble::Passing(cause) | Trouble::Lasting(cause)) = store.trouble() else {
-            // It has just passed.
-            continue;
-        };
-        tracing::warn!(
-            cause,
-            "this server cannot serve nodes; agents fail over to other servers"
-        );
-        outage.send_replace(Some(cause));
-        store.works().await;
-        tracing::info!("this server serves nodes again");
-        outage.send_replace(None);
-    }
 }
 
 #[cfg(test)]

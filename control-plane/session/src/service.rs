@@ -7,8 +7,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use pintle_api::audit::PeerAddress;
 use pintle_api::auth::UserInfo;
-use pintle_client::{Client, EventRecorder};
+use pintle_client::Client;
 use pintle_datastore::Datastore;
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_pki::service_account::ServiceAccountTokens;
@@ -33,6 +34,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::board::Board;
 use crate::caller::{admits, knows, peer_node, replaced};
 use crate::feed::Feed;
+use crate::holder::Holders;
 use crate::node_keys::NodeKeys;
 use crate::outage::Outage;
 use crate::relay::{Cluster, Relay};
@@ -65,7 +67,9 @@ pub struct SessionConfig {
     pub keys: NodeKeys,
     /// Where agents reach the API servers.
     pub servers: watch::Receiver<Vec<String>>,
-    /// Sessions end while it is unavailable.
+    /// Why agents must use another server, while that is so.
+    pub outage: watch::Receiver<Option<String>>,
+    /// The cluster's state.
     pub store: Datastore,
     /// For connections to the other servers.
     pub member_tls: rustls::ClientConfig,
@@ -90,7 +94,10 @@ pub fn serve(config: SessionConfig) -> Routes {
         config.sessions.clone(),
         shutdown.clone(),
     ));
-    let outage = Outage::follow(config.store.clone(), shutdown.clone(), tasks);
+    let outage = Outage(config.outage.clone());
+    let holders = Holders::new(config.store.clone(), config.client.clone());
+    let collect = holders.clone().collect_garbage();
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(collect));
     let cluster = Cluster {
         id: config.settings.cluster_id.clone(),
         group: config.store.own().cloned(),
@@ -114,6 +121,7 @@ pub fn serve(config: SessionConfig) -> Routes {
     let session = SessionServer {
         config,
         board,
+        holders,
         outage,
     };
     let session = NodeSessionServer::new(session)
@@ -127,6 +135,7 @@ struct SessionServer {
     config: SessionConfig,
     /// What nodes are told.
     board: Board,
+    holders: Holders,
     /// While nodes cannot be served here.
     outage: Outage,
 }
@@ -150,10 +159,12 @@ impl NodeSession for SessionServer {
         if !admits(&config.keys, &node, &key).await? {
             return Err(replaced(&node));
         }
+        let address = request.extensions().get().map(|it: &PeerAddress| it.0);
         let mut inbound = request.into_inner();
         let hello = read_hello(&mut inbound, &node).await?;
         version_skew::check(&hello.agent_version)
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let claim = Box::pin(self.holders.claim(&hello, address, &config.sessions)).await?;
 
         let cancel = config.shutdown.child_token();
         let (outbound, receiver) = mpsc::channel(OUTBOUND);
@@ -192,14 +203,13 @@ impl NodeSession for SessionServer {
         }
 
         let as_node = config.client.impersonate(UserInfo::node(&node));
-        let recorder = EventRecorder::on_node(&as_node, "kubelet", &node);
         let requests = Requests::new(
             &node,
             as_node,
             config.client.clone(),
             Arc::clone(&config.tokens),
             config.keys.clone(),
-            recorder,
+            claim,
             self.board.informers().graph.clone(),
         );
         let tasks = config.tasks.clone();
@@ -323,6 +333,7 @@ async fn serve_requests(
             () = stop.cancelled() => break,
         };
         match next {
+            Ok(Some(_)) if requests.is_displaced() => break,
             Ok(Some(AgentMessage {
                 message: Some(agent_message::Message::Request(request)),
             })) => lanes.put(request, &requests, &outbound),

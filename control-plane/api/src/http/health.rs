@@ -10,6 +10,7 @@ use pintle_datastore::Trouble;
 use super::respond;
 use crate::pipeline::Core;
 use crate::request::path::Query;
+use crate::serving::State;
 
 /// Answers a health request, or `None` when the path is not one.
 pub(super) fn serve(core: &Core, parts: &Parts) -> Option<Response<Body>> {
@@ -69,7 +70,10 @@ pub(super) fn serve(core: &Core, parts: &Parts) -> Option<Response<Body>> {
 fn checks(core: &Core, endpoint: &str) -> Vec<(&'static str, Result<(), String>)> {
     let store = match core.store().trouble() {
         Some(Trouble::Lasting(cause)) => Err(cause),
-        Some(Trouble::Passing(cause)) if endpoint == "readyz" => Err(cause),
+        _ if endpoint == "readyz" => match core.serving.state() {
+            State::Ready => Ok(()),
+            State::ReadOnly(cause) | State::Unavailable(cause) => Err(cause),
+        },
         _ => Ok(()),
     };
     let mut checks = vec![("ping", Ok(())), ("store", store)];

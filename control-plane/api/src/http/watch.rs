@@ -45,7 +45,7 @@ struct Frames {
     bookmarks: bool,
     next_bookmark: Instant,
     end: Instant,
-    shutdown: CancellationToken,
+    stop: CancellationToken,
     ended: bool,
     _open: super::metrics::OpenWatch,
 }
@@ -65,7 +65,7 @@ pub(super) fn respond(
     let now = Instant::now();
     let end = now + timeout;
     let mut frames = Frames {
-        shutdown: frontend.core.shutdown().clone(),
+        stop: frontend.core.serving.end_of_watches(),
         _open: frontend.metrics.open_watch(),
         core: frontend.core.clone(),
         protobuf: Encoder::of(&resource.schema, wanted.form),
@@ -110,7 +110,7 @@ impl Frames {
             let bookmark = self.next_bookmark;
             tokio::select! {
                 biased;
-                () = self.shutdown.cancelled() => return None,
+                () = self.stop.cancelled() => return None,
                 () = tokio::time::sleep_until(self.end) => return None,
                 event = self.events.next() => {
                     self.frame(event?, &mut out);

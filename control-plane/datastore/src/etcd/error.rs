@@ -8,6 +8,10 @@ use pintle_store::{LeaseId, Rejection, Revision, StoreError};
 
 /// etcd's default for the largest request (`--max-request-bytes`).
 const LARGEST: usize = 3 << 19;
+/// Explains etcd's NOSPACE alarm.
+pub(super) const FULL: &str = "etcd's database is full and rejects writes: run `etcdctl compact`, \
+                               `etcdctl defrag` and `etcdctl alarm disarm`, or raise \
+                               --quota-backend-bytes";
 
 /// What the call was about, for the errors that name it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,10 +65,7 @@ impl About {
             })
         } else if says("database space exceeded") {
             StoreError::Unavailable {
-                cause: "etcd's database is full and rejects writes: run `etcdctl compact`, \
-                        `etcdctl defrag` and `etcdctl alarm disarm`, or raise \
-                        --quota-backend-bytes"
-                    .to_owned(),
+                cause: FULL.to_owned(),
             }
         // The leader may have had it when etcd gave up waiting.
         } else if self.writes && (says("timed out") || says("server stopped")) {

@@ -9,7 +9,7 @@ use rcgen::{
 
 use super::server::Etcd;
 use super::{events, open_at, put, value, watch};
-use crate::{Datastore, EtcdAddress, EtcdTls, OpenError, Trouble};
+use crate::{Datastore, EtcdAddress, EtcdTls, OpenError, Probe, State, Trouble};
 
 #[tokio::test]
 async fn nothing_is_lost_when_etcd_is_killed() {
@@ -45,6 +45,31 @@ async fn nothing_is_lost_when_etcd_is_killed() {
     put(&store, "/a", "2").await;
     assert_eq!(events(&mut watcher, 1).await, ["+/a=2(1)"]);
     assert_eq!(store.trouble(), None);
+}
+
+#[tokio::test]
+async fn a_probe_writes_nothing_and_finds_a_full_or_dead_etcd() {
+    let quota = "--quota-backend-bytes=500000".to_owned();
+    let Some(mut etcd) = Etcd::prepare(vec![quota]) else {
+        return;
+    };
+    etcd.up();
+    let store = Datastore::from(etcd.open().await);
+    let (mut probe, before) = (Probe::new(store.clone()), store.revision());
+    assert_eq!(probe.run().await, Some(State::Ready));
+    assert_eq!(store.linearizable().await.unwrap(), before);
+
+    let large = Txn {
+        success: vec![Op::put("/a", "x".repeat(1 << 20))],
+        ..Txn::default()
+    };
+    store.txn(large).await.unwrap_err();
+    let full = probe.run().await;
+    assert!(matches!(full, Some(State::ReadOnly(_))), "{full:?}");
+
+    etcd.kill();
+    assert_eq!(probe.run().await, None);
+    assert!(matches!(store.diagnose(), State::Unavailable(_)));
 }
 
 /// Three members of one cluster.

@@ -1,0 +1,167 @@
+//! A server that cannot serve says so, and its fault costs no other machine's node.
+
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use pintle_lab::Lan;
+
+use crate::drama::all_vote;
+use crate::harness::node::{Node, lan, text};
+use crate::joining::token;
+use crate::servers::{add, api, endpoints, prepare};
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Servers, of which the first has its own disk, and a worker with a session there.
+fn cluster(lan: &Lan, count: u8, config: &str) -> Option<(Vec<Node>, Node)> {
+    let mut servers = Vec::new();
+    for number in 1..=count {
+        let server = prepare(lan, number, config)?;
+        if number == 1 {
+            server.machine().disk().use_ext4(300).unwrap();
+        }
+        add(&mut servers, server);
+    }
+    let mut worker = Node::prepare_on(lan, "worker", 11, "")?;
+    let token = token(&servers[0], &[]);
+    worker.enter();
+    worker.start_command(worker.agent_command(&["--join", &api(1), "--token", &token]));
+    assert!(has_worker(&servers[0]));
+    Some((servers, worker))
+}
+
+fn has_worker(server: &Node) -> bool {
+    let status = text(&server.pintle(&["status"]).output().unwrap().stdout);
+    status
+        .lines()
+        .any(|line| line.contains("node sessions") && line.contains("worker"))
+}
+
+/// Waits until both `/readyz` and `pintle status` respond, and say so.
+fn wait_ready(server: &Node, is_ready: bool) {
+    server.enter();
+    server.wait_up_to(TIMEOUT, &format!("ready is {is_ready}"), |server| {
+        let readyz = server.try_kubectl("get --raw /readyz --request-timeout=5s");
+        let status = server.pintle(&["status"]).output().unwrap();
+        if is_ready {
+            return readyz.status.success() && status.status.success();
+        }
+        text(&readyz.stderr).contains("[-]store failed")
+            && !status.status.success()
+            && text(&status.stdout).contains("node sessions")
+    });
+}
+
+/// Fills the disk, and writes until the store runs out of preallocated space.
+fn fill(server: &Node) {
+    let large = serde_json::json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"generateName": "large-"}, "data": {"x": "x".repeat(900_000)},
+    });
+    server.enter();
+    server.kubectl("create configmap small");
+    server.machine().disk().fill().unwrap();
+    server.wait_up_to(TIMEOUT, "the disk is full", |server| {
+        let created = server.kubectl_stdin("create --validate=false -f -", &large.to_string());
+        text(&created.stderr).contains("space")
+    });
+}
+
+fn assert_worker_was_never_lost(server: &Node) {
+    server.enter();
+    let heartbeat = || server.field("lease/worker -n kube-node-lease", "{.spec.renewTime}");
+    let before = heartbeat();
+    server.wait("a heartbeat", |_| heartbeat() > before);
+    let lost = server.kubectl("get events -A --field-selector reason=NodeNotReady");
+    assert!(!lost.contains("worker"), "{lost}");
+}
+
+/// Applies a fault to the first of three servers with `true`, and ends it with `false`.
+fn fails_over(fault: impl Fn(&Lan, &Node, bool)) {
+    let Some(lan) = lan() else { return };
+    let Some((servers, _worker)) = cluster(&lan, 3, "") else {
+        return;
+    };
+    all_vote(&servers);
+    let (faulty, healthy) = (&servers[0], &servers[1]);
+    healthy.wait("three endpoints", |it| endpoints(it).len() == 3);
+
+    fault(&lan, faulty, true);
+    wait_ready(faulty, false);
+    healthy.wait_up_to(TIMEOUT, "the server leaves the Service", |it| {
+        endpoints(it) == ["198.18.0.2", "198.18.0.3"]
+    });
+    healthy.wait("the worker moves", |_| servers[1..].iter().any(has_worker));
+    wait_ready(healthy, true);
+
+    fault(&lan, faulty, false);
+    wait_ready(faulty, true);
+    healthy.wait("the server is back", |it| endpoints(it).len() == 3);
+    assert_worker_was_never_lost(healthy);
+}
+
+#[test]
+#[ignore = "full: fills a disk"]
+fn a_full_server_hands_over_its_nodes_and_serves_reads_and_deletes() {
+    fails_over(|_, server, is_on| {
+        if is_on {
+            return fill(server);
+        }
+        server.enter();
+        server.kubectl("delete configmap small");
+        server.machine().disk().free().unwrap();
+    });
+}
+
+#[test]
+#[ignore = "full: waits for a registration to expire"]
+fn a_stalled_server_hands_over_its_nodes() {
+    fails_over(|_, server, is_on| server.machine().disk().stall(is_on).unwrap());
+}
+
+#[test]
+#[ignore = "full: waits for a registration to expire"]
+fn an_isolated_server_hands_over_its_nodes_and_is_healthy_without_them() {
+    fails_over(|lan, _, is_on| {
+        if is_on {
+            lan.partition(&["server1"], &["server2", "server3"])
+                .unwrap();
+        } else {
+            lan.heal().unwrap();
+        }
+    });
+}
+
+#[test]
+#[ignore = "full: outlasts the grace period three times"]
+fn the_only_server_counts_none_of_its_faults_against_a_node() {
+    const GRACE: Duration = Duration::from_secs(40);
+    let Some(lan) = lan() else { return };
+    let config = format!("nodeMonitorGracePeriod: {}s", GRACE.as_secs());
+    let Some((servers, _worker)) = cluster(&lan, 1, &config) else {
+        return;
+    };
+    let (server, disk) = (&servers[0], servers[0].machine().disk());
+    let recovers = || {
+        wait_ready(server, true);
+        assert_worker_was_never_lost(server);
+    };
+
+    kill(server.pid(), Signal::SIGSTOP).unwrap();
+    std::thread::sleep(GRACE);
+    kill(server.pid(), Signal::SIGCONT).unwrap();
+    recovers();
+
+    disk.stall(true).unwrap();
+    std::thread::sleep(GRACE);
+    wait_ready(server, false);
+    disk.stall(false).unwrap();
+    recovers();
+
+    fill(server);
+    std::thread::sleep(GRACE);
+    wait_ready(server, false);
+    assert!(has_worker(server));
+    disk.free().unwrap();
+    recovers();
+}
