@@ -1,27 +1,29 @@
 //! Renewal of a server's own certificates, and their expiry in `pintle status` and the metrics.
 //!
 //! Watches the clock. Replaces the serving, Raft member and admin certificates, and rewrites the
-//! admin kubeconfig. The CA is never replaced: every node and kubeconfig pins it.
+//! admin kubeconfig. The CA's key is never replaced: every node and kubeconfig pins it.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use pintle_apiserver::ApiServer;
-use pintle_pki::{ADMIN_USER, MemberCertificate, Pki, clock};
+use pintle_pki::{ADMIN_USER, CA_RENEW_BEFORE, MemberCertificate, MemberTls, Pki, clock};
 use pintle_proto::admin::{Check, Health};
+use pintle_store::Store;
 use pintle_util::error::chain;
-use tokio_util::sync::CancellationToken;
 
-use crate::kubeconfig;
+use crate::{kubeconfig, probe};
 
-/// Short enough to retry soon, and to notice a suspend or a step of the clock.
-const INTERVAL: Duration = Duration::from_hours(1);
+/// Clients are locked out for this long after a step of the clock.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 const CA: &str = "ca";
 /// The CA needs an operator, who gets a year's notice.
-const CA_WARNING_DAYS: i64 = 365;
+const CA_WARNING_DAYS: i64 = CA_RENEW_BEFORE.as_secs().cast_signed() / DAY_SECONDS;
 /// With less than this left, a certificate's renewal has failed for a day.
 const LEAF_WARNING_DAYS: i64 = 29;
 
@@ -33,6 +35,8 @@ pub(crate) struct Certificates {
     pub(crate) kubeconfig: PathBuf,
     /// HOST:PORT that it names.
     pub(crate) server: String,
+    /// The TLS error, while this server's clock disagrees with all the others'.
+    pub(crate) skew: Mutex<Option<String>>,
 }
 
 impl Certificates {
@@ -43,18 +47,25 @@ impl Certificates {
         kubeconfig::write(&self.kubeconfig, &text)
     }
 
-    /// Renews what is due until `shutdown`.
-    pub(crate) async fn run(&self, api: &ApiServer, shutdown: &CancellationToken) {
+    /// Renews what is due. Never returns.
+    pub(crate) async fn run(&self, api: &ApiServer, store: Option<&Store>, tls: &MemberTls) {
         let mut is_kubeconfig_stale = false;
         loop {
-            for (name, expiry) in self.expiries() {
-                api.set_certificate_expiry(name, expiry);
+            for (name, validity) in self.validities() {
+                api.set_certificate_expiry(name, validity.end);
             }
-            let pause = shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL));
-            if pause.await.is_none() {
-                return;
-            }
+            tokio::time::sleep(INTERVAL).await;
+            let before = self.member.validity();
             self.renew(clock::now(), &mut is_kubeconfig_stale);
+            // A wrong clock causes a renewal too, and open connections hide that.
+            let is_suspect = self.member.validity() != before || self.skew.lock().is_some();
+            if let Some(store) = store.filter(|_| is_suspect) {
+                let causes: Option<Vec<_>> = probe::others(store, tls).await.into_iter().collect();
+                *self.skew.lock() = causes
+                    .into_iter()
+                    .flatten()
+                    .find(|it| probe::is_clock_skew(it));
+            }
         }
     }
 
@@ -87,13 +98,13 @@ impl Certificates {
         }
     }
 
-    /// `notAfter` of each certificate in use, in Unix seconds.
-    fn expiries(&self) -> [(&'static str, i64); 4] {
+    /// `notBefore` and `notAfter` of each certificate in use, in Unix seconds.
+    fn validities(&self) -> [(&'static str, Range<i64>); 4] {
         [
-            ("serving", self.pki.serving_expiry()),
-            ("admin", self.pki.admin_expiry()),
-            ("member", self.member.expiry()),
-            (CA, self.pki.ca_expiry()),
+            ("serving", self.pki.serving_validity()),
+            ("admin", self.pki.admin_validity()),
+            ("member", self.member.validity()),
+            (CA, self.pki.ca_validity()),
         ]
     }
 
@@ -101,17 +112,26 @@ impl Certificates {
     pub(crate) fn status(&self, now: SystemTime) -> Check {
         let now = clock::unix_seconds(now).cast_signed();
         let (mut health, mut dates, mut hints) = (Health::Ok, Vec::new(), Vec::new());
-        for (name, expiry) in self.expiries() {
+        if let Some(cause) = &*self.skew.lock() {
+            health = Health::Failed;
+            hints.push(format!(
+                "this server's clock disagrees with the other servers': {cause}"
+            ));
+        }
+        for (name, Range { start, end: expiry }) in self.validities() {
             let date = Timestamp::from_second(expiry).unwrap_or_default();
             dates.push(format!("{name} {}", date.strftime("%F")));
             let (days, advice) = match name {
                 CA => (
                     CA_WARNING_DAYS,
-                    "it is not renewed, so move to a new cluster",
+                    "check the clock, then restart each server to reissue it and copy the kubeconfigs again",
                 ),
                 _ => (LEAF_WARNING_DAYS, "see the server's log for renewal errors"),
             };
-            if expiry <= now {
+            if now < start {
+                health = Health::Failed;
+                hints.push(format!("the {name} certificate is not yet valid: {advice}"));
+            } else if expiry <= now {
                 health = Health::Failed;
                 hints.push(format!("the {name} certificate has expired: {advice}"));
             } else if expiry - now < days * DAY_SECONDS {
@@ -154,6 +174,7 @@ mod tests {
                 .certificate,
             pki: Arc::new(pki),
             kubeconfig: directory.path().join("kubeconfig"),
+            skew: Mutex::default(),
             server: "127.0.0.1:6443".to_owned(),
         };
         let path = &certificates.kubeconfig;
@@ -180,12 +201,13 @@ mod tests {
         assert_eq!(status.health(), Health::Ok);
         assert_eq!(
             status.detail,
-            "expire: serving 2031-12-17, admin 2031-12-17, member 2031-12-17, ca 2039-12-30"
+            "expire: serving 2031-12-17, admin 2031-12-17, member 2031-12-17, ca 9999-01-01"
         );
 
-        certificates.renew(day(3400), &mut is_stale);
-        let status = certificates.status(day(3400));
-        assert_eq!(status.health(), Health::Degraded);
-        assert!(status.hint.starts_with("the ca certificate expires soon"));
+        // The clock was ahead.
+        assert!(certificates.status(day(1)).hint.contains("not yet valid"));
+        assert_eq!(health(1), Health::Failed);
+        certificates.renew(day(1), &mut is_stale);
+        assert_eq!(health(1), Health::Ok);
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod request;
 pub(crate) mod subject;
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -34,10 +35,12 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::files;
 
+const CA_NAME: &str = "pintle-cluster-ca";
 const DAY: Duration = Duration::from_hours(24);
-const CA_VALIDITY: Duration = DAY.saturating_mul(3650);
+/// A CA certificate with less than this left is reissued at startup.
+pub const CA_RENEW_BEFORE: Duration = DAY.saturating_mul(365);
 const LEAF_VALIDITY: Duration = DAY.saturating_mul(365);
-/// A certificate that expires within this time is renewed at start and at the hourly check.
+/// A certificate that expires within this time is renewed.
 const RENEW_BEFORE: Duration = DAY.saturating_mul(30);
 /// Certificates start in the past so that a node whose clock is a little behind accepts them;
 /// short-lived ones only by a tenth of their life.
@@ -209,7 +212,7 @@ impl Pki {
         let ca = if let Some(ca) = read(&ca_path)? {
             ca
         } else {
-            let ca = make_ca(now)?;
+            let ca = make_ca(&generate("the cluster CA")?)?;
             write(&ca_path, &ca)?;
             ca
         };
@@ -218,6 +221,13 @@ impl Pki {
             .ok_or(damaged(&ca_path, "invalid private key"))?;
         let ca_der = der(&ca_path, &ca.certificate_pem)?;
         check_pair(&ca_path, &ca_der, &ca_key)?;
+        // Releases before 0.3.0 dated the CA by the clock. The file stays as it is: all servers have the same.
+        let ca = if lasts(&validity(Some(&ca_der)), now, CA_RENEW_BEFORE) {
+            ca
+        } else {
+            reissue_ca(&ca_der, &ca_key)?.unwrap_or(ca)
+        };
+        let ca_der = der(&ca_path, &ca.certificate_pem)?;
         let ca_hash = key_hash(&ca_key.subject_public_key_info());
         let issuer = Issuer::from_ca_cert_der(&ca_der, ca_key)
             .ok()
@@ -261,6 +271,11 @@ impl Pki {
         })
     }
 
+    /// The CA certificate as stored in `directory`, if there is one. Unlike [`Self::ca_pem`], it never changes.
+    pub fn stored_ca(directory: &Path) -> Result<Option<String>, PkiError> {
+        Ok(read(&directory.join("ca.pem"))?.map(|ca| ca.certificate_pem))
+    }
+
     /// The CA certificate, PEM.
     pub fn ca_pem(&self) -> &str {
         &self.ca_pem
@@ -288,8 +303,11 @@ impl Pki {
         self.admin.read().clone()
     }
 
-    /// Renews the administrator's certificate when it is near its end; true if it changed.
+    /// Renews the administrator's certificate when it is near its end or not yet valid; true if it changed.
     pub fn renew_admin(&self, now: SystemTime) -> Result<bool, PkiError> {
+        if lasts(&self.admin_validity(), now, RENEW_BEFORE) {
+            return Ok(false);
+        }
         let ca_der = der(&self.directory.join("ca.pem"), &self.ca_pem)?;
         let admin = open_admin(&self.directory, &self.issuer, &ca_der, now)?;
         let mut current = self.admin.write();
@@ -298,19 +316,19 @@ impl Pki {
         Ok(is_new)
     }
 
-    /// `notAfter` of the CA, in Unix seconds.
-    pub fn ca_expiry(&self) -> i64 {
-        pem_expiry(&self.ca_pem)
+    /// `notBefore` and `notAfter` of the CA, in Unix seconds.
+    pub fn ca_validity(&self) -> Range<i64> {
+        pem_validity(&self.ca_pem)
     }
 
     /// The same of the administrator's certificate.
-    pub fn admin_expiry(&self) -> i64 {
-        pem_expiry(&self.admin.read().certificate_pem)
+    pub fn admin_validity(&self) -> Range<i64> {
+        pem_validity(&self.admin.read().certificate_pem)
     }
 
     /// The same of the serving certificate.
-    pub fn serving_expiry(&self) -> i64 {
-        expiry(self.serving.current.read().cert.first())
+    pub fn serving_validity(&self) -> Range<i64> {
+        validity(self.serving.current.read().cert.first())
     }
 
     /// Key that signs service-account tokens.
@@ -318,19 +336,18 @@ impl Pki {
         &self.service_account_key
     }
 
-    /// Makes the serving certificate anew when it is near its end; connections made from then
+    /// Makes the serving certificate anew when it is near its end or not yet valid; connections made from then
     /// on see it.
     pub fn renew_serving(&self, now: SystemTime) -> Result<bool, PkiError> {
-        let path = self.directory.join("serving.pem");
-        let ca_der = der(&self.directory.join("ca.pem"), &self.ca_pem)?;
-        if let Some(serving) = read(&path)?
-            && serves(&path, &serving, &ca_der, &self.names, now)?
-        {
+        if lasts(&self.serving_validity(), now, RENEW_BEFORE) {
             return Ok(false);
         }
+        let path = self.directory.join("serving.pem");
+        let ca_der = der(&self.directory.join("ca.pem"), &self.ca_pem)?;
         let serving = issue(&self.issuer, &serving_params(&self.names, now)?)?;
-        write(&path, &serving)?;
+        // Served even if the disk is full.
         *self.serving.current.write() = certified_key(&path, &serving, &ca_der)?;
+        write(&path, &serving)?;
         Ok(true)
     }
 
@@ -439,14 +456,22 @@ fn open_admin(
     Ok(admin)
 }
 
-/// `notAfter` in Unix seconds; a certificate that cannot be read counts as expired.
-fn expiry(certificate: Option<&CertificateDer<'_>>) -> i64 {
+/// `notBefore` and `notAfter` in Unix seconds; a certificate that cannot be read counts as expired.
+fn validity(certificate: Option<&CertificateDer<'_>>) -> Range<i64> {
     let parsed = certificate.and_then(|der| X509Certificate::from_der(der).ok());
-    parsed.map_or(0, |(_, parsed)| parsed.validity().not_after.timestamp())
+    parsed.map_or(0..0, |(_, parsed)| {
+        parsed.validity().not_before.timestamp()..parsed.validity().not_after.timestamp()
+    })
 }
 
-fn pem_expiry(pem: &str) -> i64 {
-    expiry(CertificateDer::from_pem_slice(pem.as_bytes()).ok().as_ref())
+fn pem_validity(pem: &str) -> Range<i64> {
+    validity(CertificateDer::from_pem_slice(pem.as_bytes()).ok().as_ref())
+}
+
+/// Whether a certificate is valid from `now` for at least `margin`.
+fn lasts(validity: &Range<i64>, now: SystemTime, margin: Duration) -> bool {
+    let covers = |time| validity.contains(&crate::clock::unix_seconds(time).cast_signed());
+    covers(now) && covers(now + margin)
 }
 
 fn generate(subject: &str) -> Result<KeyPair, PkiError> {
@@ -460,7 +485,9 @@ fn base_params(common_name: &str, validity: Duration, now: SystemTime) -> Certif
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common_name);
     let mut params = CertificateParams::default();
-    params.not_before = (now - BACKDATE.min(validity / 10)).into();
+    // webpki rejects dates before 1970, where a machine without a real-time clock starts.
+    let start = now - BACKDATE.min(validity / 10);
+    params.not_before = start.max(SystemTime::UNIX_EPOCH).into();
     params.not_after = (now + validity).into();
     // Positive, and at most 20 octets: RFC 5280, 4.1.2.2.
     params.serial_number = Some(SerialNumber::from(rand::random::<u64>() >> 1));
@@ -504,16 +531,24 @@ fn serving_params(names: &ServingNames, now: SystemTime) -> Result<CertificatePa
     Ok(params)
 }
 
-fn make_ca(now: SystemTime) -> Result<Identity, PkiError> {
-    let key = generate("the cluster CA")?;
-    let mut params = base_params("pintle-cluster-ca", CA_VALIDITY, now);
+/// Another certificate for the same key, unless the CA is the operator's own.
+fn reissue_ca(ca: &CertificateDer<'_>, key: &KeyPair) -> Result<Option<Identity>, PkiError> {
+    let is_ours = X509Certificate::from_der(ca)
+        .is_ok_and(|(_, ca)| ca.subject().to_string() == format!("CN={CA_NAME}"));
+    is_ours.then(|| make_ca(key)).transpose()
+}
+
+/// Valid at any time: every client pins it, and the clock may be wrong at the first start.
+fn make_ca(key: &KeyPair) -> Result<Identity, PkiError> {
+    let mut params = base_params(CA_NAME, Duration::ZERO, SystemTime::UNIX_EPOCH);
+    params.not_after = rcgen::date_time_ymd(9999, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![
         KeyUsagePurpose::DigitalSignature,
         KeyUsagePurpose::KeyCertSign,
         KeyUsagePurpose::CrlSign,
     ];
-    let certificate = params.self_signed(&key).map_err(|source| PkiError::Sign {
+    let certificate = params.self_signed(key).map_err(|source| PkiError::Sign {
         subject: "the cluster CA".to_owned(),
         source,
     })?;
@@ -552,7 +587,7 @@ fn pem(certificate: &[u8]) -> String {
     text
 }
 
-/// Whether `certificate` was signed by this CA and has long enough to live.
+/// Whether `certificate` was signed by this CA, is valid now and has long enough to live.
 fn usable(certificate: &CertificateDer<'_>, ca: &CertificateDer<'_>, now: SystemTime) -> bool {
     let (Ok((_, leaf)), Ok((_, ca))) = (
         X509Certificate::from_der(certificate),
@@ -560,9 +595,8 @@ fn usable(certificate: &CertificateDer<'_>, ca: &CertificateDer<'_>, now: System
     ) else {
         return false;
     };
-    let renew_from = crate::clock::unix_seconds(now + RENEW_BEFORE);
-    let not_after = u64::try_from(leaf.validity().not_after.timestamp()).unwrap_or(0);
-    not_after > renew_from && leaf.verify_signature(Some(ca.public_key())).is_ok()
+    lasts(&validity(Some(certificate)), now, RENEW_BEFORE)
+        && leaf.verify_signature(Some(ca.public_key())).is_ok()
 }
 
 fn serves(
@@ -731,6 +765,65 @@ mod tests {
         assert!(!second.renew_serving(now()).unwrap());
         assert!(second.renew_serving(now() + DAY * 340).unwrap());
         assert_ne!(renamed, serving());
+    }
+
+    #[test]
+    fn certificates_follow_a_corrected_clock() {
+        let seconds = crate::clock::unix_seconds(now()).cast_signed();
+        for wrong in [
+            now() + DAY * 730,
+            now() - DAY * 7300,
+            SystemTime::UNIX_EPOCH,
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let running = Pki::open(dir.path(), names(), wrong).unwrap();
+            assert!(running.serving_validity().start >= 0);
+            let member = running
+                .member_tls("member.test", wrong)
+                .unwrap()
+                .certificate;
+            let restarted = Pki::open(dir.path(), names(), now()).unwrap();
+            assert_eq!(running.ca_pem(), restarted.ca_pem());
+            assert!(running.renew_serving(now()).unwrap() && running.renew_admin(now()).unwrap());
+            assert!(running.renew_member(&member, now()).unwrap());
+            for pki in [running, restarted] {
+                let all = [
+                    pki.ca_validity(),
+                    pki.serving_validity(),
+                    pki.admin_validity(),
+                    member.validity(),
+                ];
+                assert!(all.iter().all(|it| it.contains(&seconds)), "{all:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_dated_ca_is_reissued_for_its_key_only_when_it_is_unusable() {
+        for (name, created, is_reissued) in [
+            (CA_NAME, now(), false),
+            (CA_NAME, now() + DAY * 730, true),
+            (CA_NAME, SystemTime::UNIX_EPOCH, true),
+            ("corporate", SystemTime::UNIX_EPOCH, false),
+        ] {
+            let (dir, key) = (tempfile::tempdir().unwrap(), generate("").unwrap());
+            let mut params = base_params(name, DAY * 3650, created);
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let dated = params.self_signed(&key).unwrap();
+            write_file(
+                &dir.path().join("ca.pem"),
+                &(key.serialize_pem() + &dated.pem()),
+            )
+            .unwrap();
+            let pki = Pki::open(dir.path(), names(), now()).unwrap();
+            assert_eq!(pki.ca_pem() != dated.pem(), is_reissued);
+            assert_eq!(Pki::stored_ca(dir.path()).unwrap(), Some(dated.pem()));
+            assert!(usable(
+                &pki.serving.current.read().cert[0],
+                dated.der(),
+                now()
+            ));
+        }
     }
 
     #[test]

@@ -14,5 +14,6 @@ pub use ca::member::{MemberCertificate, MemberTls};
 pub use ca::request::Requested;
 pub use ca::subject::SubjectError;
 pub use ca::{
-    ADMIN_GROUP, ADMIN_USER, Identity, Pki, PkiError, ServingNames, SignedClient, key_hash,
+    ADMIN_GROUP, ADMIN_USER, CA_RENEW_BEFORE, Identity, Pki, PkiError, ServingNames, SignedClient,
+    key_hash,
 };

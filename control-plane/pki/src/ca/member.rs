@@ -4,6 +4,7 @@
 //! renewal, before it ends. It is signed by the cluster's CA and carries the one DNS name that
 //! only members have, so that no node's or user's certificate passes for it.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -14,8 +15,9 @@ use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 
-use super::{LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, der, expiry, issue};
-use crate::clock::unix_seconds;
+use super::{
+    LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, der, issue, lasts, validity,
+};
 
 /// The certificate in use by both sides; replaced in place.
 #[derive(Debug)]
@@ -25,9 +27,9 @@ pub struct MemberCertificate {
 }
 
 impl MemberCertificate {
-    /// `notAfter` in Unix seconds.
-    pub fn expiry(&self) -> i64 {
-        expiry(self.current.read().cert.first())
+    /// `notBefore` and `notAfter` in Unix seconds.
+    pub fn validity(&self) -> Range<i64> {
+        validity(self.current.read().cert.first())
     }
 }
 
@@ -96,13 +98,13 @@ impl Pki {
         })
     }
 
-    /// Renews the certificate in the last quarter of its validity; true if it did.
+    /// Renews the certificate in the last quarter of its validity, or if it is not yet valid; true if it did.
     pub fn renew_member(
         &self,
         certificate: &MemberCertificate,
         now: SystemTime,
     ) -> Result<bool, PkiError> {
-        let is_due = certificate.expiry() < unix_seconds(now + LEAF_VALIDITY / 4).cast_signed();
+        let is_due = !lasts(&certificate.validity(), now, LEAF_VALIDITY / 4);
         if is_due {
             *certificate.current.write() = self.issue_member(certificate.name, now)?;
         }
