@@ -82,7 +82,8 @@ pub async fn run(
     let timeout = seconds(probe.timeout_seconds, 1);
     let initial = seconds(probe.initial_delay_seconds, 0);
     let mut threshold = Threshold::new(probe.success_threshold, probe.failure_threshold);
-    tokio::time::sleep(clock.until(clock::add(started_at, initial))).await;
+    // The start is in the future if the clock was set back.
+    tokio::time::sleep(clock.until(clock::add(started_at, initial)).min(initial)).await;
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     let mut first = initial < period;

@@ -41,7 +41,7 @@ use crate::pod::journey::Journey;
 use crate::pod::machine::{
     Action, Event, Machine, ProbeKind, Teardown, Termination, terminal_phase,
 };
-use crate::pod::record::{self, Record, RecordError};
+use crate::pod::record::{self, Record};
 use crate::runtime::Exit;
 use crate::status::pod_status;
 
@@ -100,11 +100,11 @@ impl Worker {
         handles: Arc<Handles>,
         pod: &Arc<Pod>,
         inbox: mpsc::UnboundedReceiver<Message>,
-    ) -> Result<Self, RecordError> {
+    ) -> Self {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let directory = handles.dirs.pod(&uid);
         let (_, facts) = record::read(&directory);
-        let record = Record::open(directory)?;
+        let record = Record::open(directory);
         let now = handles.cluster.clock.now();
         let observed = exits::observe(&handles.backends, &handles.dirs, pod);
         let mut facts = facts.unwrap_or_else(|| {
@@ -124,7 +124,7 @@ impl Worker {
         let silent = terminal_phase(pod).is_some() && facts.never_ran();
         let (machine, first) = Machine::resume(pod.clone(), facts, &observed, now);
         let (answer, answers) = mpsc::unbounded_channel();
-        Ok(Self {
+        Self {
             journey: handles.table.journeys().of(pod).unwrap_or_default(),
             handles,
             uid,
@@ -145,7 +145,7 @@ impl Worker {
             published: None,
             silent,
             first,
-        })
+        }
     }
 
     /// The resources that the pod is granted.
@@ -193,7 +193,9 @@ impl Worker {
 
     fn timer(&mut self) {
         let now = self.handles.cluster.clock.now();
-        if self.refresh_at.is_some_and(|at| at <= now) {
+        // Tokens are renewed daily at least, so a later time means that the clock was set back.
+        let latest = pintle_view::clock::add(now, Duration::from_hours(25));
+        if self.refresh_at.is_some_and(|at| at <= now || at > latest) {
             self.refresh_at = None;
             // After the teardown it would create the volumes again.
             if self.machine.facts().teardown == Teardown::Pending {
@@ -217,6 +219,10 @@ impl Worker {
                 let labels_changed = self.machine.pod().metadata.labels != pod.metadata.labels
                     || self.machine.pod().metadata.annotations != pod.metadata.annotations;
                 let stored = pod.status.clone();
+                if self.silent && terminal_phase(&pod).is_none() {
+                    // A restore has undone the pod's final status.
+                    (self.silent, self.published) = (false, None);
+                }
                 self.apply(Event::Spec(pod));
                 if let Some(stored) = stored {
                     self.handles.cluster.status.compare(&self.uid, &stored);

@@ -14,6 +14,11 @@ const WAIT: backoff::Backoff = backoff::Backoff::from_millis(10_000, 300_000);
 /// After this long without a failure the count starts anew.
 pub const RESET: Duration = Duration::from_mins(10);
 
+/// Whether a retry at `at` is due. One beyond every back-off was scheduled before the clock was set back.
+pub fn is_due(at: Timestamp, now: Timestamp) -> bool {
+    at <= now || elapsed(now, at) > RESET
+}
+
 /// How long to wait before trying again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backoff {
@@ -50,6 +55,16 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_retry_does_not_wait_out_a_step_of_the_clock() {
+        let now = Timestamp::UNIX_EPOCH;
+        let waits = [Duration::ZERO, WAIT.max, Duration::from_hours(1)];
+        assert_eq!(
+            waits.map(|it| is_due(add(now, it), now)),
+            [true, false, true]
+        );
+    }
 
     #[test]
     fn doubles_to_five_minutes_and_resets_after_ten() {

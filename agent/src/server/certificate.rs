@@ -153,7 +153,7 @@ impl ServingCertificate {
                     // still while the machine is suspended.
                     loop {
                         tokio::time::sleep(RETRY.max).await;
-                        if Clock::system().now() >= due {
+                        if !(validity.from..due).contains(&Clock::system().now()) {
                             break;
                         }
                     }

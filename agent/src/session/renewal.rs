@@ -17,8 +17,8 @@ use super::identity::{self, Identity, IdentityError, IdentityStore, Validity};
 /// Between these parts of its life a certificate is renewed; where, is left to chance, so that
 /// nodes that joined together do not all ask at once.
 const DUE: std::ops::Range<f64> = 0.70..0.80;
-/// Longest sleep: a machine that was suspended sees the time again.
-const LOOK: Duration = Duration::from_hours(12);
+/// Longest sleep, so that a suspend or a step of the clock is noticed.
+const LOOK: Duration = Duration::from_secs(5);
 /// Pause after a failure: a hundredth of the life, within these bounds.
 const RETRY_LEAST: Duration = Duration::from_secs(1);
 const RETRY_MOST: Duration = Duration::from_mins(10);
@@ -35,35 +35,40 @@ enum RenewalError {
     /// The answer is no certificate of this node.
     #[error("the control plane returned a certificate for another node")]
     Foreign,
+    /// The new certificate is not yet valid, or already due.
+    #[error("ignoring a new certificate that is valid from {}: this machine's clock or the server's is wrong", .0.from)]
+    Skew(Validity),
 }
 
 /// Waits until the certificate is due and renews it over `channel`; gives the new one's
-/// validity.
+/// validity. A certificate that is invalid by this machine's clock is kept, since the clock may be
+/// wrong; if the node `can_rejoin`, its validity is the error.
 pub(super) async fn renew(
     store: IdentityStore,
     node_name: String,
     validity: Validity,
     channel: Channel,
     clock: Clock,
-) -> Validity {
+    can_rejoin: bool,
+) -> Result<Validity, Validity> {
     let due = validity.part(rand::random_range(DUE));
     loop {
-        let left = due.duration_since(clock.now());
-        let Ok(left) = Duration::try_from(left) else {
-            break;
+        let now = clock.now();
+        let left = match (validity.holds(now), can_rejoin) {
+            (true, _) if now >= due => break,
+            (true, _) => clock.until(due),
+            (false, true) => return Err(validity),
+            (false, false) => LOOK,
         };
-        if left.is_zero() {
-            break;
-        }
         tokio::time::sleep(left.min(LOOK)).await;
     }
     let life = validity.until.duration_since(validity.from).unsigned_abs();
     let retry = (life / 100).clamp(RETRY_LEAST, RETRY_MOST);
     loop {
-        match attempt(&store, &node_name, channel.clone()).await {
+        match attempt(&store, &node_name, channel.clone(), &clock).await {
             Ok(validity) => {
                 tracing::info!(node = node_name, until = %validity.until, "certificate renewed");
-                return validity;
+                return Ok(validity);
             }
             Err(error) => tracing::warn!("{}", chain(&error)),
         }
@@ -75,6 +80,7 @@ async fn attempt(
     store: &IdentityStore,
     node_name: &str,
     channel: Channel,
+    clock: &Clock,
 ) -> Result<Validity, RenewalError> {
     let key_pem = identity::new_key()?;
     let csr_pem = identity::signing_request(&key_pem, node_name)?;
@@ -84,6 +90,9 @@ async fn attempt(
         .map_err(|status| RenewalError::Refused(Box::new(status)))?;
     let certificate_pem = response.into_inner().certificate_pem;
     let validity = identity::validity(&certificate_pem, node_name).ok_or(RenewalError::Foreign)?;
+    if !(validity.from..validity.part(DUE.start)).contains(&clock.now()) {
+        return Err(RenewalError::Skew(validity));
+    }
     store.save(&Identity {
         key_pem,
         certificate_pem,

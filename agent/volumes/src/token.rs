@@ -34,10 +34,8 @@ pub(super) fn for_pod(pod: &Pod, audience: Option<&str>, expiration_seconds: i64
     }
 }
 
-/// When a token is due for renewal.
-pub(super) fn refresh_at(token: &str) -> Option<Timestamp> {
-    times(token).map(Times::refresh_at)
-}
+/// How far the server's clock may be ahead of the node's.
+const SKEW_SECONDS: i64 = 300;
 
 /// Claims of a token.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
@@ -49,6 +47,11 @@ pub(super) struct Times {
 impl Times {
     pub(super) fn expires(self) -> Timestamp {
         Timestamp::from_second(self.exp).unwrap_or(Timestamp::MAX)
+    }
+
+    /// Not due, and not issued by a clock that was ahead.
+    pub(super) fn is_fresh(self, now: Timestamp) -> bool {
+        self.iat <= now.as_second() + SKEW_SECONDS && now < self.refresh_at()
     }
 
     pub(super) fn refresh_at(self) -> Timestamp {
@@ -67,6 +70,19 @@ pub(super) fn times(token: &str) -> Option<Times> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_from_the_future_is_due() {
+        let times = Times {
+            iat: 10_000,
+            exp: 13_600,
+        };
+        let is_fresh = |now| times.is_fresh(Timestamp::from_second(now).unwrap());
+        assert_eq!(
+            [0, 9_990, 12_000, 13_000].map(is_fresh),
+            [false, true, true, false]
+        );
+    }
 
     #[test]
     fn times_of_a_token() {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Resize;
 use super::event::{ImageFailure, StartFailure, Termination};
-use crate::pod::backoff::Backoff;
+use crate::pod::backoff::{self, Backoff};
 
 /// Everything but the Pod object itself. Written to disk at every change, before the actions
 /// that follow from it are begun.
@@ -328,7 +328,7 @@ impl Step {
                 *self = Self::Working { failures: 0 };
                 true
             }
-            Self::Failed { failures, retry_at } if *retry_at <= now => {
+            Self::Failed { failures, retry_at } if backoff::is_due(*retry_at, now) => {
                 *self = Self::Working {
                     failures: *failures,
                 };

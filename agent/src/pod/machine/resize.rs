@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 
 use super::{Action, ContainerFacts, Life, Machine, Step, retry_at};
 use crate::pod::admission::Rejection;
+use crate::pod::backoff;
 
 /// The recorded part of a resize.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -221,7 +222,7 @@ impl Machine {
         let Some(progress) = &self.facts.resize.progress else {
             return;
         };
-        let is_due = (progress.failure.as_ref()).is_none_or(|it| it.retry_at <= now);
+        let is_due = (progress.failure.as_ref()).is_none_or(|it| backoff::is_due(it.retry_at, now));
         for index in 0..self.specs.len() {
             let container = &self.facts.containers[index];
             let is_stopping = container.running().is_some_and(|it| it.stopping.is_some());

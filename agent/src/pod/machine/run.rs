@@ -4,7 +4,7 @@ use k8s_openapi::jiff::Timestamp;
 use pintle_view::clock;
 
 use super::{Action, Image, Life, Machine, Role, Step};
-use crate::pod::backoff::Backoff;
+use crate::pod::backoff::{self, Backoff};
 
 impl Machine {
     pub(super) fn step_run(&mut self, now: Timestamp, out: &mut Vec<Action>) {
@@ -155,7 +155,7 @@ impl Machine {
             );
         let earlier = container.last.as_ref().map(|exit| exit.finished_at);
         let due = earlier.and_then(|at| container.backoff.due(at));
-        let is_immediate = is_killed && due.is_none_or(|due| due <= now);
+        let is_immediate = is_killed && due.is_none_or(|due| backoff::is_due(due, now));
         if !is_immediate && self.backs_off(index, now, out) {
             return;
         }
@@ -177,7 +177,7 @@ impl Machine {
             return false;
         };
         let due = container.backoff.due(exit.finished_at);
-        if due.is_none_or(|due| due <= now) {
+        if due.is_none_or(|due| backoff::is_due(due, now)) {
             return false;
         }
         if !std::mem::replace(announced, true) {
@@ -257,7 +257,7 @@ impl Machine {
         if container
             .failure
             .as_ref()
-            .is_some_and(|failure| failure.retry_at > now)
+            .is_some_and(|failure| !backoff::is_due(failure.retry_at, now))
         {
             return;
         }
@@ -274,7 +274,7 @@ impl Machine {
                 announce_at,
                 ..
             } => {
-                if *retry_at <= now {
+                if backoff::is_due(*retry_at, now) {
                     container.image = Image::Pulling;
                     out.push(Action::PullImage {
                         container: container.name.clone(),

@@ -7,6 +7,7 @@ use pintle_view::clock;
 use pintle_view::static_pod::is_static;
 
 use super::{Action, Finalize, Life, Machine, Role, Teardown};
+use crate::pod::backoff;
 
 /// The shortest grace period of a pod (`calculateEffectiveGracePeriod`).
 const MIN_GRACE: Duration = Duration::from_secs(1);
@@ -41,7 +42,7 @@ impl Machine {
         }
         let due = match &self.facts.teardown {
             Teardown::Pending => true,
-            Teardown::Failed { retry_at } => *retry_at <= now,
+            Teardown::Failed { retry_at } => backoff::is_due(*retry_at, now),
             Teardown::Working | Teardown::Done => false,
         };
         if due {
@@ -143,7 +144,7 @@ impl Machine {
         }
         let due = match &self.facts.finalize {
             Finalize::Pending => true,
-            Finalize::Failed { retry_at } => *retry_at <= now,
+            Finalize::Failed { retry_at } => backoff::is_due(*retry_at, now),
             Finalize::Working | Finalize::Done | Finalize::Removing | Finalize::Removed => false,
         };
         if due {

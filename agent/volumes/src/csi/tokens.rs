@@ -61,7 +61,8 @@ impl Csi {
             cache.get(&key).cloned()
         };
         if let Some(status) = &cached
-            && status.token.as_deref().and_then(token::refresh_at) > Some(now)
+            && let Some(times) = status.token.as_deref().and_then(token::times)
+            && times.is_fresh(now)
         {
             return Ok(status.clone());
         }

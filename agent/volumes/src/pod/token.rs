@@ -12,7 +12,7 @@ use k8s_openapi::jiff::Timestamp;
 use pintle_view::clock;
 use pintle_view::pod::volumes;
 
-use crate::token::{for_pod, refresh_at, times};
+use crate::token::{for_pod, times};
 use crate::{VolumeError, Volumes};
 
 /// Wait before asking again for a token to replace one that still works.
@@ -51,7 +51,7 @@ pub(super) async fn fetch(room: &Volumes, pod: &Pod) -> Result<Tokens, VolumeErr
             });
             let key = (volume.name.clone(), index);
             if let Some((value, times)) = &present
-                && times.refresh_at() > now
+                && times.is_fresh(now)
             {
                 let token = Token {
                     value: value.clone(),
@@ -60,7 +60,7 @@ pub(super) async fn fetch(room: &Volumes, pod: &Pod) -> Result<Tokens, VolumeErr
                 tokens.insert(key, token);
                 continue;
             }
-            let answer = request(room, pod, projection).await;
+            let answer = request(room, pod, projection, now).await;
             let token = match (answer, present) {
                 (Ok(token), _) => token,
                 // The old one may still do.
@@ -88,6 +88,7 @@ async fn request(
     room: &Volumes,
     pod: &Pod,
     projection: &ServiceAccountTokenProjection,
+    now: Timestamp,
 ) -> Result<Token, VolumeError> {
     let seconds = projection.expiration_seconds.unwrap_or(3600);
     let answer = room
@@ -99,6 +100,13 @@ async fn request(
         .status
         .and_then(|status| status.token)
         .unwrap_or_default();
-    let refresh_at = refresh_at(&value);
+    let refresh_at = times(&value).map(|times| {
+        if times.is_fresh(now) {
+            times.refresh_at()
+        } else {
+            // The node's clock or the server's is wrong.
+            clock::add(now, RETRY)
+        }
+    });
     Ok(Token { value, refresh_at })
 }
