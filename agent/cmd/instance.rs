@@ -11,16 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use pintle_agent::Agent;
 use pintle_agent::image::{ImageRecord, Progress, ProgressFn, PullRequest};
 use pintle_agent::pod::seams::NetworkSlot;
 use pintle_control_plane::ControlPlane;
+use pintle_control_plane::members::Members;
 use pintle_control_plane::token::Role;
 use pintle_datapath::observe::FlowStream;
 use pintle_proto::admin::{
-    CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop, Image, Member,
-    SecretsResponse, SnapshotProgress, SnapshotSummary, StatusResponse, Token,
+    CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop, Image, SecretsResponse,
+    SnapshotProgress, SnapshotSummary, StatusResponse, Token,
 };
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -28,6 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Settings;
+use crate::server::Server;
 
 /// What an image job calls with each step: stage, bytes done, bytes in all.
 pub(crate) type Report = Box<dyn Fn(&str, u64, u64) + Send + Sync>;
@@ -40,7 +42,7 @@ pub(crate) struct Running {
 
 struct Inner {
     settings: Settings,
-    control_plane: Option<ControlPlane>,
+    server: Option<Server>,
     agent: Agent,
     started_at: SystemTime,
     shutdown: CancellationToken,
@@ -49,7 +51,7 @@ struct Inner {
 impl Running {
     pub(crate) fn new(
         settings: Settings,
-        control_plane: Option<ControlPlane>,
+        server: Option<Server>,
         agent: Agent,
         started_at: SystemTime,
         shutdown: CancellationToken,
@@ -57,7 +59,7 @@ impl Running {
         Self {
             inner: Arc::new(Inner {
                 settings,
-                control_plane,
+                server,
                 agent,
                 started_at,
                 shutdown,
@@ -68,22 +70,20 @@ impl Running {
     pub(crate) fn status(&self) -> StatusResponse {
         let Inner {
             settings,
-            control_plane,
+            server,
             agent,
             started_at,
             ..
         } = &*self.inner;
-        let mut checks = match control_plane {
-            Some(control_plane) => control_plane.status(),
-            None => Vec::new(),
-        };
+        let mut checks = server.as_ref().map(Server::status).unwrap_or_default();
+        checks.extend(crate::addresses::lost(settings));
         checks.extend(agent.status());
         let started = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             node_name: settings.node_name.clone(),
             kubeconfig: settings.kubeconfig.display().to_string(),
-            api_address: match control_plane {
+            api_address: match server {
                 Some(_) => format!(
                     "https://{}",
                     std::net::SocketAddr::new(settings.bind, settings.port)
@@ -122,7 +122,7 @@ impl Running {
         if remove_pods {
             self.inner.agent.teardown(&report).await?;
         }
-        report(match self.inner.control_plane {
+        report(match self.inner.server {
             Some(_) => "stopping the control plane and the agent".to_owned(),
             None => "stopping the agent".to_owned(),
         });
@@ -182,9 +182,10 @@ impl Running {
 impl Running {
     fn control_plane(&self) -> Result<&ControlPlane> {
         self.inner
-            .control_plane
+            .server
             .as_ref()
-            .context("this machine is an agent; run the command on a server of the cluster")
+            .context("this machine is an agent; run the command on a server of the cluster")?
+            .control_plane()
     }
 
     /// Writes a snapshot into a file, and tells how far it is.
@@ -273,32 +274,12 @@ impl Running {
         Ok(self.control_plane()?.secrets(action.try_into()?).await?)
     }
 
-    pub(crate) fn list_members(&self) -> Result<Vec<Member>> {
-        let control_plane = self.control_plane()?;
-        let own = control_plane.member_id()?;
-        Ok(control_plane
-            .members()?
-            .into_iter()
-            .map(|member| Member {
-                id: member.id,
-                address: member.address,
-                voter: member.voter,
-                leader: member.leader,
-                self_: member.id == own,
-            })
-            .collect())
-    }
-
-    pub(crate) async fn remove_member(&self, id: u64) -> Result<()> {
-        let control_plane = self.control_plane()?;
-        let members = control_plane.members()?;
-        if !members.iter().any(|member| member.id == id) {
-            bail!("member {id} not found; see `pintle member list`");
+    /// Also while the control plane waits for its quorum.
+    pub(crate) fn members(&self) -> Result<Members> {
+        match self.inner.server.as_ref().and_then(|it| it.startup.store()) {
+            Some(store) => Ok(Members::new(store)),
+            None => Ok(self.control_plane()?.membership()?),
         }
-        if members.len() == 1 {
-            bail!("member {id} is the only server; `pintle reset` deletes the cluster");
-        }
-        Ok(control_plane.remove_member(id).await?)
     }
 
     pub(crate) fn create_kubeconfig(&self, request: &CreateKubeconfigRequest) -> Result<String> {

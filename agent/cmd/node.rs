@@ -3,7 +3,6 @@
 
 use std::fs::{File, Metadata};
 use std::io::{IsTerminal, Write};
-use std::net::{IpAddr, UdpSocket};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -12,7 +11,6 @@ use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
 use pintle_agent::{Agent, AgentConfig};
-use pintle_control_plane::ControlPlane;
 use pintle_proto::admin::StatusRequest;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
@@ -20,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Role, Settings};
 use crate::instance::Running;
+use crate::server::Launch;
 use crate::{admin, erase, notify};
 
 /// How long the parts may take to end after a signal.
@@ -42,8 +41,6 @@ pub(crate) enum StartError {
         "--run-dir {0}: in use by another instance; stop it with `pintle down`, or use a separate --run-dir and --data-dir"
     )]
     RunDirInUse(String),
-    #[error("--node-ip {0}: no interface of this host has that address")]
-    NodeIp(IpAddr, #[source] std::io::Error),
     #[error("--{option} {path}: cannot be used")]
     Directory {
         option: &'static str,
@@ -124,30 +121,20 @@ impl RunDir {
     }
 }
 
-/// Refuses an address no interface of this host has.
-pub(crate) fn check_node_ip(address: Option<IpAddr>) -> Result<(), StartError> {
-    let Some(address) = address else {
-        return Ok(());
-    };
-    // Only an address of this host can be bound to (bind(2), EADDRNOTAVAIL).
-    UdpSocket::bind((address, 0))
-        .map(drop)
-        .map_err(|error| StartError::NodeIp(address, error))
-}
-
 /// Runs the parts until a signal or `pintle down`.
 pub(crate) async fn serve(
     settings: Settings,
-    control_plane: Option<ControlPlane>,
+    control_plane: Option<Launch>,
     agent: Agent,
     started_at: SystemTime,
     ready: notify::Ready,
 ) -> Result<()> {
     erase::finish(&settings.data_dir)?;
     let shutdown = CancellationToken::new();
+    let server = control_plane.as_ref().map(|it| it.server.clone());
     let running = Running::new(
         settings.clone(),
-        control_plane.clone(),
+        server.clone(),
         agent.clone(),
         started_at,
         shutdown.clone(),
@@ -158,15 +145,16 @@ pub(crate) async fn serve(
     let (mut control, mut node) = (JoinSet::new(), JoinSet::new());
     let control_stop = CancellationToken::new();
     if let Some(control_plane) = control_plane {
-        let stop = control_stop.clone();
-        control.spawn(async move {
-            control_plane
-                .run(stop)
-                .await
-                .context("the control plane exited")
-        });
+        control.spawn(control_plane.run(control_stop.clone()));
     }
     let mut node_ready = agent.ready();
+    // The node may be Ready through another server first.
+    let mut all_ready = std::pin::pin!(async {
+        if let Some(server) = &server {
+            server.started.cancelled().await;
+        }
+        node_ready.wait_for(|is_ready| *is_ready).await.map(drop)
+    });
     node.spawn({
         let (agent, stop) = (agent.clone(), shutdown.clone());
         async move { agent.run(stop).await.context("the agent exited") }
@@ -183,12 +171,10 @@ pub(crate) async fn serve(
         tokio::select! {
             Some(part) = control.join_next() => break ended(part, "the control plane", &shutdown),
             Some(part) = node.join_next() => break ended(part, "a node component", &shutdown),
-            changed = node_ready.changed(), if !announced => {
-                changed.context("the agent exited before the node was ready")?;
-                if *node_ready.borrow_and_update() {
-                    announced = true;
-                    announce(&settings, ready)?;
-                }
+            waited = &mut all_ready, if !announced => {
+                waited.context("the agent exited before the node was ready")?;
+                announced = true;
+                announce(&settings, ready)?;
             }
             _ = terminate.recv() => {
                 crate::shutdown::on_sigterm(&agent, DRAIN).await;
@@ -283,14 +269,15 @@ fn announce(settings: &Settings, ready: notify::Ready) -> Result<()> {
     let kubeconfig = settings.kubeconfig.display().to_string();
     let is_server = settings.role == Role::Server;
     ready.tell(if is_server { &kubeconfig } else { "" })?;
-    let mut out = std::io::stdout().lock();
-    if is_server && std::io::stdout().is_terminal() {
-        writeln!(out, "export KUBECONFIG={kubeconfig}")?;
-    } else if is_server {
-        writeln!(out, "{kubeconfig}")?;
+    let lines = match (is_server, std::io::stdout().is_terminal()) {
+        (true, true) => format!("export KUBECONFIG={kubeconfig}\n"),
+        (true, false) => format!("{kubeconfig}\n"),
+        (false, _) => String::new(),
+    };
+    // After a long wait, the parent of `--detach` may have been interrupted.
+    if let Err(error) = writeln!(std::io::stdout(), "{lines}ready") {
+        tracing::debug!(%error, "failed to write to standard output");
     }
-    writeln!(out, "ready")?;
-    out.flush()?;
     notify::release_stdout()
 }
 
@@ -404,7 +391,7 @@ fn are_one(one: std::io::Result<Metadata>, other: std::io::Result<Metadata>) -> 
 async fn answers(run_dir: &Path) -> bool {
     let asked = async {
         match admin::connect(run_dir).await {
-            Ok(Some(mut client)) => client.status(StatusRequest {}).await.is_ok(),
+            Ok(Some(mut client)) => client.status(StatusRequest::default()).await.is_ok(),
             _ => false,
         }
     };

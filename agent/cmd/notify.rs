@@ -10,6 +10,8 @@ use anyhow::{Context, Result, bail};
 
 /// Environment variable of the detached child: "a pipe to tell is your standard output".
 const DETACHED: &str = "PINTLE_DETACHED";
+/// Starts a line of the detached child that is for the parent's standard error.
+const WARNING: &str = "warning: ";
 
 /// How this process tells that its node is Ready.
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +24,15 @@ impl Ready {
     pub(crate) fn from_environment() -> Self {
         Self {
             detached: std::env::var_os(DETACHED).is_some(),
+        }
+    }
+
+    /// Logs a line, and shows it in `systemctl status` and on the terminal of `--detach`.
+    pub(crate) fn warn(self, line: &str) {
+        tracing::warn!("{line}");
+        let _unheard = send(&format!("STATUS={line}"));
+        if self.detached {
+            let _interrupted = writeln!(std::io::stdout(), "{WARNING}{line}");
         }
     }
 
@@ -93,6 +104,10 @@ pub(crate) fn detach(log: &Path) -> Result<()> {
     let mut out = std::io::stdout().lock();
     for line in BufReader::new(reader).lines() {
         let line = line.context("failed to read from the background process")?;
+        if line.starts_with(WARNING) {
+            eprintln!("{line}");
+            continue;
+        }
         writeln!(out, "{line}")?;
         if line == "ready" {
             return Ok(());

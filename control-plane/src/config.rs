@@ -7,22 +7,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use pintle_api::config::DefaultTolerations;
-use pintle_controllers::NodeLife;
 use pintle_datastore::{EtcdAddress, EtcdTls};
 use pintle_etcd::EtcdListen;
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::cidr::{self, IpNet};
+use pintle_kube_types::cluster_config::OutOfRange;
+pub use pintle_kube_types::cluster_config::{Scoring, Spec as ClusterSpec};
 use pintle_kube_types::cluster_dns::ClusterDns;
-pub use pintle_scheduler::Scoring;
 use pintle_store::{KeepMemory, WriteOut};
 
 use crate::cidr::ClusterCidr;
 
 /// The port that etcd uses for the same.
 const RAFT_PORT: u16 = 2380;
-/// How often a node's agent renews its Lease.
-const HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// Settings of one control plane. [`Default`] is what `pintle up` uses.
 #[derive(Clone, Debug)]
@@ -54,8 +51,8 @@ pub struct ControlPlaneConfig {
     pub service_cidr: ClusterCidr,
     /// `--pod-cidr`.
     pub pod_cidr: ClusterCidr,
-    /// `loadBalancerRanges`: addresses on the nodes' link for Services of type LoadBalancer.
-    pub load_balancer_ranges: Vec<IpNet>,
+    /// The config file's values for the ClusterConfig; `None` without a file. Components read only the object.
+    pub cluster: Option<ClusterSpec>,
     /// `forwarding`: how clients outside reach endpoints on other nodes, where a Service does not say it.
     pub forwarding: Forwarding,
     /// `strictNetworkPolicy`: egress policies also cover cluster DNS and the pod's own node.
@@ -64,6 +61,8 @@ pub struct ControlPlaneConfig {
     pub deny_external_ips: bool,
     /// Receives `HOST:PORT` of the Raft members once the store is open, before the server waits for a quorum.
     pub raft_members: tokio::sync::watch::Sender<Vec<String>>,
+    /// Shared with the process while the control plane is built.
+    pub startup: crate::startup::Startup,
     /// `--cluster-domain`.
     pub cluster_domain: String,
     /// `--node-name`: the node this process also runs; it appears in the serving certificate.
@@ -77,12 +76,6 @@ pub struct ControlPlaneConfig {
     pub approves_node_serving: bool,
     /// `secretsKeyFile`: root keys for the encryption of Secrets; `None`: the CA's key is the root.
     pub secrets_key_file: Option<PathBuf>,
-    /// What becomes of nodes that fail (`nodeMonitorGracePeriod` and the like of the config file).
-    pub node_life: NodeLife,
-    /// `schedulerScoringStrategy`: whether pods are spread or packed.
-    pub scoring: Scoring,
-    /// How long pods stay on a lost node that do not say it.
-    pub default_tolerations: DefaultTolerations,
     /// `authenticationConfigFile`: the OIDC issuers.
     pub jwt: crate::JwtAuthenticators,
     /// `audit`: the audit log.
@@ -116,20 +109,18 @@ impl Default for ControlPlaneConfig {
             more_names: Vec::new(),
             service_cidr: IpNet::new_assert([10, 96, 0, 0].into(), 16).into(),
             pod_cidr: IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
-            load_balancer_ranges: Vec::new(),
+            cluster: None,
             forwarding: Forwarding::default(),
             strict_network_policy: false,
             deny_external_ips: false,
             raft_members: tokio::sync::watch::Sender::default(),
+            startup: crate::startup::Startup::default(),
             cluster_domain: "cluster.local".to_owned(),
             node_name: "localhost".to_owned(),
             kubeconfig: PathBuf::from("/etc/pintle/admin.kubeconfig"),
             node_certificate_life: NODE_CERTIFICATE_LIFE,
             approves_node_serving: false,
             secrets_key_file: None,
-            node_life: NodeLife::default(),
-            scoring: Scoring::default(),
-            default_tolerations: DefaultTolerations::default(),
             jwt: crate::JwtAuthenticators::default(),
             audit: None,
             etcd_listen: None,
@@ -269,15 +260,8 @@ pub enum ConfigError {
         value: Duration,
     },
     /// A setting about failing nodes that makes no sense.
-    #[error("{option} {value}: {reason}")]
-    NodeLife {
-        /// The setting's name in the config file.
-        option: &'static str,
-        /// What was given.
-        value: String,
-        /// What is wrong with it.
-        reason: &'static str,
-    },
+    #[error(transparent)]
+    NodeLife(OutOfRange),
     /// Not usable as a Node's name.
     #[error("--node-name {value}: not a lowercase DNS subdomain (a-z, 0-9, `-` and `.`)")]
     NodeName {
@@ -311,7 +295,7 @@ impl ControlPlaneConfig {
                 return Err(ConfigError::Overlap { service, pod });
             }
         }
-        for value in self.load_balancer_ranges.iter().copied() {
+        for &value in self.cluster.iter().flat_map(|it| &it.load_balancer_ranges) {
             let mut others = services.clone().chain(pods.clone());
             if let Some(own) = others.find(|own| cidr::overlaps(own.range, value)) {
                 return Err(ConfigError::LoadBalancerRange { value, own });
@@ -357,7 +341,12 @@ impl ControlPlaneConfig {
         if life < NODE_CERTIFICATE_LEAST || life > NODE_CERTIFICATE_LIFE {
             return Err(ConfigError::NodeCertificateLife { value: life });
         }
-        self.check_node_life()
+        let error = self
+            .cluster
+            .iter()
+            .flat_map(ClusterSpec::out_of_range)
+            .next();
+        error.map_or(Ok(()), |error| Err(ConfigError::NodeLife(error)))
     }
 
     fn check_families(&self) -> Result<(), ConfigError> {
@@ -388,63 +377,6 @@ impl ControlPlaneConfig {
             Some(value) => Err(ConfigError::TooFewShares { value, mask, least }),
             None => Ok(()),
         }
-    }
-
-    fn check_node_life(&self) -> Result<(), ConfigError> {
-        let life = &self.node_life;
-        let refuse = |option, value: String, reason| {
-            Err(ConfigError::NodeLife {
-                option,
-                value,
-                reason,
-            })
-        };
-        for (option, grace) in [
-            ("nodeMonitorGracePeriod", life.grace),
-            ("nodeStartupGracePeriod", life.startup_grace),
-        ] {
-            if grace <= HEARTBEAT {
-                return refuse(
-                    option,
-                    format!("{}s", grace.as_secs_f64()),
-                    "expected more than the node heartbeat interval of 10s",
-                );
-            }
-        }
-        for (option, rate) in [
-            ("nodeEvictionRate", life.eviction_rate),
-            ("secondaryNodeEvictionRate", life.secondary_eviction_rate),
-        ] {
-            if !(rate.is_finite() && rate >= 0.0) {
-                return refuse(
-                    option,
-                    rate.to_string(),
-                    "expected nodes per second, such as 0.1; 0 disables evictions",
-                );
-            }
-        }
-        if !(0.0..=1.0).contains(&life.unhealthy_zone_threshold) {
-            return refuse(
-                "unhealthyZoneThreshold",
-                life.unhealthy_zone_threshold.to_string(),
-                "expected a fraction between 0 and 1, such as 0.55",
-            );
-        }
-        for (option, seconds) in [
-            (
-                "defaultNotReadyTolerationSeconds",
-                self.default_tolerations.not_ready_seconds,
-            ),
-            (
-                "defaultUnreachableTolerationSeconds",
-                self.default_tolerations.unreachable_seconds,
-            ),
-        ] {
-            if seconds < 0 {
-                return refuse(option, seconds.to_string(), "expected seconds, such as 300");
-            }
-        }
-        Ok(())
     }
 
     /// The `kubernetes` Service's address: the first of the service range.
@@ -628,7 +560,10 @@ mod tests {
              one of them: the defaults are 10.96.0.0/16 for Services and 10.244.0.0/16 for pods"
         );
         let config = ControlPlaneConfig {
-            load_balancer_ranges: vec![IpNet::new_assert([10, 96, 8, 0].into(), 24)],
+            cluster: Some(ClusterSpec {
+                load_balancer_ranges: vec![IpNet::new_assert([10, 96, 8, 0].into(), 24)],
+                ..ClusterSpec::default()
+            }),
             ..ControlPlaneConfig::default()
         };
         assert!(

@@ -1,11 +1,12 @@
 //! Why a control plane does not start, or stops.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use pintle_api::auth::front_proxy::FrontProxyError;
 use pintle_apiserver::ApiError;
+use pintle_datastore::OpenError;
 use pintle_pki::PkiError;
 use pintle_pki::service_account::TokenError;
 use pintle_store::StoreError;
@@ -69,6 +70,9 @@ pub enum BuildError {
     /// The port for other servers cannot be opened.
     #[error(transparent)]
     Peers(#[from] PeerError),
+    /// The other servers could not follow a change of this one.
+    #[error(transparent)]
+    Move(#[from] MoveError),
     /// The token signing key cannot be used.
     #[error(transparent)]
     Tokens(#[from] TokenError),
@@ -84,6 +88,56 @@ pub enum BuildError {
     /// The API cannot start.
     #[error("failed to start the API")]
     Api(#[from] ApiError),
+}
+
+impl BuildError {
+    /// Whether the cause is a quorum or an etcd that may return.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Self::Store { source, .. }
+            | Self::Datastore(DatastoreError::Store { source, .. })
+            | Self::Secrets(SecretsError::Store(source))
+            | Self::Api(ApiError::Store(source)) => matches!(
+                source,
+                StoreError::NotLeader { .. }
+                    | StoreError::OutcomeUnknown { .. }
+                    | StoreError::Unavailable { .. }
+            ),
+            Self::Api(ApiError::Bootstrap(status)) => status.code >= 500,
+            Self::Datastore(DatastoreError::Open(OpenError::Unreachable { .. })) => true,
+            _ => false,
+        }
+    }
+}
+
+/// Why one of several servers may not change its address.
+#[derive(Debug, thiserror::Error)]
+pub enum MoveError {
+    /// The address is valid only on this machine.
+    #[error(
+        "the other servers cannot reach this one at {0}; pass --bind ADDRESS with an address that they can reach"
+    )]
+    Unreachable(IpAddr),
+    /// The `kubernetes` Service has one port.
+    #[error(
+        "--port {port}: all servers use port {before}; omit the option, or restart each server in turn with --reconfigure, its addresses and the new port"
+    )]
+    Port {
+        /// The new port.
+        port: u16,
+        /// The previous one.
+        before: u16,
+    },
+    /// The member runs elsewhere.
+    #[error(
+        "this data directory is a copy of member {id}, which is running at {address}; to add this machine to the cluster, run `pintle reset` here, which deletes this copy's volumes, and join with a new token and node name"
+    )]
+    Copy {
+        /// The member.
+        id: u64,
+        /// Where it responds.
+        address: String,
+    },
 }
 
 /// Why a control plane stopped by itself.

@@ -4,13 +4,15 @@
 //! it has caught up, and adds and removes members. A cluster whose state lies in an etcd has no
 //! such group ([`crate::datastore`]).
 
+mod start;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_pki::MemberTls;
 use pintle_proto::admin::Check;
-use pintle_store::{GrpcTransport, Store, StoreConfig, StoreError, StoreHealth};
+use pintle_store::{GrpcTransport, Store, StoreConfig, StoreHealth};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{ControlPlaneConfig, Joins};
@@ -62,8 +64,7 @@ impl Group {
             config.raft_address(),
         );
         if config.joins.is_some() || store.members().len() != 1 {
-            peers.open().await?;
-            wait_for_group(&store, &peers).await.map_err(refused)?;
+            Box::pin(start::rejoin(config, tls, &store, &peers)).await?;
         }
         Ok(Self { store, peers })
     }
@@ -133,35 +134,15 @@ impl Group {
             health.failure.is_none() && health.full.is_none() && health.leader.is_some(),
             detail(&health),
             if health.full.is_some() {
-                "free disk space: writes resume automatically"
+                "free disk space, which `kubectl delete` can still do: writes resume automatically"
             } else if health.failure.is_some() {
                 "repair the disk under --data-dir, then restart `pintle up`"
+            } else if health.refused.is_some() {
+                "see `pintle member rejoin --help`"
             } else {
                 "start the other servers to restore quorum; if they are permanently lost, see `pintle member recover --help`"
             },
         )
-    }
-}
-
-/// Waits until a quorum of the group is there and this member has what it has.
-async fn wait_for_group(store: &Store, peers: &PeerListener) -> Result<(), StoreError> {
-    loop {
-        // While the group has another address for it, nobody tells this member anything.
-        if let Err(error) = peers.advertise().await {
-            tracing::debug!(
-                error = &error as &dyn std::error::Error,
-                "failed to advertise this server's Raft address"
-            );
-        }
-        match store.linearizable().await {
-            Ok(_) => return Ok(()),
-            Err(StoreError::NotLeader { .. }) => {
-                tracing::warn!(
-                    "waiting for quorum; if the other servers are permanently lost, see `pintle member recover --help`"
-                );
-            }
-            Err(error) => return Err(error),
-        }
     }
 }
 

@@ -183,7 +183,7 @@ mod tests {
         let names = ServingNames::new("cluster.local", "own", &[], &[]);
         let pki = Pki::open(&api.directory().join("pki"), names, clock::now()).unwrap();
         JoinServer {
-            tokens: Arc::new(JoinTokens::new(api.client(), pki.ca_hash())),
+            tokens: Arc::new(JoinTokens::new(api.client(), pki.ca_hash()).with_own("own")),
             pki: Arc::new(pki),
             keys: api.node_keys(),
             own_node: "own".to_owned(),
@@ -374,7 +374,7 @@ mod tests {
         let api = TestApi::start().await;
         let server = server(&api);
         let key = KeyPair::generate().unwrap();
-        let token = server.tokens.issue_own().credential();
+        let token = "own".to_owned();
         server
             .join(Request::new(request(&token, "own", &key)))
             .await

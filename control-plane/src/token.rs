@@ -26,7 +26,6 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
-use parking_lot::Mutex;
 use pintle_client::{Client, DeleteParams, ListParams};
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
@@ -158,7 +157,7 @@ pub struct JoinTokens {
     client: Client,
     ca_hash: [u8; 32],
     /// Hash of the token of this process's own agent.
-    own: Mutex<Option<String>>,
+    own: Option<String>,
 }
 
 impl JoinTokens {
@@ -167,7 +166,7 @@ impl JoinTokens {
         Self {
             client,
             ca_hash,
-            own: Mutex::new(None),
+            own: None,
         }
     }
 
@@ -257,16 +256,16 @@ impl JoinTokens {
         Ok(token.id)
     }
 
-    /// A token for the agent of this process, which replaces the one before.
-    pub fn issue_own(&self) -> JoinToken {
-        let token = self.random();
-        *self.own.lock() = Some(hash(&token.credential()));
-        token
+    /// Accepts `credential` from the agent of this process.
+    #[must_use]
+    pub fn with_own(mut self, credential: &str) -> Self {
+        self.own = Some(hash(credential));
+        self
     }
 
-    /// Whether `credential` is that of [`issue_own`](Self::issue_own).
+    /// Whether `credential` is that of [`with_own`](Self::with_own).
     pub fn is_own(&self, credential: &str) -> bool {
-        self.own.lock().as_deref() == Some(hash(credential).as_str())
+        self.own.as_deref() == Some(hash(credential).as_str())
     }
 
     fn random(&self) -> JoinToken {
@@ -454,10 +453,9 @@ mod tests {
     async fn the_own_agents_token_is_stored_nowhere() {
         let api = TestApi::start().await;
         let tokens = JoinTokens::new(api.client(), [7; 32]);
-        let first = tokens.issue_own().credential();
-        assert!(tokens.is_own(&first));
-        let second = tokens.issue_own().credential();
-        assert!(tokens.is_own(&second) && !tokens.is_own(&first) && !tokens.is_own(""));
+        assert!(!tokens.is_own(""));
+        let tokens = tokens.with_own("own");
+        assert!(tokens.is_own("own") && !tokens.is_own("other") && !tokens.is_own(""));
         assert!(tokens.list().await.unwrap().is_empty());
     }
 }

@@ -35,6 +35,26 @@ impl Drop for Etcd {
 }
 
 #[test]
+#[ignore = "full: outlasts the timeout for etcd"]
+fn a_server_restarts_without_its_etcd() {
+    let Some(lan) = lan() else { return };
+    let mut server = prepare(&lan, 1, CONFIG).unwrap();
+    let etcd = Etcd::start(&server);
+    server.up();
+    server.signal(nix::sys::signal::Signal::SIGKILL);
+    drop(etcd);
+    server.launch(server.up_command());
+    crate::restarts::reports(&server, "waiting for etcd://");
+    server.wait("a second attempt", |server| {
+        server
+            .log()
+            .contains("failed to start the control plane; retrying")
+    });
+    let _etcd = Etcd::start(&server);
+    crate::restarts::recovers(&server);
+}
+
+#[test]
 fn two_servers_share_an_etcd() {
     if Command::new(etcd()).arg("--version").output().is_err() {
         println!("skipped: needs etcd (Debian: etcd-server)");

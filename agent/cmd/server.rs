@@ -1,0 +1,111 @@
+//! The control plane of `pintle up`, which may still be starting while the node runs.
+
+use std::path::PathBuf;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use pintle_control_plane::{ControlPlane, ControlPlaneConfig, Startup};
+use pintle_datapath::service::release_endpoints;
+use pintle_proto::admin::Check;
+use tokio_util::sync::CancellationToken;
+
+/// How long the node waits for a control plane that depends on other machines.
+const NODE_DELAY: Duration = Duration::from_secs(1);
+
+/// A handle on it. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Server {
+    pub(crate) startup: Startup,
+    built: Arc<OnceLock<ControlPlane>>,
+    /// Cancelled once it is built.
+    pub(crate) started: CancellationToken,
+}
+
+impl Server {
+    /// The control plane, or why it has not started.
+    pub(crate) fn control_plane(&self) -> Result<&ControlPlane> {
+        self.built.get().with_context(|| self.startup.cause())
+    }
+
+    pub(crate) fn status(&self) -> Vec<Check> {
+        self.built
+            .get()
+            .map_or_else(|| self.startup.status(), ControlPlane::status)
+    }
+}
+
+/// Builds and runs it.
+pub(crate) struct Launch {
+    pub(crate) server: Server,
+    build: Pin<Box<dyn Future<Output = Result<ControlPlane>> + Send>>,
+}
+
+impl Launch {
+    /// Returns when the node may start: once the control plane is built or, if this `is_restart`, blocked.
+    pub(crate) async fn start(
+        config: ControlPlaneConfig,
+        pins: PathBuf,
+        is_restart: bool,
+    ) -> Result<Self> {
+        let server = Server {
+            startup: config.startup.clone(),
+            built: Arc::default(),
+            started: CancellationToken::new(),
+        };
+        let mut launch = Self {
+            server,
+            build: Box::pin(build(config, pins, is_restart)),
+        };
+        let blocked = async {
+            launch.server.startup.blocked().await;
+            tokio::time::sleep(NODE_DELAY).await;
+        };
+        tokio::select! {
+            built = &mut launch.build => launch.build = Box::pin(std::future::ready(Ok(built?))),
+            () = blocked, if is_restart => {
+                tracing::info!("starting the node ahead of the control plane");
+            }
+        }
+        Ok(launch)
+    }
+
+    /// Runs until `stop`.
+    pub(crate) async fn run(self, stop: CancellationToken) -> Result<()> {
+        let Self { server, build } = self;
+        let Some(built) = stop.run_until_cancelled(build).await.transpose()? else {
+            server.startup.close().await;
+            return Ok(());
+        };
+        let control_plane = server.built.get_or_init(|| built);
+        server.started.cancel();
+        control_plane
+            .run(stop)
+            .await
+            .context("the control plane exited")
+    }
+}
+
+/// The pinned maps of the last run may capture the addresses of the external etcd or of Raft members.
+async fn build(
+    config: ControlPlaneConfig,
+    pins: PathBuf,
+    is_restart: bool,
+) -> Result<ControlPlane> {
+    let mut members = config.raft_members.subscribe();
+    release_endpoints(&pins, &config.endpoints()).await;
+    let mut build = pin!(async {
+        if is_restart {
+            Box::pin(ControlPlane::build_with_retries(config.clone())).await
+        } else {
+            Box::pin(ControlPlane::build(config.clone())).await
+        }
+    });
+    tokio::select! {
+        built = &mut build => return Ok(built?),
+        _ = members.changed() => {}
+    }
+    release_endpoints(&pins, &config.endpoints()).await;
+    Ok(build.await?)
+}
