@@ -19,16 +19,17 @@ use pintle_control_plane::joined::Joined;
 use pintle_proto::token::{JoinToken, TokenFormatError};
 
 use crate::config::flags::Agent as Args;
+use crate::config::stored::Stored;
 use crate::config::{ConfigFile, Settings, check};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::{notify, ranges};
+use crate::{addresses, notify, ranges};
 
 /// Why this machine cannot be the node it is to be. Each names the way out.
 #[derive(Debug, thiserror::Error)]
 enum AgentError {
     #[error(
-        "--data-dir {}: this machine is already a server of its own cluster; start it with `pintle up`, or delete that cluster with `pintle reset`", .0.display()
+        "--data-dir {}: this machine is already a server of its own cluster; start it with `pintle up`", .0.display()
     )]
     IsServer(PathBuf),
     #[error(
@@ -42,11 +43,11 @@ enum AgentError {
     #[error("--token")]
     Token(#[source] TokenFormatError),
     #[error(
-        "this machine is already a node of the cluster at {0}, and the token is for a different cluster; run `pintle reset` first to leave"
+        "this machine is already a node of the cluster at {0}, and the token is for a different cluster; run `pintle reset` first to leave, which deletes its volumes"
     )]
     OtherCluster(String),
     #[error(
-        "this machine joined its cluster as node {joined:?}; to rename it to {given:?}, run `pintle reset` and join again"
+        "this machine joined its cluster as node {joined:?}; start it with that name, or to rename it to {given:?}, run `pintle reset`, which deletes its volumes, and join again"
     )]
     OtherName { joined: String, given: String },
 }
@@ -54,7 +55,9 @@ enum AgentError {
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) -> Result<()> {
     let started_at = SystemTime::now();
-    let file = ConfigFile::of_agent(args.config.as_deref())?;
+    let mut file = ConfigFile::of_agent(args.config.as_deref())?;
+    let stored = Stored::load(&instance)?;
+    stored.fill_agent(&mut file, args.reconfigure);
     let token = args
         .token
         .as_deref()
@@ -62,13 +65,15 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
         .transpose()
         .map_err(AgentError::Token)?;
     let host = pintle_agent::preflight::check(file.cgroup_parent())?;
-    node::check_node_ip(check::before_join(&instance, &args)?.node_ip)?;
+    let given = check::before_join(&instance, &args, &stored)?;
+    addresses::check_node_ip(&given, &stored)?;
     let data_dir = std::path::absolute(&instance.data_dir)?;
     if Joined::is_server(&data_dir) {
         return Err(AgentError::IsServer(data_dir).into());
     }
     let run_dir = RunDir::take(&std::path::absolute(&instance.run_dir)?).await?;
     run_dir.sign(&data_dir);
+    addresses::wait(&given, &stored, ready).await;
     let agent_dir = data_dir.join("agent");
     if token.is_some() {
         // A node whose certificate has expired joins again with its old maps still in force.

@@ -2,7 +2,7 @@
 //! anything on the host is touched.
 //!
 //! `Settings` is also written to `DATA_DIR/instance.json`, so that `pintle down` knows what to
-//! remove when no process is left to ask.
+//! remove when no process is left to ask, and the next start has the [`stored`] identity.
 
 mod audit;
 mod authentication;
@@ -13,6 +13,7 @@ mod datastore;
 pub(crate) mod flags;
 mod images;
 mod resources;
+pub(crate) mod stored;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -24,11 +25,11 @@ use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
 use pintle_control_plane::cidr::{CidrParseError, IpNet};
-use pintle_control_plane::config::Scoring;
+use pintle_control_plane::config::{ClusterSpec, Scoring};
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
-    ClusterCidr, ControlPlaneConfig, DatastoreConfig, DefaultTolerations, EtcdAddress, EtcdListen,
-    Forwarding, JwtAuthenticators, NodeLife,
+    ClusterCidr, ControlPlaneConfig, DatastoreConfig, EtcdAddress, EtcdListen, Forwarding,
+    JwtAuthenticators,
 };
 use pintle_util::atomic::{self, Durability};
 use serde::{Deserialize, Serialize};
@@ -45,8 +46,7 @@ pub(crate) struct ConfigFile {
     kubeconfig: Option<PathBuf>,
     bind: Option<IpAddr>,
     advertise: Option<IpAddr>,
-    #[serde(default)]
-    tls_sans: Vec<String>,
+    tls_sans: Option<Vec<String>>,
     node_certificate_life: Option<String>,
     secrets_key_file: Option<PathBuf>,
     #[serde(rename = "authenticationConfigFile")]
@@ -159,28 +159,20 @@ enum PodNetwork {
 }
 
 impl ConfigFile {
-    /// What becomes of nodes that fail; what is not said is as Kubernetes has it.
-    fn node_life(&self) -> NodeLife {
-        let usual = NodeLife::default();
-        NodeLife {
-            grace: self.node_monitor_grace_period.unwrap_or(usual.grace),
-            startup_grace: self
-                .node_startup_grace_period
-                .unwrap_or(usual.startup_grace),
-            eviction_rate: self.node_eviction_rate.unwrap_or(usual.eviction_rate),
-            secondary_eviction_rate: self
-                .secondary_node_eviction_rate
-                .unwrap_or(usual.secondary_eviction_rate),
-            unhealthy_zone_threshold: self
-                .unhealthy_zone_threshold
-                .unwrap_or(usual.unhealthy_zone_threshold),
-            large_zone: self
-                .large_cluster_size_threshold
-                .unwrap_or(usual.large_zone),
-            terminated_pods: self
-                .terminated_pod_gc_threshold
-                .unwrap_or(usual.terminated_pods),
-            ..usual
+    /// The settings that all servers share.
+    fn cluster(&self) -> ClusterSpec {
+        ClusterSpec {
+            load_balancer_ranges: self.load_balancer_ranges.clone(),
+            scoring: self.scheduler_scoring_strategy,
+            grace: self.node_monitor_grace_period,
+            startup_grace: self.node_startup_grace_period,
+            eviction_rate: self.node_eviction_rate,
+            secondary_eviction_rate: self.secondary_node_eviction_rate,
+            unhealthy_zone_threshold: self.unhealthy_zone_threshold,
+            large_zone: self.large_cluster_size_threshold,
+            terminated_pods: self.terminated_pod_gc_threshold,
+            not_ready_seconds: self.default_not_ready_toleration_seconds,
+            unreachable_seconds: self.default_unreachable_toleration_seconds,
         }
     }
 
@@ -207,18 +199,6 @@ impl ConfigFile {
             networks: absolute("config", networks)?,
             folders: folders.collect::<Result<_, _>>()?,
         }))
-    }
-
-    fn default_tolerations(&self) -> DefaultTolerations {
-        let usual = DefaultTolerations::default();
-        DefaultTolerations {
-            not_ready_seconds: self
-                .default_not_ready_toleration_seconds
-                .unwrap_or(usual.not_ready_seconds),
-            unreachable_seconds: self
-                .default_unreachable_toleration_seconds
-                .unwrap_or(usual.unreachable_seconds),
-        }
     }
 }
 
@@ -259,6 +239,9 @@ pub(crate) struct Settings {
     pub(crate) bind: IpAddr,
     #[serde(default)]
     pub(crate) advertise: Option<IpAddr>,
+    /// Advertised by a server that binds all addresses and names none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) detected_address: Option<IpAddr>,
     #[serde(default)]
     pub(crate) tls_sans: Vec<String>,
     #[serde(default)]
@@ -322,9 +305,9 @@ pub(crate) struct Settings {
     /// Bytes that the BPF maps may take when they are full.
     #[serde(skip)]
     pub(crate) data_path_memory: Option<u64>,
-    /// Addresses for Services of type LoadBalancer.
+    /// The config file's values for the ClusterConfig; `None` without a file.
     #[serde(skip)]
-    pub(crate) load_balancer_ranges: Vec<IpNet>,
+    pub(crate) cluster: Option<ClusterSpec>,
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     #[serde(skip)]
     pub(crate) forwarding: Forwarding,
@@ -340,14 +323,6 @@ pub(crate) struct Settings {
     /// The audit log, with its policy as read at startup.
     #[serde(skip)]
     pub(crate) audit: Option<AuditConfig>,
-    /// What becomes of nodes that fail; `pintle down` needs none of it.
-    #[serde(skip)]
-    pub(crate) node_life: NodeLife,
-    /// Whether pods are spread or packed.
-    #[serde(skip)]
-    pub(crate) scoring: Scoring,
-    #[serde(skip)]
-    pub(crate) default_tolerations: DefaultTolerations,
 }
 
 /// Why settings cannot be used. Each names the option to change.
@@ -388,15 +363,13 @@ impl Settings {
         instance: &Instance,
         up: &Up,
         joined: Option<Joined>,
+        stored: &stored::Stored,
     ) -> Result<Self, ConfigError> {
         let defaults = ControlPlaneConfig::default();
-        let file = up
-            .config
-            .as_deref()
-            .map(read_file)
-            .transpose()?
-            .unwrap_or_default();
-        let (node_life, default_tolerations) = (file.node_life(), file.default_tolerations());
+        let file = up.config.as_deref().map(read_file).transpose()?;
+        let mut file = file.unwrap_or_default();
+        stored.fill_server(&mut file, up, joined.is_some())?;
+        let cluster = up.config.is_some().then(|| file.cluster());
         let datastore = datastore(up, &file)?;
         let pod_plugins = file.pod_plugins()?;
         let resources = file.resources()?;
@@ -424,7 +397,8 @@ impl Settings {
             )?,
             bind: up.bind.or(file.bind).unwrap_or(defaults.bind),
             advertise: up.advertise.or(file.advertise),
-            tls_sans: [up.tls_sans.clone(), file.tls_sans].concat(),
+            detected_address: None,
+            tls_sans: [up.tls_sans.clone(), file.tls_sans.unwrap_or_default()].concat(),
             node_certificate_life: life.transpose()?,
             secrets_key_file: file.secrets_key_file,
             port: up.port.or(file.port).unwrap_or(defaults.port),
@@ -469,15 +443,12 @@ impl Settings {
             images,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
-            load_balancer_ranges: file.load_balancer_ranges,
+            cluster,
             forwarding: file.forwarding.unwrap_or_default(),
             strict_network_policy: file.strict_network_policy.unwrap_or_default(),
             deny_external_ips: file.deny_external_ips.unwrap_or_default(),
             jwt: authentication::load(file.authentication.as_deref())?,
             audit: file.audit.map(|audit| audit.resolve()).transpose()?,
-            node_life,
-            scoring: file.scheduler_scoring_strategy.unwrap_or_default(),
-            default_tolerations,
         };
         settings.check()?;
         Ok(settings)
@@ -509,6 +480,7 @@ impl Settings {
             kubeconfig: PathBuf::new(),
             bind: defaults.bind,
             advertise: None,
+            detected_address: None,
             tls_sans: Vec::new(),
             node_certificate_life: None,
             secrets_key_file: None,
@@ -525,15 +497,12 @@ impl Settings {
             raft_port: None,
             raft_advertise: None,
             joined: None,
-            load_balancer_ranges: Vec::new(),
+            cluster: None,
             forwarding: defaults.forwarding,
             strict_network_policy: defaults.strict_network_policy,
             deny_external_ips: false,
             jwt: JwtAuthenticators::default(),
             audit: None,
-            node_life: defaults.node_life,
-            scoring: defaults.scoring,
-            default_tolerations: defaults.default_tolerations,
             pod_plugins,
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
@@ -554,6 +523,12 @@ impl Settings {
         Ok(settings)
     }
 
+    /// The `loadBalancerRanges` of the config file. The cluster may have others.
+    pub(crate) fn load_balancer_ranges(&self) -> impl Iterator<Item = IpNet> {
+        let ranges = self.cluster.iter().flat_map(|it| &it.load_balancer_ranges);
+        ranges.copied()
+    }
+
     /// The control plane's part of the settings.
     pub(crate) fn control_plane(&self) -> ControlPlaneConfig {
         let defaults = ControlPlaneConfig::default();
@@ -570,7 +545,7 @@ impl Settings {
             port: self.port,
             service_cidr: self.service_cidr,
             pod_cidr: self.pod_cidr,
-            load_balancer_ranges: self.load_balancer_ranges.clone(),
+            cluster: self.cluster.clone(),
             forwarding: self.forwarding,
             strict_network_policy: self.strict_network_policy,
             deny_external_ips: self.deny_external_ips,
@@ -579,9 +554,6 @@ impl Settings {
             cluster_domain: self.cluster_domain.clone(),
             node_name: self.node_name.clone(),
             kubeconfig: self.kubeconfig.clone(),
-            node_life: self.node_life,
-            scoring: self.scoring,
-            default_tolerations: self.default_tolerations,
             etcd_listen: self.etcd_listen,
             write_out: Some(pintle_agent::sys::write_out),
             #[cfg(feature = "jemalloc")]
@@ -593,6 +565,7 @@ impl Settings {
             raft_port: self.raft_port.unwrap_or(defaults.raft_port),
             raft_advertise: self.raft_advertise,
             raft_members: defaults.raft_members,
+            startup: defaults.startup,
             joins: self.joined.as_ref().and_then(Joined::joins),
         }
     }
@@ -699,6 +672,10 @@ impl Settings {
             source,
         };
         let text = serde_json::to_vec_pretty(self).map_err(|error| save(error.into()))?;
+        // A restart must work on a full disk.
+        if std::fs::read(&path).is_ok_and(|stored| stored == text) {
+            return Ok(());
+        }
         atomic::write(&path, &text, 0o666, Durability::Full).map_err(save)
     }
 
@@ -790,7 +767,7 @@ impl ConfigFile {
             ("kubeconfig", file.kubeconfig.is_some()),
             ("bind", file.bind.is_some()),
             ("advertise", file.advertise.is_some()),
-            ("tlsSans", !file.tls_sans.is_empty()),
+            ("tlsSans", file.tls_sans.iter().any(|it| !it.is_empty())),
             ("nodeCertificateLife", file.node_certificate_life.is_some()),
             ("secretsKeyFile", file.secrets_key_file.is_some()),
             ("port", file.port.is_some()),

@@ -8,17 +8,18 @@ use pintle_agent::{Agent, AgentConfig};
 use pintle_control_plane::joined::Joined;
 
 use crate::config::flags::Cri;
+use crate::config::stored::Stored;
 use crate::config::{Role, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::{notify, ranges};
+use crate::{addresses, notify, ranges};
 
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> Result<()> {
     let started_at = SystemTime::now();
     let settings = Settings::of_cri(&instance, &args)?;
     let host = pintle_agent::preflight::check(settings.cgroup_parent.as_deref())?;
-    node::check_node_ip(settings.node_ip)?;
+    addresses::check_node_ip(&settings, &Stored::default())?;
     let config = AgentConfig {
         pod_cidr: Some(settings.pod_cidr.to_string()),
         ..node::offline_agent_config(&settings, host.cgroup_root)

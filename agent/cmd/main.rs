@@ -13,6 +13,7 @@ mod telemetry;
 mod version;
 
 // Layer: settings
+mod addresses;
 mod config;
 mod erase;
 mod ranges;
@@ -23,6 +24,7 @@ mod containers;
 mod instance;
 mod join_server;
 mod node;
+mod server;
 mod shutdown;
 
 // Layer: commands
@@ -102,7 +104,8 @@ fn run(cli: Cli) -> Result<()> {
             need_root("up", "a node creates namespaces, cgroups and BPF programs")?;
             if up.detach {
                 // What can be refused at once is refused here, not in the background's log.
-                let settings = config::Settings::resolve(&cli.instance, &up, None)?;
+                let stored = config::stored::Stored::load(&cli.instance)?;
+                let settings = config::Settings::resolve(&cli.instance, &up, None, &stored)?;
                 return notify::detach(&settings.data_dir.join("pintle.log"));
             }
             telemetry::install();

@@ -8,18 +8,12 @@ use pintle_proto::admin::{Check, Health, StatusRequest, StatusResponse};
 
 use crate::config::{Role, Settings};
 use crate::flags::{Instance, Output};
-use crate::{admin, net, table};
+use crate::{addresses, admin, net, node, table};
 
 /// Prints the status of the instance; an error (and so a non-zero exit) when it
 /// does not run or something in it has failed.
 pub(crate) async fn run(instance: &Instance, output: Output) -> Result<()> {
-    let mut client = admin::connect_running(&instance.run_dir).await?;
-    let mut status = client
-        .status(StatusRequest {})
-        .await
-        .map_err(admin::refused)?
-        .into_inner();
-    status.checks.extend(firewall_check(instance));
+    let status = fetch(instance).await?;
     match output {
         Output::Json => json(&status)?,
         Output::Text => text(&status)?,
@@ -35,6 +29,29 @@ pub(crate) async fn run(instance: &Instance, output: Output) -> Result<()> {
         status.checks.len()
     );
     Ok(())
+}
+
+async fn fetch(instance: &Instance) -> Result<StatusResponse> {
+    // An instance that waits for its address has no socket yet.
+    if let Some(holder) = node::holder(&instance.run_dir)
+        && let pid = holder.pid.as_raw().cast_unsigned()
+        && let Some(check) = addresses::awaited(&instance.run_dir, pid)
+    {
+        return Ok(StatusResponse {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            node_name: Settings::load(instance)?
+                .map(|it| it.node_name)
+                .unwrap_or_default(),
+            pid,
+            checks: vec![check],
+            ..StatusResponse::default()
+        });
+    }
+    let mut client = admin::connect_running(&instance.run_dir).await?;
+    let status = client.status(StatusRequest { members: true }).await;
+    let mut status = status.map_err(admin::refused)?.into_inner();
+    status.checks.extend(firewall_check(instance));
+    Ok(status)
 }
 
 /// Evaluated here and on demand: iptables-legacy has no notifications that the agent could follow.

@@ -1,27 +1,28 @@
 //! `pintle up`: settings → checks → control plane → agent → ready → signal → drained.
 //!
 //! Nothing on the host changes before every check has passed. The control plane is built
-//! first because the agent joins it as any node would: with a token, over its port.
+//! first because the agent joins it as any node would: with a token, over its port. At a restart
+//! the agent does not wait for a control plane that lacks its quorum.
 
 use std::net::IpAddr;
-use std::pin::pin;
 use std::time::SystemTime;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use nix::ifaddrs::getifaddrs;
 use pintle_agent::node::NodeAddress;
 use pintle_agent::session::membership::Membership;
 use pintle_agent::{Agent, AgentConfig};
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{ControlPlane, ControlPlaneConfig, snapshot};
-use pintle_datapath::service::release_endpoints;
 use pintle_proto::token::JoinToken;
 
 use crate::config::flags::Up;
+use crate::config::stored::Stored;
 use crate::config::{self, Settings};
 use crate::flags::Instance;
 use crate::node::{self, RunDir};
-use crate::{join_server, notify, ranges};
+use crate::server::Launch;
+use crate::{addresses, join_server, notify, ranges};
 
 /// Runs until a signal or `pintle down`.
 pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Result<()> {
@@ -30,18 +31,26 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     let token = join_server::token(up.token.as_deref())?;
     let data_dir = std::path::absolute(&instance.data_dir)?;
     let joined = join_server::present(&data_dir, up.join.as_deref(), token.as_ref())?;
-    let mut settings = Settings::resolve(&instance, &up, joined)?;
+    let stored = Stored::load(&instance)?;
+    let mut settings = Settings::resolve(&instance, &up, joined, &stored)?;
     let host = pintle_agent::preflight::check(settings.cgroup_parent.as_deref())?;
-    node::check_node_ip(settings.node_ip)?;
+    addresses::check_node_ip(&settings, &stored)?;
     if let Some(membership) = Membership::load(&settings.data_dir.join("agent"))? {
         bail!(
-            "--data-dir {}: this machine is a node of the cluster at {}; start it with `pintle agent`, or leave the cluster with `pintle reset`",
+            "--data-dir {}: this machine is a node of the cluster at {}; start it with `pintle agent`, or leave the cluster with `pintle reset`, which deletes its volumes",
             settings.data_dir.display(),
             membership.joined_at
         );
     }
     let run_dir = RunDir::take(&settings.run_dir).await?;
     run_dir.sign(&settings.data_dir);
+    // Before the store or the settings of a newer release are written to.
+    pintle_view::formats::check(&settings.data_dir.join("agent"), &settings.run_dir)?;
+    addresses::wait(&settings, &stored, ready).await;
+    let last = stored.server().filter(|_| !up.reconfigure);
+    let detected =
+        addresses::detect(&settings, last.and_then(|it| it.detected_address), ready).await;
+    settings.detected_address = detected;
     // Never as the member of before on a data directory that was emptied since.
     if Joined::load(&data_dir)? != settings.joined {
         run_dir.undo();
@@ -52,8 +61,11 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     }
     if let (None, Some(server), Some(token)) = (&settings.joined, &up.join, &token) {
         let accept = |joined| -> Result<Settings> {
-            let settings = Settings::resolve(&instance, &up, Some(joined))?;
+            let mut settings = Settings::resolve(&instance, &up, Some(joined), &stored)?;
+            settings.detected_address = detected;
             ranges::check(&settings, address(&settings), true)?;
+            // The cluster knows this name and address from now on.
+            settings.save()?;
             Ok(settings)
         };
         match Box::pin(join(&settings, server, token, accept)).await {
@@ -68,41 +80,64 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
         run_dir.undo();
         return Err(error.into());
     }
+    if stored.server().is_some() && settings.datastore.is_none() && !Joined::is_server(&data_dir) {
+        run_dir.undo();
+        bail!(
+            "--data-dir {}: this machine is a server, but control-plane/ is missing or empty; mount its disk, run `pintle snapshot restore`, or rejoin with --join and --token. Only `pintle reset`, which deletes its volumes, allows a new cluster here",
+            data_dir.display()
+        );
+    }
     let is_new = is_new(&instance, &settings);
     if let Err(error) = ranges::check(&settings, address(&settings), is_new) {
         run_dir.undo();
         return Err(error.into());
     }
     node::directory("data-dir", &settings.data_dir)?;
-    // Before the store or the settings of a newer release are written to.
-    pintle_view::formats::check(&settings.data_dir.join("agent"), &settings.run_dir)?;
 
-    let control_plane = Box::pin(build_control_plane(&settings)).await?;
+    let mut config = control_plane_config(&settings);
+    config.startup.previous_port = stored.server().map(|last| last.port);
+    config.startup.reconfigures = up.reconfigure;
+    let is_restart = stored
+        .server()
+        .is_some_and(|last| is_same_node(last, &settings));
+    let pins = node::bpffs_dir(&settings.run_dir);
+    let launch = Box::pin(Launch::start(config.clone(), pins, is_restart)).await?;
+    if let Some(steps) = stored
+        .server()
+        .and_then(|last| steps_after_move(last, &config))
+    {
+        ready.warn(&steps);
+    }
     settings.save()?;
-    let agent = Agent::build(agent_config(&settings, &control_plane, host.cgroup_root)).await?;
-    node::serve(settings, Some(control_plane), agent, started_at, ready).await
+    let agent = Agent::build(agent_config(&settings, &config, host.cgroup_root)?).await?;
+    node::serve(settings, Some(launch), agent, started_at, ready).await
 }
 
-/// The pinned maps of the last run may capture the addresses of the external etcd or of Raft members, and the agent
-/// that would correct them starts only after the store has a quorum.
-async fn build_control_plane(settings: &Settings) -> Result<ControlPlane> {
-    let (config, pins) = (
-        control_plane_config(settings),
-        node::bpffs_dir(&settings.run_dir),
-    );
-    let mut members = config.raft_members.subscribe();
-    release_endpoints(&pins, &config.endpoints()).await;
-    let mut build = pin!(ControlPlane::build(config.clone()));
-    tokio::select! {
-        built = &mut build => return Ok(built?),
-        _ = members.changed() => {}
+/// Otherwise the node may not start before the cluster has accepted the settings.
+fn is_same_node(last: &Settings, now: &Settings) -> bool {
+    (last.pod_cidr, last.service_cidr) == (now.pod_cidr, now.service_cidr)
+        && (&last.node_name, &last.cluster_domain) == (&now.node_name, &now.cluster_domain)
+}
+
+/// What is left to the operator if the API's address has changed.
+fn steps_after_move(last: &Settings, config: &ControlPlaneConfig) -> Option<String> {
+    let from = control_plane_config(last).public_endpoint(last.port);
+    let to = config.public_endpoint(config.port);
+    if from == to || from.ip().is_loopback() || last.pod_cidr.contains(from.ip()) {
+        return None;
     }
-    release_endpoints(&pins, &config.endpoints()).await;
-    Ok(build.await?)
+    let steps = if config.is_loopback_only() {
+        "no other machine can reach it".to_owned()
+    } else {
+        format!(
+            "update copied kubeconfigs and, if this is the only server, restart each agent with `pintle agent --join {to}`"
+        )
+    };
+    Some(format!("the API has moved from {from} to {to}: {steps}"))
 }
 
 /// The address that this machine has to its cluster.
-fn address(settings: &Settings) -> IpAddr {
+pub(crate) fn address(settings: &Settings) -> IpAddr {
     NodeAddress::of(settings.node_ip, None).known()
 }
 
@@ -126,7 +161,7 @@ async fn join(
     let is_new = !settings.data_dir.exists();
     node::directory("data-dir", &settings.data_dir)?;
     let config = control_plane_config(settings);
-    let joined = join_server::join(server, token, &config, accept).await;
+    let joined = join_server::join(server, token, &config, address(settings), accept).await;
     if is_new && joined.is_err() {
         // Only when it is empty: never what somebody put there meanwhile.
         if let Err(error) = std::fs::remove_dir(&settings.data_dir) {
@@ -138,19 +173,23 @@ async fn join(
 
 /// With `--bind 0.0.0.0` the certificate is valid for every address of this machine, and the
 /// others are told the node's.
-fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
+pub(crate) fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
     let mut config = settings.control_plane();
     if !settings.bind.is_unspecified() {
         return config;
     }
+    // The ClusterConfig is not readable yet, so the addresses of load balancers are recognised on the host.
+    let gateway = pintle_datapath::network::gateway_name(&settings.instance_id());
+    let balanced = pintle_datapath::netlink::balanced_addresses();
     let is_of_cluster = |address: IpAddr| {
-        let mut balanced = config.load_balancer_ranges.iter();
         config.pod_cidr.contains(address)
             || config.service_cidr.contains(address)
-            || balanced.any(|range| range.contains(&address))
+            || matches!(address, IpAddr::V6(address) if balanced.contains(&address))
     };
     let own = getifaddrs().into_iter().flatten().filter_map(|interface| {
-        let address = interface.address?;
+        let address = interface
+            .address
+            .filter(|_| interface.interface_name != gateway)?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         v4.or_else(|| Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())))
     });
@@ -160,26 +199,26 @@ fn control_plane_config(settings: &Settings) -> ControlPlaneConfig {
         .map(|address| address.to_string())
         .collect();
     config.more_names.extend(own);
-    config.advertise = config.advertise.or(settings.node_ip).or_else(|| {
-        let address = NodeAddress::of_default_route().known();
-        Some(address).filter(|address| !address.is_loopback())
-    });
+    config.advertise = config
+        .advertise
+        .or(settings.node_ip)
+        .or(settings.detected_address);
     config
 }
 
 /// What the agent is told.
 fn agent_config(
     settings: &Settings,
-    control_plane: &ControlPlane,
+    config: &ControlPlaneConfig,
     cgroup_root: std::path::PathBuf,
-) -> AgentConfig {
-    AgentConfig {
-        servers: vec![control_plane.address().to_string()],
-        server_endpoints: control_plane.endpoints(),
-        ca_pem: control_plane.ca_pem().to_owned(),
-        bootstrap_token: Some(control_plane.own_join_token()),
+) -> Result<AgentConfig> {
+    Ok(AgentConfig {
+        servers: vec![config.local_endpoint(config.port).to_string()],
+        server_endpoints: config.endpoints(),
+        ca_pem: ControlPlane::stored_ca(config)?.context("failed to find the cluster's CA")?,
+        bootstrap_token: Some(config.startup.own_token().to_owned()),
         ..node::offline_agent_config(settings, cgroup_root)
-    }
+    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 # Settings of pintle.service and pintle-agent.service. Restart the unit to apply a change; pods keep
 # running. Every field is optional, and unknown fields are rejected. The full list is in
 # configuration.md, under /usr/share/doc/pintle/docs or /usr/local/share/doc/pintle/docs.
+# An omitted name, address, port or CIDR keeps the value of the last start; see machines.md.
 
 # --- Servers and agents
 
@@ -25,4 +26,5 @@
 #podCidr: 10.244.0.0/16
 #serviceCidr: 10.96.0.0/16
 # Unused addresses on the nodes' subnet, for Services of type LoadBalancer.
+# `kubectl edit clusterconfig cluster` changes them without a restart.
 #loadBalancerRanges: [192.0.2.240/28]

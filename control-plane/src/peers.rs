@@ -39,7 +39,7 @@ pub enum PeerError {
     },
     /// Another server is there.
     #[error(
-        "{address} is already used by member {id}; if that server is permanently lost, remove it first: pintle member remove {id}"
+        "{address} is already used by member {id}; to replace that member, remove it first: pintle member remove {id}"
     )]
     Taken {
         /// The address.
@@ -92,25 +92,20 @@ impl PeerListener {
         if let Some(address) = *open {
             return Ok(address);
         }
-        let listen = |address: SocketAddr| {
-            server::bind(address, false).map_err(|source| PeerError::Listen {
+        let listen = |address: SocketAddr, freebind| {
+            server::bind(address, freebind).map_err(|source| PeerError::Listen {
                 port: address.port(),
                 address,
                 source,
             })
         };
-        let own = listen(self.bind)?;
+        let own = listen(self.bind, false)?;
         let port = own.local_addr().map_or(self.bind.port(), |own| own.port());
         let mut listeners = vec![own];
         let address = SocketAddr::new(self.advertise, port);
         if !self.bind.ip().is_unspecified() && self.advertise != self.bind.ip() {
-            match listen(address) {
-                Ok(listener) => listeners.push(listener),
-                // It is another machine's, which sends on what it gets there.
-                Err(PeerError::Listen { source, .. })
-                    if source.kind() == io::ErrorKind::AddrNotAvailable => {}
-                Err(error) => return Err(error),
-            }
+            // The address may come late, or be that of a machine that forwards to this one.
+            listeners.push(listen(address, true)?);
         }
         for listener in listeners {
             self.tasks.spawn(serve_peers(

@@ -9,27 +9,24 @@ use pintle_control_plane::cidr::{self, IpNet};
 
 use super::{ConfigError, ConfigFile, Role, Settings};
 use crate::config::flags::Agent;
+use crate::config::stored::Stored;
 use crate::flags::Instance;
 
 /// `PID_MAX_LIMIT`, above which the kernel refuses to write `pids.max`.
 const MAX_PIDS: u64 = 1 << 22;
-/// The kernel does not route these.
-const UNROUTABLE: [(&str, &str); 6] = [
-    ("0.0.0.0/8", "reserved"),
-    ("127.0.0.0/8", "loopback"),
-    ("224.0.0.0/4", "multicast"),
-    ("::/127", "loopback"),
-    ("fe80::/10", "link-local"),
-    ("ff00::/8", "multicast"),
-];
 
 fn invalid(field: &'static str, reason: String) -> Result<(), ConfigError> {
     Err(ConfigError::Field { field, reason })
 }
 
 /// Checks the settings of an agent that may not have joined yet, with defaults for what the cluster decides.
-pub(crate) fn before_join(instance: &Instance, agent: &Agent) -> Result<Settings, ConfigError> {
-    let file = ConfigFile::of_agent(agent.config.as_deref())?;
+pub(crate) fn before_join(
+    instance: &Instance,
+    agent: &Agent,
+    stored: &Stored,
+) -> Result<Settings, ConfigError> {
+    let mut file = ConfigFile::of_agent(agent.config.as_deref())?;
+    stored.fill_agent(&mut file, agent.reconfigure);
     let defaults = ControlPlaneConfig::default();
     // A member keeps its name when the host's changes.
     let node_name = match Membership::load(&instance.data_dir.join("agent")) {
@@ -134,14 +131,15 @@ fn cluster(settings: &Settings) -> Result<(), ConfigError> {
             "serviceCidr (--service-cidr)",
             settings.service_cidr.iter().collect(),
         ),
-        ("loadBalancerRanges", settings.load_balancer_ranges.clone()),
+        (
+            "loadBalancerRanges",
+            settings.load_balancer_ranges().collect(),
+        ),
     ];
     for (field, ranges) in ranges {
         for range in ranges {
-            let overlaps = |text: &str| text.parse().is_ok_and(|it| cidr::overlaps(it, range));
-            if let Some((other, kind)) = UNROUTABLE.iter().find(|(other, _)| overlaps(other)) {
-                let reason = format!("invalid CIDR {range}: it overlaps the {kind} range {other}");
-                return invalid(field, reason);
+            if let Some(why) = cidr::unroutable(range) {
+                return invalid(field, format!("invalid CIDR {range}: {why}"));
             }
         }
     }

@@ -66,6 +66,7 @@ impl Settings {
             token: None,
             node_name: None,
             node_ip: None,
+            reconfigure: false,
             kubelet_port: None,
             config: None,
             detach: cri.detach,

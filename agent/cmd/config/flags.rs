@@ -7,7 +7,7 @@ use clap::Args;
 use pintle_control_plane::cidr::{self, IpNet};
 use pintle_control_plane::{ClusterCidr, EtcdAddress, EtcdListen};
 
-/// `pintle up`. A flag wins over the config file, which wins over the default.
+/// `pintle up`. A flag wins over the config file, then come the stored identity and the default.
 #[derive(Debug, Args)]
 pub(crate) struct Up {
     /// Join an existing cluster as an additional server, via this server
@@ -96,6 +96,11 @@ pub(crate) struct Up {
     /// Configuration file (YAML); see docs/configuration.md
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// Drop the stored addresses, ports and TLS SANs, and accept a new node name or API port
+    ///
+    /// Without it, those of the last start apply wherever flags and the config file give none.
+    #[arg(long)]
+    pub(crate) reconfigure: bool,
     /// Run in the background; return when the node is Ready
     #[arg(long)]
     pub(crate) detach: bool,
@@ -121,6 +126,9 @@ pub(crate) struct Agent {
     /// IP address of this node [default: the source address of the route to the server]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
+    /// Drop the stored --node-ip, which otherwise applies when none is given
+    #[arg(long)]
+    pub(crate) reconfigure: bool,
     /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
     #[arg(long, value_name = "PORT")]
     pub(crate) kubelet_port: Option<u16>,

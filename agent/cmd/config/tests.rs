@@ -7,13 +7,23 @@ use crate::cli::{Cli, Command};
 
 /// Settings of `pintle up` with these flags.
 pub(crate) fn resolve(args: &[&str]) -> Result<Settings, ConfigError> {
-    let mut words = vec!["pintle", "--run-dir", "/run/t", "up", "--node-name", "n1"];
+    resolve_with(
+        &[&["--node-name", "n1"], args].concat(),
+        &stored::Stored::default(),
+    )
+}
+
+pub(super) fn resolve_with(
+    args: &[&str],
+    stored: &stored::Stored,
+) -> Result<Settings, ConfigError> {
+    let mut words = vec!["pintle", "--run-dir", "/run/t", "up"];
     words.extend(args);
     let cli = Cli::try_parse_from(words).expect("parses");
     let Command::Up(up) = cli.command else {
         panic!("not `up`")
     };
-    Settings::resolve(&cli.instance, &up, None)
+    Settings::resolve(&cli.instance, &up, None, stored)
 }
 
 #[test]
@@ -131,7 +141,10 @@ fn bin_packing_is_a_setting() {
         resolve(&["--config", file.to_str().expect("text")])
     };
     let settings = resolve("MostAllocated").expect("resolves");
-    assert_eq!(settings.scoring, Scoring::MostAllocated);
+    assert_eq!(
+        settings.cluster.unwrap().scoring,
+        Some(Scoring::MostAllocated)
+    );
     let error = resolve("full").expect_err("refused").to_string();
     assert!(
         error.contains("expected LeastAllocated or MostAllocated"),
@@ -149,9 +162,10 @@ fn patience_with_nodes_is_a_setting() {
     };
     let settings = resolve("nodeMonitorGracePeriod: 1m30s\nnodeEvictionRate: 1\ndefaultUnreachableTolerationSeconds: 30\n")
         .expect("resolves");
-    assert_eq!(settings.node_life.grace, Duration::from_secs(90));
-    assert_eq!(settings.default_tolerations.unreachable_seconds, 30);
-    assert_eq!(settings.default_tolerations.not_ready_seconds, 300);
+    let cluster = settings.cluster.unwrap();
+    assert_eq!(cluster.grace, Some(Duration::from_secs(90)));
+    assert_eq!(cluster.unreachable_seconds, Some(30));
+    assert_eq!(cluster.not_ready_seconds, None);
     for (text, want) in [
         (
             "nodeMonitorGracePeriod: 8s",

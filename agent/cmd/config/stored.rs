@@ -1,0 +1,175 @@
+//! A machine's identity: the name, role and addresses of its last start, read from `instance.json`.
+//!
+//! They rank between the config file and the defaults.
+
+use std::net::IpAddr;
+
+use pintle_control_plane::joined::Joined;
+
+use super::flags::Up;
+use super::{ConfigError, ConfigFile, Role, Settings};
+use crate::flags::Instance;
+
+/// The settings of the last start as a node of the present cluster, if there was one.
+#[derive(Debug, Default)]
+pub(crate) struct Stored(pub(crate) Option<Settings>);
+
+impl Stored {
+    pub(crate) fn load(instance: &Instance) -> Result<Self, ConfigError> {
+        // An interrupted `pintle reset` leaves only the settings.
+        let data_dir = &instance.data_dir;
+        if !Joined::is_server(data_dir) && !data_dir.join("agent/pods").exists() {
+            return Ok(Self(None));
+        }
+        let last = Settings::load(instance).map_err(|error| match error {
+            ConfigError::Parse { path, reason } => ConfigError::Field {
+                field: "--data-dir",
+                reason: format!(
+                    "{} is corrupt ({reason}); delete that file, and start with this machine's name, addresses and CIDRs",
+                    path.display()
+                ),
+            },
+            other => other,
+        })?;
+        Ok(Self(last.filter(|last| last.role != Role::Cri)))
+    }
+
+    /// The last start, if it was a server's.
+    pub(crate) fn server(&self) -> Option<&Settings> {
+        self.0.as_ref().filter(|last| last.role == Role::Server)
+    }
+
+    /// Adds to an agent's `file` what it leaves out.
+    pub(crate) fn fill_agent(&self, file: &mut ConfigFile, reconfigure: bool) {
+        let Some(last) = &self.0 else { return };
+        // An agent's name is in its membership; a former server has none yet.
+        if last.role == Role::Server {
+            file.node_name.get_or_insert_with(|| last.node_name.clone());
+        }
+        if !reconfigure {
+            file.node_ip = file.node_ip.or(last.node_ip);
+        }
+    }
+
+    /// Adds to a server's `file` what it leaves out, and refuses another name.
+    pub(super) fn fill_server(
+        &self,
+        file: &mut ConfigFile,
+        up: &Up,
+        has_joined: bool,
+    ) -> Result<(), ConfigError> {
+        let Some(last) = &self.0 else { return Ok(()) };
+        let name = &last.node_name;
+        if let Some(given) = file.given_node_name(up.node_name.as_deref())
+            && given != name
+            && !up.reconfigure
+        {
+            return Err(ConfigError::Field {
+                field: "nodeName (--node-name)",
+                reason: format!(
+                    "this machine is the node {name:?}, to which its pods and volumes are bound; omit the setting. To become the new node {given:?} without them, run `kubectl drain {name}`, start once with --reconfigure and this machine's addresses, then run `kubectl delete node {name}`"
+                ),
+            });
+        }
+        file.node_name.get_or_insert_with(|| name.clone());
+        if !has_joined {
+            file.pod_cidr.get_or_insert(last.pod_cidr);
+            file.service_cidr.get_or_insert(last.service_cidr);
+            file.cluster_domain
+                .get_or_insert_with(|| last.cluster_domain.clone());
+        }
+        if up.reconfigure {
+            return Ok(());
+        }
+        // A machine that moves gives its new address once: every stored use of the old one follows.
+        let moves = [
+            (Some(last.bind), up.bind.or(file.bind)),
+            (last.node_ip, up.node_ip.or(file.node_ip)),
+        ];
+        let follow = |stored: Option<IpAddr>| {
+            let is_specific = |it: &IpAddr| !it.is_unspecified() && !it.is_loopback();
+            let moved = moves.iter().find_map(|(from, to)| {
+                let from = from.filter(|from| is_specific(from) && Some(*from) == stored)?;
+                to.filter(|to| is_specific(to) && *to != from)
+            });
+            moved.or(stored)
+        };
+        file.bind = file.bind.or(follow(Some(last.bind)));
+        file.node_ip = file.node_ip.or(follow(last.node_ip));
+        file.advertise = file.advertise.or(follow(last.advertise));
+        file.raft_advertise = file.raft_advertise.or(follow(last.raft_advertise));
+        file.port.get_or_insert(last.port);
+        file.raft_port = file.raft_port.or(last.raft_port);
+        if up.tls_sans.is_empty() {
+            file.tls_sans.get_or_insert_with(|| last.tls_sans.clone());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::resolve_with;
+
+    const FIRST: &str = "--node-name one --bind 192.0.2.1 --node-ip 192.0.2.1 --advertise 192.0.2.9 \
+        --port 7443 --raft-port 7380 --tls-san api.test --pod-cidr 10.1.0.0/16";
+
+    fn start(flags: &str, stored: &Stored) -> Result<Settings, ConfigError> {
+        resolve_with(&flags.split_whitespace().collect::<Vec<_>>(), stored)
+    }
+
+    fn first() -> Settings {
+        start(FIRST, &Stored::default()).unwrap()
+    }
+
+    #[test]
+    fn a_restart_equals_a_start_with_the_stored_flags() {
+        let stored = Stored(Some(first()));
+        for (flags, full) in [
+            ("", FIRST.to_owned()),
+            ("--bind 192.0.2.2", FIRST.replace("192.0.2.1", "192.0.2.2")),
+            ("--bind 0.0.0.0", FIRST.replacen("192.0.2.1", "0.0.0.0", 1)),
+            ("--tls-san new.test", FIRST.replace("api.", "new.")),
+            (
+                "--reconfigure",
+                "--node-name one --pod-cidr 10.1.0.0/16".to_owned(),
+            ),
+            (
+                "--reconfigure --node-name two",
+                "--node-name two --pod-cidr 10.1.0.0/16".to_owned(),
+            ),
+        ] {
+            let [found, wanted] = [start(flags, &stored), start(&full, &Stored::default())]
+                .map(|it| serde_json::to_value(it.unwrap()).unwrap());
+            assert_eq!(found, wanted, "{flags}");
+        }
+        let refused = start("--node-name two", &stored).unwrap_err().to_string();
+        assert!(refused.contains("kubectl drain one"), "{refused}");
+    }
+
+    #[test]
+    fn the_identity_outlives_the_control_plane_but_not_a_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        let instance = Instance {
+            data_dir: dir.path().to_owned(),
+            run_dir: dir.path().to_owned(),
+        };
+        let mut settings = first();
+        settings.data_dir = dir.path().to_owned();
+        settings.save().unwrap();
+        assert!(Stored::load(&instance).unwrap().0.is_none());
+        std::fs::create_dir_all(dir.path().join("agent/pods")).unwrap();
+        let mut file = ConfigFile::default();
+        Stored::load(&instance)
+            .unwrap()
+            .fill_agent(&mut file, false);
+        assert_eq!(
+            (file.node_name.as_deref(), file.node_ip),
+            (Some("one"), settings.node_ip)
+        );
+        std::fs::write(dir.path().join("instance.json"), "{").unwrap();
+        let refused = Stored::load(&instance).unwrap_err().to_string();
+        assert!(refused.contains("is corrupt"), "{refused}");
+    }
+}
