@@ -19,6 +19,8 @@ use super::object::{self, NodeFacts};
 use crate::huge_pages;
 use crate::image::ImageStore;
 
+/// The part of the health report that says that the Node was deleted.
+pub(crate) const REGISTRATION: &str = "registration";
 const LEASE_DURATION_SECONDS: u32 = 40;
 /// A Lease is renewed by this part later, at most.
 const LEASE_JITTER: f64 = 0.04;
@@ -137,7 +139,9 @@ impl Heartbeat {
                 control_plane.connected().await;
                 let error = Box::pin(self.beat(&registered, &mut renewals)).await;
                 tracing::debug!(%error, "failed to update node status");
-                if !matches!(error, RequestError::Disconnected) {
+                if matches!(error, RequestError::Refused { code: 410, .. }) {
+                    self.stay_deleted(error.to_string()).await;
+                } else if !matches!(error, RequestError::Disconnected) {
                     if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
                         warned = Some(Instant::now());
                         tracing::warn!(%error, "failed to write the Node or its Lease; retrying");
@@ -153,13 +157,24 @@ impl Heartbeat {
         }
     }
 
+    /// Waits until the Node exists again, as after a restore. Only the next agent process creates it.
+    async fn stay_deleted(&self, message: String) {
+        tracing::warn!("{message}; restart the agent to register it again");
+        self.health.set(REGISTRATION, message);
+        self.health.announce(false);
+        // The deletion may not have reached the node's copy yet.
+        tokio::time::sleep(RETRY).await;
+        let mut changes = self.state.watch_node();
+        while self.state.node().is_none() && changes.changed().await.is_ok() {}
+    }
+
     /// Registers, then checks the status after each renewal of the Lease, until a request fails.
     async fn beat(
         &mut self,
         registered: &Notify,
         renewals: &mut mpsc::Receiver<Result<(), RequestError>>,
     ) -> RequestError {
-        let mut health = self.health.watch();
+        let (mut health, mut resyncs) = (self.health.watch(), self.state.watch_resyncs());
         if let Err(error) = self.register().await {
             return error;
         }
@@ -175,6 +190,8 @@ impl Heartbeat {
                     }
                     status_due <= Instant::now()
                 }
+                // The stored Node may be older than the last status, or missing.
+                Ok(()) = resyncs.changed() => return RequestError::Disconnected,
                 changed = health.changed() => {
                     if changed.is_err() {
                         return RequestError::Disconnected;
@@ -214,7 +231,16 @@ impl Heartbeat {
     async fn register(&mut self) -> Result<(), RequestError> {
         let status = self.status();
         let node = object::node(&self.config.facts, status.clone());
-        self.control_plane.register_node(&node).await?;
+        let registered = self.control_plane.register_node(&node).await;
+        if matches!(registered, Err(RequestError::Refused { code: 503, .. }))
+            && is_true(&status, "Ready")
+            && let Some(stored) = self.state.node().and_then(|node| node.status.clone())
+        {
+            // A start must complete on a full disk, where the Node stays as it was.
+            self.health.announce(is_true(&stored, "Ready"));
+        }
+        registered?;
+        self.health.set(REGISTRATION, String::new());
         if !self.greeted {
             self.greeted = true;
             let node = self.state.node();
@@ -264,7 +290,7 @@ impl Heartbeat {
         }
         match self.control_plane.update_node_status(&status).await {
             Ok(()) => {}
-            // Somebody deleted the Node: it registers again.
+            // The server decides whether the Node is created again.
             Err(error) if error.is_gone() => {
                 self.register().await?;
                 return Ok(true);

@@ -20,7 +20,7 @@ pub type KeepMemory = fn(bool);
 /// complete one.
 #[derive(Debug, Clone)]
 pub struct StoreConfig {
-    /// Directory that holds `identity.json`, `lock`, `reserve`, `state.redb` and `wal/`; created when
+    /// Directory that holds `identity.json`, `lock`, `reserve.*`, `state.redb` and `wal/`; created when
     /// missing. Other files in it are left alone.
     pub data_dir: PathBuf,
     /// This member's id within the Raft group; 0 takes the one on disk, or 1 for a new store.

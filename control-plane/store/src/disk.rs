@@ -236,7 +236,8 @@ impl Disk for RealDisk {
         let options = options.read(true).write(true).create(true).truncate(false);
         let file = options.open(path)?;
         match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-            Ok(()) => file.sync_all(),
+            // A file that a power loss takes is allocated again.
+            Ok(()) => Ok(()),
             // Zeros serve as well, where a file system has no better way.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
                 let zeros = vec![0; 1 << 20];

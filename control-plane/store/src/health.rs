@@ -57,7 +57,7 @@ pub struct StoreHealth {
     pub watchers: usize,
     /// Log syncs.
     pub sync: SyncHistogram,
-    /// The disk is full, and this member takes no writes until there is space again.
+    /// The disk is full, and this member takes no new data until there is space again.
     pub full: Option<String>,
     /// Why the group refuses this member, with the way out.
     pub refused: Option<String>,

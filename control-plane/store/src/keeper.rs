@@ -21,7 +21,7 @@ use crate::key_value::Revision;
 use crate::raft::Engine;
 use crate::raft::propose::Submitter;
 use crate::request::Request;
-use crate::space::PROBE;
+use crate::space::{PROBE, Priority};
 
 /// The end of a lease is proposed again when it was not applied by then.
 const LEASE_RETRY: Duration = Duration::from_secs(2);
@@ -117,14 +117,16 @@ impl Keeper {
             for request in self.turn(now) {
                 let submitter = self.submitter.clone();
                 proposals.push(
-                    async move { submitter.submit(request).await }.map(|outcome| {
-                        if let Err(error) = outcome {
-                            tracing::debug!(
-                                error = chain(&error),
-                                "store maintenance proposal failed"
-                            );
-                        }
-                    }),
+                    async move { submitter.submit(request, Priority::Cleanup).await }.map(
+                        |outcome| {
+                            if let Err(error) = outcome {
+                                tracing::debug!(
+                                    error = chain(&error),
+                                    "store maintenance proposal failed"
+                                );
+                            }
+                        },
+                    ),
                 );
             }
             writing.extend(self.write(now));

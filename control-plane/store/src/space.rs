@@ -1,19 +1,21 @@
 //! A full disk: noticed, told, survived, and over again without a restart.
 //!
 //! Watches writes that find no space, which the log and the state database report here; changes
-//! one file, `reserve`, whose blocks are given up then; [`Store`](crate::Store) refuses what would
-//! need more, the keeper frees what it can and looks whether there is space again,
+//! the [`reserve`], which is spent then; [`Store`](crate::Store) refuses writes by their [`Priority`],
+//! the keeper frees what it can and looks whether there is space again,
 //! [`StoreHealth`](crate::StoreHealth) and the alarms of the etcd API say how it is.
 //!
 //! ```text
-//!            a write finds no space                    enough for the reserve, twice
-//!   normal ─────────────────────────▶ full: read-only ──────────────────────────────▶ normal
-//!            the reserve is given up   what is in the log gets through on it
+//!            a write finds no space        the reserve is whole, and as much is free
+//!   normal ─────────────────────────▶ full ─────────────────────────────────────────▶ normal
 //! ```
-//! What is in the log must be applied, votes must be kept, and the purge that frees space needs
-//! some: the reserve is for that. Should even that be used up, the log and the state wait; reads
-//! of this member's state go on, and other members see one that does not answer.
+//! A deletion needs only the log, so the last part of the reserve is kept for that, and the state
+//! database waits. Should even that be used up, the log waits too; reads of this member's state go
+//! on, and other members see one that does not answer.
 
+mod reserve;
+
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,12 +23,14 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 use redb::StorageBackend;
 use tokio::sync::watch;
 
 use crate::disk::{Disk, as_its_file};
 use crate::error::StoreError;
+use reserve::{FILES, Reserve};
 
 /// A full disk is looked at this often.
 pub(crate) const PROBE: Duration = Duration::from_millis(500);
@@ -34,10 +38,36 @@ pub(crate) const PROBE: Duration = Duration::from_millis(500);
 /// Space that there must be beside.
 const MARGIN: u64 = 64 << 10;
 
+/// Files of the reserve that are kept for [`Priority::Cleanup`].
+const CLEANUP_FILES: u64 = 6;
+
+/// Decides whether a write is accepted on a full disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// Refused.
+    Normal = 0,
+    /// Replaces a value with one of about the same size. Accepted while the reserve has space to spare.
+    Update = 1,
+    /// A deletion, or a step that one depends on. Always accepted.
+    Cleanup = 2,
+}
+
+impl Priority {
+    pub(crate) fn from_wire(number: u32) -> Self {
+        match number {
+            1 => Self::Update,
+            2 => Self::Cleanup,
+            _ => Self::Normal,
+        }
+    }
+}
+
 /// Who waits for space, which others do not: they fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// Nobody: the files are being opened, or closed.
+    /// Nobody, but the state database may use the whole reserve: without it nothing can be deleted.
+    Opening,
+    /// Nobody: the files are being closed.
     Nobody,
     /// The state database, which would be of no use after a failure. So a member starts on a full
     /// disk, or says that its log has no space.
@@ -51,13 +81,11 @@ pub(crate) enum Patience {
 pub(crate) struct Space {
     disk: Arc<dyn Disk>,
     root: PathBuf,
-    reserve: PathBuf,
+    reserve: Reserve,
     bytes: u64,
-    /// The reserve is there.
-    held: Mutex<bool>,
     /// The file that could not grow.
     full: watch::Sender<Option<PathBuf>>,
-    /// Something waits although the reserve is given up.
+    /// The log waits although the reserve is given up.
     stuck: watch::Sender<bool>,
     patience: Mutex<Patience>,
 }
@@ -66,34 +94,36 @@ impl Space {
     /// Looks at the disk of `root`, and takes the reserve if it can be had.
     pub(crate) fn open(disk: Arc<dyn Disk>, root: &Path, bytes: u64) -> Result<Self, StoreError> {
         let space = Self {
+            reserve: Reserve::new(Arc::clone(&disk), root, bytes),
             disk,
             root: root.to_path_buf(),
-            reserve: root.join("reserve"),
             bytes,
-            held: Mutex::new(false),
             full: watch::Sender::new(None),
             stuck: watch::Sender::new(false),
-            patience: Mutex::new(Patience::Nobody),
+            patience: Mutex::new(Patience::Opening),
         };
-        match space.take_reserve() {
+        let was_full = (1..FILES).contains(&space.reserve.held());
+        let refilled = if was_full {
+            space.recover()
+        } else {
+            space.reserve.refill(FILES)
+        };
+        match refilled {
             Ok(()) => {}
-            Err(error) if is_full(&error) => space.report(&space.reserve),
-            Err(source) => return Err(StoreError::io("reserve space in", &space.reserve, source)),
+            Err(error) if is_full(&error) => space.report(root),
+            Err(source) => return Err(StoreError::io("reserve space in", root, source)),
         }
         Ok(space)
     }
 
-    fn take_reserve(&self) -> io::Result<()> {
-        let mut held = self.held.lock();
-        if self.bytes > 0 && !*held {
-            if let Err(error) = self.disk.reserve(&self.reserve, self.bytes) {
-                // Part of it would only be missing elsewhere.
-                drop(self.disk.remove(&self.reserve));
-                return Err(error);
-            }
-            *held = true;
+    /// Refills the reserve; fails unless as much again stays free.
+    fn recover(&self) -> io::Result<()> {
+        let free = self.disk.free(&self.root)?;
+        if free >= self.reserve.missing_bytes() + self.bytes + MARGIN {
+            return self.reserve.refill(FILES);
         }
-        Ok(())
+        self.reserve.top_up(free)?;
+        Err(io::ErrorKind::StorageFull.into())
     }
 
     /// Sets who waits from now on. Who waits already looks at it too.
@@ -101,7 +131,7 @@ impl Space {
         *self.patience.lock() = patience;
     }
 
-    /// A write to `path` found no space. The reserve is given up.
+    /// A write to `path` found no space.
     pub(crate) fn report(&self, path: &Path) {
         let raised = self.full.send_if_modified(|full| {
             let raise = full.is_none();
@@ -113,15 +143,16 @@ impl Space {
         if raised {
             tracing::error!(
                 path = %path.display(),
-                "no space left on the disk: the store rejects writes until space is freed"
+                "no space left on the disk: the store rejects new data until space is freed"
             );
+            // Also leaves some space for the node's own records.
+            self.reserve.release(FILES - 1);
         }
-        let mut held = self.held.lock();
-        if std::mem::take(&mut *held)
-            && let Err(error) = self.disk.remove(&self.reserve)
-        {
-            tracing::error!(%error, path = %self.reserve.display(), "failed to release the reserved disk space");
-        }
+    }
+
+    /// Offers a file of the reserve to the log; `None` if none is left.
+    pub(crate) fn spend<T>(&self, take: impl FnOnce(&Path) -> T) -> Option<T> {
+        self.reserve.spend(0, take)
     }
 
     /// Whether the disk is full, and which file found it so.
@@ -146,16 +177,21 @@ impl Space {
         self.full().map(|path| StoreError::DiskFull { path })
     }
 
+    /// Why a write of this priority is refused, if it is.
+    pub(crate) fn refusal_of(&self, priority: Priority) -> Option<StoreError> {
+        match priority {
+            Priority::Cleanup => None,
+            Priority::Update if self.reserve.held() > CLEANUP_FILES => None,
+            Priority::Update | Priority::Normal => self.refusal(),
+        }
+    }
+
     /// Looks whether there is space again, for the reserve and for as much to go on with.
     pub(crate) fn probe(&self) {
         if !self.is_full() || *self.stuck.borrow() {
             return;
         }
-        let enough = self
-            .disk
-            .free(&self.root)
-            .is_ok_and(|free| free >= self.bytes * 2 + MARGIN);
-        if enough && self.take_reserve().is_ok() {
+        if self.recover().is_ok() {
             self.full.send_replace(None);
             tracing::info!(path = %self.root.display(), "disk space is available again");
         }
@@ -179,9 +215,8 @@ impl Space {
         let StoreError::DiskFull { path } = &error else {
             return Err(error);
         };
-        let freed = *self.held.lock();
         self.report(path);
-        if freed {
+        if self.reserve.release(0) {
             return Ok(());
         }
         if *self.patience.lock() != Patience::Everybody {
@@ -197,15 +232,18 @@ impl Space {
         if !is_full(&error) {
             return Err(error);
         }
-        let freed = *self.held.lock();
         self.report(path);
-        if freed {
+        let patience = *self.patience.lock();
+        let is_opening = patience == Patience::Opening;
+        if self
+            .reserve
+            .release(if is_opening { 0 } else { CLEANUP_FILES })
+        {
             return Ok(());
         }
-        if *self.patience.lock() == Patience::Nobody {
+        if is_opening || patience == Patience::Nobody {
             return Err(error);
         }
-        self.set_stuck(true);
         thread::sleep(PROBE);
         Ok(())
     }
@@ -219,11 +257,14 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 /// The file of a database that waits for space: redb would give up its state at the first
-/// failure.
+/// failure. Only syncs and resizes wait. redb writes under locks that readers take, and from readers'
+/// threads, so a write that finds no space is deferred until the next sync.
 pub(crate) struct Patient {
     file: Box<dyn StorageBackend>,
     path: PathBuf,
     space: Option<Arc<Space>>,
+    /// Offset and data, oldest first.
+    deferred: RwLock<VecDeque<(u64, Bytes)>>,
 }
 
 impl Patient {
@@ -237,21 +278,27 @@ impl Patient {
             file,
             path: path.to_path_buf(),
             space,
+            deferred: RwLock::default(),
         }
     }
 
     fn insist<T>(&self, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        let mut waited = false;
         loop {
             match (attempt(), &self.space) {
                 (Err(error), Some(space)) => space.wait_here(&self.path, error)?,
-                (done, Some(space)) if waited => {
-                    space.set_stuck(false);
-                    return done;
-                }
                 (done, _) => return done,
             }
-            waited = true;
+        }
+    }
+
+    /// Completes the deferred writes. Only redb's single write transaction gets here.
+    fn drain(&self) -> io::Result<()> {
+        loop {
+            let Some((offset, data)) = self.deferred.read().front().cloned() else {
+                return Ok(());
+            };
+            self.insist(|| self.file.write(offset, &data))?;
+            self.deferred.write().pop_front();
         }
     }
 }
@@ -268,19 +315,41 @@ impl StorageBackend for Patient {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read(offset, out)
+        let deferred = self.deferred.read();
+        self.file.read(offset, out)?;
+        let skip =
+            |to: u64, from: u64| usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX);
+        for (at, data) in &*deferred {
+            if let Some(source) = data.get(skip(offset, *at)..)
+                && let Some(target) = out.get_mut(skip(*at, offset)..)
+            {
+                let length = source.len().min(target.len());
+                target[..length].copy_from_slice(&source[..length]);
+            }
+        }
+        Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.drain()?;
         self.insist(|| self.file.set_len(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.drain()?;
         self.file.sync_data()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.insist(|| self.file.write(offset, data))
+        if self.deferred.read().is_empty() {
+            match (self.file.write(offset, data), &self.space) {
+                (Err(error), Some(space)) if is_full(&error) => space.report(&self.path),
+                (done, _) => return done,
+            }
+        }
+        let data = Bytes::copy_from_slice(data);
+        self.deferred.write().push_back((offset, data));
+        Ok(())
     }
 
     as_its_file!();

@@ -462,6 +462,21 @@ impl Wal {
         Ok(())
     }
 
+    /// On a full disk: continues in a spare; `None` if there is none.
+    pub(crate) fn use_spare(&mut self) -> Option<Result<(), StoreError>> {
+        (!self.spares.is_empty()).then(|| self.rotate())
+    }
+
+    /// On a full disk: continues in `file`, which is on the same file system, and keeps its blocks.
+    pub(crate) fn use_file(&mut self, file: &Path) -> Result<(), StoreError> {
+        let directory = file.parent().unwrap_or(file);
+        sync_directory(&*self.disk, directory)?;
+        self.spares.push(file.to_path_buf());
+        self.rotate()?;
+        // Its old name must not return after a power loss.
+        self.unless_broken(sync_directory(&*self.disk, directory))
+    }
+
     fn rotate(&mut self) -> Result<(), StoreError> {
         // A later segment promises that the earlier ones are whole, and that they end where their
         // last frame does.

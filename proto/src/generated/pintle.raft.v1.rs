@@ -14,6 +14,9 @@ pub struct RaftRequest {
     /// Of an append: the one before it is still on its way, and may arrive later.
     #[prost(bool, tag = "6")]
     pub follows: bool,
+    /// Of a proposal: its priority on a full disk. 0 is normal, 1 update, 2 cleanup.
+    #[prost(uint32, tag = "7")]
+    pub priority: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftResponse {
@@ -22,6 +25,9 @@ pub struct RaftResponse {
     /// Set instead of a body.
     #[prost(message, optional, tag = "2")]
     pub refusal: ::core::option::Option<Refusal>,
+    /// The responder's disk is full.
+    #[prost(bool, tag = "3")]
+    pub disk_full: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Refusal {
@@ -57,6 +63,8 @@ pub enum Kind {
     TakeOver = 9,
     /// From the leader: another member is about to stand, so leave the next election to it.
     MakeWay = 10,
+    /// To any member: report your health and progress.
+    Status = 11,
 }
 impl Kind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -76,6 +84,7 @@ impl Kind {
             Self::ChangeMembers => "KIND_CHANGE_MEMBERS",
             Self::TakeOver => "KIND_TAKE_OVER",
             Self::MakeWay => "KIND_MAKE_WAY",
+            Self::Status => "KIND_STATUS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -92,6 +101,7 @@ impl Kind {
             "KIND_CHANGE_MEMBERS" => Some(Self::ChangeMembers),
             "KIND_TAKE_OVER" => Some(Self::TakeOver),
             "KIND_MAKE_WAY" => Some(Self::MakeWay),
+            "KIND_STATUS" => Some(Self::Status),
             _ => None,
         }
     }

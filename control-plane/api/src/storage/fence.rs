@@ -14,7 +14,7 @@ use bytes::Bytes;
 use pintle_client::transport::FencingToken;
 use pintle_datastore::Datastore;
 use pintle_kube_types::Status;
-use pintle_store::{Compare, KeyValue, Op, StoreError, Txn, WatchRequest};
+use pintle_store::{Compare, KeyValue, Op, Priority, StoreError, Txn, WatchRequest};
 
 /// Pause before a watch that ended is begun again.
 const WATCH_PAUSE: Duration = Duration::from_secs(1);
@@ -40,7 +40,8 @@ impl Fence {
             success: vec![put],
             ..Txn::default()
         };
-        let revision = store.txn(txn).await?.revision;
+        // Deletions need the controllers.
+        let revision = store.txn_with(txn, Priority::Cleanup).await?.revision;
         Ok(Self { key, revision })
     }
 

@@ -25,8 +25,6 @@ struct Shared {
     /// Bytes of space for the log; counted only once set.
     limited: AtomicBool,
     space: AtomicU64,
-    /// What the reserve holds of it.
-    reserved: AtomicU64,
     /// Syncs wait while this is set.
     stalled: Mutex<bool>,
     go_on: Condvar,
@@ -82,6 +80,7 @@ impl FaultyDisk {
             disk: self.clone(),
             path: path.to_path_buf(),
             file,
+            inode: std::fs::File::open(path).unwrap(),
         })
     }
 }
@@ -127,8 +126,8 @@ impl Disk for FaultyDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if path.file_name().is_some_and(|name| name == "reserve") {
-            let reserved = self.shared.reserved.swap(0, Ordering::SeqCst);
+        if path.file_stem().is_some_and(|name| name == "reserve") {
+            let reserved = std::fs::metadata(path)?.len();
             self.shared.space.fetch_add(reserved, Ordering::SeqCst);
         }
         RealDisk.remove(path)
@@ -150,7 +149,6 @@ impl Disk for FaultyDisk {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.shared.space.fetch_sub(bytes, Ordering::SeqCst);
-        self.shared.reserved.store(bytes, Ordering::SeqCst);
         RealDisk.reserve(path, bytes)
     }
 
@@ -166,11 +164,13 @@ struct FaultyFile {
     disk: FaultyDisk,
     path: PathBuf,
     file: Box<dyn DiskFile>,
+    /// Stays valid after a rename.
+    inode: std::fs::File,
 }
 
 impl FaultyFile {
     fn length(&self) -> io::Result<u64> {
-        Ok(std::fs::metadata(&self.path)?.len())
+        Ok(self.inode.metadata()?.len())
     }
 }
 
@@ -218,7 +218,8 @@ impl DiskFile for FaultyFile {
         if shared.fail_syncs.load(Ordering::SeqCst) {
             return Err(io::Error::other("the disk is broken"));
         }
-        let now = RealDisk.read(&self.path)?;
+        let mut now = vec![0; usize::try_from(self.length()?).unwrap()];
+        self.file.read_at(&mut now, 0)?;
         let contents = durable.contents.entry(self.path.clone()).or_default();
         contents.resize(now.len(), 0);
         for (offset, length) in dirty {

@@ -334,7 +334,7 @@ mod tests {
                 };
                 Ok(RaftResponse {
                     body: message::encode_appended(&answer),
-                    refusal: None,
+                    ..RaftResponse::default()
                 })
             }
             .boxed()

@@ -5,7 +5,7 @@
 //! heard its leader, whether leadership is being handed over, what a snapshot replaced, whether
 //! the group refused this member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -67,6 +67,8 @@ pub(crate) struct Group {
     refused: Mutex<Option<String>>,
     /// Members at whose address somebody else answered.
     displaced: Mutex<BTreeSet<u64>>,
+    /// When each member last responded, and whether its disk was full.
+    pub(crate) disks: Mutex<BTreeMap<u64, (Instant, bool)>>,
     /// As leader: what others may have before this member's disk does.
     pub(crate) unsynced: Unsynced,
     /// Where what waits for the disk runs.
@@ -94,6 +96,7 @@ impl Default for Group {
             random: Mutex::new(StdRng::from_os_rng()),
             refused: Mutex::new(None),
             displaced: Mutex::default(),
+            disks: Mutex::default(),
             unsynced: Unsynced::default(),
             background: Background::default(),
             #[cfg(test)]

@@ -53,6 +53,8 @@ pub(crate) struct LogStore {
 
 struct Shared {
     wal: Mutex<Wal>,
+    /// The log's last entry and its size, readable while a stalled write holds `wal`.
+    extent: Mutex<(Option<Position>, u64)>,
     /// The newest entries, consecutive; at least all that are not applied.
     cache: Mutex<Cache>,
     machine: Arc<Machine>,
@@ -173,6 +175,7 @@ impl LogStore {
             .map_err(|source| StoreError::io("start thread", "pintle-sync", source))?;
         Ok(Self {
             shared: Arc::new(Shared {
+                extent: Mutex::new((wal.last(), wal.bytes())),
                 wal: Mutex::new(wal),
                 cache: Mutex::default(),
                 machine,
@@ -192,12 +195,12 @@ impl LogStore {
 
     /// Last entry in the log.
     pub(crate) fn last_index(&self) -> u64 {
-        self.shared.wal.lock().last().map_or(0, |last| last.index)
+        self.last_position().map_or(0, |last| last.index)
     }
 
     /// The last entry, or the last one purged when there is none.
     pub(crate) fn last_position(&self) -> Option<Position> {
-        self.shared.wal.lock().last()
+        self.shared.extent.lock().0
     }
 
     /// Waits until the log has the entry at `index`, or had it. Cancel safe.
@@ -229,7 +232,7 @@ impl LogStore {
 
     /// Bytes on disk.
     pub(crate) fn bytes(&self) -> u64 {
-        self.shared.wal.lock().bytes()
+        self.shared.extent.lock().1
     }
 
     /// Wakes the keeper when this many bytes were written since a checkpoint was last asked for.
@@ -273,8 +276,24 @@ impl LogStore {
         // the log takes no more by itself.
         self.shared.group.unsynced.wait_all().await;
         let space = self.shared.machine.space();
+        let mut may_rotate = true;
         loop {
-            let written = write(&mut self.shared.wal.lock());
+            let written = {
+                let mut wal = self.shared.wal.lock();
+                let mut written = write(&mut wal);
+                if let Err(StoreError::DiskFull { path }) = &written
+                    && std::mem::take(&mut may_rotate)
+                {
+                    space.report(path);
+                    self.shared.wake.now();
+                    let rotated = wal.use_spare();
+                    if let Some(rotated) = rotated.or_else(|| space.spend(|it| wal.use_file(it))) {
+                        written = rotated.and_then(|()| write(&mut wal));
+                    }
+                }
+                *self.shared.extent.lock() = (wal.last(), wal.bytes());
+                written
+            };
             let Err(error) = written else {
                 space.set_stuck(false);
                 return written;

@@ -94,6 +94,8 @@ impl Mail {
         };
         let response = self.transport.call(peer.clone(), request).await?;
         let Some(refusal) = response.refusal else {
+            let disk = (Instant::now(), response.disk_full);
+            self.group.disks.lock().insert(peer.id, disk);
             return Ok(response.body);
         };
         match refusal.reason() {

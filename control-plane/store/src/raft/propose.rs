@@ -20,7 +20,7 @@ use futures_util::{FutureExt, StreamExt};
 use openraft::error::ClientWriteError;
 use openraft::impls::OneshotResponder;
 use openraft::raft::responder::Responder;
-use pintle_proto::raft::{Kind, Reason};
+use pintle_proto::raft::{Kind, RaftRequest, Reason};
 use pintle_util::error::chain;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -37,6 +37,7 @@ use crate::key_value::{KeyValue, Revision};
 use crate::reply;
 use crate::request::{self, Outcome, Request, size_hint};
 use crate::signal::Listener;
+use crate::space::Priority;
 
 /// Most requests in one entry.
 pub(crate) const BATCH_REQUESTS: usize = 1024;
@@ -57,6 +58,7 @@ pub(crate) struct Submitter {
 #[derive(Debug)]
 struct Submitted {
     request: Request,
+    priority: Priority,
     answer: oneshot::Sender<Result<Outcome, StoreError>>,
 }
 
@@ -86,9 +88,17 @@ pub(crate) fn queue() -> (Submitter, Proposer) {
 impl Submitter {
     /// Submits a request and waits for its outcome. If this is cancelled the request may
     /// still be applied.
-    pub(crate) async fn submit(&self, request: Request) -> Result<Outcome, StoreError> {
+    pub(crate) async fn submit(
+        &self,
+        request: Request,
+        priority: Priority,
+    ) -> Result<Outcome, StoreError> {
         let (answer, outcome) = oneshot::channel();
-        let submitted = Submitted { request, answer };
+        let submitted = Submitted {
+            request,
+            priority,
+            answer,
+        };
         if self.queue.send(submitted).await.is_err() {
             return Err(StoreError::Closed);
         }
@@ -97,7 +107,7 @@ impl Submitter {
     }
 }
 
-type Answers = Vec<oneshot::Sender<Result<Outcome, StoreError>>>;
+type Answers = Vec<(Priority, oneshot::Sender<Result<Outcome, StoreError>>)>;
 
 impl Proposer {
     /// Proposes until the submitters are gone.
@@ -142,14 +152,14 @@ impl Proposer {
     fn gather(&mut self, first: Submitted) -> (Arc<[Request]>, Answers) {
         let mut bytes = size_hint(&first.request);
         let mut requests = vec![first.request];
-        let mut answers = vec![first.answer];
+        let mut answers = vec![(first.priority, first.answer)];
         while requests.len() < BATCH_REQUESTS
             && bytes < BATCH_BYTES
             && let Ok(next) = self.queue.try_recv()
         {
             bytes += size_hint(&next.request);
             requests.push(next.request);
-            answers.push(next.answer);
+            answers.push((next.priority, next.answer));
         }
         (requests.into(), answers)
     }
@@ -159,7 +169,7 @@ impl Proposer {
 async fn propose(
     engine: &Engine,
     requests: Arc<[Request]>,
-    answers: Answers,
+    mut answers: Answers,
 ) -> impl Future<Output = ()> + use<> {
     let engine = engine.clone();
     // Alone there is nobody to forward to and nothing to wait for but the own disk.
@@ -172,15 +182,17 @@ async fn propose(
         let outcomes = match sent {
             Some(sent) => match engine.unless_stuck(sent.answer()).await {
                 // The group has just grown, or lost this leader.
-                Err(Failed::Untouched { .. }) => engine.write(requests).await,
+                Err(Failed::Untouched { .. }) => {
+                    engine.write_admitted(requests, &mut answers).await
+                }
                 Ok(written) => Ok(written.outcomes),
                 Err(failed) => Err(engine.error(failed)),
             },
-            None => engine.write(requests).await,
+            None => engine.write_admitted(requests, &mut answers).await,
         };
         match outcomes {
             Ok(outcomes) => {
-                for (answer, outcome) in answers.into_iter().zip(outcomes) {
+                for ((_, answer), outcome) in answers.into_iter().zip(outcomes) {
                     // The submitter may have gone away; the request is applied all the same.
                     drop(answer.send(Ok(outcome)));
                 }
@@ -292,7 +304,11 @@ impl Engine {
 
     /// Proposes a batch here, with what other members propose, where a quorum is needed beyond
     /// this member.
-    pub(crate) async fn write_here(&self, requests: Arc<[Request]>) -> Result<Written, Failed> {
+    pub(crate) async fn write_here(
+        &self,
+        requests: Arc<[Request]>,
+        priority: Priority,
+    ) -> Result<Written, Failed> {
         let untouched = Err(Failed::Untouched {
             leader: self.leader().map(|leader| leader.id),
         });
@@ -303,12 +319,10 @@ impl Engine {
             // It could neither be replicated nor be taken back.
             return untouched;
         }
-        if let Some(full) = self.machine.space().refusal()
+        if let Some(cause) = self.lacks_space(priority)
             && requests.iter().any(Request::grows)
         {
-            return Err(Failed::Refused {
-                cause: format!("member {} (leader): {full}", self.node_id),
-            });
+            return Err(Failed::Refused { cause });
         }
         match timeout(PATIENCE, self.commit(requests)).await {
             Ok(answer) => answer,
@@ -318,20 +332,89 @@ impl Engine {
         }
     }
 
+    /// As leader: why a write of this priority is refused.
+    fn lacks_space(&self, priority: Priority) -> Option<String> {
+        if let Some(full) = self.machine.space().refusal_of(priority) {
+            return Some(format!("member {} (leader): {full}", self.node_id));
+        }
+        self.quorum_lacks_space()
+            .filter(|_| priority < Priority::Cleanup)
+    }
+
+    /// A follower appends whatever it is sent, so the leader protects the reserve of a full one that the
+    /// quorum depends on.
+    pub(crate) fn quorum_lacks_space(&self) -> Option<String> {
+        let is_any_full = self.group.disks.lock().values().any(|it| it.1);
+        if !is_any_full || !self.is_leader() {
+            return None;
+        }
+        let voters: Vec<u64> = self
+            .server_metrics()
+            .membership_config
+            .voter_ids()
+            .collect();
+        let mut disks = self.group.disks.lock();
+        disks.retain(|id, (seen, _)| voters.contains(id) && seen.elapsed() < PATIENCE);
+        let (full, _) = disks.iter().find(|(_, (_, is_full))| *is_full)?;
+        let with_space = 1 + disks.values().filter(|(_, is_full)| !is_full).count();
+        (with_space * 2 <= voters.len()).then(|| {
+            format!(
+                "no space left on the disk of member {full}, which the quorum depends on: writes \
+                 are refused until space is freed"
+            )
+        })
+    }
+
+    /// Proposes a batch. If the leader refuses it, fails the requests of the lowest priority, removes them
+    /// from `answers` and proposes the rest.
+    async fn write_admitted(
+        &self,
+        mut requests: Arc<[Request]>,
+        answers: &mut Answers,
+    ) -> Result<Vec<Outcome>, StoreError> {
+        loop {
+            let lowest = answers
+                .iter()
+                .map(|it| it.0)
+                .min()
+                .unwrap_or(Priority::Normal);
+            match self.write(Arc::clone(&requests), lowest).await {
+                Err(error @ StoreError::Refused { .. })
+                    if answers.iter().any(|it| it.0 > lowest) =>
+                {
+                    let rest = requests
+                        .iter()
+                        .zip(&*answers)
+                        .filter(|(_, it)| it.0 > lowest);
+                    requests = rest.map(|(request, _)| request.clone()).collect();
+                    tell(
+                        answers.extract_if(.., |it| it.0 == lowest).collect(),
+                        &error,
+                    );
+                }
+                written => return written,
+            }
+        }
+    }
+
     /// Proposes a batch on the leader, wherever it is, waiting for one for a while.
-    async fn write(&self, requests: Arc<[Request]>) -> Result<Vec<Outcome>, StoreError> {
+    async fn write(
+        &self,
+        requests: Arc<[Request]>,
+        priority: Priority,
+    ) -> Result<Vec<Outcome>, StoreError> {
         let deadline = Instant::now() + PATIENCE;
         let mut changes = self.changes();
         let mut encoded = None;
         loop {
             let failed = if self.is_leader() {
-                match self.write_here(Arc::clone(&requests)).await {
+                match self.write_here(Arc::clone(&requests), priority).await {
                     Ok(written) => return Ok(written.outcomes),
                     Err(failed) => failed,
                 }
             } else if let Some(leader) = self.leader() {
                 let body = encoded.get_or_insert_with(|| request::encode(&requests));
-                match self.write_there(leader, body.clone()).await {
+                match self.write_there(leader, body.clone(), priority).await {
                     Ok(mut written) => {
                         // What was written is readable here when this returns.
                         self.wait_applied(written.index).await.map_err(|error| {
@@ -372,9 +455,20 @@ impl Engine {
         found.ok_or_else(|| unknown("the result was not found".to_owned()))
     }
 
-    async fn write_there(&self, leader: Peer, body: Bytes) -> Result<Written, Failed> {
+    async fn write_there(
+        &self,
+        leader: Peer,
+        body: Bytes,
+        priority: Priority,
+    ) -> Result<Written, Failed> {
         let id = leader.id;
-        let sent = self.mail.send(leader, Kind::Propose, body);
+        let request = RaftRequest {
+            kind: Kind::Propose.into(),
+            body,
+            priority: priority as u32,
+            ..RaftRequest::default()
+        };
+        let sent = self.mail.deliver(leader, request);
         // Longer than the leader waits itself.
         let answer = timeout_at(Instant::now() + PATIENCE * 2, sent.boxed()).await;
         match answer {
@@ -419,7 +513,7 @@ impl Engine {
 
 /// The same error for everyone; it has no clones, so its kinds are made anew.
 fn tell(answers: Answers, error: &StoreError) {
-    for answer in answers {
+    for (_, answer) in answers {
         drop(answer.send(Err(error.again())));
     }
 }

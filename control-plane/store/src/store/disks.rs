@@ -1,5 +1,7 @@
 //! Disks that are full or stalled: nothing is lost, nothing hangs, and it passes.
 
+mod reserve;
+
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::path::Path;
@@ -422,10 +424,14 @@ async fn small_disk_process() {
 /// The real thing: a file system of its own, in a mount namespace of its own.
 #[test]
 fn a_small_disk_fills_up_and_is_cleared() {
+    on_a_small_disk("small_disk_process");
+}
+
+fn on_a_small_disk(test: &str) {
     let dir = tempfile::tempdir().unwrap();
     let script = format!(
         "mount -t tmpfs -o size=24m none {dir} && exec {exe} --exact \
-         store::disks::small_disk_process --ignored --nocapture --test-threads=1",
+         store::disks::{test} --include-ignored --nocapture --test-threads=1",
         dir = dir.path().display(),
         exe = std::env::current_exe().unwrap().display(),
     );
@@ -443,5 +449,5 @@ fn a_small_disk_fills_up_and_is_cleared() {
         return;
     }
     let stdout = String::from_utf8_lossy(&out.stdout);
-    assert!(out.status.success(), "{stdout}\n{stderr}");
+    assert!(stdout.contains("1 passed"), "{stdout}\n{stderr}");
 }
