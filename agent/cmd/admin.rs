@@ -153,8 +153,20 @@ impl Admin for AdminService {
     type ListDropsStream = Pin<Box<dyn Stream<Item = Result<Drop, Status>> + Send>>;
     type FollowFlowsStream = Pin<Box<dyn Stream<Item = Result<FlowNews, Status>> + Send>>;
 
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(self.running.status()))
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        let members = match self.running.members() {
+            Ok(members) if request.get_ref().members => members.checks().await,
+            _ => Vec::new(),
+        };
+        let mut status = self.running.status();
+        let checks = &mut status.checks;
+        let store = checks.iter().position(|check| check.name == "store");
+        let at = store.map_or(checks.len(), |store| store + 1);
+        checks.splice(at..at, members);
+        Ok(Response::new(status))
     }
 
     async fn stop(
@@ -300,7 +312,7 @@ impl Admin for AdminService {
         &self,
         _: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
-        let members = self.running.list_members().map_err(failed)?;
+        let members = self.running.members().map_err(failed)?.list().await;
         Ok(Response::new(ListMembersResponse { members }))
     }
 
@@ -308,8 +320,10 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
-        let removed = self.running.remove_member(request.into_inner().id).await;
-        removed.map_err(failed)?;
+        let RemoveMemberRequest { id, force } = request.into_inner();
+        let members = self.running.members().map_err(failed)?;
+        let removed = members.remove(id, force).await;
+        removed.map_err(|error| failed(error.into()))?;
         Ok(Response::new(RemoveMemberResponse {}))
     }
 }

@@ -92,7 +92,8 @@ async fn local_kubeconfig(instance: &Instance) -> Result<PathBuf> {
     let file = if has_default_data && instance.run_dir != Path::new(RUN_DIR) {
         // Only `--run-dir` names the instance, so only the instance knows its settings.
         let mut client = admin::connect_running(&instance.run_dir).await?;
-        let status = tokio::time::timeout(STATUS_TIMEOUT, client.status(StatusRequest {})).await;
+        let status =
+            tokio::time::timeout(STATUS_TIMEOUT, client.status(StatusRequest::default())).await;
         let status = status.context("failed to ask the instance for its kubeconfig")?;
         PathBuf::from(status.map_err(admin::refused)?.into_inner().kubeconfig)
     } else {

@@ -25,6 +25,7 @@ use super::snapshot::{Sink, discard};
 use super::transport::displaced;
 use super::types::{SnapshotData, position};
 use crate::error::StoreError;
+use crate::space::Priority;
 use crate::{reply, request};
 
 /// Longest body of an answer; the rest is for what is around it.
@@ -55,10 +56,11 @@ impl PeerService {
             Ok(body) => RaftResponse {
                 body,
                 refusal: None,
+                disk_full: self.engine.machine.space().is_full(),
             },
             Err(refusal) => RaftResponse {
-                body: Bytes::new(),
                 refusal: Some(refusal),
+                ..RaftResponse::default()
             },
         }
     }
@@ -113,8 +115,8 @@ impl Engine {
             return Err(refusal(
                 Reason::Removed,
                 format!(
-                    "member {sender} was removed from cluster {own}: stop it, delete its data \
-                     directory and rejoin"
+                    "member {sender} was removed from cluster {own}: to make it a server again, \
+                     stop it and run `pintle member rejoin`, which keeps its pods and volumes"
                 ),
             ));
         }
@@ -163,7 +165,8 @@ impl Engine {
             }
             Kind::Propose => {
                 let requests = request::decode(body).map_err(MessageError::from)?;
-                match self.write_here(requests.into()).await {
+                let priority = Priority::from_wire(request.priority);
+                match self.write_here(requests.into(), priority).await {
                     Ok(mut written) => {
                         let body = message::encode_proposed(written.index, &written.outcomes);
                         if body.len() <= MAX_ANSWER_BYTES {
@@ -222,6 +225,7 @@ impl Engine {
                 taken.map_err(|_error| self.stopped_refusal())?;
                 Ok(Bytes::new())
             }
+            Kind::Status => Ok(self.report().await.encode()),
             Kind::Unspecified => Err(refusal(
                 Reason::Invalid,
                 format!(
@@ -530,6 +534,7 @@ mod tests {
                 sender: 1,
                 kind: Kind::Append.into(),
                 follows: index > 0,
+                priority: 0,
             };
             let to = to.clone();
             async move {

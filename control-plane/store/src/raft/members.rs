@@ -52,6 +52,7 @@ impl MemberChange {
             Self::Learner { id, .. }
             | Self::Promote { id }
             | Self::Remove { id }
+            | Self::ForceRemove { id }
             | Self::Lead { id } => *id,
         }
     }
@@ -202,7 +203,11 @@ impl Engine {
         match change {
             MemberChange::Learner { id, address } => self.add(*id, address).await,
             MemberChange::Promote { id } => self.promote(*id).await,
-            MemberChange::Remove { id } => self.remove(*id).await,
+            MemberChange::Remove { id } => {
+                self.check_replication_without(*id).await?;
+                self.remove(*id).await
+            }
+            MemberChange::ForceRemove { id } => self.remove(*id).await,
             MemberChange::Lead { id } if *id == self.node_id => Ok(()),
             MemberChange::Lead { id } => {
                 self.could_lead(*id).await?;
@@ -263,8 +268,8 @@ impl Engine {
     async fn add(&self, id: u64, address: &str) -> Result<(), StoreError> {
         if self.machine.is_removed(id) {
             return Err(refused(format!(
-                "member {id} was removed, and its ID cannot be reused: join with an empty data \
-                 directory and a new ID"
+                "member {id} was removed, and its ID cannot be reused: `pintle member rejoin` \
+                 gets it a new ID"
             )));
         }
         if address.is_empty() {

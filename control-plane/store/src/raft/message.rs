@@ -339,6 +339,8 @@ pub(crate) enum MemberChange {
     Promote { id: u64 },
     /// A member that leaves for ever.
     Remove { id: u64 },
+    /// The same, even if the remaining members have no quorum.
+    ForceRemove { id: u64 },
     /// The member that is to lead.
     Lead { id: u64 },
 }
@@ -358,6 +360,10 @@ pub(crate) fn encode_change(change: &MemberChange) -> Bytes {
         }
         MemberChange::Remove { id } => {
             out.put_u8(2);
+            put_number(&mut out, *id);
+        }
+        MemberChange::ForceRemove { id } => {
+            out.put_u8(4);
             put_number(&mut out, *id);
         }
         MemberChange::Lead { id } => {
@@ -380,6 +386,7 @@ pub(crate) fn decode_change(mut input: Bytes) -> Result<MemberChange, MessageErr
         1 => MemberChange::Promote { id },
         2 => MemberChange::Remove { id },
         3 => MemberChange::Lead { id },
+        4 => MemberChange::ForceRemove { id },
         tag => {
             return Err(DecodeError::Tag {
                 field: "membership change",
@@ -511,6 +518,7 @@ mod tests {
             },
             MemberChange::Promote { id: 3 },
             MemberChange::Remove { id: 3 },
+            MemberChange::ForceRemove { id: 3 },
             MemberChange::Lead { id: 3 },
         ] {
             assert_eq!(decode_change(encode_change(&change)).unwrap(), change);

@@ -52,7 +52,7 @@ async fn a_removed_member_that_comes_back_is_refused() {
         refused.contains("member 3 was removed from cluster"),
         "{refused}"
     );
-    assert!(refused.contains("delete its data directory"), "{refused}");
+    assert!(refused.contains("pintle member rejoin"), "{refused}");
     let write = put(&cluster.stores[&3], "a", "1").await.unwrap_err();
     assert!(matches!(write, StoreError::Refused { .. }), "{write}");
     // Nor is its id used again.
