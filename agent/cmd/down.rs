@@ -170,6 +170,7 @@ pub(crate) async fn reset(instance: &Instance, yes: bool) -> Result<()> {
             eprintln!("  {volume}");
         }
     }
+    crate::member::warn_if_member(instance).await;
     if !yes {
         if !std::io::stdin().is_terminal() {
             bail!("`pintle reset` deletes {shown}, including {what}; confirm with --yes");

@@ -5,17 +5,18 @@
 //! cluster said yes and this machine can be in it: a refused join leaves nothing behind, and one
 //! that was interrupted is repeated with the same command.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use pintle_agent::session::identity::IdentityStore;
 use pintle_agent::session::join::connect;
 use pintle_agent::session::pin;
 use pintle_control_plane::ControlPlaneConfig;
 use pintle_control_plane::joined::{Joined, JoinedError};
-use pintle_proto::node::JoinServerRequest;
 use pintle_proto::node::server_join_client::ServerJoinClient;
+use pintle_proto::node::{JoinServerRequest, JoinServerResponse};
 use pintle_proto::token::{JoinToken, TokenFormatError};
 
 /// The cluster changes its group before it answers.
@@ -25,13 +26,15 @@ const PATIENCE: Duration = Duration::from_mins(1);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinError {
     #[error(
-        "--data-dir {}: this machine is already a server of its own cluster, which --join would destroy; start it without --join, or delete that cluster with `pintle reset` first", .0.display()
+        "--data-dir {}: this machine is already a server of its own cluster, which --join would destroy; start it without --join or, if that cluster was restored elsewhere or has removed this server, run `pintle member rejoin`", .0.display()
     )]
     OwnCluster(PathBuf),
     #[error(
-        "this machine is already a server of the cluster at {0}, and the token is for a different cluster; first run `pintle member remove` in the current cluster and `pintle reset` here"
+        "this machine is already a server of the cluster at {0}, and the token is for a different cluster; first run `pintle member remove` in the current cluster and `pintle reset` here, which deletes its volumes"
     )]
     OtherCluster(String),
+    #[error("--join {0}: this machine was not a server of that cluster; nothing was changed")]
+    NotFormer(String),
     #[error(
         "--join {0}: requires --token; `pintle token create --role server` on that server prints it"
     )]
@@ -83,13 +86,14 @@ pub(crate) fn token(text: Option<&str>) -> Result<Option<JoinToken>, JoinError> 
     text.map(str::parse).transpose().map_err(JoinError::Token)
 }
 
-/// Joins, and keeps what the server needs from then on if `accept` takes the cluster as it is.
-pub(crate) async fn join<T>(
+/// Asks the cluster for a new membership. With `is_former`, only if this machine was in that cluster.
+pub(crate) async fn request(
     server: &str,
     token: &JoinToken,
     config: &ControlPlaneConfig,
-    accept: impl FnOnce(Joined) -> Result<T>,
-) -> Result<T> {
+    node_ip: IpAddr,
+    is_former: bool,
+) -> Result<JoinServerResponse> {
     let own = SocketAddr::new(config.bind, config.raft_port);
     // Found out before anybody waits for a server that cannot be reached.
     TcpListener::bind(own)
@@ -100,13 +104,19 @@ pub(crate) async fn join<T>(
             source,
         })?;
     config.check_secrets_key_file()?;
-    let (channel, _ca) = connect(server, token).await?;
+    let (channel, ca_pem) = connect(server, token).await?;
+    let key = node_key_hash(config, ca_pem);
+    if is_former && key.is_none() && ca_hash(&config.data_dir) != Some(token.ca_hash) {
+        return Err(JoinError::NotFormer(server.to_owned()).into());
+    }
     let request = JoinServerRequest {
         token: token.credential(),
         node_name: config.node_name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         raft_address: SocketAddr::new(config.raft_address(), config.raft_port).to_string(),
         api_port: config.port.into(),
+        node_key_hash: key.into_iter().flatten().collect(),
+        node_ip: node_ip.to_string(),
     };
     let mut client = ServerJoinClient::new(channel);
     let answer = tokio::time::timeout(PATIENCE, client.join_server(request))
@@ -114,6 +124,18 @@ pub(crate) async fn join<T>(
         .map_err(|_elapsed| JoinError::Slow(server.to_owned()))?
         .map_err(|status| JoinError::Refused(status.message().to_owned()))?
         .into_inner();
+    Ok(answer)
+}
+
+/// Joins, and keeps what the server needs from then on if `accept` takes the cluster as it is.
+pub(crate) async fn join<T>(
+    server: &str,
+    token: &JoinToken,
+    config: &ControlPlaneConfig,
+    node_ip: IpAddr,
+    accept: impl FnOnce(Joined) -> Result<T>,
+) -> Result<T> {
+    let answer = request(server, token, config, node_ip, false).await?;
     let joined = Joined::of(server, &answer).map_err(JoinError::Keep)?;
     let member = joined.member_id;
     let accepted = accept(joined.clone()).with_context(|| {
@@ -132,4 +154,12 @@ pub(crate) async fn join<T>(
 fn ca_hash(data_dir: &Path) -> Option<[u8; 32]> {
     let pem = std::fs::read_to_string(data_dir.join("control-plane/pki/ca.pem")).ok()?;
     pin::key_hash(&pin::certificate(&pem)?)
+}
+
+/// The key of this node's certificate, if the cluster of `ca_pem` issued one.
+fn node_key_hash(config: &ControlPlaneConfig, ca_pem: String) -> Option<[u8; 32]> {
+    let directory = config.data_dir.join("agent/identity");
+    let store = IdentityStore::new(directory, config.node_name.clone(), ca_pem);
+    let (identity, _validity) = store.load().ok()??;
+    pin::key_hash(&pin::certificate(&identity.certificate_pem)?)
 }

@@ -1,6 +1,9 @@
 //! `pintle member`: the servers of the cluster, as members of the group that keeps its state.
 
+mod rejoin;
+
 use std::io::Write;
+use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -11,7 +14,7 @@ use crate::{admin, snapshot, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// List the servers and show the leader
+    /// List the servers with their role, health and lag in log entries
     #[command(alias = "ls")]
     List {
         /// Output format
@@ -20,21 +23,37 @@ pub(crate) enum MemberCommand {
     },
     /// Remove a server permanently
     ///
-    /// Use it for a failed server, or before decommissioning one. Requires quorum. The removed
-    /// server is rejected until it runs `pintle reset` and rejoins. Its Node object remains until
-    /// `kubectl delete node`.
+    /// Use it for a failed server, or before decommissioning one. Requires quorum, and is refused
+    /// if the remaining servers would have none. The removed server is rejected until it runs
+    /// `pintle member rejoin`. Its Node object remains until `kubectl delete node`.
     #[command(alias = "rm")]
     Remove {
         /// Member ID from `pintle member list`
         #[arg(value_name = "ID")]
         id: u64,
+        /// Remove it even if that loses quorum and stops the API
+        #[arg(long)]
+        force: bool,
+    },
+    /// Make this server a member again, keeping its node name, pods and volumes
+    ///
+    /// Use it after a restore or recovery on another server, or after `pintle member remove`. Stop
+    /// the server first, and start it as usual afterwards. Only its copy of the cluster state is
+    /// replaced, and a backup of that remains in the data directory.
+    Rejoin {
+        /// A running server of the cluster
+        #[arg(long, value_name = "HOST:PORT")]
+        join: String,
+        /// Join token from `pintle token create --role server`
+        #[arg(long, env = "PINTLE_TOKEN", hide_env_values = true)]
+        token: String,
     },
     /// Recover from permanent quorum loss by making this server the only member
     ///
     /// Stop the server first, and choose the survivor with the highest revision: the command prints
     /// the revision before it asks for confirmation. Then start the server as usual. It keeps its
     /// state, and a backup remains in the data directory. Former members are rejected until they
-    /// run `pintle reset` and rejoin. Never recover two servers or restart the lost ones with their
+    /// run `pintle member rejoin`. Never recover two servers or restart the lost ones with their
     /// old data: either causes split brain.
     Recover {
         /// Skip the confirmation prompt
@@ -56,9 +75,9 @@ pub(crate) async fn run(instance: &Instance, command: MemberCommand) -> Result<(
                 Output::Json => json(&members),
             }
         }
-        MemberCommand::Remove { id } => {
+        MemberCommand::Remove { id, force } => {
             let mut client = admin::connect_running(run_dir).await?;
-            let request = RemoveMemberRequest { id };
+            let request = RemoveMemberRequest { id, force };
             client
                 .remove_member(request)
                 .await
@@ -66,12 +85,44 @@ pub(crate) async fn run(instance: &Instance, command: MemberCommand) -> Result<(
             writeln!(std::io::stdout(), "removed member {id}")?;
             Ok(())
         }
+        MemberCommand::Rejoin { join, token } => {
+            Box::pin(rejoin::run(instance, &join, &token)).await
+        }
         MemberCommand::Recover { yes } => snapshot::recover(&instance.data_dir, yes),
     }
 }
 
+/// A running server of 0.2.0 reports none.
+fn health(member: &Member) -> &str {
+    if member.health.is_empty() {
+        "unknown"
+    } else {
+        &member.health
+    }
+}
+
+/// Before `pintle reset`: warns if this server is running as one of several members.
+pub(crate) async fn warn_if_member(instance: &Instance) {
+    let list = async {
+        let mut client = admin::connect_running(&instance.run_dir).await.ok()?;
+        client.list_members(ListMembersRequest {}).await.ok()
+    };
+    let Ok(Some(listed)) = tokio::time::timeout(Duration::from_secs(5), list).await else {
+        return;
+    };
+    let members = listed.into_inner().members;
+    if let Some(own) = members.iter().find(|it| it.self_ && members.len() > 1) {
+        eprintln!(
+            "warning: this server counts towards the quorum until `pintle member remove {}`. \
+             `pintle member rejoin` replaces a member without deleting its pods and volumes.",
+            own.id
+        );
+    }
+}
+
 fn text(members: &[Member]) -> Result<()> {
-    let mut rows = vec![["ID", "ADDRESS", "ROLE", "THIS SERVER"].map(str::to_owned)];
+    let mut rows =
+        vec![["ID", "ADDRESS", "ROLE", "HEALTH", "LAG", "THIS SERVER"].map(str::to_owned)];
     for member in members {
         let role = match (member.leader, member.voter) {
             (true, _) => "leader",
@@ -87,6 +138,10 @@ fn text(members: &[Member]) -> Result<()> {
             member.id.to_string(),
             address.to_owned(),
             role.to_owned(),
+            health(member).to_owned(),
+            member
+                .lag
+                .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
             if member.self_ { "yes" } else { "" }.to_owned(),
         ]);
     }
@@ -103,6 +158,8 @@ fn json(members: &[Member]) -> Result<()> {
                 "voter": member.voter,
                 "leader": member.leader,
                 "self": member.self_,
+                "health": health(member),
+                "lag": member.lag,
             })
         })
         .collect();

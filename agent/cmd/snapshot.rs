@@ -51,7 +51,7 @@ pub(crate) enum SnapshotCommand {
     /// remain. Then run `pintle up` with the previous settings, at an address that the agents know
     /// (or restart them with `--join` and the new address). Existing tokens, certificates and
     /// kubeconfigs stay valid. All changes since the snapshot are undone, including deletions and
-    /// revocations. Run `pintle reset` on the other servers and rejoin them.
+    /// revocations. Run `pintle member rejoin` on the other servers before you start them.
     Restore {
         /// Snapshot file
         file: PathBuf,
@@ -330,7 +330,7 @@ fn restore(file: &Path, data_dir: &Path) -> Result<()> {
     let data_dir = std::path::absolute(data_dir)?;
     if let Some(membership) = Membership::load(&data_dir.join("agent"))? {
         bail!(
-            "--data-dir {}: this machine is a node of the cluster at {}; leave it with `pintle reset` first, or use another machine",
+            "--data-dir {}: this machine is a node of the cluster at {}; restore on a server or on a new machine",
             data_dir.display(),
             membership.joined_at
         );
@@ -340,7 +340,7 @@ fn restore(file: &Path, data_dir: &Path) -> Result<()> {
     say(&format!(
         "restored {} keys of cluster {} as of revision {}; the cluster resumes at revision {}\n\
          Start it with `pintle up` and the previous settings, without --join. On the other \
-         servers, run `pintle reset` and rejoin.",
+         servers, run `pintle member rejoin` before you start them; it keeps their pods and volumes.",
         restored.info.keys, restored.info.cluster_id, restored.info.revision, restored.revision,
     ))
 }
@@ -382,8 +382,8 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> Result<()> {
          all data up to revision {} and resumes at revision {}\n\
          Removed members: {}.\n\
          Backup of the previous data: {}; delete it once the cluster is healthy.\n\
-         Start the server as usual, run `kubectl delete node` for the lost servers, and join new \
-         ones.",
+         Start the server as usual. On a former member that still exists, run `pintle member rejoin` \
+         before you start it; for a machine that is gone, run `kubectl delete node`.",
         recovered.was,
         recovered.member_id,
         recovered.cluster_id,

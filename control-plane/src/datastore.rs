@@ -68,7 +68,7 @@ pub enum DatastoreError {
     },
     /// The data directory belongs to a cluster that is not in this etcd.
     #[error(
-        "--datastore {address}: it contains {found}, but --data-dir {} belongs to cluster {expected}, which was stored in {before}; pass that etcd's address, restore it with `etcdctl snapshot restore`, or leave that cluster with `pintle reset`", data_dir.display()
+        "--datastore {address}: it contains {found}, but --data-dir {} belongs to cluster {expected}, which was stored in {before}; pass that etcd's address, restore it with `etcdctl snapshot restore`, or leave that cluster with `pintle reset`, which deletes this machine's volumes", data_dir.display()
     )]
     OtherCluster {
         /// What was asked for.

@@ -12,11 +12,14 @@ use pintle_pki::{Pki, clock};
 use pintle_proto::admin::SecretsAction;
 use pintle_proto::node::server_join_server::ServerJoin;
 use pintle_proto::node::{ClusterSettings, JoinServerRequest, JoinServerResponse};
+use pintle_session::caller::unavailable;
 use pintle_session::node_keys::{ClaimError, NodeKeys};
 use pintle_session::version_skew::{self, PROGRAM_VERSION};
+use pintle_store::Store;
 use pintle_util::error::chain;
 use tonic::{Request, Response, Status};
 
+use crate::api_servers;
 use crate::cidr::ClusterCidr;
 use crate::config::is_dns_subdomain;
 use crate::encryption::{self, Encryption};
@@ -72,10 +75,12 @@ impl ServerJoin for ServerJoiner {
         if request.node_name == self.own_node {
             return Err(refused_name(ClaimError::Taken(request.node_name)));
         }
-        self.keys
-            .claim_for_server(&request.node_name, address, clock::now())
-            .await
-            .map_err(refused_name)?;
+        if !Box::pin(self.is_returning(&request, address)).await? {
+            self.keys
+                .claim_for_server(&request.node_name, address, clock::now())
+                .await
+                .map_err(refused_name)?;
+        }
         let joins = self
             .state
             .add_member(&address.to_string())
@@ -104,6 +109,40 @@ impl ServerJoin for ServerJoiner {
 }
 
 impl ServerJoiner {
+    /// Whether the machine keeps a Node that it had before a restore or its removal. A server token grants
+    /// the cluster's keys, so this guards against mistakes and needs no proof.
+    async fn is_returning(
+        &self,
+        request: &JoinServerRequest,
+        address: SocketAddr,
+    ) -> Result<bool, Status> {
+        let store = self.state.datastore();
+        let key = request.node_key_hash[..].try_into().ok();
+        // Servers on one host share their address.
+        let ip = request
+            .node_ip
+            .parse()
+            .ok()
+            .filter(|_| !self.is_loopback_only);
+        let is_own = self.keys.belongs_to(&request.node_name, key, ip).await;
+        if !is_own.map_err(unavailable)? {
+            return Ok(false);
+        }
+        // A copy of a running server's disk has its key too.
+        let servers = api_servers::others(&store, "").await;
+        let mut servers = servers.map_err(|error| Status::unavailable(chain(&error)))?;
+        servers.retain(|(_, server)| server.node == request.node_name);
+        let members = store.own().map(Store::members).unwrap_or_default();
+        let mut elsewhere = members
+            .iter()
+            .filter(|it| it.address.parse() != Ok(address));
+        Ok(!elsewhere.any(|it| {
+            servers
+                .iter()
+                .any(|(_, server)| server.server.parse() == Ok(it.id))
+        }))
+    }
+
     /// What needs no look at the cluster's state.
     fn check(&self, request: &JoinServerRequest) -> Result<SocketAddr, Status> {
         if !is_dns_subdomain(&request.node_name) {

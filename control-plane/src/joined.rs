@@ -57,7 +57,7 @@ pub enum JoinedError {
         source: io::Error,
     },
     /// The file holds something else.
-    #[error("{path} is corrupt; restore it from a backup, or run `pintle reset` and rejoin", path = path.display())]
+    #[error("{path} is corrupt; restore it from a backup, or run `pintle member remove` on another server and `pintle member rejoin` here", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -151,37 +151,46 @@ impl Joined {
         files::write_secret(&path, &text).map_err(|source| JoinedError::Access { path, source })
     }
 
+    /// Writes the file and the cluster's keys into a directory that is being built.
+    pub(crate) fn write_with_keys(
+        &self,
+        answer: &JoinServerResponse,
+        directory: &Path,
+    ) -> Result<(), JoinedError> {
+        let keys = directory.join("pki");
+        files::create_private_directory(&keys).map_err(access(&keys))?;
+        self.write_to(directory)?;
+        for (name, contents) in [
+            ("ca.pem", &answer.ca_pem),
+            ("service-account.key", &answer.service_account_key_pem),
+        ] {
+            let path = keys.join(name);
+            files::write_secret(&path, contents.as_bytes()).map_err(access(&path))?;
+        }
+        Ok(())
+    }
+
     /// Keeps it with the keys that are in its answer, all of it or nothing.
     pub fn keep(&self, answer: &JoinServerResponse, data_dir: &Path) -> Result<(), JoinedError> {
         let unfinished = data_dir.join(UNFINISHED);
-        let access = |path: &Path| {
-            let path = path.to_owned();
-            move |source| JoinedError::Access { path, source }
-        };
         match std::fs::remove_dir_all(&unfinished) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(access(&unfinished)(error));
             }
             _ => {}
         }
-        let keys = unfinished.join("pki");
         files::create_private_directory(&unfinished).map_err(access(&unfinished))?;
-        files::create_private_directory(&keys).map_err(access(&keys))?;
-        self.write_to(&unfinished)?;
-        for (path, contents) in [
-            (keys.join("ca.pem"), answer.ca_pem.as_bytes()),
-            (
-                keys.join("service-account.key"),
-                answer.service_account_key_pem.as_bytes(),
-            ),
-        ] {
-            files::write_secret(&path, contents).map_err(access(&path))?;
-        }
+        self.write_with_keys(answer, &unfinished)?;
         let state = data_dir.join(STATE);
         std::fs::rename(&unfinished, &state)
             .and_then(|()| File::open(data_dir)?.sync_all())
             .map_err(access(&state))
     }
+}
+
+fn access(path: &Path) -> impl FnOnce(io::Error) -> JoinedError + use<> {
+    let path = path.to_owned();
+    move |source| JoinedError::Access { path, source }
 }
 
 /// What is written as text.

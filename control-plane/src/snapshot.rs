@@ -11,6 +11,7 @@
 //! nothing and is simply repeated.
 
 mod place;
+mod rejoin;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ use pintle_pki::{clock, files};
 pub use pintle_store::{Recovered, Restored, SnapshotInfo};
 use pintle_store::{SnapshotFile, StoreError, read_snapshot, recover_member, restore_snapshot};
 use place::Place;
+pub use rejoin::Rejoin;
 use serde::{Deserialize, Serialize};
 
 use crate::cidr::ClusterCidr;

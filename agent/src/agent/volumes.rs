@@ -101,7 +101,7 @@ impl Storage {
             detail,
             hint: hint.to_owned(),
         };
-        let hint = "delete the directory, or create a PersistentVolume with the same name";
+        let hint = "the data is kept, and may be newer than a restored snapshot; to use it, create a PersistentVolume with the same name";
         match self.local.orphans() {
             Ok(orphans) => (orphans.iter())
                 .map(|orphan| check(format!("no PersistentVolume for {orphan}"), hint))

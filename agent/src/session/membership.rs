@@ -43,7 +43,9 @@ pub enum MembershipError {
     #[error(transparent)]
     File(#[from] IdentityError),
     /// It holds something else.
-    #[error("{path} is corrupt; run `pintle reset` and rejoin")]
+    #[error(
+        "{path} is corrupt; move this file away and start the agent with --join, --token and the same --node-name, which keeps its pods and volumes"
+    )]
     Damaged {
         /// The file.
         path: PathBuf,

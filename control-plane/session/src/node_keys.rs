@@ -22,7 +22,7 @@
 //! when it starts, and does not start when a machine of any kind has it.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
@@ -163,6 +163,28 @@ impl NodeKeys {
     ) -> Result<(), ClaimError> {
         let server = Record::of_key(joining(&address.to_string()));
         self.claim_as(node, &server, false, now).await
+    }
+
+    /// Whether `node` is already the node of a machine that joins as a server. A restored snapshot may
+    /// predate the machine's `key`, so its `address` counts too.
+    pub async fn belongs_to(
+        &self,
+        node: &str,
+        key: Option<&KeyHash>,
+        address: Option<IpAddr>,
+    ) -> Result<bool, Status> {
+        let found: Option<Node> = optional(self.client.get(None, node).await)?;
+        let record = self.get(node).await?;
+        if found.is_none() && record.is_none() {
+            return Ok(false);
+        }
+        let addresses = found.and_then(|node| node.status?.addresses);
+        let mut addresses = addresses
+            .iter()
+            .flatten()
+            .filter(|it| it.type_ == "InternalIP");
+        Ok(key.is_some_and(|key| is_known(record.as_ref(), key))
+            || address.is_some_and(|own| addresses.any(|it| it.address.parse() == Ok(own))))
     }
 
     /// Where the servers share an etcd: gives `node`'s name to this one, unless another machine has

@@ -12,12 +12,12 @@ use crate::key_value::{LeaseId, Revision};
 /// What to do about a server whose data is damaged. One of several must not go on with less than it had: the
 /// others count on what it has acknowledged.
 pub(crate) const REPLACE: &str = "with several servers, replace this one: run `pintle member \
-                                  remove` on another and `pintle reset` here, then rejoin; with a \
+                                  remove` on another and `pintle member rejoin` here; with a \
                                   single server, run `pintle snapshot restore`";
 /// As [`REPLACE`], where the damage can be left out.
 pub(crate) const REPLACE_OR_SALVAGE: &str = "with several servers, replace this one: run `pintle \
-                                             member remove` on another and `pintle reset` here, \
-                                             then rejoin; with a single server, run `pintle \
+                                             member remove` on another and `pintle member rejoin` \
+                                             here; with a single server, run `pintle \
                                              snapshot restore`, or create an empty file named \
                                              `salvage` next to the `wal` directory to discard the \
                                              corrupt entries and, at worst, all later ones";
@@ -75,8 +75,8 @@ pub enum StoreError {
     },
     /// The data directory belongs to another cluster or member.
     #[error(
-        "{} belongs to {field} {found}, not {expected}; use a different --data-dir, or erase this \
-         one with `pintle reset`",
+        "{} belongs to {field} {found}, not {expected}; use a different --data-dir, or replace this \
+         member with `pintle member rejoin`",
         path.display()
     )]
     ForeignDirectory {

@@ -374,7 +374,7 @@ pub(crate) fn check_alone(machine: &Machine, identity: &Identity) -> Result<(), 
         (true, true) => format!(
             "member {id} is the only voter, but its learners may have entries that `salvage` \
              would discard: keep the file and run `pintle member recover` to continue without \
-             them; then run `pintle reset` on them and rejoin"
+             them; then run `pintle member rejoin` on them"
         ),
         (false, _) => format!(
             "member {id} is one of several, and the others may depend on entries that `salvage` \

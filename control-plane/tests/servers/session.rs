@@ -1,6 +1,7 @@
 //! A node as the control plane sees it: joins with a token, holds a session, reports, and serves
 //! logs and exec to the real kubectl.
 
+mod holder;
 mod restriction;
 mod storage;
 
@@ -168,7 +169,8 @@ impl Session {
                 self.deltas.push(delta);
             }
             FromServer::OpenStream(stream) => self.streams.push(stream),
-            FromServer::Welcome(_) | FromServer::Servers(_) => panic!("a second greeting"),
+            FromServer::Servers(_) => {}
+            FromServer::Welcome(_) => panic!("a second greeting"),
             FromServer::Piece(_) => panic!("a piece within a message"),
         }
         None
@@ -227,7 +229,7 @@ fn hello(control_plane: &ControlPlane, resume_revision: u64) -> Hello {
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         resume_revision,
         cluster_id: control_plane.settings().cluster_id.clone(),
-        resources: Vec::new(),
+        ..Hello::default()
     }
 }
 
@@ -315,6 +317,7 @@ async fn agents_and_servers_of_other_versions_are_refused() {
         version: "99.0.0".to_owned(),
         raft_address: "127.0.0.1:2380".to_owned(),
         api_port: control_plane.address().port().into(),
+        ..JoinServerRequest::default()
     };
     let joiner = ServerJoinClient::new(channel).join_server(joiner).await;
     for (refused, way_out) in [
@@ -854,7 +857,8 @@ async fn a_server_that_was_removed_sends_its_agents_away() {
         .await
         .unwrap();
     let removed = control_plane.member_id().unwrap();
-    server.control_plane.remove_member(removed).await.unwrap();
+    let members = server.control_plane.membership().unwrap();
+    members.remove(removed, false).await.unwrap();
     let ended = async {
         loop {
             match session.messages.message().await {

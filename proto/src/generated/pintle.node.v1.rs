@@ -42,6 +42,12 @@ pub struct JoinServerRequest {
     /// Port of its API: the same on all servers.
     #[prost(uint32, tag = "5")]
     pub api_port: u32,
+    /// SHA-256 of the public key of the node's certificate, if it has one from this cluster.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub node_key_hash: ::prost::bytes::Bytes,
+    /// The node's InternalIP.
+    #[prost(string, tag = "7")]
+    pub node_ip: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinServerResponse {
@@ -124,6 +130,12 @@ pub struct Hello {
     /// It is sent no others.
     #[prost(string, repeated, tag = "5")]
     pub resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Random for each agent process; tells apart machines that share a key. Empty before 0.3.0.
+    #[prost(string, tag = "6")]
+    pub agent_id: ::prost::alloc::string::String,
+    /// The agent was refused as a duplicate, and waits until the node is unreachable.
+    #[prost(bool, tag = "7")]
+    pub standby: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
