@@ -4,7 +4,7 @@
 pub(crate) mod api;
 pub(crate) mod churn;
 pub(crate) mod fleet;
-mod http;
+pub(crate) mod http;
 mod memory;
 pub(crate) mod net;
 pub(crate) mod node_failure;

@@ -76,6 +76,12 @@ pub(crate) fn run(workspace: &Path) -> Result<Vec<PathBuf>> {
     RECIPES.iter().map(build).collect()
 }
 
+/// The path of the smallest archive.
+pub(crate) fn busybox(workspace: &Path) -> Result<PathBuf> {
+    let [.., busybox] = &RECIPES;
+    build_if_missing(workspace, busybox)
+}
+
 /// The path of an image's archive, which is built on first use.
 pub(crate) fn build_if_missing(workspace: &Path, recipe: &Recipe) -> Result<PathBuf> {
     let target = crate::target_dir(workspace);

@@ -12,6 +12,7 @@
 mod bench;
 mod build;
 mod build_ebpf;
+mod chaos;
 mod cluster;
 mod codegen;
 mod conformance;
@@ -95,6 +96,8 @@ enum Task {
         #[command(subcommand)]
         cluster: Cluster,
     },
+    /// Inject seeded faults into three servers and two workers, and check the cluster's invariants
+    Chaos(chaos::Options),
     /// Run the store's simulation from many seeds
     Sim {
         /// From the first to before the last
@@ -349,6 +352,7 @@ fn run(task: Task) -> Result<()> {
         Task::Cluster {
             cluster: Cluster::Down,
         } => cluster::down(&workspace),
+        Task::Chaos(options) => chaos::run(&workspace, options),
         Task::Sim { seeds, jobs } => sim::run(&workspace, &sim::seeds(&seeds)?, jobs),
         Task::Images => images::run(&workspace).map(drop),
         Task::Fuzz {

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use cargo_metadata::Message;
 use clap::ValueEnum;
 
-use crate::{build, build_ebpf, images, operators, released, setup, target_dir, tidy, vm};
+use crate::{build, build_ebpf, chaos, images, operators, released, setup, target_dir, tidy, vm};
 use parts::Part;
 use report::Report;
 
@@ -125,11 +125,14 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
 
     let mut report = Report::default();
     let mut run = |targets: &[&str]| nextest(workspace, options, targets, &env, &mut report);
-    let outcome = step("tests", || match &selection {
+    let mut outcome = step("tests", || match &selection {
         Some(targets) => run(targets),
         None if !options.includes(Part::Default) => run(&PRODUCT),
         None => run(&XTASK).and_then(|()| run(&PRODUCT)),
     });
+    if options.full && selection.is_none() && options.includes(Part::Chaos) {
+        outcome = outcome.and(step("chaos", || chaos::run_short(workspace, &pintle)));
+    }
     // As one failed test does not stop the others, it does not stop the VMs.
     let vms = || {
         if options.quick || selection.is_some() {

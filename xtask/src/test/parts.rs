@@ -16,6 +16,8 @@ pub(crate) enum Part {
     Programs,
     /// Upgrades from the last and the first release
     Upgrade,
+    /// A short seed of `cargo xtask chaos`
+    Chaos,
     /// The data path, isolation and limits on both kernels
     Kernels,
     /// cgroups, workloads and the upgrade under systemd
@@ -38,7 +40,7 @@ impl Part {
             Self::Long => ignored(&format!("not ({PROGRAMS} | {UPGRADE})")),
             Self::Programs => ignored(PROGRAMS),
             Self::Upgrade => ignored(UPGRADE),
-            Self::Kernels | Self::Systemd | Self::Package => None,
+            Self::Chaos | Self::Kernels | Self::Systemd | Self::Package => None,
         }
     }
 

@@ -1,0 +1,123 @@
+//! `cargo xtask chaos`: three servers and two workers under a seeded schedule of faults. See docs/chaos.md.
+//!
+//! A `trial` injects the `faults` of a `schedule` into a `cluster`, while `client`s record what they observe. Each of
+//! the `invariants` then judges its part of that record.
+
+mod client;
+mod cluster;
+mod faults;
+mod invariants;
+mod schedule;
+mod timeline;
+mod trial;
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{command, images, released, setup, sim, target_dir};
+use cluster::Programs;
+use schedule::Kind;
+
+#[derive(clap::Args, Default)]
+pub(crate) struct Options {
+    /// The seed of the schedule; random by default
+    #[arg(long, value_name = "N", conflicts_with = "seeds")]
+    seed: Option<u32>,
+    /// Several seeds, from the first to before the last
+    #[arg(long, value_name = "A..B", value_parser = sim::seeds)]
+    seeds: Option<Range<u64>>,
+    /// Faults per seed
+    #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..))]
+    faults: u16,
+    /// Only these kinds of faults
+    #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
+    kinds: Vec<Kind>,
+    /// Seeds that run side by side
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: u8,
+    /// A binary built before, instead of a fresh release build
+    #[arg(long, value_name = "FILE")]
+    pintle: Option<PathBuf>,
+    /// Print the schedules and run nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The short seed of `cargo xtask test --full`.
+pub(crate) fn run_short(workspace: &Path, pintle: &Path) -> Result<()> {
+    let options = Options {
+        seed: Some(1),
+        faults: 5,
+        jobs: 1,
+        pintle: Some(pintle.to_owned()),
+        ..Options::default()
+    };
+    run(workspace, options)
+}
+
+pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
+    let seed = u64::from(options.seed.unwrap_or_else(|| fastrand::u32(..)));
+    let seeds = options.seeds.unwrap_or(seed..seed + 1);
+    let plan = |seed| schedule::generate(seed, options.faults.into(), &options.kinds);
+    if options.dry_run {
+        for seed in seeds {
+            for fault in plan(seed) {
+                println!("seed {seed}: {fault}");
+            }
+        }
+        return Ok(());
+    }
+    ensure!(command::is_root(), "cargo xtask chaos needs root");
+    setup::require(&[
+        ("ip", "iproute2"),
+        ("nft", "nftables"),
+        ("mkfs.ext4", "e2fsprogs"),
+        ("faketime", "faketime"),
+        ("openssl", "openssl"),
+    ])?;
+    let current = crate::binary(workspace, options.pintle)?;
+    let upgrades = seeds.clone().any(|it| plan(it)[0].kind == Kind::Upgrade);
+    let programs = Programs {
+        current: current
+            .canonicalize()
+            .with_context(|| format!("failed to find {}", current.display()))?,
+        released: upgrades
+            .then(|| released::binary(workspace, &released::LAST))
+            .transpose()?,
+        image: images::busybox(workspace)?,
+    };
+
+    let count = seeds.end - seeds.start;
+    let (queue, failed) = (Mutex::new(seeds), Mutex::new(Vec::new()));
+    let next = || lock(&queue).next();
+    thread::scope(|scope| {
+        for _ in 0..options.jobs {
+            scope.spawn(|| {
+                while let Some(seed) = next() {
+                    let dir = target_dir(workspace).join(format!("chaos/{seed}"));
+                    if let Err(error) = trial::run(seed, &plan(seed), &programs, &dir) {
+                        println!("seed {seed} FAILED: {error:#}; see {}", dir.display());
+                        lock(&failed).push(seed);
+                    }
+                }
+            });
+        }
+    });
+    let failed = lock(&failed);
+    ensure!(
+        failed.is_empty(),
+        "{} of {count} seeds failed: {failed:?}",
+        failed.len()
+    );
+    println!("{count} of {count} seeds passed");
+    Ok(())
+}
+
+/// A thread's panic is reported when it is joined.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,224 @@
+//! The machines of a seed, and what an operator does with them.
+
+use std::fs;
+use std::io::{self, Seek as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use pintle_lab::{Instance, Lan, Machine, Nic, Wait, cgroup};
+use serde_json::Value;
+
+use super::client::{HOSTS, NAMES, SERVERS, Site, address, api_address, text};
+
+const DISK_MIB: u32 = 1024;
+/// Evictions follow a node's failure at once, and disk pressure ends with its cause.
+const NODE_CONFIG: &str = "dataPathMemory: 8Mi\nevictionPressureTransitionPeriod: 1s\n";
+const SERVER_CONFIG: &str = "loadBalancerRanges: [198.18.0.224/29]
+defaultNotReadyTolerationSeconds: 2
+defaultUnreachableTolerationSeconds: 2";
+
+pub(crate) struct Programs {
+    pub(crate) current: PathBuf,
+    /// The last release, if any schedule upgrades from it.
+    pub(crate) released: Option<PathBuf>,
+    pub(crate) image: PathBuf,
+}
+
+pub(crate) struct Node {
+    pub(crate) machine: Machine,
+    /// For the next start.
+    pub(crate) binary: PathBuf,
+    pub(crate) daemon: Option<Child>,
+}
+
+/// A running container, as its environment names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Container {
+    pub(crate) pod: String,
+    pub(crate) uid: String,
+    pub(crate) ip: String,
+}
+
+impl Node {
+    pub(crate) fn instance(&self) -> Instance {
+        self.machine.pintle(&self.binary)
+    }
+
+    /// Whether a `pintle` command succeeded, and its output. An error means that it hung.
+    pub(crate) fn try_pintle(&self, args: &[&str], timeout: Duration) -> Result<(bool, String)> {
+        let mut output = tempfile::tempfile()?;
+        let mut command = self.instance().command(args);
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output.try_clone()?);
+        let mut child = command.spawn()?;
+        let what = format!("pintle {} on {}", args.join(" "), self.machine.name());
+        let status = Wait::up_to(timeout).retry(&what, || child.try_wait()?.context("it hangs"));
+        // Without waiting: a stalled disk delays the signal.
+        child.kill()?;
+        output.rewind()?;
+        Ok((status?.success(), io::read_to_string(output)?))
+    }
+
+    pub(crate) fn pintle(&self, args: &[&str]) -> Result<String> {
+        let (is_ok, output) = self.try_pintle(args, Wait::TIMEOUT)?;
+        ensure!(
+            is_ok,
+            "pintle {} failed on {}: {}",
+            args.join(" "),
+            self.machine.name(),
+            output.trim()
+        );
+        Ok(output)
+    }
+
+    pub(crate) fn members(&self) -> Result<Vec<Value>> {
+        Ok(serde_json::from_str(
+            &self.pintle(&["member", "list", "-o", "json"])?,
+        )?)
+    }
+
+    /// Kills the daemon. Its pods keep running.
+    pub(crate) fn kill(&mut self) -> Result<()> {
+        if let Some(mut daemon) = self.daemon.take() {
+            daemon.kill()?;
+            daemon.wait()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn wait_ready(&mut self) -> Result<()> {
+        let instance = self.instance();
+        let waited = instance.wait_ready(self.daemon.as_mut().context("no daemon")?);
+        // The error holds the whole log, which is kept anyway.
+        ensure!(
+            waited.is_ok(),
+            "{} did not start: {}",
+            self.machine.name(),
+            self.last_log_line()
+        );
+        Ok(())
+    }
+
+    pub(crate) fn last_log_line(&self) -> String {
+        self.instance()
+            .log()
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .to_owned()
+    }
+
+    /// According to the kernel, whatever the node reports.
+    pub(crate) fn containers(&self) -> Vec<Container> {
+        let of_process = |pid: &str| {
+            let environment = fs::read_to_string(format!("/proc/{pid}/environ")).ok()?;
+            let get = |key: &str| {
+                environment
+                    .split('\0')
+                    .find_map(|it| it.strip_prefix(key))
+                    .map(str::to_owned)
+            };
+            Some(Container {
+                pod: get("CHAOS_POD=")?,
+                uid: get("CHAOS_UID=")?,
+                ip: get("CHAOS_IP=")?,
+            })
+        };
+        cgroup::walk(self.machine.cgroup())
+            .iter()
+            .filter(|it| !it.ends_with("host"))
+            .filter_map(|it| {
+                fs::read_to_string(it.join("cgroup.procs"))
+                    .ok()?
+                    .lines()
+                    .find_map(of_process)
+            })
+            .collect()
+    }
+}
+
+pub(crate) struct Cluster {
+    pub(crate) lan: Lan,
+    /// In the order of [`NAMES`].
+    pub(crate) nodes: Vec<Node>,
+}
+
+impl Cluster {
+    /// Machines on which nothing runs yet.
+    pub(crate) fn new(binary: &Path) -> Result<Self> {
+        let (lan, mut nodes) = (Lan::new()?, Vec::new());
+        for (name, host) in NAMES.into_iter().zip(HOSTS) {
+            let mut machine = Machine::on(&lan, name, [Nic::new(0, host)])?;
+            machine.set_hostname(name);
+            // Only a process that starts with an offset follows later ones.
+            machine.set_clock(0)?;
+            machine.disk().use_ext4(DISK_MIB)?;
+            nodes.push(Node {
+                machine,
+                binary: binary.to_owned(),
+                daemon: None,
+            });
+        }
+        Ok(Self { lan, nodes })
+    }
+
+    /// Starts all nodes, gives the clients their credentials and creates the workloads.
+    pub(crate) fn bootstrap(&mut self, site: &Site, image: &Path) -> Result<()> {
+        for at in 0..NAMES.len() {
+            self.start(at, (at > 0).then_some(at.saturating_sub(SERVERS)))?;
+            self.nodes[at].wait_ready()?;
+            self.nodes[at].pintle(&["image", "import", &image.to_string_lossy()])?;
+        }
+        let kubeconfig = fs::read_to_string(self.nodes[0].instance().kubeconfig())?;
+        let kubeconfig: Value = serde_saphyr::from_str(&kubeconfig)?;
+        let pem = |key: &str| BASE64_STANDARD.decode(text(&kubeconfig["users"][0]["user"][key]));
+        let identity = [pem("client-certificate-data")?, pem("client-key-data")?];
+        fs::write(site.machine.dir().join("admin.pem"), identity.join(&b'\n'))?;
+
+        let workloads: Vec<(String, Value)> =
+            serde_saphyr::from_str(include_str!("workloads.yaml"))?;
+        let mut client = site.client(0);
+        for (path, object) in workloads {
+            client.create(&path, &object).context(path)?;
+        }
+        Ok(())
+    }
+
+    /// Starts a daemon, which joins `via` another server if that is given. Does not wait, since it may need a quorum.
+    pub(crate) fn start(&mut self, at: usize, via: Option<usize>) -> Result<()> {
+        let (role, config) = if at < SERVERS {
+            ("server", format!("bind: {}\n{SERVER_CONFIG}", address(at)))
+        } else {
+            ("agent", "nodeLabels: {role: agent}".to_owned())
+        };
+        let instance = self.nodes[at].instance();
+        let mut daemon = instance.daemon(&[role], &format!("{NODE_CONFIG}{config}"))?;
+        if let Some(via) = via {
+            let server = self.nodes[via].instance();
+            Wait::default().retry("a join token", || {
+                server.invite(&mut daemon, role, &api_address(via))
+            })?;
+        }
+        self.nodes[at].daemon = Some(instance.spawn(daemon)?);
+        Ok(())
+    }
+
+    pub(crate) fn leader(&self) -> Result<usize> {
+        Wait::default().retry("a leader", || {
+            let members = self.nodes[0].members()?;
+            let leads = |at: &usize| member(&members, *at).is_some_and(|it| it["leader"] == true);
+            (0..SERVERS).find(leads).context("no member leads")
+        })
+    }
+}
+
+/// A server's entry in the output of `pintle member list`.
+pub(crate) fn member(members: &[Value], server: usize) -> Option<&Value> {
+    let raft = format!("{}:2380", address(server));
+    members.iter().find(|it| it["address"] == raft)
+}

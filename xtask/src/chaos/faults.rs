@@ -1,0 +1,174 @@
+//! Injecting and healing each kind of fault.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use pintle_lab::Wait;
+use serde_json::json;
+
+use super::client::{NAMES, SERVERS, Site, api_address};
+use super::cluster::{Cluster, member};
+use super::schedule::{Fault, Kind, Target};
+use crate::bench::http::Request;
+use crate::command::output;
+
+/// A fault with the machines that it hits.
+pub(crate) struct Active {
+    pub(crate) fault: Fault,
+    pub(crate) victims: Vec<usize>,
+    /// Another server than the first victim: the far end of a partial partition, and the operator's.
+    pub(crate) peer: usize,
+}
+
+impl Active {
+    pub(crate) fn new(fault: Fault, leader: usize) -> Self {
+        let follower = (leader + 1 + fault.pick) % SERVERS;
+        let victims = match fault.target {
+            Target::Leader => vec![leader],
+            Target::Follower => vec![follower],
+            Target::Worker => vec![SERVERS + fault.pick],
+            Target::Majority => vec![leader, follower],
+            Target::Servers => (0..SERVERS).collect(),
+        };
+        let peer = (victims[0] + 1 + fault.pick) % SERVERS;
+        Self {
+            fault,
+            victims,
+            peer,
+        }
+    }
+
+    pub(crate) fn inject(&self, cluster: &mut Cluster, site: &Site) -> Result<()> {
+        if self.fault.kind == Kind::PowerLoss {
+            // All lose power at the same instant.
+            for at in &self.victims {
+                cluster.nodes[*at].machine.pause(true)?;
+            }
+        }
+        for &at in &self.victims {
+            let (node, lan, name) = (&mut cluster.nodes[at], &cluster.lan, NAMES[at]);
+            let others: Vec<_> = NAMES.into_iter().filter(|it| *it != name).collect();
+            match self.fault.kind {
+                Kind::Kill | Kind::Replace | Kind::Restore => node.kill()?,
+                Kind::Pause => node.machine.pause(true)?,
+                Kind::Partition => lan.partition(&[name], &others)?,
+                Kind::OneWay if self.fault.offset < 0 => others
+                    .iter()
+                    .try_for_each(|it| lan.drop_packets(it, name))?,
+                Kind::OneWay => others
+                    .iter()
+                    .try_for_each(|it| lan.drop_packets(name, it))?,
+                Kind::PartialPartition => lan.partition(&[name], &[NAMES[self.peer]])?,
+                Kind::PowerLoss => {
+                    node.machine.power_off()?;
+                    node.kill()?;
+                }
+                Kind::FullDisk if at < SERVERS => self.exhaust(cluster, site)?,
+                Kind::FullDisk => node.machine.disk().fill()?,
+                Kind::StalledDisk => node.machine.disk().stall(true)?,
+                Kind::ClockJump => node.machine.set_clock(self.fault.offset)?,
+                Kind::Upgrade => {
+                    let mut daemon = node.daemon.take().context("no daemon")?;
+                    kill(Pid::from_raw(daemon.id().try_into()?), Signal::SIGTERM)?;
+                    Wait::default()
+                        .retry("the daemon's exit", || daemon.try_wait()?.context(name))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills a server's disk, and then the space that its store has preallocated, until it refuses writes.
+    fn exhaust(&self, cluster: &Cluster, site: &Site) -> Result<()> {
+        let at = self.victims[0];
+        let mut client = site.client(at);
+        let mut refusals = 0;
+        Wait::default().retry("the full server to refuse writes", || {
+            cluster.nodes[at].machine.disk().fill()?;
+            let data = format!("{:08}", site.number()).repeat(100_000);
+            let patch = Request::patch(
+                "/api/v1/namespaces/default/configmaps/bulk",
+                &json!({"data": {"bulk": data}}),
+            );
+            refusals = if client.call(&patch).is_ok() {
+                0
+            } else {
+                refusals + 1
+            };
+            (refusals > 1).then_some(()).context("it accepts them")
+        })
+    }
+
+    /// A restore reads `snapshot`.
+    pub(crate) fn heal(&self, cluster: &mut Cluster, snapshot: &Path) -> Result<()> {
+        for &at in &self.victims {
+            let machine = &mut cluster.nodes[at].machine;
+            match self.fault.kind {
+                Kind::Kill | Kind::Upgrade => cluster.start(at, None)?,
+                Kind::Pause => machine.pause(false)?,
+                Kind::Partition | Kind::OneWay | Kind::PartialPartition => cluster.lan.heal()?,
+                Kind::PowerLoss => {
+                    machine.power_on()?;
+                    cluster.start(at, None)?;
+                }
+                Kind::FullDisk => machine.disk().free()?,
+                Kind::StalledDisk => machine.disk().stall(false)?,
+                Kind::ClockJump => machine.set_clock(0)?,
+                Kind::Replace => replace(cluster, at, self.peer)?,
+                Kind::Restore => return restore(cluster, self.peer, snapshot),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The steps of docs/clusters.md, for a stopped server.
+fn replace(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
+    let operator = &cluster.nodes[via];
+    Wait::default().retry("the member's removal", || {
+        match member(&operator.members()?, at) {
+            Some(it) => operator
+                .pintle(&["member", "remove", &it["id"].to_string()])
+                .map(drop),
+            None => Ok(()),
+        }
+    })?;
+    rejoin(cluster, at, via)
+}
+
+/// The steps of docs/backup-and-upgrade.md, for stopped servers.
+fn restore(cluster: &mut Cluster, first: usize, snapshot: &Path) -> Result<()> {
+    fs::remove_dir_all(
+        cluster.nodes[first]
+            .machine
+            .dir()
+            .join("data/control-plane"),
+    )?;
+    cluster.nodes[first].pintle(&["snapshot", "restore", &snapshot.to_string_lossy()])?;
+    cluster.start(first, None)?;
+    cluster.nodes[first].wait_ready()?;
+    (0..SERVERS)
+        .filter(|at| *at != first)
+        .try_for_each(|at| rejoin(cluster, at, first))
+}
+
+fn rejoin(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
+    let token = output(
+        &mut cluster.nodes[via]
+            .instance()
+            .command(&["token", "create", "--role", "server"]),
+    )?;
+    cluster.nodes[at].pintle(&[
+        "member",
+        "rejoin",
+        "--join",
+        &api_address(via),
+        "--token",
+        token.trim(),
+    ])?;
+    cluster.start(at, None)?;
+    cluster.nodes[at].wait_ready()
+}

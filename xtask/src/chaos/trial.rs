@@ -1,0 +1,300 @@
+//! One seed: starts the cluster and its clients, takes it through the faults and reports the verdicts.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{PoisonError, RwLock};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use fastrand::Rng;
+use pintle_lab::{Machine, Nic, Wait};
+use serde_json::json;
+
+use super::client::{NAMES, SERVERS, Site};
+use super::cluster::{Cluster, Programs};
+use super::faults::Active;
+use super::invariants::{Record, bystanders, convergence, exclusivity, leaks, revocation, status};
+use super::lock;
+use super::schedule::{Fault, Kind};
+use super::timeline::Timeline;
+use crate::bench::http::{JSON, Request};
+
+/// Between two rounds of `pintle status` during a fault.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Writes the timeline to `dir`, and after a failure also the logs and observations.
+pub(super) fn run(seed: u64, faults: &[Fault], programs: &Programs, dir: &Path) -> Result<()> {
+    if dir.exists() {
+        fs::remove_dir_all(dir)?;
+    }
+    fs::create_dir_all(dir)?;
+    let released = programs
+        .released
+        .as_ref()
+        .filter(|_| faults[0].kind == Kind::Upgrade);
+    let cluster = Cluster::new(released.unwrap_or(&programs.current))?;
+    let site = Site {
+        machine: Machine::on(&cluster.lan, "client", [Nic::new(0, 100)])?,
+        timeline: Timeline::create(seed, &dir.join("timeline"))?,
+        is_current: [released.is_none(); SERVERS].map(AtomicBool::new),
+        numbers: AtomicU32::new(1),
+    };
+    let (record, running) = (Record::default(), RwLock::new(true));
+    let mut trial = Trial {
+        cluster,
+        site: &site,
+        record: &record,
+        running: &running,
+        programs,
+        rng: Rng::with_seed(seed),
+    };
+    let outcome = trial.judge(faults);
+    if outcome.is_err()
+        && let Err(error) = trial.keep_evidence(dir)
+    {
+        site.timeline
+            .note(format!("failed to keep the logs: {error:#}"));
+    }
+    outcome
+}
+
+struct Trial<'a> {
+    cluster: Cluster,
+    site: &'a Site,
+    record: &'a Record,
+    /// Clients hold a read lock for each step, so the write lock suspends them. False ends them.
+    running: &'a RwLock<bool>,
+    programs: &'a Programs,
+    rng: Rng,
+}
+
+/// Ends the clients, also after a panic.
+struct StopOnDrop<'a>(&'a RwLock<bool>);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = false;
+    }
+}
+
+impl Trial<'_> {
+    fn judge(&mut self, faults: &[Fault]) -> Result<()> {
+        let (site, record, running) = (self.site, self.record, self.running);
+        self.cluster.bootstrap(site, &self.programs.image)?;
+        self.converge()?;
+        let schedule = thread::scope(|scope| -> Result<()> {
+            let _stop = StopOnDrop(running);
+            for (pause, mut step) in record.clients(site) {
+                scope.spawn(move || {
+                    while let Ok(guard) = running.read()
+                        && *guard
+                    {
+                        // A step records what matters of its failure.
+                        let _expected_during_faults = step();
+                        drop(guard);
+                        thread::sleep(pause.mul_f64(0.5 + fastrand::f64()));
+                    }
+                });
+            }
+            for (number, fault) in (1..).zip(faults) {
+                self.apply(*fault, &format!("fault {number}/{}: {fault}", faults.len()))?;
+            }
+            // A very short schedule ends before the first revocation is due.
+            Wait::default().until("a use of a revoked token", || {
+                revocation::is_exercised(&lock(&record.revocation))
+            })
+        });
+        // A cluster that did not converge gets only the time to finish the clients' last requests.
+        let timeout = if schedule.is_ok() {
+            convergence::LIMIT
+        } else {
+            Duration::from_secs(15)
+        };
+        let last_reads = record.finish(site, Wait::up_to(timeout));
+
+        let steps = [("schedule", schedule), ("final reads", last_reads)];
+        let steps = steps.map(|(name, result)| (name, result.map(|()| "complete".to_owned())));
+        let mut failed = Vec::new();
+        for (name, verdict) in steps.into_iter().chain(record.verdicts()) {
+            match verdict {
+                Ok(counts) => site.timeline.note(format!("ok      {name}: {counts}")),
+                Err(error) => {
+                    site.timeline.note(format!("FAILED  {name}: {error:#}"));
+                    failed.push(name);
+                }
+            }
+        }
+        ensure!(failed.is_empty(), failed.join(", "));
+        Ok(())
+    }
+
+    fn apply(&mut self, fault: Fault, title: &str) -> Result<()> {
+        let mut active = Active::new(fault, self.cluster.leader()?);
+        match fault.kind {
+            Kind::Upgrade => (0..NAMES.len()).try_for_each(|at| {
+                self.cluster.nodes[at]
+                    .binary
+                    .clone_from(&self.programs.current);
+                active.victims = vec![at];
+                self.endure(&active, title)?;
+                if let Some(is_current) = self.site.is_current.get(at) {
+                    is_current.store(true, Ordering::Relaxed);
+                }
+                Ok(())
+            }),
+            Kind::Restore => self.restore(&active, title),
+            _ => {
+                // The fault meets pods that are stopping and starting.
+                self.delete_pods();
+                thread::sleep(Duration::from_millis(self.rng.u64(..2500)));
+                self.endure(&active, title)
+            }
+        }
+    }
+
+    /// A restore undoes acknowledged writes by design, so the clients make none between the snapshot and its end.
+    fn restore(&mut self, active: &Active, title: &str) -> Result<()> {
+        const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+        let _suspended = self.running.write();
+        self.site
+            .timeline
+            .note("saving a snapshot, then replacing pods");
+        let snapshot = self.site.machine.dir().join("snapshot");
+        self.cluster.nodes[0].pintle(&["snapshot", "save", &snapshot.to_string_lossy()])?;
+        self.site
+            .client(0)
+            .create(CONFIG_MAPS, &json!({"metadata": {"name": "undone"}}))?;
+        self.delete_pods();
+        self.converge()?;
+        self.endure(active, title)?;
+        let (code, _) = self
+            .site
+            .client(0)
+            .exchange(&Request::get(format!("{CONFIG_MAPS}/undone"), JSON))?;
+        ensure!(
+            code == 404,
+            "status {code} for an object that is newer than the restored snapshot"
+        );
+        Ok(fs::remove_file(snapshot)?)
+    }
+
+    fn delete_pods(&mut self) {
+        let mut client = self.site.client(0);
+        for pod in [
+            format!("db-{}", self.rng.u8(..5)),
+            format!("roaming-{}", self.rng.u8(..3)),
+        ] {
+            if let Err(error) = client.delete(&format!("/api/v1/namespaces/default/pods/{pod}")) {
+                self.site
+                    .timeline
+                    .note(format!("  failed to delete {pod}: {error:#}"));
+            }
+        }
+    }
+
+    /// Injects a fault, observes the machines while it lasts, heals it and waits for convergence.
+    fn endure(&mut self, active: &Active, title: &str) -> Result<()> {
+        let (site, record) = (self.site, self.record);
+        let timeline = &site.timeline;
+        let mut names: Vec<_> = active.victims.iter().map(|at| NAMES[*at]).collect();
+        names.extend((active.fault.kind == Kind::PartialPartition).then_some(NAMES[active.peer]));
+        timeline.note(format!("{title}: {}", names.join(", ")));
+        let began = timeline.now();
+        active.inject(&mut self.cluster, site)?;
+        let end = timeline.now() + active.fault.duration;
+        while timeline.now() < end {
+            if active.fault.kind == Kind::FullDisk {
+                // Evictions free some space.
+                self.cluster.nodes[active.victims[0]]
+                    .machine
+                    .disk()
+                    .fill()?;
+            }
+            status::sample(&record.status, &self.cluster, timeline, Some(active));
+            exclusivity::sample_containers(&record.exclusivity, &self.cluster, timeline);
+            thread::sleep(end.saturating_sub(timeline.now()).min(SAMPLE_INTERVAL));
+        }
+        active.heal(&mut self.cluster, &site.machine.dir().join("snapshot"))?;
+        timeline.note("  healed");
+        let converged = self.converge();
+        if let [victim @ 0..SERVERS] = active.victims[..] {
+            bystanders::add_fault(&record.bystanders, victim, began..timeline.now());
+        }
+        converged
+    }
+
+    /// Returns as soon as the cluster has converged, nothing is left over and `pintle status` passes everywhere.
+    fn converge(&mut self) -> Result<()> {
+        let (site, record) = (self.site, self.record);
+        let (timeline, healed) = (&site.timeline, site.timeline.now());
+        let mut clients: Vec<_> = (0..SERVERS).map(|at| site.client(at)).collect();
+        let mut last_obstacle = String::new();
+        loop {
+            for node in &mut self.cluster.nodes {
+                if let Some(status) = node.daemon.as_mut().context("no daemon")?.try_wait()? {
+                    bail!(
+                        "pintle on {} ended ({status}): {}",
+                        node.machine.name(),
+                        node.last_log_line()
+                    );
+                }
+            }
+            // After a restore, a pod of the snapshot may start while its successor still stops on another node.
+            if self.running.try_read().is_ok() {
+                exclusivity::sample_containers(&record.exclusivity, &self.cluster, timeline);
+            }
+            let is_last_attempt = timeline.now() >= healed + convergence::LIMIT;
+            let state = convergence::observe(&self.cluster, &mut clients);
+            let waited = timeline.now().saturating_sub(healed);
+            lock(&record.convergence).insert(
+                healed,
+                (waited, state.as_ref().err().map(|it| format!("{it:#}"))),
+            );
+            let outcome = state.and_then(|state| {
+                leaks::sample(&record.leaks, &self.cluster, &state, healed)?;
+                ensure!(
+                    status::sample(&record.status, &self.cluster, timeline, None),
+                    "pintle status fails"
+                );
+                Ok(())
+            });
+            let Err(error) = outcome else {
+                timeline.note(format!(
+                    "  converged in {:.1}s{last_obstacle}",
+                    waited.as_secs_f64()
+                ));
+                return Ok(());
+            };
+            ensure!(!is_last_attempt, "a minute after healing: {error:#}");
+            last_obstacle = format!("; last obstacle: {error:#}");
+            thread::sleep(Duration::from_millis(500));
+        }
+    }
+
+    fn keep_evidence(&self, dir: &Path) -> Result<()> {
+        fs::write(dir.join("observations"), format!("{:#?}", self.record))?;
+        for (node, name) in self.cluster.nodes.iter().zip(NAMES) {
+            fs::write(dir.join(format!("{name}.log")), node.instance().log())?;
+            let status = node.try_pintle(&["status"], status::TIMEOUT);
+            fs::write(
+                dir.join(format!("{name}.status")),
+                status.map_or_else(|it| it.to_string(), |it| it.1),
+            )?;
+        }
+        for resource in ["nodes", "pods", "persistentvolumes", "events"] {
+            let list = (0..SERVERS).find_map(|at| {
+                self.site
+                    .client(at)
+                    .get(&format!("/api/v1/{resource}"))
+                    .ok()
+            });
+            fs::write(
+                dir.join(format!("{resource}.json")),
+                format!("{:#}", list.context("no server responds")?),
+            )?;
+        }
+        Ok(())
+    }
+}
