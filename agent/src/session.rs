@@ -21,6 +21,7 @@ pub mod pin;
 mod renewal;
 pub mod requests;
 mod servers;
+mod watchdog;
 
 pub use link::{Link, LinkBuildError, LinkConfig};
 pub use requests::SessionHandle;

@@ -221,6 +221,12 @@ fn a_deleted_node_joins_again_and_may_come_from_another_address() {
     };
 
     node.kubectl("delete node node1");
+    node.wait("an agent that stays unregistered", |node| {
+        node.log().contains("Node node1 was deleted")
+    });
+    node.kubectl_fails("get node node1");
+    node.signal(Signal::SIGTERM);
+    node.up();
     node.wait("another node of the name", |node| {
         let now = node.field("node/node1", "{.metadata.uid}");
         !now.is_empty() && now != uid && is_ready(node)

@@ -4,6 +4,7 @@ use pintle_proto::admin::{Check, Health};
 
 use super::{Agent, certificate, network, shims};
 use crate::node::LinkAddress;
+use crate::node::heartbeat::REGISTRATION;
 
 impl Agent {
     /// What `pintle status` prints about this node.
@@ -14,6 +15,16 @@ impl Agent {
         checks.extend(certificate::check(&inner.config));
         checks.extend(inner.server.lock().upgrade().map(|server| server.check()));
         let report = inner.view.health.now();
+        if let Some(detail) = report.rooms.get(REGISTRATION).filter(|it| !it.is_empty()) {
+            let hint = "restart Pintle on this machine to register it again";
+            checks.push(check(
+                "node",
+                REGISTRATION,
+                Health::Failed,
+                detail.clone(),
+                hint,
+            ));
+        }
         for room in pintle_view::health::ROOMS {
             if is_standalone && room == "dns" {
                 continue;
@@ -111,6 +122,8 @@ impl Agent {
         let (health, detail, hint) = if connected {
             let pods = inner.view.state.pods().len();
             (Health::Ok, format!("connected, {pods} pods"), "")
+        } else if let Some(refusal) = inner.session.refusal() {
+            (Health::Failed, refusal, "")
         } else {
             (
                 Health::Failed,

@@ -3,7 +3,7 @@
 //! Watches the stream of the control plane and the requests of the rooms; changes the local
 //! copy ([`ClusterState`]) and its checkpoint. After a break it tries every server it knows,
 //! again and again with a back-off from 50 ms to 5 s, and asks for what it missed. A server that
-//! cannot serve nodes breaks the session itself, and says why.
+//! cannot serve nodes breaks the session itself, and says why; the [`Watchdog`] covers one that cannot.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -13,15 +13,17 @@ use bytes::Bytes;
 use pintle_proto::node::join_client::JoinClient;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::{
-    AgentMessage, Hello, JoinRequest, OpenStream, Request, Response, ServerMessage, Welcome,
-    agent_message, response, server_message,
+    AgentMessage, Delta, Hello, JoinRequest, OpenStream, Request, Response, ServerMessage, Welcome,
+    agent_message, request, response, server_message,
 };
 use pintle_proto::pieces::Joined;
+use pintle_util::atomic::{self, Durability};
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 use pintle_view::checkpoint::{Checkpoint, CheckpointError};
 use pintle_view::desired::RESOURCES;
 use pintle_view::{Clock, ClusterState, RequestError};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -35,8 +37,20 @@ use super::membership::{Membership, MembershipError};
 use super::renewal;
 use super::requests::{Pending, SessionHandle, StreamRequests};
 use super::servers::Servers;
+use super::watchdog::{RENEWAL_TIMEOUT, Watchdog};
 
 const BACKOFF: Backoff = Backoff::from_millis(50, 5_000);
+/// From connecting to the Welcome. The server may wait for a leader, and probe the previous agent.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Runs a write that follows a failover. If a stalled disk caused that, the write must not take a runtime thread
+/// from the server in this process.
+fn blocking<T>(write: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(write),
+        _ => write(),
+    }
+}
 
 /// Why the session broke or did not come about.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +89,9 @@ pub enum LinkError {
     /// The server did not keep to the protocol.
     #[error("the control plane did not complete the session handshake")]
     NoWelcome,
+    /// The server stores no heartbeats, and there is another one.
+    #[error("the server did not renew the node's Lease within {RENEWAL_TIMEOUT:?}")]
+    Stalled,
 }
 
 /// Why the link cannot be built.
@@ -127,6 +144,14 @@ pub struct Link {
     streams: mpsc::UnboundedSender<OpenStream>,
     channel: watch::Sender<Option<Channel>>,
     next_id: u64,
+    /// Random for each process.
+    agent_id: String,
+    /// Another machine with this identity is the node.
+    is_standby: bool,
+    refusal: watch::Sender<Option<String>>,
+    /// The servers that the cluster listed last; empty before the first session.
+    listed: Vec<String>,
+    watchdog: Watchdog,
 }
 
 impl Link {
@@ -158,9 +183,11 @@ impl Link {
         let (requests, incoming) = mpsc::unbounded_channel();
         let (streams, opened) = mpsc::unbounded_channel();
         let channel = watch::Sender::new(None);
+        let refusal = watch::Sender::new(None);
         let handle = SessionHandle {
             requests,
             channel: channel.subscribe(),
+            refusal: refusal.subscribe(),
         };
         let link = Self {
             config,
@@ -175,6 +202,11 @@ impl Link {
             streams,
             channel,
             next_id: 0,
+            agent_id: format!("{:032x}", rand::random::<u128>()),
+            is_standby: false,
+            refusal,
+            listed: Vec::new(),
+            watchdog: Watchdog::default(),
         };
         Ok((link, handle, opened))
     }
@@ -199,6 +231,12 @@ impl Link {
                 self.servers.works();
             }
             report(&error, backoff);
+            if backoff >= BACKOFF.max && self.listed.is_empty() && self.membership.is_none() {
+                // The server in this process does not become ready, but the others may be.
+                let stored = std::fs::read_to_string(self.servers_file()).unwrap_or_default();
+                self.servers
+                    .set(stored.lines().map(str::to_owned).collect());
+            }
             if !self.servers.fails() {
                 continue;
             }
@@ -214,23 +252,25 @@ impl Link {
         }
     }
 
-    /// One session, from connecting to its end; never `Ok`. Notes when the server took it.
-    async fn session(
+    /// Connects to the current server, and exchanges Hello and Welcome.
+    async fn open(
         &mut self,
-        began: &mut Option<Instant>,
-    ) -> Result<std::convert::Infallible, LinkError> {
+        outgoing: &mpsc::UnboundedSender<AgentMessage>,
+        messages: mpsc::UnboundedReceiver<AgentMessage>,
+    ) -> Result<(Channel, Incoming, Validity), LinkError> {
         let (identity, validity) = self.identify().await?;
         let server = self.servers.current().to_owned();
         let channel = channel::connect(&server, &self.config.ca_pem, Some(&identity)).await?;
-        let (outgoing, messages) = mpsc::unbounded_channel();
         let hello = Hello {
             node_name: self.config.node_name.clone(),
             agent_version: self.config.version.clone(),
             resume_revision: self.checkpoint.resume_revision(&self.state),
             cluster_id: self.cluster_id.value.clone(),
             resources: RESOURCES.map(str::to_owned).into(),
+            agent_id: self.agent_id.clone(),
+            standby: self.is_standby,
         };
-        post(&outgoing, agent_message::Message::Hello(hello))?;
+        post(outgoing, agent_message::Message::Hello(hello))?;
         let mut client = NodeSessionClient::new(channel.clone())
             .max_decoding_message_size(pintle_proto::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(pintle_proto::MAX_MESSAGE_BYTES);
@@ -249,6 +289,11 @@ impl Link {
                 );
                 if is_refused && self.config.bootstrap_token.is_some() {
                     self.identity.forget()?;
+                } else if is_refused || status.code() == Code::AlreadyExists {
+                    self.refusal.send_replace(Some(status.message().to_owned()));
+                }
+                if status.code() == Code::AlreadyExists && !self.is_standby {
+                    self.stand_by();
                 }
                 return Err(LinkError::Stream(Box::new(status)));
             }
@@ -257,21 +302,68 @@ impl Link {
             return Err(LinkError::NoWelcome);
         };
         self.welcome(&welcome);
+        Ok((channel, incoming, validity))
+    }
+
+    /// Gives up the pods and addresses of a node that another machine runs. Volumes keep their data.
+    fn stand_by(&mut self) {
+        self.is_standby = true;
+        // Keeps the storage objects, without which the volumes would be reported as orphans.
+        self.state.set_served(&[]);
+        self.apply(&Delta {
+            snapshot: true,
+            ..Delta::default()
+        });
+    }
+
+    fn apply(&mut self, delta: &Delta) {
+        if !self.state.apply(delta) {
+            return;
+        }
+        let mut append = || self.checkpoint.append(delta, &self.state);
+        let written = if delta.snapshot {
+            blocking(append)
+        } else {
+            append()
+        };
+        if let Err(error) = written {
+            tracing::warn!(%error, source = ?std::error::Error::source(&error), "failed to write the cluster state checkpoint");
+        }
+    }
+
+    /// One session, from connecting to its end; never `Ok`. Notes when the server took it.
+    async fn session(
+        &mut self,
+        began: &mut Option<Instant>,
+    ) -> Result<std::convert::Infallible, LinkError> {
+        let (outgoing, messages) = mpsc::unbounded_channel();
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.open(&outgoing, messages));
+        let (channel, mut incoming, validity) = handshake.await.or(Err(LinkError::NoWelcome))??;
+        (self.is_standby, self.watchdog) = (false, Watchdog::default());
+        self.refusal.send_replace(None);
         *began = Some(Instant::now());
         self.channel.send_replace(Some(channel.clone()));
         let mut renewed = Box::pin(self.renewal(validity, &channel));
         let mut waiting = HashMap::new();
         loop {
+            let deadline = self.watchdog.deadline().filter(|_| self.listed.len() > 1);
             tokio::select! {
+                () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    return Err(LinkError::Stalled);
+                }
                 message = incoming.next() => match message? {
                     Some(message) => self.received(message, &mut waiting),
                     None => return Err(LinkError::Closed),
                 },
                 validity = &mut renewed => {
+                    let validity = validity.map_err(LinkError::Ended)?;
                     renewed = Box::pin(self.renewal(validity, &channel));
                 }
                 Some((request, answer)) = self.requests.recv() => {
                     self.next_id += 1;
+                    if matches!(request, request::Request::RenewLease(_)) {
+                        self.watchdog.sent(self.next_id, Instant::now());
+                    }
                     let request = Request { id: self.next_id, request: Some(request) };
                     waiting.insert(self.next_id, answer);
                     post(&outgoing, agent_message::Message::Request(request))?;
@@ -285,13 +377,14 @@ impl Link {
         &self,
         validity: Validity,
         channel: &Channel,
-    ) -> impl Future<Output = Validity> + Send + use<> {
+    ) -> impl Future<Output = Result<Validity, Validity>> + Send + use<> {
         renewal::renew(
             self.identity.clone(),
             self.config.node_name.clone(),
             validity,
             channel.clone(),
             self.clock.clone(),
+            self.config.bootstrap_token.is_some(),
         )
     }
 
@@ -335,7 +428,12 @@ impl Link {
         Ok((identity, validity))
     }
 
-    /// Keeps the list of servers; that of a node that joined also over a restart.
+    /// Where the node of a server, which has no membership, stores the list of servers.
+    fn servers_file(&self) -> PathBuf {
+        self.config.checkpoint.with_extension("servers")
+    }
+
+    /// Keeps the list of servers, also over a restart.
     fn set_servers(&mut self, servers: &pintle_proto::node::Servers) {
         let addresses = &servers.addresses;
         if addresses.is_empty() {
@@ -350,6 +448,17 @@ impl Link {
                 tracing::warn!("{}", chain(&error));
             }
         }
+        if self.membership.is_none() && self.listed != *addresses {
+            let (path, lines) = (self.servers_file(), addresses.join("\n"));
+            let is_stored = std::fs::read_to_string(&path).is_ok_and(|it| it == lines);
+            if !is_stored
+                && let Err(error) =
+                    blocking(|| atomic::write(&path, lines.as_bytes(), 0o600, Durability::Unsynced))
+            {
+                tracing::warn!(%error, "failed to store the list of servers");
+            }
+        }
+        self.listed.clone_from(addresses);
         if self.servers.set(addresses.clone()) {
             tracing::info!(servers = ?self.servers.all(), "server list updated");
         }
@@ -377,13 +486,7 @@ impl Link {
         waiting: &mut HashMap<u64, oneshot::Sender<Result<Bytes, RequestError>>>,
     ) {
         match message {
-            server_message::Message::Delta(delta) => {
-                if self.state.apply(&delta)
-                    && let Err(error) = self.checkpoint.append(&delta, &self.state)
-                {
-                    tracing::warn!(%error, source = ?std::error::Error::source(&error), "failed to write the cluster state checkpoint");
-                }
-            }
+            server_message::Message::Delta(delta) => self.apply(&delta),
             server_message::Message::Response(Response { id, result }) => {
                 let Some(answer) = waiting.remove(&id) else {
                     return;
@@ -393,6 +496,8 @@ impl Link {
                     Some(response::Result::Failure(status)) => Err(RequestError::refused(&status)),
                     None => Ok(Bytes::new()),
                 };
+                let is_server_error = result.as_ref().is_err_and(RequestError::is_retryable);
+                self.watchdog.responded(id, is_server_error);
                 if answer.send(result).is_err() {
                     tracing::trace!(id, "dropping the response to a cancelled request");
                 }
@@ -405,7 +510,7 @@ impl Link {
             server_message::Message::Welcome(welcome) => self.welcome(&welcome),
             server_message::Message::Servers(servers) => self.set_servers(&servers),
             server_message::Message::Piece(_) => {
-                tracing::debug!("ignoring a nested message fragment")
+                tracing::debug!("ignoring a nested message fragment");
             }
         }
     }
@@ -455,8 +560,9 @@ impl Incoming {
 }
 
 fn report(error: &LinkError, backoff: Duration) {
+    let is_routine = backoff <= BACKOFF.first && !matches!(error, LinkError::Stalled);
     let error = chain(error);
-    if backoff <= BACKOFF.first {
+    if is_routine {
         tracing::debug!("{error}");
     } else {
         tracing::warn!("{error}; retrying");

@@ -19,12 +19,18 @@ pub(super) type Pending = (
 pub struct SessionHandle {
     pub(super) requests: mpsc::UnboundedSender<Pending>,
     pub(super) channel: watch::Receiver<Option<Channel>>,
+    pub(super) refusal: watch::Receiver<Option<String>>,
 }
 
 impl SessionHandle {
     /// Whether there is a session now; changes are seen through the receiver.
     pub fn watch(&self) -> watch::Receiver<Option<Channel>> {
         self.channel.clone()
+    }
+
+    /// Why a server has refused this machine since its last session, if one has.
+    pub fn refusal(&self) -> Option<String> {
+        self.refusal.borrow().clone()
     }
 
     /// A client for further streams, while there is a session.

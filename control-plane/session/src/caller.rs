@@ -36,7 +36,7 @@ pub(crate) async fn knows(keys: &NodeKeys, node: &str, key: &KeyHash) -> Result<
 /// What a machine hears whose name was given away.
 pub fn replaced(node: &str) -> Status {
     Status::permission_denied(format!(
-        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate; to rejoin, run `pintle reset`, then `pintle agent --join … --token … --node-name ANOTHER`, or reuse the name after `kubectl delete node {node}`"
+        "the name {node:?} belongs to another machine now, which joined after the old node was deleted, or the cluster was restored from a snapshot older than this machine's certificate. After a restore, run `kubectl delete configmap -n kube-node-lease node-keys.{node}`, which keeps the node's pods and volumes. Otherwise run `pintle reset`, which deletes its volumes, then `pintle agent --join … --token … --node-name ANOTHER`"
     ))
 }
 

@@ -4,6 +4,7 @@
 //! performs the agent's writes under the node's own identity.
 //!
 //! - [`node_keys`]: which keys may act as which node.
+//! - [`holder`]: which agent process does.
 //! - [`table`]: who is connected; the API's way to a node.
 //! - [`board`]: what changes, looked at once for all sessions.
 //! - [`view`]: pure; what a node should know and what it was told.
@@ -19,6 +20,7 @@
 
 // Layer: which agents are admitted
 pub mod caller;
+mod holder;
 pub mod node_keys;
 pub mod version_skew;
 

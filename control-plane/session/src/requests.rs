@@ -29,8 +29,10 @@ use pintle_pki::service_account::{Reference, ServiceAccountTokens, TokenSubject}
 use pintle_proto::node::request::Request as Body;
 use pintle_proto::node::response::Result as Answer;
 use pintle_proto::node::{CreateToken, FinalizePod, Request, Response, UpdatePodStatus};
+use pintle_store::StoreError;
 use serde_json::json;
 
+use crate::holder::Claim;
 use crate::node_keys::NodeKeys;
 
 /// Namespace of the nodes' heartbeats.
@@ -53,6 +55,7 @@ pub(super) struct Requests {
     system: Client,
     tokens: Arc<ServiceAccountTokens>,
     keys: NodeKeys,
+    claim: Arc<Claim>,
     recorder: EventRecorder,
     graph: Graph,
 }
@@ -64,18 +67,25 @@ impl Requests {
         system: Client,
         tokens: Arc<ServiceAccountTokens>,
         keys: NodeKeys,
-        recorder: EventRecorder,
+        claim: Claim,
         graph: Graph,
     ) -> Self {
+        let recorder = EventRecorder::on_node(&client, "kubelet", node);
         Self {
             node: node.into(),
             client,
             system,
             tokens,
             keys,
+            claim: Arc::new(claim),
             recorder,
             graph,
         }
+    }
+
+    /// Whether another agent process has taken the node, perhaps via another server.
+    pub(super) fn is_displaced(&self) -> bool {
+        self.claim.is_lost()
     }
 
     /// Requests with the same lane are performed in order. Heartbeats, tokens and Events never wait behind a write
@@ -132,16 +142,29 @@ impl Requests {
                 "the Node object does not belong to this session",
             ));
         }
-        let mut stored: Node = match self.client.create(&node).await {
-            Ok(stored) => stored,
-            Err(status) if status.is_already_exists() => {
-                let patch = Patch::Merge(json!({"metadata": {
-                    "labels": node.metadata.labels,
-                    "annotations": node.metadata.annotations,
-                }}));
-                self.client.patch(None, &self.node, &patch, None).await?
+        let patch = Patch::Merge(json!({"metadata": {
+            "labels": node.metadata.labels,
+            "annotations": node.metadata.annotations,
+        }}));
+        let failed = |error: StoreError| Status::service_unavailable(error.to_string());
+        let update = self.client.patch::<Node>(None, &self.node, &patch, None);
+        // Like a kubelet, a process creates its Node at most once.
+        let mut stored = if self.claim.has_registered().map_err(failed)? {
+            match update.await {
+                Err(status) if status.is_not_found() => {
+                    return Err(Status::gone(format!("Node {} was deleted", self.node)));
+                }
+                result => result?,
             }
-            Err(status) => return Err(status),
+        } else {
+            let stored = match self.client.create(&node).await {
+                Err(status) if status.is_already_exists() => update.await?,
+                // A full disk refuses every create, also of a Node that exists.
+                Err(status) if status.code >= 500 => update.await.or(Err(status))?,
+                result => result?,
+            };
+            self.claim.set_registered().await.map_err(failed)?;
+            stored
         };
         if let Some(uid) = stored.metadata.uid.as_deref() {
             self.keys.registered(&self.node, uid).await?;

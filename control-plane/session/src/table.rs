@@ -183,8 +183,12 @@ impl Sessions {
         if outbound.send(request).await.is_err() {
             return Err(not_connected());
         }
-        let ready = awaited.ready().await;
-        ready.ok_or_else(|| OpenError::Silent(node.to_owned()))
+        tokio::select! {
+            biased;
+            ready = awaited.ready() => ready.ok_or_else(|| OpenError::Silent(node.to_owned())),
+            // A machine that has rebooted resets the connection.
+            () = outbound.closed() => Err(not_connected()),
+        }
     }
 }
 

@@ -1,0 +1,235 @@
+//! Which agent process holds a node's name.
+//!
+//! A cloned disk has the node's key, so the key cannot tell two machines apart. Each agent process has a random ID, and
+//! the store records one per node. Another process replaces it only if the holder does not respond on any server, as
+//! after a restart or a reboot.
+//!
+//! The record also says whether that process has registered the Node, and outlives the Node. So a deleted Node is not
+//! created again by the same process, while one that a restored snapshot lacks is. It is not an API object, because an
+//! admission webhook may be reachable only through the session that is being opened.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use pintle_api::storage::key;
+use pintle_api::stream::NodeProxy;
+use pintle_client::{Client, EventRecorder, InformerEvent};
+use pintle_datastore::Datastore;
+use pintle_proto::node::open_stream::Target;
+use pintle_proto::node::{Hello, MetricsTarget};
+use pintle_store::{Compare, Op, Priority, RangeRequest, Revision, StoreError, Txn};
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+use crate::caller::unavailable;
+
+const PREFIX: &str = "/pintle/agents/";
+/// How long a holder with an open session may take to respond.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_ID_BYTES: usize = 64;
+/// How many records of deleted Nodes are kept. An agent needs its record until it has learnt of the deletion.
+const MAX_TOMBSTONES: usize = 1024;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Record {
+    agent: String,
+    registered: bool,
+}
+
+/// One session's claim to its node.
+pub(crate) struct Claim {
+    store: Datastore,
+    key: String,
+    /// Empty for an agent before 0.3.0, which is neither recorded nor checked.
+    agent: String,
+    /// The revision of the record against which the session was admitted.
+    admitted_at: Revision,
+}
+
+impl Claim {
+    fn read(&self) -> Result<(Record, Revision), StoreError> {
+        let Some(stored) = self.store.get(self.key.as_bytes())? else {
+            return Ok(Default::default());
+        };
+        let record = serde_json::from_slice(&stored.value).unwrap_or_default();
+        Ok((record, stored.mod_revision))
+    }
+
+    /// Returns false if the record is no longer at `revision`.
+    async fn write(&self, revision: Revision, registered: bool) -> Result<bool, StoreError> {
+        let agent = self.agent.clone();
+        let value = serde_json::json!(Record { agent, registered }).to_string();
+        let put = Op::put(self.key.clone(), value);
+        let compare = Compare::mod_revision(self.key.clone(), revision);
+        commit(&self.store, compare, put).await
+    }
+
+    /// Whether another process has taken the node since the session began, or the record cannot be read.
+    pub(crate) fn is_lost(&self) -> bool {
+        let is_own =
+            |(record, at): (Record, _)| record.agent == self.agent || at <= self.admitted_at;
+        !self.agent.is_empty() && !self.read().is_ok_and(is_own)
+    }
+
+    /// Whether this process has registered the Node.
+    pub(crate) fn has_registered(&self) -> Result<bool, StoreError> {
+        let (record, _) = self.read()?;
+        Ok(record.registered && record.agent == self.agent)
+    }
+
+    pub(crate) async fn set_registered(&self) -> Result<(), StoreError> {
+        loop {
+            let (_, revision) = self.read()?;
+            if self.agent.is_empty() || self.is_lost() || self.write(revision, true).await? {
+                return Ok(());
+            }
+            self.store.linearizable().await?;
+        }
+    }
+}
+
+async fn commit(store: &Datastore, compare: Compare, op: Op) -> Result<bool, StoreError> {
+    let txn = Txn {
+        compares: vec![compare],
+        success: vec![op],
+        ..Txn::default()
+    };
+    // Pods are deleted through sessions, so a full disk must not prevent one.
+    Ok(store.txn_with(txn, Priority::Cleanup).await?.succeeded)
+}
+
+/// The records of all nodes.
+#[derive(Clone)]
+pub(crate) struct Holders {
+    store: Datastore,
+    client: Client,
+    recorder: EventRecorder,
+}
+
+impl Holders {
+    pub(crate) fn new(store: Datastore, client: Client) -> Self {
+        let recorder = EventRecorder::new(&client, "node-session");
+        Self {
+            store,
+            client,
+            recorder,
+        }
+    }
+
+    /// Gives the node to the agent at `address`, unless another one holds it.
+    pub(crate) async fn claim(
+        &self,
+        hello: &Hello,
+        address: Option<IpAddr>,
+        nodes: &dyn NodeProxy,
+    ) -> Result<Claim, Status> {
+        if hello.agent_id.len() > MAX_ID_BYTES {
+            return Err(Status::invalid_argument(format!(
+                "invalid agent ID: expected at most {MAX_ID_BYTES} bytes"
+            )));
+        }
+        let name = &hello.node_name;
+        let mut claim = Claim {
+            store: self.store.clone(),
+            key: format!("{PREFIX}{name}"),
+            agent: hello.agent_id.clone(),
+            admitted_at: 0,
+        };
+        let current = self.store.linearizable().await.and_then(|_| claim.read());
+        let (record, revision) = current.map_err(|error| {
+            Status::unavailable(format!("failed to read the node's holder: {error}"))
+        })?;
+        claim.admitted_at = revision;
+        if claim.agent.is_empty() || record.agent == claim.agent {
+            return Ok(claim);
+        }
+        let node = match self.client.get::<Node>(None, name).await {
+            Err(status) if status.is_not_found() => None,
+            result => Some(result.map_err(unavailable)?),
+        };
+        // A known duplicate must not slip in while the holder restarts or fails over.
+        let must_wait = hello.standby && !node.as_ref().is_some_and(is_unreachable);
+        if must_wait || (node.is_some() && responds(nodes, name).await) {
+            return Err(self.refuse(name, node, address));
+        }
+        match claim.write(revision, false).await {
+            Ok(true) => Ok(claim),
+            Ok(false) => Err(Status::aborted("another agent is claiming the node")),
+            Err(error) => Err(Status::unavailable(format!(
+                "failed to record the node's holder: {error}"
+            ))),
+        }
+    }
+
+    fn refuse(&self, name: &str, node: Option<Node>, address: Option<IpAddr>) -> Status {
+        let at = address.map(|it| format!(" at {it}")).unwrap_or_default();
+        let message = format!(
+            "two machines have the identity of node {name:?}, as after cloning a disk, and the one{at} is refused. To make it the node, stop the other machine and restart this one's agent. To keep both, run `pintle reset` on the copy, which deletes its volumes, and join it with another --node-name"
+        );
+        if let Some(node) = node {
+            let regarding = ObjectReference {
+                api_version: Some("v1".to_owned()),
+                kind: Some("Node".to_owned()),
+                name: node.metadata.name,
+                uid: node.metadata.uid,
+                ..ObjectReference::default()
+            };
+            self.recorder
+                .record(regarding, "Warning", "DuplicateNode", &message);
+        }
+        Status::already_exists(message)
+    }
+
+    /// Bounds the number of records without a Node, until it is dropped.
+    pub(crate) async fn collect_garbage(self) {
+        let mut nodes = self.client.informer::<Node>().subscribe();
+        while let Some(event) = nodes.next().await {
+            if matches!(event, InformerEvent::Deleted(_))
+                && let Err(error) = self.prune().await
+            {
+                tracing::debug!(%error, "failed to prune the holders of deleted Nodes");
+            }
+        }
+    }
+
+    async fn prune(&self) -> Result<(), StoreError> {
+        let records = self.store.range(&RangeRequest::prefix(PREFIX)).await?.kvs;
+        if records.len() <= MAX_TOMBSTONES {
+            return Ok(());
+        }
+        let (nodes, mut tombstones) = (key::resource("", "nodes"), Vec::new());
+        for record in records {
+            let name = String::from_utf8_lossy(&record.key[PREFIX.len()..]);
+            if self.store.get(&key::object(&nodes, None, &name))?.is_none() {
+                tombstones.push(record);
+            }
+        }
+        // In random order: a record's age is that of its process, and says nothing about the deletion.
+        while tombstones.len() > MAX_TOMBSTONES {
+            let record = tombstones.swap_remove(rand::random_range(0..tombstones.len()));
+            let compare = Compare::mod_revision(record.key.clone(), record.mod_revision);
+            commit(&self.store, compare, Op::delete(record.key)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether an agent of the node opens a stream, via any server. The page need not exist.
+async fn responds(nodes: &dyn NodeProxy, node: &str) -> bool {
+    let page = Target::Metrics(MetricsTarget {
+        path: "/healthz".to_owned(),
+        query: String::new(),
+    });
+    let opened = tokio::time::timeout(PROBE_TIMEOUT, nodes.open(node, page)).await;
+    matches!(opened, Ok(Ok(_)))
+}
+
+/// Whether the node controller has stopped receiving the node's heartbeats.
+fn is_unreachable(node: &Node) -> bool {
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|it| it.conditions.iter().flatten());
+    conditions.any(|it| it.type_ == "Ready" && it.status == "Unknown")
+}
