@@ -12,6 +12,7 @@ mod images;
 mod logs;
 mod network;
 mod observe;
+mod pod_cidr;
 mod removal;
 mod repair;
 mod reserved;
@@ -392,6 +393,11 @@ impl Agent {
             .static_pods
             .start(config, view, mirrors, supervisor)
             .await;
+        let resyncs = parts
+            .status
+            .clone()
+            .follow_resyncs(inner.view.state.clone());
+        supervisor.spawn_cancellable("status resync", Kind::Essential, resyncs);
         supervisor.spawn("session", Kind::Essential, parts.link.run(shutdown.clone()));
         supervisor.spawn(
             "events",
@@ -579,6 +585,7 @@ impl Agent {
                     withheld: resources
                         .reserved
                         .with_thresholds(&resources.eviction, &inner.host),
+                    volume_disk: crate::eviction::volumes::disk(&inner.config.data_dir),
                     max_pods: inner.config.max_pods,
                     kubelet_port: inner.config.kubelet_port.unwrap_or(0),
                     version: inner.config.version.clone(),

@@ -131,7 +131,7 @@ impl Manager {
             Ok(uid) => {
                 if let Some(handle) = self.workers.remove(&uid) {
                     tracing::debug!(uid, pod = handle.key, "pod cleanup finished");
-                    self.start_static_successor(&handle.key, shutdown);
+                    self.start_successor(&handle.key, &uid, shutdown);
                 }
             }
             Err(error) => {
@@ -228,17 +228,7 @@ impl Manager {
         shutdown: &CancellationToken,
     ) {
         let (inbox, messages) = mpsc::unbounded_channel();
-        let worker = match Worker::build(self.handles.clone(), pod, messages) {
-            Ok(worker) => worker,
-            Err(error) => {
-                tracing::error!(
-                    pod = key,
-                    error = chain(&error),
-                    "failed to start the pod worker"
-                );
-                return;
-            }
-        };
+        let worker = Worker::build(self.handles.clone(), pod, messages);
         let allocation = worker.allocation();
         // A pod that was resized while no agent ran still has its old share.
         let share = match share {

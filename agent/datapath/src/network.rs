@@ -50,7 +50,7 @@ pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};
 pub use way::{Way, way_to};
 
-pub(crate) use node::gateway_name;
+pub use node::gateway_name;
 pub use node::{Release, Repair};
 
 use node::Node;
@@ -435,6 +435,18 @@ impl Network {
             errors: vec![error],
             ..Repair::default()
         })
+    }
+
+    /// The pods and containers whose addresses are from an earlier `podCIDR`.
+    pub fn outside_pod_cidr(&self) -> Vec<String> {
+        self.node.outside_pod_cidr()
+    }
+
+    /// Waits until no task or thread uses this network, so that a successor can take over its leases.
+    pub async fn retire(self: Arc<Self>) {
+        while Arc::strong_count(&self) > 1 || Arc::strong_count(&self.node) > 1 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     }
 
     /// Removes whatever belongs to pods other than `live`.

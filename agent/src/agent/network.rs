@@ -1,7 +1,7 @@
 //! Brings up what pods are connected by: pod network, Service data path, DNS.
 //!
 //! Watches the Node for its PodCIDR, the other nodes, and the session's Services and
-//! EndpointSlices; builds the network once the range is known, keeps the routes to other nodes
+//! EndpointSlices; builds the network for each `podCIDR` it gets, keeps the routes to other nodes
 //! and hands changes to the data path and DNS. Reacts next: the pod workers, whose sandboxes
 //! wait for the network, and the heartbeat.
 
@@ -19,16 +19,15 @@ use pintle_datapath::service::{DataPath, ServiceHandle, ServiceProxy, Uplink};
 use pintle_kube_types::cidr::IpNet;
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
-use pintle_view::PodChange;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::{AgentError, View, balancers, repair, reserved};
+use super::{AgentError, View, balancers, pod_cidr, repair, reserved};
 use crate::config::AgentConfig;
 use crate::node::NodeAddress;
 use crate::pod::Message;
 use crate::pod::seams::NetworkSlot;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, RuntimeError};
 use crate::supervisor::{Kind, Supervisor, follow};
 
 const RETRY: Backoff = Backoff::from_millis(500, 10_000);
@@ -65,33 +64,12 @@ impl Networking {
             cluster: cidr("pod-cidr", &config.cluster_cidr)?,
             service: cidr("service-cidr", &config.service_cidr)?,
         };
-        let own = match &config.pod_cidr {
-            Some(text) => Some(cidr("pod-cidr", text)?),
-            None => None,
-        };
-        let (net, data_path) = (self.clone(), service.data_path());
-        let uplinks = service.handle().uplink();
-        let (shutdown, tasks) = (supervisor.shutdown(), supervisor.clone());
-        supervisor.spawn("network", Kind::Work, async move {
-            let build = build_network(&net, &runtime, &ranges, own, &data_path, &tasks);
-            if shutdown
-                .run_until_cancelled(Box::pin(build))
-                .await
-                .is_some()
-                && news.send(Message::Retry).is_err()
-            {
-                tracing::debug!("the pod manager has stopped");
-            }
-            if let Some(network) = net.slot.get() {
-                let peers = follow_peers(&net, &network);
-                let balancers = balancers::follow(&net, &network, uplinks);
-                let repair = repair::follow(&net, &network);
-                let addresses = follow_addresses(&net, &network);
-                let peers = async { tokio::join!(peers, balancers, repair, addresses) };
-                shutdown.run_until_cancelled(Box::pin(peers)).await;
-            }
-            // The manager takes the end of this channel for nothing more than silence.
-            shutdown.cancelled().await;
+        if let Some(text) = &config.pod_cidr {
+            cidr("pod-cidr", text)?;
+        }
+        let (net, data_path, tasks) = (self.clone(), service.data_path(), supervisor.clone());
+        supervisor.spawn_cancellable("network", Kind::Work, async move {
+            keep_network(&net, &runtime, &ranges, &data_path, &tasks, &news).await;
         });
         Ok(())
     }
@@ -136,46 +114,9 @@ impl Ranges {
     }
 }
 
-/// The node's range from its object.
-async fn assigned(net: &Networking) -> ClusterCidr {
-    let mut changes = net.view.state.subscribe_pods();
-    while let Some(change) = changes.recv().await {
-        let PodChange::Node(Some(node)) = change else {
-            continue;
-        };
-        let Some(spec) = &node.spec else { continue };
-        let text = match (&spec.pod_cidrs, &spec.pod_cidr) {
-            (Some(all), _) if !all.is_empty() => all.join(","),
-            (_, Some(one)) => one.clone(),
-            _ => continue,
-        };
-        match text.parse() {
-            Ok(range) => return range,
-            Err(error) => {
-                let error: pintle_datapath::cidr::CidrError = error;
-                net.view
-                    .health
-                    .set("network", format!("PodCIDR `{text}`: {error}"));
-            }
-        }
-    }
-    std::future::pending().await
-}
-
-async fn build_network(
-    net: &Networking,
-    runtime: &Runtime,
-    ranges: &Ranges,
-    own: Option<ClusterCidr>,
-    data_path: &DataPath,
-    tasks: &Supervisor,
-) {
-    let own = match own {
-        Some(own) => own,
-        None => assigned(net).await,
-    };
+fn network_config(net: &Networking, ranges: &Ranges, own: ClusterCidr) -> NetworkConfig {
     let has_cluster = !net.config.is_standalone();
-    let config = NetworkConfig {
+    NetworkConfig {
         instance_id: net.config.instance_id.clone(),
         pod_cidr: own.v4,
         cluster_cidr: ranges.cluster.v4,
@@ -188,7 +129,19 @@ async fn build_network(
         state_dir: net.config.agent_dir().join("ipam"),
         mtu: None,
         plugins: Some(net.config.plugins()),
-    };
+    }
+}
+
+/// Builds and maintains the pod network, and builds it again when the node gets another `podCIDR`.
+async fn keep_network(
+    net: &Networking,
+    runtime: &Runtime,
+    ranges: &Ranges,
+    data_path: &DataPath,
+    tasks: &Supervisor,
+    news: &mpsc::UnboundedSender<Message>,
+) {
+    pod_cidr::assigned(net).await;
     let (policies, handle) = Policies::new(data_path.clone(), ranges.cluster.ranges());
     super::observe::tell_of_policies(net.view.clone(), handle.problems(), tasks);
     let enforce = |policies: Policies| {
@@ -204,20 +157,56 @@ async fn build_network(
             return;
         }
     }
+    let retry_pods = || {
+        if news.send(Message::Retry).is_err() {
+            tracing::debug!("the pod manager has stopped");
+        }
+    };
+    loop {
+        let (own, network) = Box::pin(build_network(net, runtime, ranges, data_path)).await;
+        tracing::info!(ranges = ?own.ranges(), "pod network is up");
+        // Pods from before keep the rules they had until now, and no others are connected.
+        if let Some(policies) = policies.take() {
+            enforce(policies);
+        }
+        let network = network.with_policies(handle.clone());
+        net.slot.set(network.clone()).await;
+        let next = tokio::select! {
+            biased;
+            next = pod_cidr::replaced(net, own, &retry_pods) => next,
+            () = Box::pin(maintain(net, network)) => return,
+        };
+        let message = format!(
+            "the podCIDR changed from {} to {}; restarting the pods with old addresses",
+            own.v4, next.v4
+        );
+        tracing::warn!("{message}");
+        net.view.warn("PodCIDRChanged", message);
+        net.slot.clear().await;
+    }
+}
+
+async fn maintain(net: &Networking, network: Network) {
+    tokio::join!(
+        follow_peers(net, &network),
+        balancers::follow(net, &network, net.services.uplink()),
+        repair::follow(net, &network),
+        follow_addresses(net, &network),
+    );
+}
+
+async fn build_network(
+    net: &Networking,
+    runtime: &Runtime,
+    ranges: &Ranges,
+    data_path: &DataPath,
+) -> (ClusterCidr, Network) {
     let mut wait = RETRY.first;
     loop {
-        match connect(&net.view, runtime, config.clone(), data_path.clone()).await {
-            Ok(network) => {
-                let ranges = own.ranges();
-                tracing::info!(?ranges, "pod network is up");
-                // Pods from before keep the rules they had until now, and no others are connected.
-                if let Some(policies) = policies.take() {
-                    enforce(policies);
-                }
-                net.slot.set(network.with_policies(handle)).await;
-                net.view.health.set("network", String::new());
-                return;
-            }
+        let own = pod_cidr::assigned(net).await;
+        let config = network_config(net, ranges, own);
+        match connect(&net.view, runtime, config, data_path.clone()).await {
+            Ok(network) => return (own, network),
             Err(error) => {
                 let words = chain(&error);
                 tracing::error!("pod network: {words}");
@@ -364,14 +353,31 @@ fn report_conflicts(net: &Networking, conflicts: &[String], reported: &[String])
     net.view.health.set(POD_CIDRS, conflicts.join("; "));
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error("failed to stop a sandbox whose address is outside the podCIDR")]
+    Stop(#[from] RuntimeError),
+}
+
 /// Builds the network and removes what pods had that are no more, before any pod is connected.
 async fn connect(
     view: &View,
     runtime: &Runtime,
     config: NetworkConfig,
     data_path: DataPath,
-) -> Result<Network, NetworkError> {
+) -> Result<Network, ConnectError> {
     let network = Network::build(config, Some(data_path)).await?;
+    // A process cannot be given another address. The lease goes last, so that a crash repeats this.
+    for uid in network.outside_pod_cidr() {
+        tracing::warn!(
+            uid,
+            "stopping a sandbox whose address is outside the podCIDR"
+        );
+        runtime.interrupt_sandbox(&uid).await?;
+        network.detach(&uid).await?;
+    }
     let mut live: Vec<String> = view
         .state
         .pods()

@@ -49,10 +49,12 @@ impl Manager {
         self.fit(pod, share)
     }
 
-    /// Starts the static pod that waited for a worker with this key to end.
-    pub(super) fn start_static_successor(&mut self, key: &str, shutdown: &CancellationToken) {
+    /// Starts the static pod that waited for a worker with this key to end, or the worker's own pod if a restore has
+    /// brought it back during the cleanup.
+    pub(super) fn start_successor(&mut self, key: &str, uid: &str, shutdown: &CancellationToken) {
         let pod = self.handles.cluster.state.pod(key);
-        if let Some(pod) = pod.filter(|pod| is_static(pod) && !shutdown.is_cancelled()) {
+        let has_waited = |pod: &Pod| is_static(pod) || pod.metadata.uid.as_deref() == Some(uid);
+        if let Some(pod) = pod.filter(|pod| has_waited(pod) && !shutdown.is_cancelled()) {
             self.pod(&pod, shutdown);
         }
     }

@@ -233,6 +233,8 @@ enum Slot {
         disconnected: Vec<Attachment>,
     },
     Built(Arc<Network>),
+    /// The node has lost the network's `podCIDR`: addresses are released, but none is leased.
+    Suspended(Arc<Network>),
 }
 
 impl Default for Slot {
@@ -248,16 +250,16 @@ impl Slot {
     fn network(&self) -> Option<&Arc<Network>> {
         match self {
             Self::Awaited { .. } => None,
-            Self::Built(network) => Some(network),
+            Self::Built(network) | Self::Suspended(network) => Some(network),
         }
     }
 }
 
 impl NetworkSlot {
-    /// The network is built; who waits for it goes on.
+    /// The network is built. It starts [suspended](Self::suspend).
     pub async fn set(&self, network: Network) {
         let network = Arc::new(network);
-        let before = self.0.send_replace(Slot::Built(network.clone()));
+        let before = self.0.send_replace(Slot::Suspended(network.clone()));
         let Slot::Awaited {
             detached,
             disconnected,
@@ -286,6 +288,24 @@ impl NetworkSlot {
         }
     }
 
+    /// Stops or resumes connecting pods.
+    pub(crate) fn suspend(&self, is_suspended: bool) {
+        self.0.send_modify(|slot| match slot.network().cloned() {
+            Some(network) if is_suspended => *slot = Slot::Suspended(network),
+            Some(network) => *slot = Slot::Built(network),
+            None => {}
+        });
+    }
+
+    /// Empties the slot, and waits for the operations in flight on its network.
+    pub(crate) async fn clear(&self) {
+        if let Slot::Built(network) | Slot::Suspended(network) =
+            self.0.send_replace(Slot::default())
+        {
+            network.retire().await;
+        }
+    }
+
     /// Sets the addresses for which CNI plugins get no port mappings.
     pub(crate) fn set_reserved(&self, reserved: Reserved) {
         self.1.send_replace(reserved);
@@ -299,7 +319,7 @@ impl NetworkSlot {
     /// The network; waits a moment for it at a start.
     pub async fn built(&self) -> Result<Arc<Network>, AttachError> {
         let mut changes = self.0.subscribe();
-        let built = changes.wait_for(|slot| slot.network().is_some());
+        let built = changes.wait_for(|slot| matches!(slot, Slot::Built(_)));
         match tokio::time::timeout(NETWORK_PATIENCE, built).await {
             Ok(Ok(slot)) => slot.network().cloned().ok_or(AttachError::NotReady),
             Ok(Err(_)) | Err(_) => Err(AttachError::NotReady),
@@ -315,7 +335,7 @@ impl NetworkSlot {
         self.0.send_if_modified(|slot| {
             match slot {
                 Slot::Awaited { disconnected, .. } => disconnected.push(attachment.clone()),
-                Slot::Built(network) => built = Some(network.clone()),
+                Slot::Built(network) | Slot::Suspended(network) => built = Some(network.clone()),
             }
             false
         });
@@ -340,7 +360,7 @@ impl Networks for NetworkSlot {
         self.0.send_if_modified(|slot| {
             match slot {
                 Slot::Awaited { detached, .. } => detached.push(pod_uid.to_owned()),
-                Slot::Built(network) => built = Some(network.clone()),
+                Slot::Built(network) | Slot::Suspended(network) => built = Some(network.clone()),
             }
             false
         });

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PodStatus;
 use parking_lot::Mutex;
-use pintle_view::{ControlPlane, RequestError};
+use pintle_view::{ClusterState, ControlPlane, RequestError};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -177,6 +177,27 @@ impl StatusPublisher {
         entry.sent = None;
         drop(entries);
         self.0.wake.notify_one();
+    }
+
+    /// After each resync, sends the statuses again that differ from the stored ones.
+    pub fn follow_resyncs(self, state: ClusterState) -> impl Future<Output = ()> {
+        let mut resyncs = state.watch_resyncs();
+        async move {
+            while resyncs.changed().await.is_ok() {
+                let pods = state.api_pods();
+                let mut entries = self.0.entries.lock();
+                for pod in pods {
+                    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+                    if let Some(entry) = entries.get_mut(uid) {
+                        entry.gone = false;
+                        entry
+                            .sent
+                            .take_if(|sent| pod.status.as_ref() != Some(&**sent));
+                    }
+                }
+                self.0.wake.notify_one();
+            }
+        }
     }
 
     /// Waits until the newest status of a pod has arrived, or the control plane has said that
@@ -372,5 +393,45 @@ mod tests {
         publisher.compare("v", &status("True"));
         publisher.compare("none", &status("False"));
         assert_eq!(publisher.pending().len(), 1, "only what serves");
+    }
+
+    #[tokio::test]
+    async fn statuses_that_a_restore_has_undone_are_sent_again() {
+        use pintle_proto::node::{Change, Delta, Resource};
+
+        let pod = |uid: &str| Change {
+            resource: Resource::Pod.into(),
+            key: format!("default/{uid}"),
+            object: serde_json::json!({"metadata": {"uid": uid}, "status": status("True")})
+                .to_string()
+                .into(),
+            ..Change::default()
+        };
+        let snapshot = Delta {
+            revision: 1,
+            snapshot: true,
+            changes: ["same", "undone", "undeleted"].map(pod).into(),
+        };
+        let (publisher, state) = (StatusPublisher::new(), ClusterState::new());
+        let mut follow = std::pin::pin!(publisher.clone().follow_resyncs(state.clone()));
+        state.apply(&snapshot);
+        for (uid, ready) in [
+            ("same", "True"),
+            ("undone", "False"),
+            ("undeleted", "False"),
+        ] {
+            publisher.known("default", uid, uid, status(ready));
+        }
+        let not_found = RequestError::refused(br#"{"code": 404}"#);
+        publisher.finished("undeleted", Arc::default(), &Err(not_found));
+        assert!(futures_util::poll!(&mut follow).is_pending());
+        assert!(publisher.pending().is_empty());
+
+        // The node's copy does not change: the writes were acknowledged, but their deltas never arrived.
+        state.apply(&snapshot);
+        assert!(futures_util::poll!(&mut follow).is_pending());
+        let mut pending: Vec<_> = publisher.pending().into_iter().map(|it| it.0).collect();
+        pending.sort();
+        assert_eq!(pending, ["undeleted", "undone"]);
     }
 }

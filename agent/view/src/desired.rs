@@ -51,6 +51,8 @@ struct Inner {
     peers: BTreeMap<String, Arc<Node>>,
     /// Counts changes of `peers`.
     peer_changes: u64,
+    node_changes: watch::Sender<()>,
+    resyncs: watch::Sender<()>,
     policies: Policies,
     storage: Storage,
     cluster_subscribers: Vec<mpsc::UnboundedSender<ClusterChange>>,
@@ -150,6 +152,22 @@ impl ClusterState {
     /// This node's object.
     pub fn node(&self) -> Option<Arc<Node>> {
         self.0.lock().nodes.values().next().cloned()
+    }
+
+    /// Sees each change of [`node`](Self::node).
+    pub fn watch_node(&self) -> watch::Receiver<()> {
+        self.0.lock().node_changes.subscribe()
+    }
+
+    /// Sees each time that a server replaces the state of an earlier session. The cluster may have been restored from a
+    /// snapshot, and have lost writes that it had acknowledged.
+    pub fn watch_resyncs(&self) -> watch::Receiver<()> {
+        self.0.lock().resyncs.subscribe()
+    }
+
+    /// This node's pods as the API has them: with mirror pods, without static pods.
+    pub fn api_pods(&self) -> Vec<Arc<Pod>> {
+        self.0.lock().api_pods.values().cloned().collect()
     }
 
     /// The other nodes: names, InternalIPs and PodCIDRs.
@@ -276,6 +294,12 @@ impl ClusterState {
             inner.synced = true;
             news.cluster.push(ClusterChange::Synced);
             news.policies.push(PolicyChange::Synced);
+        }
+        if news.pods.iter().any(is_node) {
+            inner.node_changes.send_replace(());
+        }
+        if delta.snapshot && inner.is_current {
+            inner.resyncs.send_replace(());
         }
         if is_current && !inner.is_current {
             inner.is_current = true;

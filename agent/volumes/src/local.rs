@@ -86,6 +86,35 @@ impl Local {
         blocking(move || work(&store, &name).map_err(failed)).await
     }
 
+    async fn mark_created(
+        &self,
+        name: &str,
+        volume: &PersistentVolume,
+    ) -> Result<(), RequestError> {
+        let patch = json!({"metadata": {
+            "uid": volume.metadata.uid,
+            "annotations": {LOCAL_CREATED: "true"},
+        }});
+        let api = &self.control_plane;
+        api.patch::<PersistentVolume>(None, name, &patch, None)
+            .await
+            .map(drop)
+    }
+
+    /// Annotates a volume again whose first use a restored snapshot predates. Returns false if that must be retried.
+    async fn restore_mark(&self, name: &str) -> bool {
+        let Some(volume) = self.state.persistent_volume(name) else {
+            return true;
+        };
+        if is_created(&volume) || self.directory_name(&volume).is_err() {
+            return true;
+        }
+        match self.on_disk(name, Store::has_record).await {
+            Ok(true) => self.mark_created(name, &volume).await.is_ok(),
+            unused => unused.is_ok(),
+        }
+    }
+
     /// Creates the directory if the volume is new, and applies the volume's size.
     async fn prepare(&self, volume: &Volume, user: &Publication) -> Result<(), PluginError> {
         let Source::Persistent(recorded) = &volume.source else {
@@ -108,14 +137,8 @@ impl Local {
         };
         let limit = self.on_disk(name, prepare).await?;
         if is_new {
-            let patch = json!({"metadata": {
-                "uid": recorded.metadata.uid,
-                "annotations": {LOCAL_CREATED: "true"},
-            }});
-            self.control_plane
-                .patch::<PersistentVolume>(None, name, &patch, None)
-                .await
-                .map_err(request_failed("annotate"))?;
+            let marked = self.mark_created(name, recorded).await;
+            marked.map_err(request_failed("annotate"))?;
         }
         if (limit == Limit::Lapsed || (is_new && limit == Limit::Unsupported))
             && let Some(claim) = self.state.claim(&user.namespace, claim)

@@ -326,6 +326,13 @@ impl Node {
         }
     }
 
+    pub(super) fn outside_pod_cidr(&self) -> Vec<String> {
+        let state = self.state.lock();
+        let leases = state.ipam.leases();
+        let outside = leases.filter(|(_, address)| !self.config.pod_cidr.contains(*address));
+        outside.map(|(uid, _)| uid.clone()).collect()
+    }
+
     /// Whether a pod has an address from here.
     pub(super) fn knows(&self, uid: &str) -> bool {
         self.state.lock().ipam.get(uid).is_some()
@@ -666,7 +673,8 @@ fn is_marked(alias: Option<&str>, instance: &str) -> bool {
     alias.is_none_or(|alias| alias.starts_with(&format!("pintle:{instance}:")))
 }
 
-pub(crate) fn gateway_name(instance: &str) -> String {
+/// The interface with the pod gateway, the DNS address and the IPv4 addresses of load balancers.
+pub fn gateway_name(instance: &str) -> String {
     format!("{}gw", link_prefix(instance))
 }
 

@@ -35,6 +35,7 @@ impl Local {
     ) {
         let mut changes = self.state.subscribe_storage();
         let (mut pending, mut failed) = (BTreeSet::new(), BTreeSet::new());
+        let mut unchecked = BTreeSet::new();
         let mut retry_at = Instant::now();
         loop {
             tokio::select! {
@@ -45,6 +46,7 @@ impl Local {
                         }
                         Some(_) => {
                             pending.remove(&name);
+                            unchecked.insert(name);
                         }
                         None => {
                             pending.remove(&name);
@@ -64,6 +66,12 @@ impl Local {
                 },
                 Ok(()) = uses.changed(), if !pending.is_empty() => {}
                 () = sleep_until(retry_at), if !failed.is_empty() => pending.append(&mut failed),
+                () = tokio::time::sleep(RETRY_DELAY), if !unchecked.is_empty() => {}
+            }
+            for name in std::mem::take(&mut unchecked) {
+                if !Box::pin(self.restore_mark(&name)).await {
+                    unchecked.insert(name);
+                }
             }
             for name in std::mem::take(&mut pending) {
                 if is_in_use(&storage::unique_name(LOCAL_DRIVER, &name)) {

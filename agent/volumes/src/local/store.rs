@@ -94,7 +94,7 @@ pub struct Entry {
     /// Name of the PersistentVolume.
     pub name: String,
     path: PathBuf,
-    record: Option<Record>,
+    pub(super) record: Option<Record>,
 }
 
 impl std::fmt::Display for Entry {
@@ -130,6 +130,11 @@ impl Store {
         }
     }
 
+    /// The directory, which may not exist yet.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
     /// All volumes, by name.
     pub fn list(&self) -> Result<Vec<Entry>, StoreError> {
         let mut names: Vec<OsString> = match fs::read_dir(&self.root) {
@@ -157,8 +162,13 @@ impl Store {
             })
     }
 
+    /// Whether the volume was created here.
+    pub(super) fn has_record(&self, name: &str) -> Result<bool, StoreError> {
+        Ok(self.record(name)?.is_some())
+    }
+
     /// The directory that pods see.
-    pub(super) fn data(&self, name: &str) -> PathBuf {
+    pub fn data(&self, name: &str) -> PathBuf {
         self.root.join(name).join(DATA)
     }
 

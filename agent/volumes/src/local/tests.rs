@@ -295,3 +295,20 @@ fn nothing_is_created_or_taken_for_deleted_while_the_disk_is_missing() {
     store.delete("old").unwrap();
     assert!(!disk.path().join("old").exists());
 }
+
+#[tokio::test]
+async fn a_used_volume_is_annotated_again_after_a_restore() {
+    let node = Fixture::new();
+    let snapshot = node.server.volume.lock().clone();
+    node.local.state.put_storage(&node.stored());
+    assert!(node.local.restore_mark(NAME).await);
+    assert!(!is_created(&node.stored()), "it has not been used");
+
+    node.publish().await.unwrap();
+    *node.server.volume.lock() = snapshot;
+    for is_connected in [false, true] {
+        *node.server.drops_writes.lock() = !is_connected;
+        assert_eq!(node.local.restore_mark(NAME).await, is_connected);
+        assert_eq!(is_created(&node.stored()), is_connected);
+    }
+}

@@ -1,0 +1,68 @@
+//! Follows the `podCIDR` of this node's Node.
+//!
+//! The field is immutable, but the Node may be deleted, or be missing from a restored snapshot, and its successor may
+//! get another one. The checkpoint's may therefore belong to another node by now.
+
+use pintle_datapath::cidr::{CidrError, ClusterCidr};
+
+use super::Networking;
+
+/// The node's `podCIDR`, or why it has none.
+fn current(net: &Networking) -> Result<ClusterCidr, Option<String>> {
+    let of_node = || {
+        let spec = net.view.state.node()?.spec.clone()?;
+        let all = spec.pod_cidrs.filter(|all| !all.is_empty());
+        all.map(|all| all.join(",")).or(spec.pod_cidr)
+    };
+    let text = net.config.pod_cidr.clone().or_else(of_node).ok_or(None)?;
+    text.parse()
+        .map_err(|error: CidrError| Some(format!("PodCIDR `{text}`: {error}")))
+}
+
+fn is_assigned(net: &Networking, cidr: ClusterCidr) -> bool {
+    current(net) == Ok(cidr)
+}
+
+/// Waits until the node has a `podCIDR`.
+pub(super) async fn assigned(net: &Networking) -> ClusterCidr {
+    let mut changes = net.view.state.watch_node();
+    loop {
+        match current(net) {
+            Ok(cidr) => return cidr,
+            Err(Some(problem)) => net.view.health.set("network", problem),
+            Err(None) => {}
+        }
+        // `net` keeps the sender alive.
+        let _open = changes.changed().await;
+    }
+}
+
+/// Waits until the node has another `podCIDR` than `built`, and returns it. Pods are connected, and the node is Ready,
+/// only while it has that one.
+pub(super) async fn replaced(
+    net: &Networking,
+    built: ClusterCidr,
+    on_usable: impl Fn(),
+) -> ClusterCidr {
+    let mut changes = net.view.state.watch_node();
+    loop {
+        if is_assigned(net, built) {
+            net.slot.suspend(false);
+            net.view.health.set("network", String::new());
+            on_usable();
+        }
+        while is_assigned(net, built) {
+            let _open = changes.changed().await;
+        }
+        net.slot.suspend(true);
+        let problem = format!(
+            "the podCIDR {} is no longer assigned to this node",
+            built.v4
+        );
+        net.view.health.set("network", problem);
+        let cidr = assigned(net).await;
+        if cidr != built {
+            return cidr;
+        }
+    }
+}
