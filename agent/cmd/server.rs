@@ -1,7 +1,7 @@
 //! The control plane of `pintle up`, which may still be starting while the node runs.
 
 use std::path::PathBuf;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ impl Launch {
         };
         let mut launch = Self {
             server,
-            build: Box::pin(build(config, pins, is_restart)),
+            build: Box::pin(build(config, pins)),
         };
         let blocked = async {
             launch.server.startup.blocked().await;
@@ -88,20 +88,10 @@ impl Launch {
 }
 
 /// The pinned maps of the last run may capture the addresses of the external etcd or of Raft members.
-async fn build(
-    config: ControlPlaneConfig,
-    pins: PathBuf,
-    is_restart: bool,
-) -> Result<ControlPlane> {
+async fn build(config: ControlPlaneConfig, pins: PathBuf) -> Result<ControlPlane> {
     let mut members = config.raft_members.subscribe();
     release_endpoints(&pins, &config.endpoints()).await;
-    let mut build = pin!(async {
-        if is_restart {
-            Box::pin(ControlPlane::build_with_retries(config.clone())).await
-        } else {
-            Box::pin(ControlPlane::build(config.clone())).await
-        }
-    });
+    let mut build = Box::pin(ControlPlane::build_with_retries(config.clone()));
     tokio::select! {
         built = &mut build => return Ok(built?),
         _ = members.changed() => {}
