@@ -179,7 +179,7 @@ impl Manager {
         });
         facts.terminal = true;
         facts.teardown = Teardown::Done;
-        Record::open(self.handles.dirs.pod(uid))?.keep(pod, &facts)
+        Record::open(self.handles.dirs.pod(uid)).keep(pod, &facts)
     }
 }
 

@@ -55,22 +55,25 @@ pub struct Record {
 }
 
 impl Record {
-    /// The record in `directory`, which is made.
-    pub fn open(directory: PathBuf) -> Result<Self, RecordError> {
-        std::fs::create_dir_all(&directory).map_err(|source| RecordError::Directory {
-            operation: "create",
-            path: directory.clone(),
-            source,
-        })?;
-        Ok(Self {
+    /// The record in `directory`, which the first write creates: on a full disk a pod still needs a worker, to report
+    /// why it waits and to be deleted.
+    pub fn open(directory: PathBuf) -> Self {
+        Self {
             directory,
             written: None,
             resource_version: None,
-        })
+        }
     }
 
     /// Writes what changed.
     pub fn keep(&mut self, pod: &Pod, facts: &Facts) -> Result<(), RecordError> {
+        if self.written.is_none() {
+            std::fs::create_dir_all(&self.directory).map_err(|source| RecordError::Directory {
+                operation: "create",
+                path: self.directory.clone(),
+                source,
+            })?;
+        }
         if self.resource_version.is_none() || self.resource_version != pod.metadata.resource_version
         {
             write(&self.directory.join("pod.json"), pod)?;

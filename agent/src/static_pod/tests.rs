@@ -205,7 +205,7 @@ async fn a_bad_or_second_file_does_not_stop_a_pod_even_after_a_restart() {
     write("web.yaml", WEB);
     let pod = open(root.path()).scan(NOW).pods[KEY].clone();
     let uid = pod.metadata.uid.as_ref().unwrap();
-    let mut record = Record::open(root.path().join("pods").join(uid)).unwrap();
+    let mut record = Record::open(root.path().join("pods").join(uid));
     record
         .keep(&pod, Machine::new(pod.clone(), NOW).facts())
         .unwrap();

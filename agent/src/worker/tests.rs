@@ -403,7 +403,7 @@ impl Bench {
         agent: &CancellationToken,
     ) -> (mpsc::UnboundedSender<Message>, JoinSet<()>) {
         let (inbox, messages) = mpsc::unbounded_channel();
-        let worker = Worker::build(self.handles.clone(), pod, messages).unwrap();
+        let worker = Worker::build(self.handles.clone(), pod, messages);
         let mut task = JoinSet::new();
         task.spawn(Box::pin(worker.run(agent.clone())));
         (inbox, task)
