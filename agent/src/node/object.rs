@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::node_features;
+use pintle_kube_types::storage::LOCAL_DISK;
 use pintle_view::HealthReport;
 
 use super::allocatable::Reserved;
@@ -31,6 +32,8 @@ pub struct NodeFacts {
     pub host: HostInfo,
     /// What is not allocatable.
     pub withheld: Reserved,
+    /// The value of the annotation [`LOCAL_DISK`].
+    pub volume_disk: String,
     /// Pods at most.
     pub max_pods: u32,
     /// The HTTPS port; 0 if it is closed.
@@ -123,6 +126,7 @@ pub fn node(facts: &NodeFacts, status: NodeStatus) -> Node {
         metadata: ObjectMeta {
             name: Some(facts.name.clone()),
             labels: Some(labels),
+            annotations: Some([(LOCAL_DISK.to_owned(), facts.volume_disk.clone())].into()),
             ..ObjectMeta::default()
         },
         spec: Some(NodeSpec::default()),
@@ -368,6 +372,7 @@ mod tests {
                 ..HostInfo::default()
             },
             withheld: Reserved::default(),
+            volume_disk: "shared".into(),
             kubelet_port: 0,
             max_pods: 110,
             version: "0.1.0".into(),

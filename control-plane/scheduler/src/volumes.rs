@@ -19,6 +19,7 @@ use filter::Plan;
 
 mod bind;
 mod cache;
+mod disks;
 mod filter;
 #[cfg(test)]
 mod tests;
@@ -134,7 +135,7 @@ impl Plugin for Volumes {
     }
 
     fn pre_filter(&self, pod: &PodInfo) -> Result<Option<PluginState>, String> {
-        let plan = self.cache.plan(&pod.pod)?;
+        let plan = self.cache.plan(&pod.pod, pod.requests.ephemeral)?;
         Ok(plan.map(|plan| Box::new(plan) as PluginState))
     }
 
@@ -178,9 +179,13 @@ impl Plugin for Volumes {
 
     fn add_pod(&mut self, pod: &PodInfo, node: &str) {
         self.cache.add_pod(&pod.pod, node);
+        self.cache.disks.add_ephemeral(node, pod.requests.ephemeral);
     }
 
     fn remove_pod(&mut self, pod: &PodInfo, node: &str) {
         self.cache.remove_pod(&pod.pod, node);
+        self.cache
+            .disks
+            .add_ephemeral(node, -pod.requests.ephemeral);
     }
 }

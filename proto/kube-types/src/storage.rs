@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -46,6 +46,43 @@ pub const LOCAL_NODE: &str = "local.pintle.io/node";
 pub const LOCAL_CREATED: &str = "local.pintle.io/created";
 /// Finalizer that keeps a built-in volume until its node has deleted the data.
 pub const LOCAL_FINALIZER: &str = "local.pintle.io/data";
+/// Annotation of a Node: the disk of its built-in volumes, as [`SHARED_DISK`] or as the bytes of a dedicated one.
+pub const LOCAL_DISK: &str = "local.pintle.io/disk";
+/// The volumes are on the file system of the node's ephemeral storage.
+pub const SHARED_DISK: &str = "shared";
+/// Annotation of a class whose built-in volumes may exceed the disk.
+pub const LOCAL_OVERCOMMIT: &str = "local.pintle.io/overcommit";
+
+/// The disk that holds a node's built-in volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalDisk {
+    /// The bytes that can be reserved.
+    pub bytes: i64,
+    /// Whether `ephemeral-storage` requests draw on the same bytes.
+    pub is_shared: bool,
+}
+
+impl LocalDisk {
+    /// `None` if the node does not report it, as one of 0.2.0.
+    pub fn of(node: &Node) -> Option<Self> {
+        let disk = annotation(&node.metadata, LOCAL_DISK)?;
+        let is_shared = disk == SHARED_DISK;
+        let bytes = if is_shared {
+            let allocatable = node.status.as_ref()?.allocatable.as_ref()?;
+            let size = Quantity::try_from(allocatable.get("ephemeral-storage")?);
+            size.ok()?.value()
+        } else {
+            disk.parse().ok()?
+        };
+        Some(Self { bytes, is_shared })
+    }
+}
+
+/// Whether a class provisions built-in volumes that must fit the node's [`LocalDisk`].
+pub fn reserves_disk(class: &StorageClass) -> bool {
+    class.provisioner == LOCAL_DRIVER
+        && annotation(&class.metadata, LOCAL_OVERCOMMIT) != Some("true")
+}
 
 /// An annotation of an object.
 pub fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
@@ -200,6 +237,11 @@ pub fn is_reachable_from(
         let mut terms = required.node_selector_terms.iter();
         terms.any(|term| placement::term(term, node, labels))
     })
+}
+
+/// The name of the volume that the built-in class provisions for a claim.
+pub fn local_volume_name(claim: &PersistentVolumeClaim) -> String {
+    format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
 
 /// The node that holds a volume of the built-in class; `None` for any other volume.

@@ -213,6 +213,7 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
             hostname: name.to_owned(),
         },
         withheld: Reserved::default(),
+        volume_disk: "shared".to_owned(),
         max_pods: 110,
         version: version.to_owned(),
         kubernetes_version: format!("v1.36.0-pintle{version}"),

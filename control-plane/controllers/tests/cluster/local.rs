@@ -175,3 +175,28 @@ async fn what_a_directory_cannot_provide_is_refused() {
     assert!(cluster.all::<PersistentVolume>().is_empty());
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn of_two_expansions_only_the_one_that_fits_the_disk_is_carried_out() {
+    let cluster = start().await;
+    let disk = json!({storage::LOCAL_DISK: (3_i64 << 30).to_string()});
+    merge::<Node>(
+        &cluster,
+        "node1",
+        json!({"metadata": {"annotations": disk}}),
+    )
+    .await;
+    for name in ["a", "b"] {
+        bound(&cluster, name, "node1").await;
+    }
+    let grown = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
+    let grow = |name| merge::<PersistentVolumeClaim>(&cluster, name, grown.clone());
+    tokio::join!(grow("a"), grow("b"));
+    until_event(&cluster, "VolumeResizeFailed", "room for a size of 1024Mi").await;
+    let total = || -> i64 {
+        let volumes = cluster.all::<PersistentVolume>();
+        volumes.iter().map(|it| storage::capacity(it)).sum()
+    };
+    cluster.until("one expansion", || total() == 3 << 30).await;
+    cluster.stop().await;
+}

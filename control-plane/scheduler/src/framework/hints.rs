@@ -39,9 +39,10 @@ fn selects(cluster: &Cluster, pod: &PodInfo, other: &PodInfo, effects: &[Effect]
 
 fn has_storage(pod: &PodInfo) -> bool {
     let mut volumes = (pod.spec().into_iter()).flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.any(|it| {
-        it.persistent_volume_claim.is_some() || it.ephemeral.is_some() || it.csi.is_some()
-    })
+    pod.requests.ephemeral > 0
+        || volumes.any(|it| {
+            it.persistent_volume_claim.is_some() || it.ephemeral.is_some() || it.csi.is_some()
+        })
 }
 
 impl Framework {

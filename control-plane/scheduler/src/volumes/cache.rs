@@ -10,6 +10,8 @@ use k8s_openapi::api::storage::v1::{
 };
 use pintle_kube_types::{LabelSelector, Quantity, storage};
 
+use super::disks::Disks;
+
 pub(super) type Labels = BTreeMap<String, String>;
 
 /// An object's key and its new state; `None` once it is deleted.
@@ -109,6 +111,7 @@ pub(super) struct Cache {
     pub(super) used_on: Counts,
     /// Node → the volumes that have a VolumeAttachment there.
     pub(super) attached_to: Counts,
+    pub(super) disks: Disks,
     assumptions: HashMap<String, Assumption>,
     assumed_volumes: BTreeSet<String>,
 }
@@ -183,13 +186,15 @@ impl Cache {
     pub(super) fn apply(&mut self, event: Event) -> bool {
         match event {
             Event::Claim(key, new) => {
+                let was_reserved = self.disks.is_reserved(&key);
                 let old = replace(&mut self.claims, key.clone(), new.clone());
                 let same = new.as_ref().zip(old.as_ref());
                 let same = same.filter(|(new, old)| new.metadata.uid == old.metadata.uid);
                 if same.is_none_or(|(new, _)| bound_volume(new).is_some()) {
                     self.forget(&key);
                 }
-                return same.map_or(new.is_some(), |(new, old)| {
+                self.reserve_disk(&key);
+                return same.map_or(new.is_some() || was_reserved, |(new, old)| {
                     new.spec != old.spec
                         || new.metadata.annotations != old.metadata.annotations
                         || new.metadata.owner_references != old.metadata.owner_references
@@ -198,13 +203,27 @@ impl Cache {
                 });
             }
             Event::Volume(name, new) => {
-                let exists = new.is_some();
+                let helps = new.is_some() || self.disks.is_reserved(&name);
+                let reservation = new.as_deref().and_then(|it| {
+                    Some((storage::local_node(it)?.to_owned(), storage::capacity(it)))
+                });
+                self.disks.reserve(&name, reservation);
+                let claim = new.as_deref().and_then(reserved_for);
                 self.index_volume(&name, false);
                 replace(&mut self.volumes, name.clone(), new);
                 self.index_volume(&name, true);
-                return exists;
+                if let Some(claim) = claim {
+                    self.reserve_disk(&claim);
+                }
+                return helps;
             }
-            Event::Class(name, new) => drop(replace(&mut self.classes, name, new)),
+            Event::Class(name, new) => {
+                replace(&mut self.classes, name, new);
+                let claims: Vec<_> = self.claims.keys().cloned().collect();
+                for claim in &claims {
+                    self.reserve_disk(claim);
+                }
+            }
             Event::Driver(name, new) => drop(replace(&mut self.drivers, name, new)),
             Event::CsiNode(name, new) => drop(replace(&mut self.csi_nodes, name, new)),
             Event::Capacity(key, new) => {
@@ -231,6 +250,25 @@ impl Cache {
             Event::Synced => return false,
         }
         true
+    }
+
+    /// A claim reserves its size from the choice of a node until its built-in volume is in the cache.
+    fn reserve_disk(&mut self, key: &str) {
+        let reservation = self.claims.get(key).and_then(|claim| {
+            let node = match self.assumed(key) {
+                Some(Choice::Provision(node)) => node.as_str(),
+                _ => storage::annotation(&claim.metadata, storage::SELECTED_NODE)?,
+            };
+            let class = self.classes.get(storage::claim_class(claim)?)?;
+            let volume = storage::local_volume_name(claim);
+            let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
+            (class.provisioner == storage::LOCAL_DRIVER
+                && phase != Some("Lost")
+                && storage::volume_name(claim).is_none_or(|it| it == volume)
+                && !self.volumes.contains_key(&volume))
+            .then(|| (node.to_owned(), storage::requested(claim)))
+        });
+        self.disks.reserve(key, reservation);
     }
 
     fn index_volume(&mut self, name: &str, add: bool) {
@@ -291,6 +329,7 @@ impl Cache {
         let assumption = self.assumptions.entry(claim.to_owned());
         let assumption = assumption.or_insert(Assumption { choice, pods });
         assumption.pods.insert(pod.to_owned());
+        self.reserve_disk(claim);
     }
 
     pub(super) fn unreserve(&mut self, pod: &Pod) {
@@ -301,6 +340,7 @@ impl Cache {
                 assumption.get_mut().pods.remove(uid);
                 if assumption.get().pods.is_empty() {
                     self.forget(&key);
+                    self.reserve_disk(&key);
                 }
             }
         }

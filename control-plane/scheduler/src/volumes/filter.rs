@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use pintle_kube_types::storage;
 
 use super::cache::{Cache, Choice, Labels, bound_volume, claim_key};
+use super::disks::NO_SPACE;
 use crate::framework::Rejection;
 
 pub(super) const IMMEDIATE: &str = "pod has unbound immediate PersistentVolumeClaims";
 pub(super) const AFFINITY: &str = "node(s) didn't match PersistentVolume's node affinity";
 pub(super) const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
-pub(super) const NO_SPACE: &str = "node(s) did not have enough free storage";
 pub(super) const ZONE: &str = "node(s) had no available volume zone";
 pub(super) const LIMIT: &str = "node(s) exceed max volume count";
 pub(super) const IN_USE: &str = "node(s) unavailable due to PersistentVolumeClaim with \
@@ -42,11 +42,13 @@ pub(super) struct Plan {
     exclusive: Vec<String>,
     /// Its CSI volumes, as driver and identity.
     csi: BTreeSet<(String, String)>,
+    /// Its `ephemeral-storage` request, if that competes with built-in volumes.
+    ephemeral: i64,
 }
 
 impl Cache {
-    /// `None` for a pod without claims. An error rejects the pod on every node.
-    pub(super) fn plan(&self, pod: &Pod) -> Result<Option<Plan>, String> {
+    /// `None` for a pod that no volume concerns. An error rejects the pod on every node.
+    pub(super) fn plan(&self, pod: &Pod, ephemeral: i64) -> Result<Option<Plan>, String> {
         let mut plan = Plan::default();
         let mut seen = BTreeSet::new();
         for (volume, name) in storage::pod_claims(pod) {
@@ -80,7 +82,13 @@ impl Cache {
         }
         plan.unbound
             .sort_by_key(|(_, claim)| storage::requested(claim));
-        Ok((!seen.is_empty()).then_some(plan))
+        // A pod with a built-in volume has no other node, so later volumes must not lock it out.
+        let mut bound = plan.bound.iter().flatten();
+        if bound.all(|volume| storage::local_node(volume).is_none()) {
+            plan.ephemeral = ephemeral;
+        }
+        let competes = ephemeral > 0 && self.disks.has_volumes();
+        Ok((competes || !seen.is_empty()).then_some(plan))
     }
 
     fn usable(
@@ -142,7 +150,27 @@ impl Cache {
                 Some(_) => {}
             }
         }
-        reject(self.choose(plan, node).err()?, false)
+        match self.choose(plan, node) {
+            Ok(choices) => self
+                .disks
+                .check(node, self.new_bytes(plan, &choices), plan.ephemeral),
+            Err(reason) => reject(reason, false),
+        }
+    }
+
+    /// The size of the built-in volumes that these choices add to a node.
+    fn new_bytes(&self, plan: &Plan, choices: &[Choice]) -> i128 {
+        let mut bytes = 0;
+        for ((key, claim), choice) in plan.unbound.iter().zip(choices) {
+            let class = storage::claim_class(claim).and_then(|name| self.classes.get(name));
+            if matches!(choice, Choice::Provision(_))
+                && class.is_some_and(|class| storage::reserves_disk(class))
+                && self.decided(key, claim).is_none()
+            {
+                bytes += i128::from(storage::requested(claim));
+            }
+        }
+        bytes
     }
 
     pub(super) fn reserve(&mut self, plan: &Plan, pod: &str, node: &Node) -> Result<(), String> {

@@ -9,7 +9,8 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::cache::{Cache, Choice, Event};
-use super::filter::{AFFINITY, IMMEDIATE, IN_USE, LIMIT, NO_SPACE, NO_VOLUME, ZONE};
+use super::disks::NO_SPACE;
+use super::filter::{AFFINITY, IMMEDIATE, IN_USE, LIMIT, NO_VOLUME, ZONE};
 
 fn typed<K: Kind>(value: &Value) -> K {
     K::from_json_value(value).expect("a valid object")
@@ -74,7 +75,7 @@ fn node(name: &str) -> Node {
 
 /// Why nodes `a` and `b` are rejected; empty where the pod fits.
 fn verdicts(cache: &Cache, pod: &Pod) -> [String; 2] {
-    ["a", "b"].map(|name| match cache.plan(pod) {
+    ["a", "b"].map(|name| match cache.plan(pod, 0) {
         Ok(plan) => (plan.and_then(|plan| cache.filter(&plan, &node(name))))
             .map_or_else(String::new, |rejection| rejection.reasons.join(", ")),
         Err(reason) => reason,
@@ -82,7 +83,7 @@ fn verdicts(cache: &Cache, pod: &Pod) -> [String; 2] {
 }
 
 fn reserve(cache: &mut Cache, pod: &Pod, on: &str) -> Result<(), String> {
-    let plan = cache.plan(pod)?.expect("a pod with claims");
+    let plan = cache.plan(pod, 0)?.expect("a pod with claims");
     cache.reserve(
         &plan,
         pod.metadata.uid.as_deref().expect("a uid"),
@@ -93,7 +94,7 @@ fn reserve(cache: &mut Cache, pod: &Pod, on: &str) -> Result<(), String> {
 #[test]
 fn a_claim_that_cannot_be_used_rejects_every_node() {
     let mut cache = cache();
-    let reason = |cache: &Cache| cache.plan(&pod("p", &["c"])).err().unwrap_or_default();
+    let reason = |cache: &Cache| cache.plan(&pod("p", &["c"]), 0).err().unwrap_or_default();
     assert_eq!(reason(&cache), r#"persistentvolumeclaim "c" not found"#);
     let mut object = claim("c", "unknown", 1);
     put(&mut cache, Event::Claim, &object);
@@ -287,4 +288,96 @@ proptest! {
             }
         }
     }
+}
+
+/// Whether a pod fits on node `a`, which has 10Gi of ephemeral storage; if not, whether preemption can help.
+fn fits_disk(cache: &Cache, disk: &str, claims: &[&str], gibibytes: i64) -> Result<(), bool> {
+    let node = typed(&json!({
+        "metadata": {"name": "a", "labels": {"host": "a"}, "annotations": {storage::LOCAL_DISK: disk}},
+        "status": {"allocatable": {"ephemeral-storage": "10Gi"}},
+    }));
+    let plan = cache.plan(&pod("p", claims), gibibytes << 30).unwrap();
+    let rejection = plan.and_then(|plan| cache.filter(&plan, &node));
+    rejection.map_or(Ok(()), |rejection| {
+        assert_eq!(rejection.reasons, [NO_SPACE]);
+        Err(rejection.resolvable)
+    })
+}
+
+fn built_in_claims() -> Cache {
+    let mut cache = cache();
+    put(
+        &mut cache,
+        Event::Class,
+        &class("local", storage::LOCAL_DRIVER),
+    );
+    for (name, size) in [("six", 6), ("five", 5), ("four", 4)] {
+        put(&mut cache, Event::Claim, &claim(name, "local", size));
+    }
+    cache
+}
+
+fn built_in_volume(claim: &str, size: u32) -> Value {
+    let mut volume = volume(&format!("pvc-{claim}"), size, &["a"]);
+    volume["metadata"]["annotations"] = json!({storage::LOCAL_NODE: "a"});
+    volume["spec"]["csi"] = json!({"driver": storage::LOCAL_DRIVER, "volumeHandle": claim});
+    volume["spec"]["claimRef"] = json!({"namespace": "d", "name": claim});
+    volume
+}
+
+#[test]
+fn a_built_in_volume_counts_once_from_its_reservation_to_its_deletion() {
+    let mut cache = built_in_claims();
+    let room =
+        |cache: &Cache| ["four", "five"].map(|it| fits_disk(cache, "shared", &[it], 0).is_ok());
+    assert_eq!(fits_disk(&cache, "shared", &["six", "five"], 0), Err(false));
+    let first = pod("first", &["six"]);
+    reserve(&mut cache, &first, "a").unwrap();
+    assert_eq!(room(&cache), [true, false]);
+    assert_eq!(fits_disk(&cache, "shared", &["six"], 0), Ok(()));
+    cache.unreserve(&first);
+    assert_eq!(room(&cache), [true, true]);
+
+    // The claim's binding may arrive before its volume.
+    let mut six = claim("six", "local", 6);
+    six["metadata"]["annotations"] =
+        json!({storage::SELECTED_NODE: "a", storage::BIND_COMPLETED: "yes"});
+    six["spec"]["volumeName"] = "pvc-six".into();
+    put(&mut cache, Event::Claim, &six);
+    assert_eq!(room(&cache), [true, false]);
+    put(&mut cache, Event::Volume, &built_in_volume("six", 6));
+    assert_eq!(room(&cache), [true, false]);
+    cache.apply(Event::Claim("d/six".into(), None));
+    assert_eq!(room(&cache), [true, false], "a retained volume");
+    assert!(cache.apply(Event::Volume("pvc-six".into(), None)));
+    assert_eq!(room(&cache), [true, true]);
+}
+
+#[test]
+fn built_in_volumes_and_ephemeral_storage_compete_only_on_a_shared_disk() {
+    let mut cache = built_in_claims();
+    put(&mut cache, Event::Volume, &built_in_volume("six", 6));
+    put(&mut cache, Event::Claim, &bound("six", "pvc-six"));
+    cache.disks.add_ephemeral("a", 1 << 30);
+    let dedicated = (11_i64 << 30).to_string();
+    for (disk, claims, ephemeral, expected) in [
+        ("shared", &[][..], 3, Ok(())),
+        ("shared", &[], 4, Err(true)),
+        ("shared", &[], 5, Err(false)),
+        ("shared", &["four"], 0, Err(true)),
+        ("shared", &["six"], 5, Ok(())),
+        (&dedicated, &["five"], 9, Ok(())),
+        (&dedicated, &["five", "four"], 0, Err(false)),
+        ("", &["five", "four"], 0, Ok(())),
+    ] {
+        let fits = fits_disk(&cache, disk, claims, ephemeral);
+        assert_eq!(fits, expected, "{disk} {claims:?} {ephemeral}");
+    }
+    put(&mut cache, Event::Volume, &built_in_volume("six", 60));
+    assert_eq!(fits_disk(&cache, "shared", &[], 5), Ok(()));
+    assert_eq!(fits_disk(&cache, "shared", &["four"], 0), Err(false));
+    let mut thin = class("local", storage::LOCAL_DRIVER);
+    thin["metadata"]["annotations"] = json!({storage::LOCAL_OVERCOMMIT: "true"});
+    put(&mut cache, Event::Class, &thin);
+    assert_eq!(fits_disk(&cache, "shared", &["four"], 0), Ok(()));
 }

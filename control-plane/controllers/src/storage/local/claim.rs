@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
@@ -14,7 +15,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{
+    Client, EventRecorder, Informer, InformerEvent, ListParams, Patch, object_key,
+};
 use pintle_kube_types::Quantity;
 use pintle_kube_types::storage::{
     self, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, PROVISIONED_BY, SELECTED_NODE,
@@ -31,6 +34,8 @@ use crate::storage::shared;
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const STORAGE: &str = "storage";
 const RESIZE_PENDING: &str = "FileSystemResizePending";
+/// How often an expansion that does not fit the disk is tried again.
+const EXPANSION_RETRY: Duration = Duration::from_secs(10);
 
 type Resources = BTreeMap<String, resource::Quantity>;
 
@@ -41,6 +46,9 @@ pub(super) struct Provisioner {
     volumes: Informer<PersistentVolume>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
+    queue: WorkQueue,
+    /// Held while a volume grows, so that two expansions do not take the same room.
+    expanding: tokio::sync::Mutex<()>,
 }
 
 impl Provisioner {
@@ -52,6 +60,8 @@ impl Provisioner {
             volumes: client.informer(),
             classes: client.informer(),
             nodes: client.informer(),
+            queue: queue.clone(),
+            expanding: tokio::sync::Mutex::default(),
             client,
             reporter: Reporter::new(recorder, &queue),
         });
@@ -91,7 +101,7 @@ impl Provisioner {
         let Some(class) = class.filter(|class| class.provisioner == LOCAL_DRIVER) else {
             return Ok(());
         };
-        let name = volume_name(claim);
+        let name = storage::local_volume_name(claim);
         if self.volumes.get(&name).is_some() {
             return Ok(());
         }
@@ -141,6 +151,29 @@ impl Provisioner {
         }
     }
 
+    /// Why the volume cannot grow to the claim's request beside the other volumes of its node.
+    fn exceeds_disk(
+        &self,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+        all: &[Arc<PersistentVolume>],
+    ) -> Option<String> {
+        let class = self.classes.get(storage::volume_class(volume));
+        let node = storage::local_node(volume)?;
+        let disk = storage::LocalDisk::of(&*self.nodes.get(node)?)?;
+        let others = all.iter().filter(|it| {
+            storage::local_node(it) == Some(node) && it.metadata.name != volume.metadata.name
+        });
+        let room = others.fold(disk.bytes, |room, it| {
+            room.saturating_sub(storage::capacity(it))
+        });
+        let is_limited = class.is_none_or(|class| storage::reserves_disk(&class));
+        (is_limited && storage::requested(claim) > room).then(|| {
+            let room = room.max(0) >> 20;
+            format!("failed to expand the volume: the disk of node {node} has room for a size of {room}Mi")
+        })
+    }
+
     /// Grows the volume, then hands the claim to the node as external-resizer does.
     async fn expand(&self, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
         let Some(name) = storage::volume_name(claim) else {
@@ -152,6 +185,21 @@ impl Provisioner {
         }
         let mut volume = Arc::unwrap_or_clone(volume);
         if storage::capacity(&volume) < storage::requested(claim) {
+            let _expanding = self.expanding.lock().await;
+            let mut refusal = self.exceeds_disk(claim, &volume, &self.volumes.list());
+            if refusal.is_none() {
+                // The cache may lack the previous expansion.
+                let (all, _) = self.client.list(None, &ListParams::default()).await?;
+                let all: Vec<Arc<PersistentVolume>> = all.into_iter().map(Arc::new).collect();
+                refusal = self.exceeds_disk(claim, &volume, &all);
+            }
+            if let Some(message) = refusal {
+                let key = object_key(&claim.metadata);
+                let notice = Notice::warning(claim, "VolumeResizeFailed", message);
+                self.reporter.set(&key, vec![notice]);
+                self.queue.add_after(key, EXPANSION_RETRY);
+                return Ok(());
+            }
             volume.spec.get_or_insert_default().capacity = requests(claim);
             volume = self.client.update(&volume).await?;
         }
@@ -194,10 +242,6 @@ impl Reconcile for Provisioner {
             }
         }
     }
-}
-
-fn volume_name(claim: &PersistentVolumeClaim) -> String {
-    format!("pvc-{}", objects::uid(&claim.metadata))
 }
 
 /// The binder names the provisioner only after it has found no existing volume.
@@ -267,7 +311,10 @@ fn volume_for(
     class: &StorageClass,
     node: &Node,
 ) -> PersistentVolume {
-    let (name, node_name) = (volume_name(claim), objects::name(&node.metadata));
+    let (name, node_name) = (
+        storage::local_volume_name(claim),
+        objects::name(&node.metadata),
+    );
     let hostname = objects::label(&node.metadata, HOSTNAME);
     let is = |key: &str, value: &str| {
         vec![NodeSelectorRequirement {
