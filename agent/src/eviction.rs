@@ -9,7 +9,7 @@
 //! - [`monitor`]: observations → conditions and the threshold to act on (pure).
 //! - [`rank`]: the pod to evict, and the pods to refuse (pure).
 //! - [`limits`]: disk usage → the storage limit that a pod exceeds (pure).
-//! - [`measure`]: reads the signals, and the usage of pods with [`cgroup`] and [`disk`].
+//! - [`measure`]: reads the signals, and the usage of pods with [`cgroup`], [`disk`] and [`volumes`].
 
 mod cgroup;
 pub mod disk;
@@ -20,6 +20,7 @@ pub mod rank;
 #[cfg(test)]
 mod tests;
 pub mod threshold;
+pub mod volumes;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -155,8 +156,14 @@ impl Evictor {
             .select(|entry| (entry.is_alive || !entry.is_ending) && !evicted.contains(entry.uid()));
         let meter = self.meter.clone();
         let choose = move || {
-            let usage = |entry: &PodEntry| meter.usage(breach.signal, entry);
-            let candidates: Vec<_> = pods.iter().map(|it| (&*it.pod, usage(it))).collect();
+            let volumes = meter.built_in_volumes(breach.signal);
+            let measured = pods.iter().filter_map(|entry| {
+                let usage = meter.usage(breach.signal, entry);
+                let usage = usage.map(|usage| meter.charge(&volumes, entry, usage));
+                let is_spared = rank::is_bystander(&breach, volumes.total, usage.as_ref());
+                (!is_spared).then_some((entry, (&*entry.pod, usage)))
+            });
+            let (pods, candidates): (Vec<_>, Vec<_>) = measured.unzip();
             let index = rank::victim(resource, &candidates)?;
             let (pod, usage) = &candidates[index];
             let notice = rank::notice(&breach, pod, usage.as_ref());

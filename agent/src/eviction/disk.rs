@@ -27,18 +27,21 @@ pub enum Scope {
 impl Scope {
     /// The files on the file system of a disk signal (`buildSignalToRankFunc`).
     pub fn of(signal: Signal, data_dir: &Path, images_dir: &Path) -> Self {
-        let device = |dir| fs::metadata(dir).ok().map(|it| it.dev());
-        let is_pooled =
-            |dir| rustix::fs::statfs(dir).is_ok_and(|it| POOLED.contains(&it.f_type.into()));
-        let devices = device(data_dir).zip(device(images_dir));
-        let is_shared = devices.is_none_or(|(data, images)| data == images)
-            || (is_pooled(data_dir) && is_pooled(images_dir));
         match signal {
-            _ if is_shared => Self::All,
+            _ if is_shared(data_dir, images_dir) => Self::All,
             Signal::ImageFs | Signal::ImageFsInodes => Self::ImageFs,
             _ => Self::NodeFs,
         }
     }
+}
+
+/// Whether two directories draw on the same free space. One that does not exist yet does.
+pub(super) fn is_shared(one: &Path, other: &Path) -> bool {
+    let device = |dir| fs::metadata(dir).ok().map(|it| it.dev());
+    let is_pooled =
+        |dir| rustix::fs::statfs(dir).is_ok_and(|it| POOLED.contains(&it.f_type.into()));
+    let devices = device(one).zip(device(other));
+    devices.is_none_or(|(one, other)| one == other) || (is_pooled(one) && is_pooled(other))
 }
 
 /// Where a pod's files are.

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use k8s_openapi::jiff::Timestamp;
+use pintle_kube_types::storage::pod_claims;
 use pintle_volumes::Volumes;
 
 use super::cgroup;
@@ -10,6 +12,7 @@ use super::disk::{Scope, Trees};
 use super::monitor::{Observation, Observations};
 use super::rank::Usage;
 use super::threshold::{Resource, Signal};
+use super::volumes::VolumeUsage;
 use crate::host;
 use crate::pod::PodEntry;
 use crate::runtime::{Runtime, stats};
@@ -81,6 +84,36 @@ impl Meter {
             Resource::Storage => self.files(entry, self.scope(signal), |it| size(it).bytes),
             Resource::Inodes => self.files(entry, self.scope(signal), |it| size(it).inodes),
         }
+    }
+
+    /// What the built-in volumes use of a signal's resource. May block for long.
+    pub(super) fn built_in_volumes(&self, signal: Signal) -> VolumeUsage {
+        let full = match signal {
+            Signal::NodeFs | Signal::NodeFsInodes => &self.data_dir,
+            Signal::ImageFs | Signal::ImageFsInodes => &self.images_dir,
+            _ => return VolumeUsage::default(),
+        };
+        let now = Timestamp::now().as_second();
+        VolumeUsage::measure(&self.data_dir, full, signal.resource(), now)
+    }
+
+    /// Adds the recent writes to a pod's built-in volumes to its usage.
+    pub(super) fn charge(
+        &self,
+        volumes: &VolumeUsage,
+        entry: &PodEntry,
+        mut usage: Usage,
+    ) -> Usage {
+        if volumes.recent.is_empty() {
+            return usage;
+        }
+        let written = pod_claims(&entry.pod).filter_map(|(volume, claim)| {
+            let path = self.volumes.writable_path(&entry.pod, &volume.name)?;
+            Some((claim, *volumes.recent.get(&path)?))
+        });
+        usage.claims = written.collect();
+        usage.total += usage.claims.values().sum::<u64>();
+        usage
     }
 
     /// The files that a disk signal measures.

@@ -23,6 +23,8 @@ pub struct Usage {
     pub containers: BTreeMap<String, u64>,
     /// By the name of an `emptyDir` volume.
     pub volumes: BTreeMap<String, u64>,
+    /// The recently changed files of built-in volumes, by the name of the claim.
+    pub claims: BTreeMap<String, u64>,
 }
 
 /// Whether the pod is static, or `system-cluster-critical` or higher, and therefore never evicted.
@@ -45,6 +47,13 @@ pub fn victim(resource: Resource, candidates: &[(&Pod, Option<Usage>)]) -> Optio
         (group, priority(pod), Reverse(excess))
     });
     first.map(|(index, _)| index)
+}
+
+/// Whether evicting a pod would be futile: built-in volumes hold the missing amount, and the pod neither writes to one
+/// nor uses a hundredth of the threshold. The kubelet has no such volumes, and spares no pod.
+pub fn is_bystander(breach: &Breach, in_volumes: u64, usage: Option<&Usage>) -> bool {
+    in_volumes >= breach.deficit.max(1)
+        && usage.is_none_or(|it| it.claims.is_empty() && it.total < breach.threshold / 100)
 }
 
 /// Why a pod is evicted.
@@ -77,6 +86,10 @@ pub fn notice(breach: &Breach, pod: &Pod, usage: Option<&Usage>) -> Notice {
     let Some(usage) = usage else {
         return parts.concat().into();
     };
+    parts.extend(usage.claims.iter().map(|(claim, used)| {
+        let used = resource.quantity(*used);
+        format!("The volume of claim {claim} was using {used} in recently written files. ")
+    }));
     let request =
         |of: Option<&ResourceRequirements>| Quantity::try_from(resources::request(of, name)?).ok();
     let mut blame = |kind: &str, offender: &str, used: Quantity, request: Quantity| {

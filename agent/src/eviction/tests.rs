@@ -179,6 +179,31 @@ fn pods_are_evicted_in_the_kubelets_order() {
 }
 
 #[test]
+fn small_pods_are_spared_only_while_built_in_volumes_hold_the_missing_space() {
+    let breach = Breach {
+        signal: Signal::NodeFs,
+        threshold: 100 * MIB,
+        available: 90 * MIB,
+        deficit: 10 * MIB,
+        is_hard: true,
+    };
+    let slow_writer = Usage {
+        claims: map(&[("data", 4096_u64)]),
+        ..using(4096)
+    };
+    for (in_volumes, usage, is_spared) in [
+        (10 * MIB, Some(using(4096)), true),
+        (10 * MIB, None, true),
+        (10 * MIB, Some(using(MIB)), false),
+        (10 * MIB, Some(slow_writer), false),
+        (9 * MIB, Some(using(4096)), false),
+    ] {
+        let verdict = rank::is_bystander(&breach, in_volumes, usage.as_ref());
+        assert_eq!(verdict, is_spared, "{in_volumes} {usage:?}");
+    }
+}
+
+#[test]
 fn pressure_refuses_new_pods() {
     let tolerant = pod(&json!({"containers": [], "tolerations": [{"operator": "Exists"}]}));
     let pressure = |memory, disk| Pressure {
@@ -219,6 +244,7 @@ fn storage_limits_of_volumes_the_pod_and_containers() {
             total,
             containers: map(&[("app", app)]),
             volumes: map(&[("v", volume)]),
+            ..Usage::default()
         };
         limits::exceeded(&limited, &usage).unwrap_or_default()
     };

@@ -1,6 +1,6 @@
 //! What a pod's worker and its containers get from the volume [`manager`](crate::manager).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
@@ -64,6 +64,15 @@ impl Volumes {
         let mounted = self.manager.as_ref().and_then(|it| it.mounted(uid, volume));
         let missing = || VolumeError::NotMounted(name.to_owned());
         mounted.ok_or_else(missing).map(Some)
+    }
+
+    /// The host's path of a managed volume that one of the pod's containers can write to.
+    pub fn writable_path(&self, pod: &Pod, name: &str) -> Option<PathBuf> {
+        let containers = pintle_view::resources::all_containers(pod);
+        let mut mounts = containers.flat_map(|it| it.volume_mounts.iter().flatten());
+        mounts.find(|it| it.name == name && it.read_only != Some(true))?;
+        let mounted = self.managed(pod, name).ok()??;
+        (!mounted.read_only).then_some(mounted.path)
     }
 
     /// Gives a container its block devices, and the supplemental groups of the pod's volumes.
