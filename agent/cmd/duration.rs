@@ -6,31 +6,9 @@ const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1
 
 /// Reads numbers with units; `ms` is one, though none of those that are shown.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    read(text).ok_or_else(|| {
+    pintle_control_plane::parse_duration(text).ok_or_else(|| {
         format!("invalid duration `{text}`: expected a value such as 500ms, 90s, 1m30s, 24h or 7d")
     })
-}
-
-fn read(text: &str) -> Option<Duration> {
-    let mut total = (!text.is_empty()).then_some(Duration::ZERO)?;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let (number, more) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let number: u64 = number.parse().ok()?;
-        let unit = more
-            .find(|c: char| c.is_ascii_digit())
-            .unwrap_or(more.len());
-        let (unit, more) = more.split_at(unit);
-        let part = if unit == "ms" {
-            Duration::from_millis(number)
-        } else {
-            let (_, factor) = UNITS.iter().find(|(name, _)| unit == name.to_string())?;
-            Duration::from_secs(number.checked_mul(*factor)?)
-        };
-        total = total.checked_add(part)?;
-        rest = more;
-    }
-    Some(total)
 }
 
 /// The biggest unit that counts something, and the next one if that does too.

@@ -46,10 +46,10 @@ pub(crate) fn check(settings: &Settings, node: IpAddr, is_new: bool) -> Result<(
 }
 
 fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
-    let balanced = settings.load_balancer_ranges.iter();
+    let balanced = settings.load_balancer_ranges();
     let balanced = balanced.map(|range| GivenRange {
         option: BALANCED,
-        range: *range,
+        range,
     });
     let mut ranges = GivenRange::all("--pod-cidr", settings.pod_cidr)
         .chain(GivenRange::all("--service-cidr", settings.service_cidr))

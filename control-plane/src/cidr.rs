@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
-pub use pintle_kube_types::cidr::{IpNet, overlaps};
+pub use pintle_kube_types::cidr::{IpNet, overlaps, unroutable};
 use pintle_kube_types::cidr::{nth, size};
 
 /// What pods, or Services, have addresses of: a range of IPv4 and, in a cluster with both families, one of

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pintle_api::auth::UserInfo;
 use pintle_api::clock::SystemClock;
-use pintle_api::config::{ApiConfig, DefaultTolerations};
+use pintle_api::config::ApiConfig;
 use pintle_api::storage::encryption::Keyring;
 use pintle_apiserver::ApiServer;
 use pintle_client::Client;
@@ -54,7 +54,6 @@ impl TestApi {
             token_issuer: Arc::new(Minter(tokens)),
             front_proxy: pintle_api::auth::front_proxy::FrontProxy::derive(b"secret", "").unwrap(),
             node_proxy: Arc::new(Sessions::default()),
-            default_tolerations: DefaultTolerations::default(),
             usual_forwarding: Forwarding::default(),
             exempt_dns: None,
             audit: None,

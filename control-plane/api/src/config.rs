@@ -67,8 +67,6 @@ pub struct ApiConfig {
     pub front_proxy: FrontProxy,
     /// Leads to the nodes' agents.
     pub node_proxy: Arc<dyn NodeProxy>,
-    /// How long pods stay on a lost node that do not say it.
-    pub default_tolerations: DefaultTolerations,
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     pub usual_forwarding: Forwarding,
     /// Cluster DNS, if egress policies do not apply to it.
@@ -88,25 +86,5 @@ impl ApiConfig {
             .split(',')
             .filter_map(|cidr| Some(cidr.parse::<ipnet::IpNet>().ok()?.trunc()))
             .collect()
-    }
-}
-
-/// How long pods stay on a lost node that do not say it themselves (the API server's
-/// `--default-not-ready-toleration-seconds` and its sibling).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DefaultTolerations {
-    /// On a node that is not ready.
-    pub not_ready_seconds: i64,
-    /// On a node that cannot be reached.
-    pub unreachable_seconds: i64,
-}
-
-impl Default for DefaultTolerations {
-    /// Five minutes, as in Kubernetes.
-    fn default() -> Self {
-        Self {
-            not_ready_seconds: 300,
-            unreachable_seconds: 300,
-        }
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod certificate;
+pub(crate) mod cluster_config;
 pub(crate) mod devices;
 pub(crate) mod escalation;
 pub(crate) mod expression;

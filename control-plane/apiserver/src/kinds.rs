@@ -41,6 +41,9 @@ pub(crate) mod batch {
 pub(crate) mod certificates {
     pub(crate) mod signing_request;
 }
+pub(crate) mod config {
+    pub(crate) mod cluster_config;
+}
 pub(crate) mod coordination {
     pub(crate) mod lease;
 }
@@ -189,6 +192,7 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         resource::slice::resource(),
         flowcontrol::flow_schema::resource(),
         flowcontrol::priority_level::resource(),
+        config::cluster_config::resource(),
         journey::resource(),
         node_metrics,
         pod_metrics,

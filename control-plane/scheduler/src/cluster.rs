@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 use k8s_openapi::api::core::v1::{Node, Taint};
+use pintle_kube_types::storage::LocalDisk;
 
 use crate::Scoring;
 use crate::framework::{Plugin, PluginState, PreBind};
@@ -84,6 +85,7 @@ impl NodeInfo {
             && (&self.allocatable, self.max_pods) == (&other.allocatable, other.max_pods)
             && (self.labels(), self.taints()) == (other.labels(), other.taints())
             && self.is_cordoned() == other.is_cordoned()
+            && self.node.as_deref().map(LocalDisk::of) == other.node.as_deref().map(LocalDisk::of)
     }
 
     fn count(&mut self, pod: &PodInfo, amount: i32) {
@@ -214,6 +216,13 @@ impl Cluster {
             self.release_node(id);
         }
         changed
+    }
+
+    /// Drops the scores that are cached for another strategy.
+    pub(crate) fn set_scoring(&mut self, scoring: Scoring) {
+        if std::mem::replace(&mut self.scoring, scoring) != scoring {
+            self.templates.clear();
+        }
     }
 
     pub(crate) fn namespaces(&self) -> &Namespaces {

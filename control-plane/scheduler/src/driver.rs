@@ -1,7 +1,7 @@
 //! The loop around the framework: one task reads informer events between pods, steps the framework
 //! and hands its actions to the writer.
 //!
-//! Watches: Pods, Nodes, Namespaces, PodDisruptionBudgets, and the selectors of Services and
+//! Watches: the ClusterConfig, Pods, Nodes, Namespaces, PodDisruptionBudgets, and the selectors of Services and
 //! controllers. Changes: binds Pods; sets `PodScheduled=False` and `nominatedNodeName` on those that
 //! fit nowhere; deletes the victims of preemption; writes the Events `Scheduled`, `FailedScheduling`
 //! and `Preempted`. Who reacts next: the node a pod was bound to.
@@ -55,7 +55,6 @@ pub(crate) async fn run(
 ) -> Result<(), SchedulerError> {
     let client = config.client.impersonate(UserInfo::scheduler());
     let mut cluster = Cluster::default();
-    cluster.scoring = config.scoring;
     cluster.plugins = plugins(&client);
     let mut policy = Some(policy(&client, &config));
     let synced = async {

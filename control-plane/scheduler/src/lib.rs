@@ -10,6 +10,7 @@
 //! ```
 
 use pintle_client::Client;
+use pintle_kube_types::cluster_config::Scoring;
 use tokio_util::sync::CancellationToken;
 
 // Layer: pods and their requests
@@ -41,33 +42,6 @@ mod test_random;
 
 const DEFAULT_NAME: &str = "default-scheduler";
 
-/// Which of the nodes that fit a pod NodeResourcesFit prefers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Scoring {
-    /// The one with the most CPU and memory left.
-    #[default]
-    LeastAllocated,
-    /// Bin packing: the one with the least left of CPU, memory and the pod's extended resources.
-    MostAllocated,
-}
-
-/// An unknown name of a [`Scoring`].
-#[derive(Debug, thiserror::Error)]
-#[error("invalid scoring strategy {0:?}: expected LeastAllocated or MostAllocated")]
-pub struct InvalidScoring(String);
-
-impl std::str::FromStr for Scoring {
-    type Err = InvalidScoring;
-
-    fn from_str(name: &str) -> Result<Self, InvalidScoring> {
-        match name {
-            "LeastAllocated" => Ok(Self::LeastAllocated),
-            "MostAllocated" => Ok(Self::MostAllocated),
-            _ => Err(InvalidScoring(name.to_owned())),
-        }
-    }
-}
-
 /// What the scheduler needs to know.
 #[derive(Debug, Clone)]
 pub struct SchedulerConfig {
@@ -75,8 +49,6 @@ pub struct SchedulerConfig {
     pub client: Client,
     /// The pods it takes: those with this `spec.schedulerName`.
     pub scheduler_name: String,
-    /// Whether pods are spread or packed.
-    pub scoring: Scoring,
 }
 
 impl SchedulerConfig {
@@ -85,7 +57,6 @@ impl SchedulerConfig {
         Self {
             client,
             scheduler_name: DEFAULT_NAME.to_owned(),
-            scoring: Scoring::default(),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed test may panic")]
 
+mod cluster_config;
 mod datastore;
 mod encryption;
 #[path = "../../datastore/src/tests/server.rs"]

@@ -19,6 +19,21 @@ pub fn parse_strict(text: &str) -> Option<IpNet> {
     parse(text).filter(|net| text.ends_with(&format!("/{}", net.prefix_len())))
 }
 
+/// Why the kernel would not route a CIDR.
+pub fn unroutable(net: IpNet) -> Option<String> {
+    let special = [
+        ("0.0.0.0/8", "reserved"),
+        ("127.0.0.0/8", "loopback"),
+        ("224.0.0.0/4", "multicast"),
+        ("::/127", "loopback"),
+        ("fe80::/10", "link-local"),
+        ("ff00::/8", "multicast"),
+    ];
+    special.into_iter().find_map(|(other, kind)| {
+        overlaps(parse(other)?, net).then(|| format!("it overlaps the {kind} range {other}"))
+    })
+}
+
 /// The number of addresses, including the first and the last; that of `::/0` saturates.
 pub fn size(net: IpNet) -> u128 {
     2_u128.saturating_pow((net.max_prefix_len() - net.prefix_len()).into())

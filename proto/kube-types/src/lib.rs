@@ -41,6 +41,7 @@ pub mod status;
 
 // Layer: rules that components share
 pub mod balancing;
+pub mod cluster_config;
 pub mod cluster_dns;
 pub mod external;
 pub mod job;

@@ -2,8 +2,33 @@
 //!
 //! The API stamps objects with it; controllers compare what they read.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+
+/// A duration of Pintle's settings and flags: whole numbers with units, such as `500ms`, `1h30m` or `7d`.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let mut total = (!text.is_empty()).then_some(Duration::ZERO)?;
+    let mut rest = text;
+    while !rest.is_empty() {
+        let (number, more) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+        let number: u64 = number.parse().ok()?;
+        let end = more.find(|c: char| c.is_ascii_digit());
+        let (unit, more) = more.split_at(end.unwrap_or(more.len()));
+        let seconds = |factor| number.checked_mul(factor).map(Duration::from_secs);
+        total = total.checked_add(match unit {
+            "ms" => Duration::from_millis(number),
+            "s" => seconds(1)?,
+            "m" => seconds(60)?,
+            "h" => seconds(3_600)?,
+            "d" => seconds(86_400)?,
+            _ => return None,
+        })?;
+        rest = more;
+    }
+    Some(total)
+}
 
 /// `2024-05-06T07:08:09Z`: how `metav1.Time` is written.
 pub fn format_time(time: Timestamp) -> String {

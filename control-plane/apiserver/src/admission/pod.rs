@@ -1,13 +1,47 @@
 //! `DefaultTolerationSeconds` for pods. It also runs on updates, which may omit the tolerations that it added.
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use pintle_api::admission::{Plugin, Review};
-use pintle_api::config::DefaultTolerations;
+use pintle_api::storage::lister::Lister;
 use pintle_kube_types::Object;
+use pintle_kube_types::cluster_config::{GROUP, NAME, PLURAL, Spec};
 use pintle_kube_types::status::Status;
 use serde_json::{Value, json};
 
-pub(crate) struct DefaultTolerationSeconds(pub(crate) DefaultTolerations);
+/// The seconds for the taints `not-ready` and `unreachable`.
+type Seconds = [Option<i64>; 2];
+
+/// As in Kubernetes.
+const DEFAULT_SECONDS: i64 = 300;
+
+pub(crate) struct DefaultTolerationSeconds {
+    lister: Lister,
+    /// A revision of the ClusterConfig and its settings, so that it is not decoded for each pod.
+    cached: Mutex<(u64, Seconds)>,
+}
+
+impl DefaultTolerationSeconds {
+    pub(crate) fn new(lister: &Lister) -> Self {
+        Self {
+            lister: lister.clone(),
+            cached: Mutex::default(),
+        }
+    }
+
+    fn seconds(&self) -> Result<Seconds, Status> {
+        let Some(current) = self.lister.current(GROUP, PLURAL, None, NAME)? else {
+            return Ok([None; 2]);
+        };
+        let mut cached = self.cached.lock();
+        if cached.0 != current.revision {
+            let spec = Spec::of(&current.object()?);
+            let seconds = [spec.not_ready_seconds, spec.unreachable_seconds];
+            *cached = (current.revision, seconds);
+        }
+        Ok(cached.1)
+    }
+}
 
 #[async_trait]
 impl Plugin for DefaultTolerationSeconds {
@@ -16,24 +50,21 @@ impl Plugin for DefaultTolerationSeconds {
     }
 
     async fn mutate(&self, _: &mut Review<'_>, object: &mut Object) -> Result<(), Status> {
-        tolerate_lost_nodes(self.0, object);
+        tolerate_lost_nodes(self.seconds()?, object);
         Ok(())
     }
 }
 
 /// Pods are evicted from a lost node only after a while (five minutes), unless they say otherwise.
-fn tolerate_lost_nodes(defaults: DefaultTolerations, pod: &mut Object) {
+fn tolerate_lost_nodes([not_ready, unreachable]: Seconds, pod: &mut Object) {
     let mut tolerations = match pod.get_path(&["spec", "tolerations"]) {
         Some(Value::Array(list)) => list.clone(),
         _ => Vec::new(),
     };
     let before = tolerations.len();
     for (taint, seconds) in [
-        ("node.kubernetes.io/not-ready", defaults.not_ready_seconds),
-        (
-            "node.kubernetes.io/unreachable",
-            defaults.unreachable_seconds,
-        ),
+        ("node.kubernetes.io/not-ready", not_ready),
+        ("node.kubernetes.io/unreachable", unreachable),
     ] {
         let tolerated = tolerations.iter().any(|toleration| {
             let key = toleration["key"].as_str().unwrap_or_default();
@@ -45,7 +76,7 @@ fn tolerate_lost_nodes(defaults: DefaultTolerations, pod: &mut Object) {
                 "key": taint,
                 "operator": "Exists",
                 "effect": "NoExecute",
-                "tolerationSeconds": seconds,
+                "tolerationSeconds": seconds.unwrap_or(DEFAULT_SECONDS),
             }));
         }
     }
@@ -65,15 +96,15 @@ mod tests {
             &["spec", "tolerations"],
             json!([{"key": "node.kubernetes.io/not-ready", "operator": "Exists"}]),
         );
-        tolerate_lost_nodes(DefaultTolerations::default(), &mut pod);
-        tolerate_lost_nodes(DefaultTolerations::default(), &mut pod);
+        tolerate_lost_nodes([None; 2], &mut pod);
+        tolerate_lost_nodes([None; 2], &mut pod);
         let list = pod
             .get_path(&["spec", "tolerations"])
             .and_then(Value::as_array);
         assert_eq!(list.map(Vec::len), Some(2));
         let mut all = Object::default();
         all.set_path(&["spec", "tolerations"], json!([{"operator": "Exists"}]));
-        tolerate_lost_nodes(DefaultTolerations::default(), &mut all);
+        tolerate_lost_nodes([None; 2], &mut all);
         let list = all
             .get_path(&["spec", "tolerations"])
             .and_then(Value::as_array);

@@ -11,6 +11,7 @@ use pintle_api::storage::lister::Lister;
 use pintle_api::storage::persist::Storage;
 
 use crate::admission::addresses::Addresses;
+use crate::admission::cluster_config::ClusterConfig;
 use crate::admission::devices::AdminAccess;
 use crate::admission::ingress_class::DefaultIngressClass;
 use crate::admission::pod_group::PodGroupWorkloadExists;
@@ -46,7 +47,7 @@ pub(super) fn admission(
         Box::new(node::NodeRestriction(lister.clone(), authorizers.clone())),
         Box::new(node::TaintNodesByCondition),
         Box::new(service_account::ServiceAccount(lister.clone())),
-        Box::new(pod::DefaultTolerationSeconds(config.default_tolerations)),
+        Box::new(pod::DefaultTolerationSeconds::new(lister)),
         Box::new(DefaultStorageClass(lister.clone())),
         Box::new(InUseProtection),
         Box::new(ClaimResize(lister.clone())),
@@ -56,6 +57,7 @@ pub(super) fn admission(
             lister: lister.clone(),
             cidrs: config.service_cidrs(),
         }),
+        Box::new(ClusterConfig::new(lister, config)),
         Box::new(pod_security::PodSecurity(lister.clone())),
         Box::new(priority::Priority(lister.clone())),
         Box::new(PodGroupWorkloadExists(lister.clone())),

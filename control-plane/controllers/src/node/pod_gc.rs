@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -35,7 +36,9 @@ pub(crate) struct PodGc {
     nodes: Informer<Node>,
     /// Keys of the pods that have finished.
     finished: Mutex<BTreeSet<String>>,
-    rules: NodeLife,
+    /// How many of them are kept.
+    threshold: AtomicUsize,
+    quarantine: Duration,
     clock: Clock,
     queue: WorkQueue,
 }
@@ -60,7 +63,8 @@ impl PodGc {
             pods: client.informer(),
             nodes: client.informer(),
             finished: Mutex::default(),
-            rules,
+            threshold: AtomicUsize::new(usize::MAX),
+            quarantine: rules.quarantine,
             clock: host.clock(),
             queue: queue.clone(),
             client,
@@ -72,6 +76,17 @@ impl PodGc {
         {
             let controller = Arc::clone(&this);
             host.watch(&this.nodes, move |event| controller.on_node(&event));
+        }
+        {
+            let controller = Arc::clone(&this);
+            host.watch_settings(move |spec| {
+                let threshold = match rules.with(spec).terminated_pods {
+                    0 => usize::MAX,
+                    threshold => threshold,
+                };
+                controller.threshold.store(threshold, Ordering::Relaxed);
+                controller.queue.add(FINISHED.to_owned());
+            });
         }
         let controller = Arc::clone(&this);
         host.work(&this, &queue, 2, async move {
@@ -90,7 +105,7 @@ impl PodGc {
             Some(node) => match self.nodes.get(node) {
                 // Only when it is new or newly bound: later the node's own events tell.
                 None if old.and_then(pods::node_name) != Some(node) => {
-                    self.queue.add_after(key, self.rules.quarantine);
+                    self.queue.add_after(key, self.quarantine);
                 }
                 Some(node) if pods::is_terminating(pod) && is_out_of_service(&node) => {
                     self.queue.add(key);
@@ -105,7 +120,7 @@ impl PodGc {
     fn on_node(&self, event: &InformerEvent<Node>) {
         let (old, new) = objects::sides(event);
         let delay = match (old, new) {
-            (Some(_), None) => self.rules.quarantine,
+            (Some(_), None) => self.quarantine,
             (_, Some(node)) if is_out_of_service(node) => Duration::ZERO,
             _ => return,
         };
@@ -119,15 +134,12 @@ impl PodGc {
 
     /// Counts the finished pods.
     fn count(&self, key: &str, finished: bool) {
-        if self.rules.terminated_pods == 0 {
-            return;
-        }
         let mut all = self.finished.lock();
         if !finished {
             all.remove(key);
         } else if !all.contains(key)
             && all.insert(key.to_owned())
-            && all.len() > self.rules.terminated_pods
+            && all.len() > self.threshold.load(Ordering::Relaxed)
         {
             self.queue.add(FINISHED.to_owned());
         }
@@ -137,7 +149,7 @@ impl PodGc {
     async fn prune(&self) -> Result<(), ReconcileError> {
         let mut finished = self.pods.list();
         finished.retain(|pod| pods::is_terminal(pod));
-        for pod in excess(finished, self.rules.terminated_pods) {
+        for pod in excess(finished, self.threshold.load(Ordering::Relaxed)) {
             tracing::info!(pod = object_key(&pod.metadata), "deleting a finished pod");
             self.delete(&pod).await?;
         }

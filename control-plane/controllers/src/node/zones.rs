@@ -90,6 +90,12 @@ impl Zones {
         }
     }
 
+    /// Changes the rates and thresholds. Waiting nodes must ask again.
+    pub(super) fn set_rules(&mut self, rules: NodeLife, now: Instant) {
+        self.rules = rules;
+        self.assess(now);
+    }
+
     /// Whether every zone failed: no taint is given and none kept.
     pub(super) fn are_stopped(&self) -> bool {
         self.stopped

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, UserInfo};
 use pintle_kube_types::Status;
+use pintle_kube_types::cluster_config::{self, Spec};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -104,6 +105,25 @@ impl Host {
         });
     }
 
+    /// Calls `handle` with the cluster's settings before it returns, and again after each change.
+    pub(crate) fn watch_settings(&mut self, handle: impl Fn(&Spec) + Send + 'static) {
+        let informer = self.client.dyn_informer(&cluster_config::RESOURCE);
+        let mut events = informer.subscribe();
+        let read = move || {
+            let config = informer.get(cluster_config::NAME);
+            config.map(|it| Spec::of(&it.object)).unwrap_or_default()
+        };
+        let mut known = read();
+        handle(&known);
+        self.spawn(async move {
+            while events.next().await.is_some() {
+                if std::mem::replace(&mut known, read()) != known {
+                    handle(&known);
+                }
+            }
+        });
+    }
+
     /// Starts `workers` workers on a queue, once `ready` has come true. On shutdown each finishes
     /// the key it is working on.
     pub(crate) fn work<R: Reconcile>(
@@ -168,7 +188,7 @@ async fn worker<R: Reconcile>(reconciler: Arc<R>, queue: WorkQueue) {
                         tracing::warn!(controller = R::NAME, key, %error, "failed to reconcile; retrying");
                     }
                     _ => {
-                        tracing::debug!(controller = R::NAME, key, %error, "failed to reconcile; retrying")
+                        tracing::debug!(controller = R::NAME, key, %error, "failed to reconcile; retrying");
                     }
                 }
                 queue.add_rate_limited(key.clone());

@@ -1,7 +1,7 @@
 //! The load balancer controller: gives Services of type LoadBalancer an address of each of their
 //! families, and a node that answers for these.
 //!
-//! Watches: Services, Nodes and EndpointSlices. Changes: the status of such Services, and which node
+//! Watches: the ClusterConfig, Services, Nodes and EndpointSlices. Changes: the status of such Services, and which node
 //! is named in their annotation. Who reacts next: that node's network, which tells the link that the
 //! address is there, and the data path of all nodes. Services with a `loadBalancerClass` are left to
 //! whoever serves that class.
@@ -44,13 +44,13 @@ pub(crate) struct LoadBalancers {
 
 impl LoadBalancers {
     /// Starts the controller's tasks.
-    pub(crate) fn start(host: &mut Host, pool: AddressPool) {
+    pub(crate) fn start(host: &mut Host) {
         let client = host.client(NAME);
         let this = Arc::new(Self {
             services: client.informer(),
             nodes: client.informer(),
             slices: client.informer(),
-            pool: Mutex::new(pool),
+            pool: Mutex::default(),
             queue: WorkQueue::new(),
             recorder: host.recorder(NAME, NAME),
             client,
@@ -91,21 +91,33 @@ impl LoadBalancers {
                 }
             });
         }
+        {
+            let controller = Arc::clone(&this);
+            host.watch_settings(move |spec| {
+                let mut pool = controller.pool.lock();
+                pool.set_ranges(&spec.load_balancer_ranges);
+                controller.occupy(&mut pool);
+                controller.look_at_all();
+            });
+        }
         let controller = Arc::clone(&this);
         host.work(&this, &this.queue, 1, async move {
             controller.services.synced().await;
             controller.nodes.synced().await;
             controller.slices.synced().await;
-            // All addresses in use must be known before the first one is given away.
-            let mut pool = controller.pool.lock();
-            for service in controller.services.list() {
-                if is_ours(&service) {
-                    for address in addresses(&service) {
-                        pool.occupy(&object_key(&service.metadata), address);
-                    }
+            controller.occupy(&mut controller.pool.lock());
+        });
+    }
+
+    /// All addresses in use must be known before the first one is given away.
+    fn occupy(&self, pool: &mut AddressPool) {
+        for service in self.services.list() {
+            if is_ours(&service) {
+                for address in addresses(&service) {
+                    pool.occupy(&object_key(&service.metadata), address);
                 }
             }
-        });
+        }
     }
 
     fn look_at_all(&self) {
@@ -159,7 +171,7 @@ impl LoadBalancers {
                 Err(Refused::NoRange(_)) if is_preference => {}
                 Err(reason) => {
                     refused.push(reason);
-                    given.extend(current.filter(|address| pool.is_owner(key, *address)));
+                    given.extend(current.filter(|address| pool.may_keep(key, *address)));
                 }
             }
         }
@@ -303,8 +315,10 @@ impl Reconcile for LoadBalancers {
             }
             return Ok(());
         }
-        let (given, refused) = self.allocate(key, &service);
-        if !current.is_empty() && refused.contains(&Refused::Unmanaged) {
+        let (mut given, refused) = self.allocate(key, &service);
+        let is_allocated =
+            announcer.is_some() || current.iter().any(|it| self.pool.lock().is_owner(key, *it));
+        if !is_allocated && !current.is_empty() && refused.contains(&Refused::Unmanaged) {
             // Another controller's.
             return Ok(());
         }
@@ -316,10 +330,14 @@ impl Reconcile for LoadBalancers {
                 reason.to_string(),
             );
         }
-        let Some(first) = given.first() else {
-            return Ok(());
-        };
-        let node = self.announcer(&service, *first);
+        if given.is_empty() {
+            if !is_allocated {
+                return Ok(());
+            }
+            let pool = self.pool.lock();
+            given.extend(current.iter().filter(|it| pool.may_keep(key, **it)));
+        }
+        let node = given.first().and_then(|it| self.announcer(&service, *it));
         if current != given || announcer != node.as_deref() {
             self.write(&service, &given, node.as_deref()).await?;
         }

@@ -6,8 +6,6 @@ use std::net::IpAddr;
 
 use pintle_kube_types::cidr::{self, IpNet};
 
-use crate::ControllersError;
-
 /// A family of addresses; a Service has an address for load balancers of each of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Family {
@@ -59,7 +57,7 @@ pub(crate) struct AddressPool {
 pub(crate) enum Refused {
     /// There are none.
     #[error(
-        "failed to allocate a LoadBalancer address: set `loadBalancerRanges` in the servers' config file and restart them, or run a load balancer controller"
+        "failed to allocate a LoadBalancer address: set `loadBalancerRanges` with `kubectl edit clusterconfig cluster`, or run a load balancer controller"
     )]
     Unmanaged,
     /// There are none of this family.
@@ -82,17 +80,15 @@ pub(crate) enum Refused {
 }
 
 impl AddressPool {
-    /// The addresses of these ranges, such as `192.0.2.240/28`.
-    pub(crate) fn new(ranges: &[String]) -> Result<Self, ControllersError> {
-        let parsed = ranges.iter().map(|range| {
-            cidr::parse(range).ok_or_else(|| ControllersError::LoadBalancerRange {
-                cidr: range.clone(),
-            })
-        });
-        Ok(Self {
-            ranges: parsed.collect::<Result<_, _>>()?,
-            owners: BTreeMap::new(),
-        })
+    /// Replaces the ranges. An address outside them keeps its owner until it is released, so that a range which is
+    /// removed and added again gives no address to two Services.
+    pub(crate) fn set_ranges(&mut self, ranges: &[IpNet]) {
+        self.ranges = ranges.to_vec();
+    }
+
+    /// Whether a Service may keep an address. Without ranges, none is withdrawn.
+    pub(crate) fn may_keep(&self, key: &str, address: IpAddr) -> bool {
+        self.is_unmanaged() || (self.contains(address) && self.is_owner(key, address))
     }
 
     /// Whether there are no addresses to give: then another controller may do so.
@@ -144,6 +140,7 @@ impl AddressPool {
             },
             None => current
                 .filter(|address| self.contains(*address) && self.is_free_for(*address, key))
+                .or_else(|| self.allocated(key, family))
                 .or_else(|| self.first_free(family))
                 .ok_or(Refused::Exhausted(family))?,
         };
@@ -154,6 +151,13 @@ impl AddressPool {
     /// Whether a Service has this address.
     pub(crate) fn is_owner(&self, key: &str, address: IpAddr) -> bool {
         self.owners.get(&address).is_some_and(|owner| owner == key)
+    }
+
+    /// The address that a Service was given, which its cached status may not show yet.
+    fn allocated(&self, key: &str, family: Family) -> Option<IpAddr> {
+        let own = self.owners.iter().filter(|(_, owner)| *owner == key);
+        own.map(|(address, _)| *address)
+            .find(|address| Family::of(*address) == family && self.contains(*address))
     }
 
     fn first_free(&self, family: Family) -> Option<IpAddr> {
@@ -186,14 +190,23 @@ mod tests {
         Ipv4Addr::new(192, 0, 2, last).into()
     }
 
+    fn pool_of(ranges: &[String]) -> AddressPool {
+        AddressPool {
+            ranges: ranges.iter().map(|it| it.parse().unwrap()).collect(),
+            ..AddressPool::default()
+        }
+    }
+
     #[test]
     fn a_service_keeps_its_address_and_gets_the_one_it_asks_for() {
         let ranges = ["192.0.2.240/31".to_owned(), "192.0.2.8/32".to_owned()];
-        let mut pool = AddressPool::new(&ranges).unwrap();
+        let mut pool = pool_of(&ranges);
         let v4 = Family::V4;
         pool.occupy("old", address(240));
         pool.occupy("old", address(1));
         assert_eq!(pool.allocate("a", v4, None, None), Ok(address(241)));
+        let stale = pool.allocate("a", v4, None, None);
+        assert_eq!(stale, Ok(address(241)), "before its status is cached");
         assert_eq!(
             pool.allocate("a", v4, None, Some(address(241))),
             Ok(address(241))
@@ -228,7 +241,7 @@ mod tests {
     #[test]
     fn each_family_has_ranges_of_its_own() {
         let ranges = ["2001:db8::/64".to_owned(), "192.0.2.8/32".to_owned()];
-        let mut pool = AddressPool::new(&ranges).unwrap();
+        let mut pool = pool_of(&ranges);
         let first: IpAddr = "2001:db8::1".parse().unwrap();
         assert_eq!(pool.allocate("a", Family::V6, None, None), Ok(first));
         assert_eq!(pool.allocate("a", Family::V4, None, None), Ok(address(8)));
@@ -236,18 +249,8 @@ mod tests {
         let second: IpAddr = "2001:db8::2".parse().unwrap();
         assert_eq!(pool.allocate("b", Family::V6, None, None), Ok(second));
         assert_eq!(
-            AddressPool::new(&ranges[..1])
-                .unwrap()
-                .allocate("a", Family::V4, None, None),
+            pool_of(&ranges[..1]).allocate("a", Family::V4, None, None),
             Err(Refused::NoRange(Family::V4))
         );
-    }
-
-    #[test]
-    fn without_ranges_there_is_nothing_to_give() {
-        assert!(AddressPool::new(&[]).unwrap().is_unmanaged());
-        for wrong in ["192.0.2.0", "192.0.2.0/33", "2001:db8::/129", "x/8"] {
-            assert!(AddressPool::new(&[wrong.to_owned()]).is_err(), "{wrong}");
-        }
     }
 }

@@ -141,8 +141,8 @@ async fn no_address(inquiry: &mut Inquiry<'_>, service: &Document) -> Cause {
         .facts(failure.map(Event::describe))
         .advise(match service["spec"]["loadBalancerClass"].as_str() {
             Some(class) => format!("Check the controller of the loadBalancerClass {class}"),
-None if service["spec"]["loadBalancerIP"].is_string() => "Remove spec.loadBalancerIP, or name a free address of the servers' `loadBalancerRanges`".to_owned(),
-            None => "Give the servers' `loadBalancerRanges` a free address, or use a NodePort"
+None if service["spec"]["loadBalancerIP"].is_string() => "Remove spec.loadBalancerIP, or name a free address of the ClusterConfig's `loadBalancerRanges`".to_owned(),
+            None => "Add addresses to `loadBalancerRanges` with `kubectl edit clusterconfig cluster`, or use a NodePort"
                 .to_owned(),
         })
 }

@@ -6,7 +6,10 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ReplicationController, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
-use pintle_client::{Client, Informer, InformerEvent, InformerEvents, Kind, object_key};
+use pintle_client::{
+    Cacheable, Client, DynamicObject, Informer, InformerEvent, InformerEvents, Kind, object_key,
+};
+use pintle_kube_types::cluster_config::{self, Spec};
 
 use crate::framework::Input;
 
@@ -22,7 +25,12 @@ struct Source<K> {
 
 impl<K: Kind> Source<K> {
     async fn synced(client: &Client, convert: Convert<K>) -> Self {
-        let informer = client.informer::<K>();
+        Self::of(client.informer(), convert).await
+    }
+}
+
+impl<K: Cacheable> Source<K> {
+    async fn of(informer: Informer<K>, convert: Convert<K>) -> Self {
         informer.synced().await;
         Self {
             events: informer.subscribe(),
@@ -60,6 +68,7 @@ fn controller(metadata: &ObjectMeta, selector: Option<LabelSelector>, exists: bo
 
 pub(super) struct Inputs {
     cache: Informer<Pod>,
+    settings: Source<DynamicObject>,
     namespaces: Source<Namespace>,
     nodes: Source<Node>,
     services: Source<Service>,
@@ -72,8 +81,14 @@ pub(super) struct Inputs {
 
 impl Inputs {
     pub(super) async fn synced(client: &Client) -> Self {
+        let settings = client.dyn_informer(&cluster_config::RESOURCE);
         Self {
             cache: client.informer(),
+            settings: Source::of(settings, |_, it, exists| {
+                let scoring = Spec::of(&it.object).scoring.filter(|_| exists);
+                Input::Scoring(scoring.unwrap_or_default())
+            })
+            .await,
             namespaces: Source::<Namespace>::synced(client, |_, it, exists| Input::Namespace {
                 name: object_key(&it.metadata),
                 labels: exists.then(|| it.metadata.labels.clone().unwrap_or_default()),
@@ -128,7 +143,8 @@ impl Inputs {
 
     /// Pods come last, since they refer to all others.
     pub(super) fn try_next(&mut self) -> Option<Input> {
-        (self.namespaces.try_next())
+        (self.settings.try_next())
+            .or_else(|| self.namespaces.try_next())
             .or_else(|| self.nodes.try_next())
             .or_else(|| self.services.try_next())
             .or_else(|| self.replica_sets.try_next())
@@ -141,6 +157,7 @@ impl Inputs {
     /// Completes when [`Self::try_next`] may have an input. Cancel-safe.
     pub(super) async fn wait(&mut self) {
         tokio::select! {
+            () = self.settings.wait() => {}
             () = self.namespaces.wait() => {}
             () = self.nodes.wait() => {}
             () = self.services.wait() => {}

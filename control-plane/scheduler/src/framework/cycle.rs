@@ -17,6 +17,7 @@ use crate::queue::{Class, Likeness};
 /// An informer event or the result of a write.
 #[derive(Debug, Clone)]
 pub(crate) enum Input {
+    Scoring(crate::Scoring),
     Node(Arc<Node>),
     NodeDeleted(String),
     Pod(Arc<Pod>),
@@ -57,6 +58,7 @@ impl Framework {
     pub(crate) fn apply(&mut self, input: Input, mut policy: MaybePolicy<'_>) {
         let cluster = &mut self.cluster;
         match input {
+            Input::Scoring(scoring) => cluster.set_scoring(scoring),
             Input::Node(node) => {
                 let name = node.metadata.name.clone().unwrap_or_default();
                 let changed = cluster.set_node(&name, Some(node));

@@ -1,0 +1,168 @@
+//! The ClusterConfig kind of `config.pintle.io`, which has no protobuf encoding.
+//!
+//! It has no `status` subresource: a server writes an edit of its config file to the spec and records it in the status
+//! in one update, so a crash neither loses nor repeats the edit.
+
+use jiff::Timestamp;
+use k8s_openapi::ClusterResourceScope;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_api::auth::UserInfo;
+use pintle_api::registry::Resource;
+use pintle_api::registry::strategy::{Caller, Change, Strategy};
+use pintle_api::table::format::{NONE, age, name, or};
+use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
+use pintle_kube_types::cluster_config::{self as config, Scoring, Spec};
+use pintle_kube_types::lookup::{at, items, text};
+use pintle_kube_types::object::object_entry;
+use pintle_kube_types::schema::Defined;
+use pintle_kube_types::time::parse_duration;
+use pintle_kube_types::validation::not_negative;
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, cidr};
+use serde_json::{Map, Value, json};
+
+pub(crate) fn resource() -> Resource {
+    Resource::of::<ClusterConfig>(ClusterConfig, &TABLE).with_generation()
+}
+
+struct ClusterConfig;
+
+impl k8s_openapi::Resource for ClusterConfig {
+    const API_VERSION: &'static str = "config.pintle.io/v1alpha1";
+    const GROUP: &'static str = config::GROUP;
+    const KIND: &'static str = config::KIND;
+    const VERSION: &'static str = config::VERSION;
+    const URL_PATH_SEGMENT: &'static str = config::PLURAL;
+    type Scope = ClusterResourceScope;
+}
+
+impl Defined for ClusterConfig {
+    const NAME: &'static str = "io.pintle.config.v1alpha1.ClusterConfig";
+
+    fn definition() -> Value {
+        let string = |about: &str| json!({"type": "string", "description": about});
+        let number =
+            |about: &str| json!({"type": "number", "format": "double", "description": about});
+        let integer =
+            |about: &str| json!({"type": "integer", "format": "int64", "description": about});
+        let list = |about: &str, items: &Value| json!({"type": "array", "items": items, "description": about});
+        let object = |about: &str, properties: &Value| json!({"type": "object", "properties": properties, "description": about});
+        let settings = json!({
+            config::RANGES: list("CIDRs of unused addresses on the nodes' link, for Services of type LoadBalancer.", &json!({"type": "string"})),
+            config::SCORING: string("LeastAllocated (the default) spreads pods, and MostAllocated packs them."),
+            config::GRACE: string("The time without a heartbeat before a node becomes Unknown. More than 10s; defaults to 50s."),
+            config::STARTUP_GRACE: string("The grace period of a node that has never reported. More than 10s; defaults to 1m."),
+            config::EVICTION_RATE: number("Failed nodes tainted for eviction per second, per zone. Defaults to 0.1."),
+            config::SECONDARY_RATE: number("The eviction rate in a large unhealthy zone. Defaults to 0.01."),
+            config::UNHEALTHY_ZONE: number("The fraction of failed nodes at which a zone is unhealthy. Defaults to 0.55."),
+            config::LARGE_ZONE: integer("A zone with more nodes is large. Defaults to 50."),
+            config::TERMINATED_PODS: integer("Terminated pods to keep; 0 keeps all. Defaults to 12500."),
+            config::NOT_READY_SECONDS: integer("How long new pods tolerate the not-ready taint. Defaults to 300."),
+            config::UNREACHABLE_SECONDS: integer("How long new pods tolerate the unreachable taint. Defaults to 300."),
+        });
+        let file = json!({
+            "server": string("The server's ID."),
+            "node": string("The name of its node."),
+            "settings": object("The settings in the file.", &settings),
+        });
+        let file = object("A server's config file.", &file);
+        let status =
+            json!({"configFiles": list("Each server's config file at its last start.", &file)});
+        object(
+            "ClusterConfig holds the settings that all servers share. The only object is named cluster.",
+            &json!({
+                "apiVersion": string("The versioned schema of this object."),
+                "kind": string("The REST resource that this object represents."),
+                "metadata": ObjectMeta::reference(),
+                "spec": object("The settings in effect. A change needs no restart.", &settings),
+                "status": object("Set by the servers. Read-only.", &status),
+            }),
+        )
+    }
+}
+
+impl Strategy for ClusterConfig {
+    fn defaults(&self, root: &mut Map<String, Value>) {
+        object_entry(root, "spec");
+    }
+
+    fn validate(&self, new: &Object, _: Change<'_>, errors: &mut ErrorList) {
+        let spec = at(new, "/spec");
+        let path = |key: &str| Path::new("spec").child(key);
+        let invalid = |key: &str, why: &str| FieldError::invalid(&path(key), &spec[key], why);
+        for (index, range) in items(&spec[config::RANGES]).iter().enumerate() {
+            if let Some(why) = range_error(text(range)) {
+                let path = path(config::RANGES).index(index);
+                errors.push(FieldError::invalid(&path, range, why));
+            }
+        }
+        let strategies = [Scoring::LeastAllocated, Scoring::MostAllocated].map(Scoring::name);
+        if let Some(name) = spec[config::SCORING].as_str()
+            && !strategies.contains(&name)
+        {
+            let path = path(config::SCORING);
+            errors.push(FieldError::not_supported(&path, name, &strategies));
+        }
+        for key in [config::GRACE, config::STARTUP_GRACE] {
+            if spec[key].is_string() && parse_duration(text(&spec[key])).is_none() {
+                errors.push(invalid(key, "expected a duration such as 50s or 1m30s"));
+            }
+        }
+        for key in [config::LARGE_ZONE, config::TERMINATED_PODS] {
+            not_negative(errors, &path(key), spec[key].as_i64().unwrap_or(0));
+        }
+        for error in Spec::of(new).out_of_range() {
+            errors.push(invalid(error.key, error.reason));
+        }
+    }
+
+    fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
+        let is_other = prefix || name != config::NAME;
+        Vec::from_iter(is_other.then(|| format!("must be {:?}", config::NAME)))
+    }
+
+    fn prepare_create(&self, object: &mut Object, caller: Caller<'_>) {
+        self.prepare_update(object, &Object::default(), caller);
+    }
+
+    fn prepare_update(&self, new: &mut Object, old: &Object, caller: Caller<'_>) {
+        if caller.user.name != UserInfo::apiserver().name {
+            let status = old.0.get("status").cloned();
+            new.set_path(&["status"], status.unwrap_or_else(|| json!({})));
+        }
+    }
+}
+
+fn range_error(range: &str) -> Option<String> {
+    match cidr::parse_strict(range) {
+        None => Some("expected a CIDR such as 192.0.2.240/28".to_owned()),
+        Some(net) if net != net.trunc() => Some(format!(
+            "expected a CIDR without host bits, such as {}",
+            net.trunc()
+        )),
+        Some(net) => cidr::unroutable(net),
+    }
+}
+
+static TABLE: Printer = Printer {
+    columns: &[
+        NAME,
+        column("LB-Ranges", "string", "Addresses for load balancers."),
+        column("Scoring", "string", "The scheduler's strategy."),
+        column("Node-Grace", "string", "Time until a node is Unknown."),
+        AGE,
+    ],
+    cells,
+    conditions: no_conditions,
+};
+
+fn cells(object: &Object, now: Timestamp) -> Vec<Value> {
+    let spec = at(object, "/spec");
+    let ranges: Vec<_> = items(&spec[config::RANGES]).iter().map(text).collect();
+    vec![
+        name(object),
+        or(&ranges.join(","), NONE).into(),
+        or(text(&spec[config::SCORING]), "<default>").into(),
+        or(text(&spec[config::GRACE]), "<default>").into(),
+        age(object, now),
+    ]
+}

@@ -1,0 +1,102 @@
+//! The ClusterConfig: validation, admission, and the tolerations that it gives to pods.
+
+use super::*;
+
+const CONFIGS: &str = "/apis/config.pintle.io/v1alpha1/clusterconfigs";
+const CONFIG: &str = "/apis/config.pintle.io/v1alpha1/clusterconfigs/cluster";
+
+async fn start() -> Api {
+    let api = Api::start().await;
+    api.create(CONFIGS, json!({"metadata": {"name": "cluster"}}))
+        .await;
+    api
+}
+
+async fn set(api: &Api, spec: &str) -> Answer {
+    let spec: Value = serde_saphyr::from_str(spec).unwrap();
+    api.patch(CONFIG, "merge-patch+json", json!({"spec": spec}))
+        .await
+}
+
+#[tokio::test]
+async fn invalid_settings_other_names_and_deletion_are_refused() {
+    let api = start().await;
+    let addresses = json!([{"type": "InternalIP", "address": "192.0.2.7"}]);
+    let node = json!({"metadata": {"name": "n1"}, "status": {"addresses": addresses}});
+    api.create("/api/v1/nodes", node).await;
+    for (spec, expected) in [
+        ("loadBalancerRanges: [192.0.2.240]", "expected a CIDR"),
+        ("loadBalancerRanges: [192.0.2.241/28]", "without host bits"),
+        ("loadBalancerRanges: ['fe80::/120']", "link-local"),
+        ("loadBalancerRanges: [10.0.0.0/8]", "pods and ClusterIPs"),
+        ("loadBalancerRanges: [192.0.2.0/24]", "node n1"),
+        ("schedulerScoringStrategy: ''", "Unsupported value"),
+        ("nodeMonitorGracePeriod: soon", "expected a duration"),
+        ("nodeMonitorGracePeriod: 30", "string"),
+        ("nodeStartupGracePeriod: 10s", "heartbeat"),
+        ("nodeEvictionRate: -1", "nodes per second"),
+        ("secondaryNodeEvictionRate: -0.5", "nodes per second"),
+        ("unhealthyZoneThreshold: 55", "fraction"),
+        ("largeClusterSizeThreshold: -1", "greater than or equal"),
+        ("terminatedPodGcThreshold: 1.5", "int64"),
+        ("defaultNotReadyTolerationSeconds: -1", "expected seconds"),
+    ] {
+        let body = set(&api, spec).await.body;
+        let message = body["message"].as_str().unwrap_or_default();
+        let key = spec.split(':').next().unwrap();
+        assert!(
+            message.contains(key) && message.contains(expected),
+            "{spec}: {body}"
+        );
+    }
+    let other = json!({"metadata": {"name": "default"}});
+    assert_eq!(api.post(CONFIGS, other).await.code, 422);
+    assert_eq!(api.delete(CONFIG).await.code, 403);
+    assert_eq!(api.delete(CONFIGS).await.code, 403);
+    let status = json!({"status": {"configFiles": [{"node": "n1"}]}});
+    let stored = api.patch(CONFIG, "merge-patch+json", status).await.body;
+    assert_eq!([&stored["spec"], &stored["status"]], [&json!({}); 2]);
+}
+
+#[tokio::test]
+async fn the_next_pod_gets_the_new_default_tolerations() {
+    let api = start().await;
+    for (value, expected) in [("30", 30), ("0", 0), ("null", 300)] {
+        set(
+            &api,
+            &format!("defaultUnreachableTolerationSeconds: {value}"),
+        )
+        .await;
+        let pod = api.create(PODS, pod(value)).await;
+        let seconds = [0, 1].map(|index| &pod["spec"]["tolerations"][index]["tolerationSeconds"]);
+        assert_eq!(seconds, [300, expected]);
+    }
+}
+
+#[tokio::test]
+async fn a_change_of_ranges_warns_of_the_services_that_it_affects() {
+    let api = start().await;
+    let spec =
+        json!({"type": "LoadBalancer", "externalIPs": ["192.0.2.9"], "ports": [{"port": 80}]});
+    api.create(SERVICES, json!({"metadata": {"name": "web"}, "spec": spec}))
+        .await;
+    let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+    api.patch(
+        &format!("{SERVICES}/web/status"),
+        "merge-patch+json",
+        status,
+    )
+    .await;
+    for (ranges, expected) in [
+        ("192.0.2.0/24", "have externalIPs"),
+        ("", "keep their addresses"),
+        ("192.0.2.128/25", "lose their addresses"),
+    ] {
+        let answer = set(&api, &format!("loadBalancerRanges: [{ranges}]")).await;
+        let warning = answer.headers["warning"].to_str().unwrap();
+        assert!(
+            warning.contains(expected) && warning.contains("default/web"),
+            "{warning}"
+        );
+    }
+}

@@ -1,0 +1,180 @@
+//! Imports a server's config file into the ClusterConfig, and reports the files that differ from it.
+//!
+//! Watches the object only for this server's entry in its status. [`merge`] decides what changes in the spec. Who reacts
+//! next: admission, the controllers and the scheduler, which read only the object.
+
+mod merge;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
+use pintle_client::{Client, DynamicObject, Informer};
+use pintle_datastore::Datastore;
+use pintle_kube_types::cluster_config::{GROUP, KIND, NAME, RESOURCE, Spec, VERSION};
+use pintle_kube_types::{GroupVersionKind, Object, Status};
+use pintle_proto::admin::{Check, Health};
+use tokio_util::sync::CancellationToken;
+
+use self::merge::File;
+use crate::api_servers::{self, Announced};
+use crate::config::ControlPlaneConfig;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const HINT: &str = "the ClusterConfig is in effect: change it with `kubectl edit clusterconfig cluster`, or \
+                    change or remove the setting in the file and restart that server";
+
+/// The cluster settings in this server's config file. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct ConfigFile {
+    own: File,
+    /// Whether the server was started with a file.
+    is_given: bool,
+    client: Client,
+    store: Datastore,
+    informer: Informer<DynamicObject>,
+    /// Why the last import failed.
+    failure: Arc<Mutex<Option<String>>>,
+}
+
+impl ConfigFile {
+    /// Imports the file. If that fails, as on a full disk, the server starts and [`Self::run`] retries.
+    pub(crate) async fn open(
+        config: &ControlPlaneConfig,
+        client: &Client,
+        store: &Datastore,
+        server: String,
+    ) -> Self {
+        let this = Self {
+            own: File {
+                server,
+                node: config.node_name.clone(),
+                settings: config.cluster.iter().flat_map(Spec::to_json).collect(),
+            },
+            is_given: config.cluster.is_some(),
+            client: client.clone(),
+            store: store.clone(),
+            informer: client.dyn_informer(&RESOURCE),
+            failure: Arc::default(),
+        };
+        this.import().await;
+        this
+    }
+
+    /// Imports the file whenever the object lacks it, until `shutdown`.
+    pub(crate) async fn run(self, shutdown: CancellationToken) {
+        let mut events = self.informer.subscribe();
+        let work = async {
+            while events.next().await.is_some() {
+                while !self.is_imported() {
+                    Box::pin(self.import()).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        };
+        shutdown.run_until_cancelled(work).await;
+    }
+
+    fn is_imported(&self) -> bool {
+        let config = self.informer.get(NAME);
+        self.failure.lock().is_none()
+            && config.is_some_and(|it| File::all(&it.object).contains(&self.own))
+    }
+
+    async fn import(&self) {
+        let failure = self.write().await.err().map(|status| status.to_string());
+        let before = std::mem::replace(&mut *self.failure.lock(), failure.clone());
+        if let (None, Some(error)) = (before, failure) {
+            tracing::warn!(error, "failed to import the cluster settings; retrying");
+        }
+    }
+
+    async fn write(&self) -> Result<(), Status> {
+        let client = &self.client;
+        let mut object = match client.dyn_get(&RESOURCE, None, NAME).await {
+            Err(status) if status.is_not_found() => {
+                let mut object = Object::of_kind(&GroupVersionKind::of(GROUP, VERSION, KIND));
+                object.set_name(NAME);
+                object
+            }
+            found => found?,
+        };
+        let recorded = File::all(&object);
+        if !recorded.contains(&self.own) {
+            let mut files = Vec::new();
+            for file in recorded {
+                if file.server == self.own.server || self.is_member(&file).await? {
+                    files.push(file);
+                }
+            }
+            let changed = merge::import(&mut object, files, &self.own, self.is_given);
+            object = if object.uid().is_some() {
+                client.dyn_update(&RESOURCE, None, NAME, None, object).await
+            } else {
+                client.dyn_create(&RESOURCE, None, None, None, object).await
+            }?;
+            for setting in changed {
+                tracing::info!(setting, "the config file changed a cluster setting");
+            }
+        }
+        for difference in self.own.differences(&object) {
+            tracing::warn!("{difference}; hint: {HINT}");
+        }
+        Ok(())
+    }
+
+    /// Whether a file's server still belongs to the cluster. On an external etcd it does while it runs or has a Node.
+    async fn is_member(&self, file: &File) -> Result<bool, Status> {
+        if let Some(store) = self.store.own() {
+            let id = file.server.parse().ok();
+            return Ok(store.members().iter().any(|it| Some(it.id) == id));
+        }
+        match self.client.get::<Node>(None, &file.node).await {
+            Err(status) if status.is_not_found() => {
+                let running = api_servers::others(&self.store, &self.own.server).await;
+                let running = running.map_err(Status::internal_error)?;
+                Ok(running.iter().any(|(_, it)| it.server == file.server))
+            }
+            found => found.map(|_| file.node != self.own.node),
+        }
+    }
+
+    /// The line of `pintle status`, given the running servers.
+    pub(crate) fn status(&self, servers: &[Announced]) -> Check {
+        let check = |health: Health, detail: String, hint: &str| Check {
+            component: "control plane".to_owned(),
+            name: "cluster settings".to_owned(),
+            health: health.into(),
+            detail,
+            hint: hint.to_owned(),
+        };
+        let failure = self.failure.lock().clone();
+        let (Some(config), None) = (self.informer.get(NAME), &failure) else {
+            let why = failure
+                .as_deref()
+                .unwrap_or("waiting for the ClusterConfig");
+            let detail = format!("the config file is not imported yet: {why}");
+            return check(Health::Degraded, detail, "the server retries every second");
+        };
+        let files = File::all(&config.object);
+        let mut differences = self.own.differences(&config.object);
+        let mut unknown = Vec::new();
+        for server in servers.iter().filter(|it| it.server != self.own.server) {
+            match files.iter().find(|file| file.server == server.server) {
+                Some(file) => differences.extend(file.differences(&config.object)),
+                None => unknown.push(format!("{} (pintle {})", server.node, server.version)),
+            }
+        }
+        if !differences.is_empty() {
+            return check(Health::Degraded, differences.join("; "), HINT);
+        }
+        if !unknown.is_empty() {
+            let detail = format!("no config file is reported by {}", unknown.join(", "));
+            let hint = "finish the upgrade: a server of 0.2.0 ignores the ClusterConfig";
+            return check(Health::Degraded, detail, hint);
+        }
+        let detail = "no running server's config file differs from the ClusterConfig";
+        check(Health::Ok, detail.to_owned(), "")
+    }
+}

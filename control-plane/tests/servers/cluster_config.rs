@@ -1,0 +1,84 @@
+//! Config files and the ClusterConfig, across restarts and on several servers.
+
+use pintle_api::auth::UserInfo;
+use pintle_client::Patch;
+use pintle_kube_types::cluster_config::{NAME, RESOURCE, Spec};
+use serde_json::{Value, json};
+
+use crate::harness::{Server, config, until};
+
+async fn spec(server: &Server) -> Value {
+    let client = server.control_plane.client(UserInfo::apiserver());
+    let config = client.dyn_get(&RESOURCE, None, NAME).await.unwrap();
+    config.into_value()["spec"].take()
+}
+
+async fn set(server: &Server, spec: Value) {
+    let client = server
+        .control_plane
+        .client(UserInfo::new("admin", &["system:masters"]));
+    let patch = Patch::Merge(json!({"spec": spec}));
+    client
+        .dyn_patch(&RESOURCE, None, NAME, &patch, None)
+        .await
+        .unwrap();
+}
+
+async fn until_status(server: &Server, expected: &str) {
+    until(expected, async || {
+        let checks = server.control_plane.status();
+        let check = checks.iter().find(|it| it.name == "cluster settings")?;
+        let line = format!("{:?}: {}", check.health(), check.detail);
+        line.starts_with(expected).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_applies_only_the_edits_of_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "node-a", [91, 1]);
+    let mut file = json!({
+        "loadBalancerRanges": ["192.0.2.240/28"], "schedulerScoringStrategy": "MostAllocated",
+        "nodeMonitorGracePeriod": "20s", "nodeStartupGracePeriod": "30s500ms",
+        "nodeEvictionRate": 0.0, "secondaryNodeEvictionRate": 0.2, "unhealthyZoneThreshold": 0.3,
+        "largeClusterSizeThreshold": 4, "terminatedPodGcThreshold": 0,
+        "defaultNotReadyTolerationSeconds": 6, "defaultUnreachableTolerationSeconds": 7,
+    });
+    config.cluster = Some(Spec::from_json(&file));
+    let server = Server::run(&config).await;
+    assert_eq!(spec(&server).await, file);
+    until_status(&server, "Ok").await;
+    set(&server, json!({"nodeMonitorGracePeriod": "40s"})).await;
+    server.stop().await;
+
+    file["loadBalancerRanges"] = json!(["192.0.2.16/28"]);
+    file.as_object_mut().unwrap().remove("nodeEvictionRate");
+    config.cluster = Some(Spec::from_json(&file));
+    let server = Server::run(&config).await;
+    file["nodeMonitorGracePeriod"] = "40s".into();
+    assert_eq!(spec(&server).await, file);
+    let expected = "Degraded: nodeMonitorGracePeriod is 40s, but 20s in the config file of node-a";
+    until_status(&server, expected).await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joining_server_overrides_nothing_and_every_server_reports_it() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let first = Server::start(dirs[0].path(), [91, 2]).await;
+    let settings =
+        json!({"loadBalancerRanges": ["192.0.2.240/28"], "nodeMonitorGracePeriod": "20s"});
+    set(&first, settings.clone()).await;
+    let mut config = config(dirs[1].path(), "node-b", [91, 3]);
+    config.cluster = Some(Spec::from_json(&json!({"nodeMonitorGracePeriod": "60s"})));
+    first.admit(&mut config).await;
+    let second = Server::run(&config).await;
+    assert_eq!(spec(&second).await, settings);
+    let expected = "Degraded: nodeMonitorGracePeriod is 20s, but 60s in the config file of node-b";
+    until_status(&first, expected).await;
+    until_status(&second, expected).await;
+    set(&second, json!({"nodeMonitorGracePeriod": "1m"})).await;
+    until_status(&first, "Ok").await;
+    tokio::join!(first.stop(), second.stop());
+}

@@ -1,0 +1,219 @@
+//! The settings that all servers share: the spec of the ClusterConfig, and the same keys of a config file.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+
+use crate::cidr::{self, IpNet};
+use crate::lookup::{at, items, text};
+use crate::time::parse_duration;
+use crate::{GroupVersionResource, Object};
+
+/// The API group.
+pub const GROUP: &str = "config.pintle.io";
+/// Its version.
+pub const VERSION: &str = "v1alpha1";
+/// The kind.
+pub const KIND: &str = "ClusterConfig";
+/// The kind's name in paths.
+pub const PLURAL: &str = "clusterconfigs";
+/// The resource.
+pub const RESOURCE: GroupVersionResource = GroupVersionResource::of(GROUP, VERSION, PLURAL);
+/// The name of the only object.
+pub const NAME: &str = "cluster";
+
+/// The key of [`Spec::load_balancer_ranges`].
+pub const RANGES: &str = "loadBalancerRanges";
+/// The key of [`Spec::scoring`].
+pub const SCORING: &str = "schedulerScoringStrategy";
+/// The key of [`Spec::grace`].
+pub const GRACE: &str = "nodeMonitorGracePeriod";
+/// The key of [`Spec::startup_grace`].
+pub const STARTUP_GRACE: &str = "nodeStartupGracePeriod";
+/// The key of [`Spec::eviction_rate`].
+pub const EVICTION_RATE: &str = "nodeEvictionRate";
+/// The key of [`Spec::secondary_eviction_rate`].
+pub const SECONDARY_RATE: &str = "secondaryNodeEvictionRate";
+/// The key of [`Spec::unhealthy_zone_threshold`].
+pub const UNHEALTHY_ZONE: &str = "unhealthyZoneThreshold";
+/// The key of [`Spec::large_zone`].
+pub const LARGE_ZONE: &str = "largeClusterSizeThreshold";
+/// The key of [`Spec::terminated_pods`].
+pub const TERMINATED_PODS: &str = "terminatedPodGcThreshold";
+/// The key of [`Spec::not_ready_seconds`].
+pub const NOT_READY_SECONDS: &str = "defaultNotReadyTolerationSeconds";
+/// The key of [`Spec::unreachable_seconds`].
+pub const UNREACHABLE_SECONDS: &str = "defaultUnreachableTolerationSeconds";
+
+/// How often a node renews its Lease.
+const HEARTBEAT: Duration = Duration::from_secs(10);
+
+/// Which of the nodes that fit a pod NodeResourcesFit prefers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Scoring {
+    /// The one with the most CPU and memory left.
+    #[default]
+    LeastAllocated,
+    /// Bin packing: the one with the least left of CPU, memory and the pod's extended resources.
+    MostAllocated,
+}
+
+impl Scoring {
+    /// The value of the setting.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::LeastAllocated => "LeastAllocated",
+            Self::MostAllocated => "MostAllocated",
+        }
+    }
+}
+
+/// An unknown name of a [`Scoring`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid scoring strategy {0:?}: expected LeastAllocated or MostAllocated")]
+pub struct InvalidScoring(String);
+
+impl std::str::FromStr for Scoring {
+    type Err = InvalidScoring;
+
+    fn from_str(name: &str) -> Result<Self, InvalidScoring> {
+        let mut all = [Self::LeastAllocated, Self::MostAllocated].into_iter();
+        all.find(|it| it.name() == name)
+            .ok_or_else(|| InvalidScoring(name.to_owned()))
+    }
+}
+
+/// The settings. An unset one has the default of the component that uses it.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Spec {
+    /// The addresses for Services of type LoadBalancer, in the order of allocation.
+    pub load_balancer_ranges: Vec<IpNet>,
+    /// Whether pods are spread or packed.
+    pub scoring: Option<Scoring>,
+    /// The time without a heartbeat before a node becomes Unknown.
+    pub grace: Option<Duration>,
+    /// The same for a new node.
+    pub startup_grace: Option<Duration>,
+    /// Failed nodes tainted for eviction per second, per zone.
+    pub eviction_rate: Option<f64>,
+    /// The same in a large unhealthy zone.
+    pub secondary_eviction_rate: Option<f64>,
+    /// The fraction of failed nodes at which a zone is unhealthy.
+    pub unhealthy_zone_threshold: Option<f64>,
+    /// A zone with more nodes is large.
+    pub large_zone: Option<usize>,
+    /// Terminated pods to keep; 0 keeps all.
+    pub terminated_pods: Option<usize>,
+    /// The default toleration of the `not-ready` taint.
+    pub not_ready_seconds: Option<i64>,
+    /// The default toleration of the `unreachable` taint.
+    pub unreachable_seconds: Option<i64>,
+}
+
+/// A setting whose value is out of range.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{key} {value}: {reason}")]
+pub struct OutOfRange {
+    /// The setting.
+    pub key: &'static str,
+    value: String,
+    /// What is expected.
+    pub reason: &'static str,
+}
+
+fn format_duration(duration: Duration) -> String {
+    match (duration.as_secs(), duration.subsec_millis()) {
+        (seconds, 0) => format!("{seconds}s"),
+        (seconds, millis) => format!("{seconds}s{millis}ms"),
+    }
+}
+
+impl Spec {
+    /// The spec of a ClusterConfig.
+    pub fn of(object: &Object) -> Self {
+        Self::from_json(at(object, "/spec"))
+    }
+
+    /// A value that does not parse is unset; the API refuses those.
+    pub fn from_json(spec: &Value) -> Self {
+        let count = |key: &str| usize::try_from(spec[key].as_u64()?).ok();
+        let ranges = items(&spec[RANGES]).iter();
+        Self {
+            load_balancer_ranges: ranges.filter_map(|it| cidr::parse(text(it))).collect(),
+            scoring: text(&spec[SCORING]).parse().ok(),
+            grace: parse_duration(text(&spec[GRACE])),
+            startup_grace: parse_duration(text(&spec[STARTUP_GRACE])),
+            eviction_rate: spec[EVICTION_RATE].as_f64(),
+            secondary_eviction_rate: spec[SECONDARY_RATE].as_f64(),
+            unhealthy_zone_threshold: spec[UNHEALTHY_ZONE].as_f64(),
+            large_zone: count(LARGE_ZONE),
+            terminated_pods: count(TERMINATED_PODS),
+            not_ready_seconds: spec[NOT_READY_SECONDS].as_i64(),
+            unreachable_seconds: spec[UNREACHABLE_SECONDS].as_i64(),
+        }
+    }
+
+    /// The settings that are set, in canonical form: `1m` and `60s` give equal values.
+    pub fn to_json(&self) -> Map<String, Value> {
+        let ranges = &self.load_balancer_ranges;
+        let ranges: Option<Value> =
+            (!ranges.is_empty()).then(|| ranges.iter().map(ToString::to_string).collect());
+        let all: [(&str, Value); 11] = [
+            (RANGES, ranges.into()),
+            (SCORING, self.scoring.map(Scoring::name).into()),
+            (GRACE, self.grace.map(format_duration).into()),
+            (
+                STARTUP_GRACE,
+                self.startup_grace.map(format_duration).into(),
+            ),
+            (EVICTION_RATE, self.eviction_rate.into()),
+            (SECONDARY_RATE, self.secondary_eviction_rate.into()),
+            (UNHEALTHY_ZONE, self.unhealthy_zone_threshold.into()),
+            (LARGE_ZONE, self.large_zone.into()),
+            (TERMINATED_PODS, self.terminated_pods.into()),
+            (NOT_READY_SECONDS, self.not_ready_seconds.into()),
+            (UNREACHABLE_SECONDS, self.unreachable_seconds.into()),
+        ];
+        let set = all.into_iter().filter(|(_, value)| !value.is_null());
+        set.map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+
+    /// The durations and numbers that are out of range.
+    pub fn out_of_range(&self) -> Vec<OutOfRange> {
+        let mut errors = Vec::new();
+        let mut refuse = |key: &'static str, value: &dyn Display, reason: &'static str| {
+            let value = value.to_string();
+            errors.push(OutOfRange { key, value, reason });
+        };
+        for (key, grace) in [(GRACE, self.grace), (STARTUP_GRACE, self.startup_grace)] {
+            if let Some(grace) = grace.filter(|it| *it <= HEARTBEAT) {
+                let reason = "expected more than the node heartbeat interval of 10s";
+                refuse(key, &format_duration(grace), reason);
+            }
+        }
+        for (key, rate) in [
+            (EVICTION_RATE, self.eviction_rate),
+            (SECONDARY_RATE, self.secondary_eviction_rate),
+        ] {
+            if let Some(rate) = rate.filter(|it| !(0.0..f64::INFINITY).contains(it)) {
+                let reason = "expected nodes per second, such as 0.1; 0 disables evictions";
+                refuse(key, &rate, reason);
+            }
+        }
+        let fraction = self.unhealthy_zone_threshold;
+        if let Some(fraction) = fraction.filter(|it| !(0.0..=1.0).contains(it)) {
+            let reason = "expected a fraction between 0 and 1, such as 0.55";
+            refuse(UNHEALTHY_ZONE, &fraction, reason);
+        }
+        for (key, seconds) in [
+            (NOT_READY_SECONDS, self.not_ready_seconds),
+            (UNREACHABLE_SECONDS, self.unreachable_seconds),
+        ] {
+            if let Some(seconds) = seconds.filter(|it| *it < 0) {
+                refuse(key, &seconds, "expected seconds, such as 300");
+            }
+        }
+        errors
+    }
+}

@@ -1,0 +1,72 @@
+//! The ClusterConfig holds on every server, whatever its config file lacks.
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use crate::harness::node::{Node, lan, run};
+use crate::servers::{add, prepare, vote};
+
+const ADDRESS: &str = "{.status.loadBalancer.ingress[0].ip}";
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+fn set(server: &Node, setting: &str) {
+    server.kubectl(&format!(
+        r#"patch clusterconfig cluster --type=merge -p {{"spec":{{{setting}}}}}"#
+    ));
+}
+
+fn announces(server: &Node) -> bool {
+    server.enter();
+    run(std::process::Command::new("ip").arg("address")).contains("198.18.0.240/")
+}
+
+#[test]
+#[ignore = "full: waits for a node's grace period"]
+fn servers_without_the_ranges_take_over_an_address_within_a_shortened_grace_period() {
+    let Some(lan) = lan() else { return };
+    let mut servers = Vec::new();
+    let first = "loadBalancerRanges: [198.18.0.240/29]\nnodeMonitorGracePeriod: 1h";
+    for (number, config) in [(1, first), (2, ""), (3, "")] {
+        let Some(server) = prepare(&lan, number, config) else {
+            return;
+        };
+        add(&mut servers, server);
+    }
+    servers[0].wait("three voters", |server| vote(server, 3));
+    servers[0].kubectl(&format!("label node server2 server3 {EXCLUDED}="));
+    servers[0].kubectl("create service loadbalancer front --tcp=80");
+    servers[0].wait("the address", announces);
+    servers[0].kubectl(&format!("label node server2 {EXCLUDED}-"));
+    servers[0].lose_power();
+
+    let second = &servers[1];
+    second.enter();
+    second.wait("an address from the new leader", |server| {
+        server.try_kubectl("create service loadbalancer back --tcp=80");
+        server.field("service/back", ADDRESS) == "198.18.0.241"
+    });
+    set(second, r#""nodeMonitorGracePeriod":"20s""#);
+    second.wait_up_to(Duration::from_secs(90), "the takeover", announces);
+}
+
+#[test]
+fn a_server_on_all_addresses_does_not_reserve_one_that_it_announces() {
+    let Some(lan) = lan() else { return };
+    let config = "bind: 0.0.0.0\nadvertise: 198.18.0.1";
+    let Some(mut server) = Node::prepare_on(&lan, "server1", 1, config) else {
+        return;
+    };
+    server.up();
+    set(&server, r#""loadBalancerRanges":["198.18.0.240/29"]"#);
+    server.kubectl("create service loadbalancer front --tcp=80");
+    server.wait("the address", announces);
+    server.signal(Signal::SIGTERM);
+    // The new name shows when the restarted server has published its addresses.
+    server.configure(&format!("{config}\ntlsSans: [198.18.0.99]"));
+    server.up();
+    let reserved = |server: &Node| server.field("service/kubernetes", "{.metadata.annotations}");
+    server.wait("its addresses", |it| reserved(it).contains("198.18.0.99:"));
+    assert!(!reserved(&server).contains("198.18.0.240"));
+    assert!(announces(&server));
+}
