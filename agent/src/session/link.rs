@@ -405,7 +405,7 @@ impl Link {
             server_message::Message::Welcome(welcome) => self.welcome(&welcome),
             server_message::Message::Servers(servers) => self.set_servers(&servers),
             server_message::Message::Piece(_) => {
-                tracing::debug!("ignoring a nested message fragment")
+                tracing::debug!("ignoring a nested message fragment");
             }
         }
     }

@@ -168,7 +168,7 @@ async fn worker<R: Reconcile>(reconciler: Arc<R>, queue: WorkQueue) {
                         tracing::warn!(controller = R::NAME, key, %error, "failed to reconcile; retrying");
                     }
                     _ => {
-                        tracing::debug!(controller = R::NAME, key, %error, "failed to reconcile; retrying")
+                        tracing::debug!(controller = R::NAME, key, %error, "failed to reconcile; retrying");
                     }
                 }
                 queue.add_rate_limited(key.clone());
