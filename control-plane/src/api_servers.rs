@@ -457,12 +457,21 @@ impl Publishing {
             let port = self.own.port();
             let servers = list.now.iter().filter(|server| server.port() == port);
             let addresses: Vec<_> = servers.map(SocketAddr::ip).collect();
-            // Writes nothing where all is as it should be.
-            self.api.advertise(client, &addresses, port).await?;
             let members = self.store.own().map(Store::members).unwrap_or_default();
-            self.api
-                .reserve(client, &self.all_listeners(&members).await?)
-                .await?;
+            let listeners = self.all_listeners(&members).await?;
+            // Writes nothing where all is as it should be.
+            let published = async {
+                self.api.advertise(client, &addresses, port).await?;
+                self.api.reserve(client, &listeners).await
+            };
+            match published.await {
+                // An object was deleted between two of those requests.
+                Err(status) if status.is_not_found() => {
+                    tokio::time::sleep(PAUSE).await;
+                    continue;
+                }
+                result => result?,
+            }
             let members_changed = async {
                 match self.store.own() {
                     Some(store) => store.addresses_changed(&members).await,
