@@ -1,6 +1,8 @@
 # AppArmor and huge pages. Sourced by guest.sh.
 echo 'profile no-tmp flags=(attach_disconnected) { file, capability, signal, deny /tmp/** w, }' |
     apparmor_parser --replace --skip-cache
+# With fragmented memory the kernel grants fewer pages than were requested.
+echo 1 >/proc/sys/vm/compact_memory
 echo 4 >/proc/sys/vm/nr_hugepages
 k apply -f - <<'END'
 apiVersion: v1
@@ -42,7 +44,12 @@ check apparmor-localhost-by-annotation confined annotated 'no-tmp (enforce)' 'to
 check apparmor-unconfined confined unconfined unconfined 'touch /tmp/file'
 waits_for() { k get pod "$1" -o 'jsonpath={.status.containerStatuses[0].state.waiting.message}' | grep "$2"; }
 check apparmor-missing-profile-refused waits_for no-profile 'apparmor profile not found not-loaded'
-advertised() { [ "$(k get node vm -o 'jsonpath={.status.allocatable.hugepages-2Mi}')" = 8Mi ]; }
+advertised() {
+    pages=$(cat /proc/sys/vm/nr_hugepages)
+    amount=$(k get node vm -o 'jsonpath={.status.allocatable.hugepages-2Mi}')
+    echo "$pages pages, $amount allocatable"
+    [ "$pages" -ge 2 ] && [ "$amount" = "$((2 * pages))Mi" ]
+}
 check huge-pages-advertised advertised
 check huge-pages-limited k exec huge -- sh -ec 'grep "/pages hugetlbfs" /proc/mounts
     fallocate -l 4194304 /pages/within; ! fallocate -l 2097152 /pages/beyond'
