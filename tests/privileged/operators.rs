@@ -159,7 +159,12 @@ fn a_kopf_operator_holds_objects_by_its_finalizer() {
             .is_empty()
     });
     start_operator();
-    logs("DELETED 2nd");
+    // The operator may exit and restart when the resource that it watches goes away.
+    node.wait("the delete handler ran", |node| {
+        ["logs operator", "logs operator --previous"]
+            .iter()
+            .any(|it| String::from_utf8_lossy(&node.try_kubectl(it).stdout).contains("DELETED 2nd"))
+    });
     node.wait("the definition is gone", |node| {
         node.kubectl("get crd -o name").is_empty()
     });
