@@ -173,7 +173,7 @@ impl Node {
     /// Ends everything on the machine at once and gives it what it has after it has started again:
     /// its disk, an interface, and nothing else.
     pub fn reboot(&mut self) {
-        self.machine_mut().power_off().unwrap();
+        self.machine_mut().shut_down().unwrap();
         self.reap();
         self.machine().power_on().unwrap();
         self.enter();

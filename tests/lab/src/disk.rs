@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use nix::fcntl::posix_fallocate;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::statvfs::fstatvfs;
 
 use crate::command::quiet;
 use crate::sys;
@@ -33,7 +35,7 @@ impl Disk {
         quiet(Command::new("mount").args(options).arg(&self.mount_point))
     }
 
-    /// Mounts ext4 on a loop device, which supports every fault.
+    /// Mounts ext4 on a loop device, which supports every fault. Call it before the node first starts.
     pub fn use_ext4(&self, mib: u32) -> Result<()> {
         fs::create_dir(&self.mount_point)?;
         File::create_new(&self.image)?.set_len(u64::from(mib) << 20)?;
@@ -53,6 +55,10 @@ impl Disk {
             .create(true)
             .append(true)
             .open(self.ballast())?;
+        // Allocating costs no I/O and keeps the image sparse. Writes take the rest, or all if this fails.
+        let space = fstatvfs(&ballast)?;
+        let most = (space.blocks_available() * space.fragment_size()).saturating_sub(1 << 20);
+        let _best_effort = posix_fallocate(&ballast, 0, most.try_into()?);
         // A sync releases the blocks that ext4 had reserved in excess.
         loop {
             let before = ballast.metadata()?.len();
@@ -114,7 +120,7 @@ impl Disk {
             .is_some_and(|(own, parent)| own != parent)
     }
 
-    fn is_ext4(&self) -> bool {
+    pub(crate) fn is_ext4(&self) -> bool {
         self.image.exists() && self.is_mounted()
     }
 

@@ -3,7 +3,8 @@
 //! Link N is the bridge `brN` in the switch's namespace, with 198.18.N.0/24 and 2001:db8:N::/64. The router is host
 //! 254 of each. A machine's first port has the machine's name, and the others are `NAME.1`, `NAME.2` and so on.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::command::quiet;
@@ -37,7 +38,7 @@ impl Nic {
         }
     }
 
-    /// At 198.18.`link`.`host`.
+    /// At 198.18.`link`.`host`. Host 254 is the router.
     pub fn new(link: u8, host: u8) -> Self {
         Self {
             addresses: vec![format!("198.18.{link}.{host}/24")],
@@ -156,8 +157,12 @@ impl Lan {
         quiet(self.0.command("nft").arg(rules))
     }
 
-    /// Gives the namespace of a machine its NICs.
+    /// Gives the namespace of a machine its NICs. Refuses the name of another machine, and an address that was given to
+    /// a NIC that is plugged into the same link. For a deliberate conflict, add the address with [`Netns::ip`].
     pub fn connect(&self, machine: &str, netns: &Netns, nics: &[Nic]) -> Result<()> {
+        for (index, nic) in nics.iter().enumerate() {
+            self.check_unused(&port(machine, index), nic)?;
+        }
         for (index, nic) in nics.iter().enumerate() {
             let (port, bridge, mtu) = (port(machine, index), self.bridge(nic.link)?, nic.mtu);
             let name = nic.name.map_or_else(|| format!("up{index}"), str::to_owned);
@@ -170,11 +175,40 @@ impl Lan {
             netns.ip(&format!(
                 "link add name {name} address 02:01:{mac} mtu {mtu} up type veth peer name {port} netns {switch}"
             ))?;
-            self.0
-                .ip(&format!("link set dev {port} mtu {mtu} master {bridge} up"))?;
+            // The alias records the addresses for as long as the port exists, also for other processes.
+            let alias = nic.addresses.join(",");
+            self.0.ip(&format!(
+                "link set dev {port} mtu {mtu} master {bridge} alias ,{alias} up"
+            ))?;
             add_addresses(netns, &name, &nic.addresses)?;
             for gateway in nic.gateways.iter().filter(|_| index == 0) {
                 netns.ip(&format!("route add default via {gateway} dev {name}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_unused(&self, port: &str, nic: &Nic) -> Result<()> {
+        ensure!(
+            port.len() <= 15,
+            "invalid machine name: expected at most 15 bytes in the port name {port}"
+        );
+        let list = |filter: &str| -> Result<Vec<Value>> {
+            let links = self.0.ip(&format!("-json link show {filter}"))?;
+            Ok(serde_json::from_str(&links)?)
+        };
+        ensure!(
+            list("")?.iter().all(|it| it["ifname"] != port),
+            "a machine named {port} is already on the LAN"
+        );
+        for other in list(&format!("up master {}", self.bridge(nic.link)?))? {
+            let taken = other["ifalias"].as_str().unwrap_or_default();
+            for address in nic.addresses.iter().filter_map(|it| it.split('/').next()) {
+                ensure!(
+                    !taken.contains(&format!(",{address}/")),
+                    "the address {address} of {port} is already used by {}",
+                    other["ifname"]
+                );
             }
         }
         Ok(())

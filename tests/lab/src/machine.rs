@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::disk::{Disk, unmount_below};
 use crate::host::Host;
@@ -146,7 +146,7 @@ impl Machine {
         cgroup::enter(&self.host.cgroup)
     }
 
-    /// Sets the hostname of later commands.
+    /// Sets the hostname of later commands, and with it the default node name. Until then it is the host's.
     pub fn set_hostname(&mut self, name: &str) {
         self.host.hostname = Some(name.to_owned());
     }
@@ -176,9 +176,19 @@ impl Machine {
         Ok(())
     }
 
-    /// A power loss: peers get no FIN or RST, and processes, kernel state, the run directory and the unsynced data of
-    /// an ext4 disk are lost. The caller leaves its cgroup.
+    /// A power loss: peers get no FIN or RST, and processes, kernel state, the run directory and unsynced data are
+    /// lost. Needs [`Disk::use_ext4`]. The caller leaves its cgroup.
     pub fn power_off(&mut self) -> Result<()> {
+        ensure!(
+            self.disk().is_ext4(),
+            "{} cannot lose unsynced data without an ext4 disk: call Disk::use_ext4 first, or use shut_down",
+            self.name
+        );
+        self.shut_down()
+    }
+
+    /// Like [`Self::power_off`] with any disk, for a test that does not depend on losing unsynced data.
+    pub fn shut_down(&mut self) -> Result<()> {
         let _not_stalled = self.disk().stall(false);
         // Killing first would sync the disk, by unmounting the containers' overlays.
         self.pause(true)?;
@@ -200,7 +210,7 @@ impl Machine {
         self.create()
     }
 
-    /// Brings back its NICs after [`Self::power_off`].
+    /// Brings back its NICs after [`Self::power_off`], but no tunnel, added route or process.
     pub fn power_on(&self) -> Result<()> {
         let mut network = self.network.iter();
         network.try_for_each(|(lan, nics)| lan.connect(&self.name, self.netns(), nics))

@@ -138,6 +138,28 @@ fn packets_are_dropped_in_one_direction_until_healed() -> Result<()> {
 }
 
 #[test]
+fn mistakes_in_a_topology_are_refused() -> Result<()> {
+    with_lan(|lan| {
+        let mut a = Machine::on(lan, "a", [Nic::new(0, 11)])?;
+        for (name, host, expected) in [
+            ("b", 11, "198.18.0.11 of b is already used by \"a\""),
+            ("a", 2, "already on the LAN"),
+            ("longer-than-a-port", 2, "at most 15 bytes"),
+        ] {
+            let error = Machine::on(lan, name, [Nic::new(0, host)]).err().unwrap();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+        Machine::on(lan, "prefix", [Nic::new(0, 1)])?;
+        assert!(a.power_off().unwrap_err().to_string().contains("ext4"));
+        a.shut_down()?;
+        let _successor = Machine::on(lan, "b", [Nic::new(0, 11)])?;
+        assert!(a.power_on().is_err());
+        lan.plug("b", false)?;
+        a.power_on()
+    })
+}
+
+#[test]
 fn a_tunnel_has_no_link_layer() -> Result<()> {
     with_machine(|a| {
         let b = Machine::new("b")?;
