@@ -72,6 +72,7 @@ impl Instance {
     }
 
     /// An `up`, `server`, `agent` or `cri` command. Writes the config file: the instance's paths, and `config`.
+    /// In a cluster, `config` needs a `nodeName`, because machines share the host's name, and on a server a `bind`.
     pub fn daemon(&self, args: &[&str], config: &str) -> Result<Command> {
         let mut lines = Vec::new();
         if let Some(parent) = self.host.as_ref().and_then(|host| host.cgroup.parent()) {
@@ -97,7 +98,8 @@ impl Instance {
         Ok(command)
     }
 
-    /// Makes another instance's `daemon` join this server, whose API is at `address`, as a `server` or an `agent`.
+    /// Makes another instance's `daemon` join this server, whose API is at `address` (`HOST:PORT`). The `role`
+    /// is `server` for a `server` command and `agent` for an `agent` command.
     pub fn invite(&self, daemon: &mut Command, role: &str, address: &str) -> Result<()> {
         let token =
             output(&mut self.command(&["token", "create", "--role", role, "--ttl", "10m"]))?;

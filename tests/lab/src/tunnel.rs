@@ -16,7 +16,8 @@ use crate::sys;
 pub struct Tunnel(Option<(PipeWriter, JoinHandle<()>)>);
 
 impl Tunnel {
-    /// Creates the device `name` at both ends, each with an address and its prefix length.
+    /// Creates the device `name` at both ends, each with an address and its prefix length. It adds no routes.
+    /// To reach a whole LAN, put one end into the namespace of its router, `Lan::netns`.
     pub fn new(name: &str, mtu: u32, ends: [(&Netns, &str); 2]) -> Result<Self> {
         let [one, other] = ends.map(|(netns, address)| {
             let device = netns
