@@ -112,9 +112,10 @@ check oom-kill-named-node explained victim OOMKilled
 system_oom() { wget -qO- "${pods%/*}/events" | grep -o 'System OOM encountered, victim process: sleep'; }
 check system-oom-event system_oom
 
-# A container that delegates its controllers, and outlives an OOM kill below them.
+# A container that delegates its controllers, and outlives an OOM kill below them. Delegation fails while the first
+# probe is in the container's own cgroup, and BusyBox's sed would hide that error.
 create nested 'cd /sys/fs/cgroup && mkdir init job && echo 1 >init/cgroup.procs &&
-    sed "s/[^ ]*/+&/g" cgroup.controllers >cgroup.subtree_control && echo 8M >job/memory.max &&
+    until echo `sed "s/[^ ]*/+&/g" cgroup.controllers` >cgroup.subtree_control; do sleep 1; done && echo 8M >job/memory.max &&
     sh -c "echo 0 >job/cgroup.procs; exec tail /dev/zero"; echo job $?; touch /ready; until [ -e /end ]; do sleep 1; done; exit 3' \
     'securityContext: {privileged: true}, readinessProbe: {exec: {command: [ls, /ready]}, periodSeconds: 2, timeoutSeconds: 10}'
 probed() { prints nested 'job 137' && has nested '"ready":true'; }
