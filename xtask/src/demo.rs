@@ -39,6 +39,11 @@ pub(crate) fn run_demo(workspace: &Path, release: bool) -> Result<()> {
     let data_dir = Path::new(&data_dir);
     let existed = data_dir.exists() && data_dir.read_dir()?.next().is_some();
     let started = start(&pintle)?;
+    ensure!(
+        started || !release,
+        "--release cannot change the build of a running node: stop it with `{} down`, or omit the flag",
+        pintle.display()
+    );
     let kubectl = Kubectl {
         program: kubectl_program(workspace)?,
         kubeconfig: KUBECONFIG.into(),
@@ -91,10 +96,10 @@ pub(crate) fn run_demo(workspace: &Path, release: bool) -> Result<()> {
         pintle.display(),
         pintle.display()
     );
-    if !release {
+    if started && !release {
         println!(
-            "demo: this build is only partly optimised. For measurements and real use, run \
-             `cargo xtask demo --release` or `cargo xtask dist`."
+            "demo: this build is only partly optimised. For measurements and real use, stop the \
+             node and run `cargo xtask demo --release` or `cargo xtask dist`."
         );
     }
     Ok(())
@@ -108,7 +113,7 @@ fn start(pintle: &Path) -> Result<bool> {
         .stderr(Stdio::null())
         .status();
     if running.is_ok_and(|status| status.success()) {
-        println!("demo: a node is running already; using it");
+        println!("demo: a node is running already");
         return Ok(false);
     }
     println!("demo: pintle up --detach");
