@@ -4,12 +4,13 @@
 //! `RUN_DIR/waiting` for `pintle status`. A new one that is missing is a mistake, and is refused.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use pintle_agent::node::NodeAddress;
+use pintle_agent::node::address::routed;
 use pintle_proto::admin::{Check, Health};
 
 use crate::config::Settings;
@@ -21,6 +22,25 @@ const POLL: Duration = Duration::from_millis(250);
 /// How long a detected address may be missing before another takes its place.
 const GRACE: Duration = Duration::from_secs(30);
 const HINT: &str = "bring the address up; if it has changed, restart with the new one, or with --reconfigure to drop the stored addresses";
+
+impl Settings {
+    fn specific_bind(&self) -> Option<IpAddr> {
+        Some(self.bind).filter(|it| !it.is_loopback() && !it.is_unspecified())
+    }
+
+    /// `nodeIp`, or else a specific IPv4 `bind` address.
+    pub(crate) fn fixed_node_ip(&self) -> Option<IpAddr> {
+        self.node_ip
+            .or(self.specific_bind().filter(IpAddr::is_ipv4))
+    }
+
+    /// Where other machines reach this server. Its node takes the source address of the route there, which also works
+    /// for a NAT address and after a new DHCP lease.
+    pub(crate) fn advertised(&self) -> Option<SocketAddr> {
+        let given = self.specific_bind().or(self.advertise);
+        Some((given.or(self.detected_address)?, self.port).into())
+    }
+}
 
 /// Also true of an IPv6 address during duplicate address detection (bind(2), EADDRNOTAVAIL).
 fn is_missing(address: IpAddr) -> bool {
@@ -85,10 +105,11 @@ async fn wait_for(option: &str, address: IpAddr, limit: Duration, run_dir: &Path
 }
 
 /// The address to advertise for a server that binds all and names none: the `last` one while the machine has it or
-/// has no other, else that of the default route.
+/// has no other, else the one towards the server that it joins, on the `last` one's network, or of the default route.
 pub(crate) async fn detect(
     settings: &Settings,
     last: Option<IpAddr>,
+    join: Option<&str>,
     ready: Ready,
 ) -> Option<IpAddr> {
     if !settings.bind.is_unspecified() || settings.advertise.or(settings.node_ip).is_some() {
@@ -97,8 +118,12 @@ pub(crate) async fn detect(
     if let Some(last) = last {
         wait_for("--advertise", last, GRACE, &settings.run_dir, ready).await;
     }
-    let routed = Some(NodeAddress::of_default_route().known()).filter(|it| !it.is_loopback());
-    last.filter(|it| !is_missing(*it)).or(routed).or(last)
+    let server = || Some(join?.to_socket_addrs().ok()?.next()?.ip());
+    let any = || NodeAddress::new(None, None, false, settings.interfaces.clone()).known();
+    last.filter(|it| !is_missing(*it))
+        .or_else(|| routed(server().or(last)))
+        .or(last)
+        .or_else(|| Some(any()).filter(|it| !it.is_loopback()))
 }
 
 /// The check of a running instance that has lost an address.

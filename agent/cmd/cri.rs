@@ -3,7 +3,6 @@
 use std::time::SystemTime;
 
 use anyhow::{Result, bail};
-use pintle_agent::node::NodeAddress;
 use pintle_agent::{Agent, AgentConfig};
 use pintle_control_plane::joined::Joined;
 
@@ -32,7 +31,7 @@ pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> 
             settings.data_dir.display()
         );
     }
-    let address = NodeAddress::of(config.node_ip, None).known();
+    let address = config.node_address().known();
     ranges::check(&settings, address, previous.is_none())?;
     let run_dir = RunDir::take(&settings.run_dir).await?;
     run_dir.sign(&settings.data_dir);

@@ -10,6 +10,8 @@ use std::net::IpAddr;
 use pintle_agent::node::LinkAddress;
 use pintle_control_plane::GivenRange;
 use pintle_control_plane::cidr::{self, IpNet};
+use pintle_datapath::links::HostLinks;
+use pintle_datapath::netlink::NetlinkError;
 
 use crate::config::{Role, Settings};
 
@@ -26,6 +28,8 @@ pub(crate) enum RangeError {
         "the cluster's {range} contains this machine's address {own}; change the address, or create a cluster with a different CIDR"
     )]
     Cluster { range: GivenRange, own: LinkAddress },
+    #[error(transparent)]
+    Links(#[from] NetlinkError),
 }
 
 /// The config file's setting for load balancers.
@@ -33,9 +37,9 @@ const BALANCED: &str = "loadBalancerRanges";
 /// Private ranges of which some network here may have one, but hardly all.
 const PRIVATE: [[u8; 2]; 5] = [[10, 244], [10, 96], [172, 24], [172, 28], [192, 168]];
 
-/// Looks at the link of the interface that has the node's address.
+/// Looks at the addresses of all links.
 pub(crate) fn check(settings: &Settings, node: IpAddr, is_new: bool) -> Result<(), RangeError> {
-    let found = find(settings, &LinkAddress::all(node));
+    let found = find(settings, &LinkAddress::of(&HostLinks::read()?, node));
     if let Err(error) = &found
         && !is_new
     {
@@ -45,7 +49,7 @@ pub(crate) fn check(settings: &Settings, node: IpAddr, is_new: bool) -> Result<(
     found
 }
 
-fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
+fn find(settings: &Settings, all: &[LinkAddress]) -> Result<(), RangeError> {
     let balanced = settings.load_balancer_ranges();
     let balanced = balanced.map(|range| GivenRange {
         option: BALANCED,
@@ -55,7 +59,10 @@ fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
         .chain(GivenRange::all("--service-cidr", settings.service_cidr))
         .chain(balanced);
     let taken = ranges.find_map(|given| {
-        let own = own.iter().find(|own| given.range.contains(&own.address))?;
+        let is_of_plugins = given.option == "--pod-cidr" && settings.pod_plugins.is_some();
+        let own = all
+            .iter()
+            .find(|own| own.conflicts(given.range, is_of_plugins))?;
         Some((given, own.clone()))
     });
     let Some((range, own)) = taken else {
@@ -70,7 +77,7 @@ fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
     {
         return Err(RangeError::Cluster { range, own });
     } else {
-        match unused(settings, &own) {
+        match unused(settings, all) {
             Some(other) if own.address.is_ipv4() => format!("a different CIDR, such as {other}"),
             _ => "a different CIDR".to_owned(),
         }
@@ -82,11 +89,11 @@ fn find(settings: &Settings, own: &[LinkAddress]) -> Result<(), RangeError> {
     })
 }
 
-/// A range that neither the machine's link nor the cluster has.
-fn unused(settings: &Settings, own: &LinkAddress) -> Option<IpNet> {
-    let link = format!("{}/{}", own.address, own.prefix).parse().ok();
+/// A range that neither the machine's links nor the cluster has.
+fn unused(settings: &Settings, all: &[LinkAddress]) -> Option<IpNet> {
+    let subnet = |own: &LinkAddress| format!("{}/{}", own.address, own.prefix).parse().ok();
     let ranges = settings.pod_cidr.iter().chain(settings.service_cidr.iter());
-    let taken: Vec<IpNet> = ranges.chain(link).collect();
+    let taken: Vec<IpNet> = ranges.chain(all.iter().filter_map(subnet)).collect();
     let private = PRIVATE.into_iter();
     let mut private = private.map(|[a, b]| IpNet::new_assert([a, b, 0, 0].into(), 16));
     private.find(|range| !taken.iter().any(|taken| cidr::overlaps(*taken, *range)))
@@ -102,6 +109,7 @@ mod tests {
             address: own.parse().unwrap(),
             prefix,
             interface: "eth0".to_owned(),
+            is_on_node_link: true,
         };
         let found = find(&resolve(flags).unwrap(), &[own]);
         found.map_or_else(|error| error.to_string(), |()| String::new())

@@ -11,5 +11,5 @@ pub mod pod_status;
 pub mod publisher;
 pub(crate) mod users;
 
-pub use pod_status::{HostAddresses, pod_status};
+pub use pod_status::{HostAddresses, pod_ips, pod_status};
 pub use publisher::StatusPublisher;

@@ -43,7 +43,7 @@ use crate::pod::machine::{
 };
 use crate::pod::record::{self, Record};
 use crate::runtime::Exit;
-use crate::status::pod_status;
+use crate::status::{pod_ips, pod_status};
 
 pub use handles::{Backends, Cluster, Directories, Handles, Settings};
 
@@ -380,9 +380,10 @@ impl Worker {
     }
 
     fn downward(&self) -> Downward {
+        let host_ips = self.handles.settings.address.all();
         Downward {
-            pod_ips: self.machine.facts().ips.clone(),
-            host_ips: self.handles.settings.address.all(),
+            pod_ips: pod_ips(&self.machine, &host_ips).to_vec(),
+            host_ips,
             node: self.handles.settings.resources,
         }
     }

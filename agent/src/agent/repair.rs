@@ -9,7 +9,7 @@ use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 
 use super::Networking;
-use super::network::uplink;
+use super::interfaces::uplink;
 
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 /// Items that a message names.

@@ -1,145 +1,208 @@
-//! Where the node is: the address it tells the cluster and its pods.
+//! The node's InternalIPs, which follow the host's links and routes.
 //!
-//! Watches the kernel's routes, each time the heartbeat looks: an address that came by DHCP or a
-//! move to another network changes while the agent runs. Changes nothing. Who reacts next: the
-//! Node's status, by which the other nodes set their routes, and the status of pods.
+//! They are updated at each netlink notification, and at each heartbeat for the routes of routing daemons. The Node's
+//! status and the status of pods react next.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use parking_lot::RwLock;
-use pintle_datapath::service::Uplink;
+use pintle_datapath::links::{HostLinks, InterfaceSettings, NodeRoutes};
+use pintle_datapath::netlink::NetlinkError;
+use pintle_util::error::chain;
+use tokio::sync::watch;
+use tracing::field::display;
 
-/// The address. Cheap to clone; clones are the same address.
-#[derive(Clone, Debug)]
+/// The addresses. Clones share them.
+#[derive(Clone, Debug, Default)]
 pub struct NodeAddress {
-    rule: Rule,
-    /// Whether the node has one of IPv6 too, on the same interface.
+    /// Fixes the address of its family.
+    given: Option<IpAddr>,
+    server: Option<IpAddr>,
     dual_stack: bool,
-    known: Arc<RwLock<IpAddr>>,
-    second: Arc<RwLock<Option<IpAddr>>>,
+    interfaces: InterfaceSettings,
+    selected: watch::Sender<Selected>,
 }
 
-/// How it is found.
-#[derive(Clone, Copy, Debug)]
-enum Rule {
-    Fixed,
-    /// The one from which the machine reaches a server.
-    Towards(SocketAddr),
-    DefaultRoute,
+/// The current addresses, and what they were derived from.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Selected {
+    v4: Option<Ipv4Addr>,
+    v6: Option<Ipv6Addr>,
+    /// The index of the link that last had `v4`.
+    link: Option<u32>,
+    routes: Option<NodeRoutes>,
+}
+
+/// This machine's IPv4 address towards `server`, or else that of its default route.
+pub fn routed(server: Option<IpAddr>) -> Option<IpAddr> {
+    let routes = NodeRoutes::read(server).ok()?;
+    HostLinks::read().ok()?.routed_ipv4(&routes).map(IpAddr::V4)
 }
 
 impl NodeAddress {
-    /// The one that was given, else that from which a server is reached, else that of the default route.
+    /// The given one, else that towards the server, else that of the default route, else that of any link.
     pub fn of(given: Option<IpAddr>, server: Option<SocketAddr>) -> Self {
-        match (given, server) {
-            (Some(address), _) => Self::fixed(address),
-            (None, Some(server)) => Self::towards(server),
-            (None, None) => Self::of_default_route(),
+        Self::new(given, server, false, InterfaceSettings::default())
+    }
+
+    /// The same, with an IPv6 address in a dual-stack cluster.
+    pub fn new(
+        given: Option<IpAddr>,
+        server: Option<SocketAddr>,
+        dual_stack: bool,
+        interfaces: InterfaceSettings,
+    ) -> Self {
+        let mut selected = Selected::default();
+        match given {
+            Some(IpAddr::V4(given)) => selected.v4 = Some(given),
+            Some(IpAddr::V6(given)) => selected.v6 = Some(given),
+            None => {}
         }
+        let address = Self {
+            given,
+            server: server.map(|it| it.ip().to_canonical()),
+            dual_stack,
+            interfaces,
+            selected: watch::Sender::new(selected),
+        };
+        address.check_routes();
+        address
     }
 
     /// This one, whatever the kernel says.
     pub fn fixed(address: IpAddr) -> Self {
-        Self::new(Rule::Fixed, address)
+        Self::of(Some(address), None)
     }
 
-    /// The one from which this machine reaches a server of its cluster, else that of the default
-    /// route.
-    pub fn towards(server: SocketAddr) -> Self {
-        Self::found(Rule::Towards(server))
-    }
-
-    /// The source address of the default route.
-    pub fn of_default_route() -> Self {
-        Self::found(Rule::DefaultRoute)
-    }
-
-    fn found(rule: Rule) -> Self {
-        let address = Self::new(rule, IpAddr::V4(Ipv4Addr::LOCALHOST));
-        address.look();
-        address
-    }
-
-    fn new(rule: Rule, address: IpAddr) -> Self {
-        Self {
-            rule,
-            dual_stack: false,
-            known: Arc::new(RwLock::new(address)),
-            second: Arc::default(),
-        }
-    }
-
-    /// With the IPv6 address that is on the same interface, for a cluster that has both.
-    #[must_use]
-    pub fn with_second(self, dual_stack: bool) -> Self {
-        let address = Self { dual_stack, ..self };
-        address.look();
-        address
-    }
-
-    /// All of them, as they were when somebody looked last; the one that counts first.
+    /// All of them, the primary one first. Loopback stands in until the machine has an address.
     pub fn all(&self) -> Vec<IpAddr> {
-        let second = *self.second.read();
-        [self.known()].into_iter().chain(second).collect()
+        match self.by_family() {
+            (v4, None) => vec![v4.into()],
+            (v4, Some(v6)) if v4.is_loopback() => vec![v6.into()],
+            (v4, Some(v6)) => vec![v4.into(), v6.into()],
+        }
     }
 
-    /// As it was when somebody looked last.
+    /// The primary one.
     pub fn known(&self) -> IpAddr {
-        *self.known.read()
+        self.all()[0]
     }
 
-    /// As it is now. A machine that has lost its network keeps the address it had.
-    pub fn look(&self) -> IpAddr {
-        let found = match self.rule {
-            Rule::Fixed => None,
-            Rule::Towards(server) => source_towards(server).or_else(of_default_route),
-            Rule::DefaultRoute => of_default_route(),
-        };
-        let mut known = self.known.write();
-        if let Some(found) = found.filter(|found| *found != *known) {
-            if !known.is_loopback() {
-                tracing::info!(before = %known, now = %found, "node IP changed");
+    pub(crate) fn by_family(&self) -> (Ipv4Addr, Option<Ipv6Addr>) {
+        let selected = self.selected.borrow();
+        (selected.v4.unwrap_or(Ipv4Addr::LOCALHOST), selected.v6)
+    }
+
+    /// Notifies of each change of an address.
+    pub(crate) fn watch(&self) -> watch::Receiver<Selected> {
+        self.selected.subscribe()
+    }
+
+    /// Selects again if a route has changed. Otherwise it lists no links.
+    pub(crate) fn check_routes(&self) {
+        if matches!(self.given, Some(IpAddr::V4(_))) && !self.dual_stack {
+            return;
+        }
+        let known = self.selected.borrow().routes;
+        let is_current = NodeRoutes::read(self.server).is_ok_and(|now| Some(now) == known);
+        if !is_current && let Err(error) = self.update() {
+            tracing::warn!(error = chain(&error), "failed to detect the node IP");
+        }
+    }
+
+    /// Selects again, and returns the links that it read.
+    pub(crate) fn update(&self) -> Result<HostLinks, NetlinkError> {
+        let (routes, links) = (NodeRoutes::read(self.server)?, HostLinks::read()?);
+        self.selected.send_if_modified(|selected| {
+            let before = *selected;
+            *selected = self.select(before, &links, routes);
+            let has_changed = (before.v4, before.v6) != (selected.v4, selected.v6);
+            if has_changed && before.routes.is_some() {
+                let (ipv4, ipv6) = (selected.v4.map(display), selected.v6.map(display));
+                tracing::info!(ipv4, ipv6, "node IP changed");
             }
-            *known = found;
-        }
-        if self.dual_stack {
-            let second = Uplink::of(*known).and_then(|uplink| uplink.address_6);
-            *self.second.write() = second.map(IpAddr::V6);
-        }
-        *known
+            has_changed
+        });
+        Ok(links)
     }
-}
 
-fn of_default_route() -> Option<IpAddr> {
-    // Addresses of documentation (RFC 5737, RFC 3849): nobody is there.
-    let v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
-    let v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
-    source_towards(v4).or_else(|| source_towards(v6))
-}
-
-/// The source address of packets there: asked of the kernel by connecting a datagram socket,
-/// which sends nothing.
-fn source_towards(server: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = if server.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(server).ok()?;
-    let address = socket.local_addr().ok()?.ip();
-    Some(address).filter(|address| !address.is_unspecified() && !address.is_loopback())
+    /// Without a route the node stays on its link, so a pulled cable does not move it to another network.
+    fn select(&self, before: Selected, links: &HostLinks, routes: NodeRoutes) -> Selected {
+        let link_of = |ip: Ipv4Addr| links.with_address(ip.into());
+        let v4 = match self.given {
+            Some(IpAddr::V4(given)) => Some(given),
+            _ => (links.routed_ipv4(&routes))
+                .or(before.v4.filter(|ip| link_of(*ip).is_some()))
+                .or_else(|| links.get(before.link?)?.primary_ipv4())
+                .or(before.v4)
+                .or_else(|| links.any_ipv4(&self.interfaces)),
+        };
+        let v6 = match self.given {
+            Some(IpAddr::V6(given)) => Some(given),
+            _ if self.dual_stack || v4.is_none() => {
+                links.node_ipv6(v4.unwrap_or(Ipv4Addr::LOCALHOST), &routes, &self.interfaces)
+            }
+            _ => None,
+        };
+        Selected {
+            v4,
+            v6,
+            link: v4.and_then(link_of).map(|it| it.index).or(before.link),
+            routes: Some(routes),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use pintle_datapath::links::{AddressState, HostAddress, HostLink};
+
     use super::*;
 
+    /// One link for each entry, with that address or none.
+    fn links(addresses: [&str; 2]) -> HostLinks {
+        let address = |ip: IpAddr| HostAddress {
+            ip,
+            subnet: ip.into(),
+            state: AddressState::Dynamic,
+        };
+        let link = |(text, index): (&str, u32)| HostLink {
+            index,
+            is_up: true,
+            addresses: text.parse().into_iter().map(address).collect(),
+            ..HostLink::default()
+        };
+        addresses.into_iter().zip(2..).map(link).collect()
+    }
+
     #[test]
-    fn a_fixed_address_stays_and_loopback_is_none() {
-        let fixed = NodeAddress::fixed(IpAddr::from([192, 0, 2, 7]));
-        assert_eq!(fixed.look(), IpAddr::from([192, 0, 2, 7]));
-        assert_eq!(source_towards(SocketAddr::from(([127, 0, 0, 1], 9))), None);
+    fn without_a_route_the_node_stays_on_its_link() {
+        let (address, mut selected) = (NodeAddress::default(), Selected::default());
+        for (host, wanted) in [
+            (["", ""], ""),
+            (["", "192.0.2.7"], "192.0.2.7"),
+            (["172.17.0.1", "192.0.2.7"], "192.0.2.7"),
+            (["172.17.0.1", ""], "192.0.2.7"),
+            (["172.17.0.1", "192.0.2.8"], "192.0.2.8"),
+        ] {
+            selected = address.select(selected, &links(host), NodeRoutes::default());
+            assert_eq!(selected.v4, wanted.parse().ok(), "{host:?}");
+        }
+    }
+
+    #[test]
+    fn a_given_address_fixes_only_its_family() {
+        let fixed = IpAddr::from([192, 0, 2, 7]);
+        assert_eq!(NodeAddress::fixed(fixed).all(), [fixed]);
+        let address = NodeAddress {
+            given: "fd00::9".parse().ok(),
+            ..NodeAddress::default()
+        };
+        let found = address.select(
+            Selected::default(),
+            &links(["192.0.2.7", "fd00::1"]),
+            NodeRoutes::default(),
+        );
+        assert_eq!(found.v4.map(IpAddr::V4), Some(fixed));
+        assert_eq!(found.v6.map(IpAddr::V6), address.given);
     }
 }

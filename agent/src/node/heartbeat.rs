@@ -175,6 +175,7 @@ impl Heartbeat {
         renewals: &mut mpsc::Receiver<Result<(), RequestError>>,
     ) -> RequestError {
         let (mut health, mut resyncs) = (self.health.watch(), self.state.watch_resyncs());
+        let mut moves = self.config.address.watch();
         if let Err(error) = self.register().await {
             return error;
         }
@@ -192,6 +193,7 @@ impl Heartbeat {
                 }
                 // The stored Node may be older than the last status, or missing.
                 Ok(()) = resyncs.changed() => return RequestError::Disconnected,
+                Ok(()) = moves.changed() => true,
                 changed = health.changed() => {
                     if changed.is_err() {
                         return RequestError::Disconnected;
@@ -208,7 +210,7 @@ impl Heartbeat {
     }
 
     fn status(&mut self) -> NodeStatus {
-        self.config.address.look();
+        self.config.address.check_routes();
         self.config.facts.host.addresses = self.config.address.all();
         let node = self.state.node();
         let before = self

@@ -1,4 +1,4 @@
-//! What addresses a machine has on its link, so that no range of its cluster takes them.
+//! What addresses a machine has on its links, so that no range of its cluster takes them.
 //!
 //! Watches nothing: it looks when it is asked, in the network namespace of the caller. Who reacts next:
 //! `pintle up` and `pintle agent`, which refuse such a cluster, and `pintle status`.
@@ -6,9 +6,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nix::sys::socket::SockaddrStorage;
-use pintle_datapath::netlink::balanced_addresses;
+use pintle_datapath::links::HostLinks;
 use pintle_kube_types::cidr::IpNet;
 
 /// An address of this machine. As text, `192.0.2.7/24 on eth0`.
@@ -20,43 +18,30 @@ pub struct LinkAddress {
     pub prefix: u32,
     /// The interface that has it.
     pub interface: String,
+    /// Whether that interface has the node's address.
+    pub is_on_node_link: bool,
 }
 
 impl LinkAddress {
-    /// Those of the interface that has the node's address; none while there is no such interface.
-    pub fn all(node: IpAddr) -> Vec<Self> {
-        let interfaces = getifaddrs().into_iter().flatten();
-        let mut all: Vec<Self> = interfaces.filter_map(|one| Self::read(&one)).collect();
-        let own = all.iter().find(|own| own.address == node);
-        let Some(interface) = own.map(|own| own.interface.clone()) else {
-            return Vec::new();
-        };
-        // Those of load balancers come and go, and are for the cluster.
-        let balanced = balanced_addresses();
-        let is_balanced =
-            |address| matches!(address, IpAddr::V6(address) if balanced.contains(&address));
-        all.retain(|own| own.interface == interface && !is_balanced(own.address));
-        all
+    /// Those of all links. A single address on loopback or a dummy is left out, unless the node's is there too:
+    /// node-local DNS caches and other proxies bind ClusterIPs that way.
+    pub fn of(links: &HostLinks, node: IpAddr) -> Vec<Self> {
+        let all = links
+            .iter()
+            .flat_map(|link| link.addresses.iter().map(move |it| (link, it)));
+        all.filter(|(link, it)| !(link.is_stub && it.is_single()) || link.has(node))
+            .map(|(link, it)| Self {
+                address: it.ip,
+                prefix: it.subnet.prefix_len().into(),
+                interface: link.name.clone(),
+                is_on_node_link: link.has(node),
+            })
+            .collect()
     }
 
-    fn read(interface: &InterfaceAddress) -> Option<Self> {
-        let mask = ip(interface.netmask.as_ref()?)?;
-        Some(Self {
-            address: ip(interface.address.as_ref()?)?,
-            prefix: match mask {
-                IpAddr::V4(mask) => mask.to_bits().count_ones(),
-                IpAddr::V6(mask) => mask.to_bits().count_ones(),
-            },
-            interface: interface.interface_name.clone(),
-        })
-    }
-
-    /// The one that lies in one of these ranges, and that range.
-    pub fn taken(own: &[Self], ranges: &[IpNet]) -> Option<(Self, IpNet)> {
-        ranges.iter().find_map(|range| {
-            let taken = own.iter().find(|own| range.contains(&own.address))?;
-            Some((taken.clone(), *range))
-        })
+    /// Whether a CIDR of the cluster contains it. CNI plugins give their own links addresses from the pod CIDR.
+    pub fn conflicts(&self, cidr: IpNet, is_of_plugins: bool) -> bool {
+        cidr.contains(&self.address) && (self.is_on_node_link || !is_of_plugins)
     }
 }
 
@@ -66,28 +51,48 @@ impl fmt::Display for LinkAddress {
     }
 }
 
-fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|v4| v4.ip().into());
-    v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use pintle_datapath::links::{AddressState, HostAddress, HostLink};
 
     use super::*;
 
     #[test]
-    fn a_range_takes_an_address_that_lies_in_it_and_not_its_neighbours() {
-        let loopback = LinkAddress::all(Ipv4Addr::LOCALHOST.into());
-        let own = loopback.iter().find(|own| own.address.is_ipv4()).unwrap();
-        assert_eq!(own.to_string(), "127.0.0.1/8 on lo");
-        let taken = |range: &str| {
-            let ranges = ["10.96.0.0/16".parse().unwrap(), range.parse().unwrap()];
-            LinkAddress::taken(&loopback, &ranges).map(|(own, _)| own.address)
+    fn a_cidr_conflicts_with_the_addresses_of_every_link() {
+        let link = |index, name: &str, address: &str| {
+            let net: IpNet = address.parse().unwrap();
+            HostLink {
+                index,
+                name: name.to_owned(),
+                is_stub: name == "nodelocaldns",
+                addresses: vec![HostAddress {
+                    ip: net.addr(),
+                    subnet: net.trunc(),
+                    state: AddressState::Permanent,
+                }],
+                ..HostLink::default()
+            }
         };
-        assert_eq!(taken("127.0.0.0/16"), Some(own.address));
-        assert_eq!(taken("127.1.0.0/16"), None, "the rest of a large network");
-        assert!(LinkAddress::all(Ipv4Addr::BROADCAST.into()).is_empty());
+        let links = HostLinks::from_iter([
+            link(2, "eth0", "10.1.0.7/8"),
+            link(3, "nodelocaldns", "10.96.0.10/32"),
+            link(4, "eth1", "10.96.0.50/24"),
+            link(5, "cni0", "10.244.0.1/24"),
+            link(6, "wg0", "fd00:244::1/128"),
+        ]);
+        let own = LinkAddress::of(&links, [10, 1, 0, 7].into());
+        for (cidr, is_of_plugins, wanted) in [
+            ("10.96.0.0/16", false, Some("10.96.0.50/24 on eth1")),
+            ("fd00:244::/48", false, Some("fd00:244::1/128 on wg0")),
+            ("10.244.0.0/16", false, Some("10.244.0.1/24 on cni0")),
+            ("10.244.0.0/16", true, None),
+            ("10.1.0.0/16", true, Some("10.1.0.7/8 on eth0")),
+            ("10.2.0.0/16", false, None),
+        ] {
+            let found = own
+                .iter()
+                .find(|it| it.conflicts(cidr.parse().unwrap(), is_of_plugins));
+            assert_eq!(found.map(ToString::to_string).as_deref(), wanted, "{cidr}");
+        }
     }
 }

@@ -400,6 +400,7 @@ mod tests {
             cluster_dns: None,
             state_dir: state.path().to_owned(),
             mtu: None,
+            node_ip: None,
             plugins: None,
         };
         let node = std::thread::spawn(move || {

@@ -13,6 +13,7 @@ use pintle_view::clock::go_seconds;
 
 use super::http::{self, HttpRequest, Response};
 use super::{dial, grpc};
+use crate::node::NodeAddress;
 use crate::pod::environment::expand_command;
 use crate::pod::machine::ProbeKind;
 use crate::pod::seams::Sandboxes;
@@ -33,6 +34,8 @@ pub struct Target {
     pub container: Container,
     /// Address of the pod.
     pub pod_ip: Option<IpAddr>,
+    /// Replaces `pod_ip` in the host's network, where the address may change.
+    pub node: Option<NodeAddress>,
 }
 
 impl std::fmt::Debug for Target {
@@ -120,6 +123,7 @@ impl Target {
         named
             .filter(|host| !host.is_empty())
             .map(str::to_owned)
+            .or_else(|| self.node.as_ref().map(|it| it.known().to_string()))
             .or_else(|| self.pod_ip.map(|ip| ip.to_string()))
             .ok_or(TargetError::NoAddress)
     }

@@ -93,6 +93,7 @@ fn target(commands: Arc<Commands>) -> Target {
         container_id: "c".into(),
         container: serde_json::from_value(json!({"name": "c", "env": env})).unwrap(),
         pod_ip: Some([127, 0, 0, 1].into()),
+        node: None,
     }
 }
 

@@ -25,6 +25,16 @@ const POD_MESSAGE_LIMIT: usize = 12 << 10;
 /// Addresses of the node.
 pub type HostAddresses = [IpAddr];
 
+/// A pod in the host's network follows the node's addresses.
+pub fn pod_ips<'a>(machine: &'a Machine, host: &'a HostAddresses) -> &'a [IpAddr] {
+    let own = &machine.facts().ips;
+    if pintle_view::pod::is_host_network(machine.pod()) && !own.is_empty() {
+        host
+    } else {
+        own
+    }
+}
+
 /// The status of a pod at `now`.
 pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> PodStatus {
     let facts = machine.facts();
@@ -49,7 +59,10 @@ pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> Po
     let main = statuses(&|role| role == Role::Main);
     let ephemeral = statuses(&|role| role == Role::Ephemeral);
     let phase = phase(machine, main.as_deref().unwrap_or_default());
-    let ips: Vec<String> = facts.ips.iter().map(ToString::to_string).collect();
+    let ips: Vec<String> = pod_ips(machine, host)
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     let mut status = PodStatus {
         observed_generation: machine.observed_generation(),
         allocated_resources: machine.allocated_requests(),

@@ -180,6 +180,8 @@ impl Worker {
             container_id: id.to_owned(),
             container: self.machine.container(container)?.clone(),
             pod_ip: self.machine.facts().ips.first().copied(),
+            node: is_host_network(self.machine.pod())
+                .then(|| self.handles.settings.address.clone()),
         }))
     }
 

@@ -1,4 +1,4 @@
-//! Hears of links, addresses and default routes that come, go or change.
+//! Hears of links, addresses and routes that come, go or change.
 //!
 //! Watches the kernel's notifications (rtnetlink(7)) in the namespace it was opened in; changes
 //! nothing. Who reacts next: the routes to other nodes, which the kernel drops without a word
@@ -7,13 +7,21 @@
 use std::io;
 use std::time::Duration;
 
-use rtnetlink::MulticastGroup::{self, Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr};
+use rtnetlink::MulticastGroup::{self, Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route};
 use rtnetlink::packet_route::RouteNetlinkMessage::{DelLink, DelRoute, NewLink, NewRoute};
+use rtnetlink::packet_route::route::RouteProtocol::{Boot, Dhcp, Ra, Static, Unspec};
+use tokio::time::Instant;
 
 use crate::link_names::link_prefix;
 use crate::netlink::{Link, Notification, Notifications};
 
-const GROUPS: [MulticastGroup; 4] = [MulticastGroup::Link, Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr];
+const GROUPS: [MulticastGroup; 5] = [
+    MulticastGroup::Link,
+    Ipv4Ifaddr,
+    Ipv4Route,
+    Ipv6Ifaddr,
+    Ipv6Route,
+];
 /// Changes come in crowds: a link that comes up says so several times.
 const SETTLE: Duration = Duration::from_millis(100);
 
@@ -23,6 +31,8 @@ pub struct LinkMonitor {
     notifications: Notifications,
     /// Links of pods, which come and go without a bearing on routes to other nodes.
     own_prefix: String,
+    /// When a change that has been read is reported.
+    due: Option<Instant>,
 }
 
 impl LinkMonitor {
@@ -31,14 +41,23 @@ impl LinkMonitor {
         Ok(Self {
             notifications: Notifications::open(&GROUPS)?,
             own_prefix: link_prefix(instance_id),
+            due: None,
         })
     }
 
     /// Waits for a change of something that is not ours, and a moment longer for the changes
-    /// that come with it. Cancelling loses nothing that a later call would not see again.
+    /// that come with it. Cancel safe.
     pub async fn changed(&mut self) -> io::Result<()> {
-        while !self.read().await? {}
-        tokio::time::sleep(SETTLE).await;
+        while self.due.is_none() {
+            self.due = self.read().await?.then(|| Instant::now() + SETTLE);
+        }
+        while let Some(due) = self.due {
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(due) => self.due = None,
+                read = self.read() => read.map(drop)?,
+            }
+        }
         Ok(())
     }
 
@@ -49,9 +68,10 @@ impl LinkMonitor {
             Notification::Decoded(NewLink(link) | DelLink(link)) => {
                 !Link::from(link).name.starts_with(&self.own_prefix)
             }
-            // Of routes only the default one counts: a router may have a million others.
+            // Of a routing daemon's routes only the default one counts: it may have a million others.
             Notification::Decoded(NewRoute(route) | DelRoute(route)) => {
                 route.header.destination_prefix_length == 0
+                    || matches!(route.header.protocol, Boot | Dhcp | Ra | Static | Unspec)
             }
             _ => true,
         }))

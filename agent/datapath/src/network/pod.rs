@@ -93,6 +93,23 @@ impl Inside {
             socket,
         })
     }
+
+    /// Sets the MTU of both ends of a pair. The host side is last, so it tells whether this is done.
+    pub(super) fn set_mtu(
+        &mut self,
+        interface: &str,
+        host: &mut Netlink,
+        host_side: &Link,
+        mtu: u32,
+    ) -> Result<(), NetlinkError> {
+        if host_side.mtu != mtu
+            && let Some(inside) = self.socket.link(interface)?
+        {
+            self.socket.set_mtu(inside.index, mtu)?;
+            host.set_mtu(host_side.index, mtu)?;
+        }
+        Ok(())
+    }
 }
 
 impl PodPlan<'_> {
@@ -133,6 +150,7 @@ impl PodPlan<'_> {
                 eth.peer == Some(link.index) && eth.address == Some(pod_mac(self.address))
             });
             if is_ours {
+                pod.set_mtu(self.inside, host, &link, self.mtu)?;
                 return Ok(link);
             }
             // Its other end is in a namespace this pod no longer has.

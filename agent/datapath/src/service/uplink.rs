@@ -1,29 +1,49 @@
-//! Which interfaces have the node's addresses.
-//!
-//! Watches nothing: it looks when it is asked, in the network namespace of the caller. Who reacts
-//! next: the data path, which serves clients outside the cluster there.
+//! Decides which of the host's links get the TC programs, and what clients reach through each.
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use nix::net::if_::{InterfaceFlags, if_nametoindex};
+use nix::net::if_::if_nametoindex;
 
-use crate::link_names::is_own_link;
-use crate::netlink::balanced_addresses;
+use crate::cidr::Address;
+use crate::links::{HostLink, HostLinks, InterfaceSettings};
 
-/// The interface by which the world reaches the node, and others by which it may.
+/// Which senders on a link reach ClusterIPs, pod addresses and the VXLAN port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterAccess {
+    /// All of them. ClusterIPs are translated, and pod-to-pod packets bypass netfilter.
+    Open,
+    /// ClusterIPs are not translated; the host's routes and firewall decide the rest.
+    Kernel,
+    /// Other nodes and their pods.
+    NodesOnly,
+    /// None, since no node is on this link.
+    Closed,
+}
+
+/// A link with the TC programs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServedLink {
+    /// The link.
+    pub link: HostLink,
+    /// Whether it serves NodePorts, host ports and external addresses.
+    pub is_external: bool,
+    /// Access to the cluster's internal addresses.
+    pub cluster: ClusterAccess,
+}
+
+/// The links and addresses by which other machines reach the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uplink {
-    /// Its name, in the network namespace of the caller.
-    pub interface: String,
-    /// Its index.
-    pub ifindex: u32,
-    /// The node's address, which is on it.
+    /// The node's IPv4 InternalIP.
     pub address: Ipv4Addr,
-    /// An IPv6 address that others can reach, on the same interface.
+    /// Its IPv6 InternalIP, or else any IPv6 address of a served link.
     pub address_6: Option<Ipv6Addr>,
-    /// Other interfaces with addresses of the node, by index.
-    pub others: BTreeMap<u32, String>,
+    /// By index. The overlay is not among them.
+    pub links: BTreeMap<u32, ServedLink>,
     /// All of the node's addresses; its ports are at each of them.
     pub addresses: BTreeSet<IpAddr>,
     /// The overlay's interface, if there is any, and this node's addresses there.
@@ -33,70 +53,92 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    /// The interface that has the node's address; `None` while none has it, or one on which packets
-    /// do not begin with an Ethernet header, as on tunnels.
-    pub fn of(address: IpAddr) -> Option<Self> {
-        let IpAddr::V4(address) = address else {
-            return None;
-        };
-        let interfaces: Vec<_> = nix::ifaddrs::getifaddrs().ok()?.collect();
-        let is_ethernet = |name: &str| {
-            interfaces.iter().any(|interface| {
-                let link = interface.address.as_ref();
-                let link = link.and_then(|link| link.as_link_addr());
-                interface.interface_name == name
-                    && link.is_some_and(|link| link.hatype() == libc::ARPHRD_ETHER)
-            })
-        };
-        let mut found = None;
-        let (mut others, mut addresses) = (BTreeMap::new(), BTreeSet::new());
-        let mut at_6 = Vec::new();
-        let balanced = balanced_addresses();
-        for interface in &interfaces {
-            let name = &interface.interface_name;
-            if interface.flags.contains(InterfaceFlags::IFF_LOOPBACK) || is_own_link(name) {
-                continue;
-            }
-            let own = interface.address.as_ref();
-            if let Some(own) = own.and_then(|own| own.as_sockaddr_in6()) {
-                if !own.ip().is_unicast_link_local() && !balanced.contains(&own.ip()) {
-                    addresses.insert(own.ip().into());
-                    at_6.push((name, own.ip()));
+    /// For the node with these InternalIPs; `None` if no link needs the programs. The node may have lost its address:
+    /// the other links are still served, and closed ones stay closed.
+    pub fn plan(
+        host: &HostLinks,
+        (address, address_6): (Ipv4Addr, Option<Ipv6Addr>),
+        peers: BTreeSet<IpAddr>,
+        settings: &InterfaceSettings,
+        has_cni_plugins: bool,
+    ) -> Option<Self> {
+        let own = host.with_address(address.into());
+        // With the node IP on a VPN, the Ethernet links are the untrusted underlay.
+        let is_on_ethernet = own.is_some_and(|it| it.kind.has_ethernet_header());
+        // With the node IP on loopback, any link may carry it, even one without an address (BGP unnumbered).
+        let is_on_stub = own.is_some_and(|it| it.is_stub) && !has_cni_plugins;
+        let serve = |link: &HostLink| {
+            let is_primary = link.has(address.into());
+            let has_node_ip = is_primary || address_6.is_some_and(|it| link.has(it.into()));
+            let has_peer = || peers.iter().any(|peer| link.is_on_link(*peer));
+            // Behind any other link may be a plugin's pods, whose replies would be taken for clients' packets.
+            let is_eligible = is_primary || !has_cni_plugins;
+            let is_in_use = link.usable().next().is_some() || is_on_stub && link.is_up;
+            let is_external = is_eligible && is_in_use && !settings.excludes(link);
+            let cluster = if settings.closes(link) {
+                if has_node_ip || is_on_stub || has_peer() {
+                    ClusterAccess::NodesOnly
+                } else {
+                    ClusterAccess::Closed
                 }
-                continue;
-            }
-            let Some(own) = own.and_then(|own| own.as_sockaddr_in()) else {
-                continue;
-            };
-            addresses.insert(own.ip().into());
-            if own.ip() == address && found.is_none() {
-                found = Some(name);
-            } else if is_ethernet(name)
-                && let Ok(index) = if_nametoindex(name.as_str())
+            } else if !(is_external || is_eligible && (has_node_ip || has_peer())) {
+                return None;
+            } else if is_on_ethernet
+                && link.kind.has_ethernet_header()
+                && link.primary_ipv4().is_some()
             {
-                others.insert(index, name.clone());
-            }
-        }
-        let name = found?;
-        if !is_ethernet(name) {
-            tracing::warn!(
-                interface = name,
-                "NodePorts are not served: not an Ethernet interface"
-            );
-            return None;
-        }
-        let ifindex = if_nametoindex(name.as_str()).ok()?;
-        others.remove(&ifindex);
-        Some(Self {
-            interface: name.clone(),
-            ifindex,
+                ClusterAccess::Open
+            } else {
+                ClusterAccess::Kernel
+            };
+            let link = link.clone();
+            Some((
+                link.index,
+                ServedLink {
+                    link,
+                    is_external,
+                    cluster,
+                },
+            ))
+        };
+        let links = host.iter().filter(|link| link.takes_programs());
+        let links: BTreeMap<_, _> = links.filter_map(serve).collect();
+        let served = links.values().flat_map(|it| it.link.usable());
+        let any_6 = served
+            .filter(|it| it.ip.is_ipv6())
+            .min_by_key(|it| it.state);
+        let address_6 = address_6.or_else(|| Ipv6Addr::try_from_ip(any_6?.ip));
+        (!links.is_empty()).then(|| Self {
             address,
-            address_6: at_6.iter().find(|(on, _)| *on == name).map(|(_, at)| *at),
-            others,
-            addresses,
+            address_6,
+            links,
+            addresses: host.usable().map(|(_, it)| it.ip).collect(),
             overlay: None,
-            peers: BTreeSet::new(),
+            peers,
         })
+    }
+
+    /// With default settings and no peers, in the calling thread's network namespace.
+    #[cfg(test)]
+    pub(crate) fn of(address: IpAddr) -> Option<Self> {
+        let (host, settings) = (HostLinks::read().ok()?, InterfaceSettings::default());
+        let address = Ipv4Addr::try_from_ip(address)?;
+        let address_6 = host.node_ipv6(address, &crate::links::NodeRoutes::default(), &settings);
+        Self::plan(
+            &host,
+            (address, address_6),
+            BTreeSet::new(),
+            &settings,
+            false,
+        )
+    }
+
+    /// The served link that has the IPv4 InternalIP.
+    pub fn node_link(&self) -> Option<&HostLink> {
+        let links = self.links.values().map(|it| &it.link);
+        links
+            .filter(|link| link.has(self.address.into()))
+            .min_by_key(|link| (link.is_stub, !link.is_up))
     }
 
     /// With the overlay's interface, on which the node has these addresses.

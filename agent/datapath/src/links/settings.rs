@@ -1,0 +1,101 @@
+//! The settings `excludeInterfaces` and `closeInterfaces`. Pure.
+
+use serde::Deserialize;
+
+use super::{HostLink, HostLinks, LinkKind};
+
+/// An interface name, or a prefix followed by `*`.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct InterfacePattern(String);
+
+/// A pattern that no interface could match.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "invalid interface {0:?}: expected a name of at most 15 bytes, or a prefix followed by `*`"
+)]
+pub struct InvalidPattern(String);
+
+impl TryFrom<String> for InterfacePattern {
+    type Error = InvalidPattern;
+
+    fn try_from(text: String) -> Result<Self, InvalidPattern> {
+        let name = text.strip_suffix('*').unwrap_or(&text);
+        let is_invalid = |it: char| it.is_whitespace() || "/:,*?[!^".contains(it);
+        if text.is_empty() || name.len() >= libc::IFNAMSIZ || name.contains(is_invalid) {
+            return Err(InvalidPattern(text));
+        }
+        Ok(Self(text))
+    }
+}
+
+impl InterfacePattern {
+    fn matches(&self, link: &HostLink) -> bool {
+        match self.0.strip_suffix('*') {
+            Some(prefix) => link.name.starts_with(prefix),
+            None => link.name == self.0,
+        }
+    }
+}
+
+/// The operator's restrictions on the host's links.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InterfaceSettings {
+    /// No NodePorts, host ports or external addresses are served on these.
+    pub exclude: Vec<InterfacePattern>,
+    /// On these, only nodes reach ClusterIPs, pod addresses and VXLAN.
+    pub close: Vec<InterfacePattern>,
+}
+
+impl InterfaceSettings {
+    /// Whether `excludeInterfaces` names the link.
+    pub fn excludes(&self, link: &HostLink) -> bool {
+        self.exclude.iter().any(|it| it.matches(link))
+    }
+
+    /// Whether `closeInterfaces` names the link.
+    pub fn closes(&self, link: &HostLink) -> bool {
+        self.close.iter().any(|it| it.matches(link))
+    }
+
+    pub(super) fn restricts(&self, link: &HostLink) -> bool {
+        self.excludes(link) || self.closes(link)
+    }
+
+    /// The entries that have no effect, and the links that cannot be served or closed.
+    pub fn problems(&self, links: &HostLinks) -> Vec<String> {
+        let mut problems = Vec::new();
+        for (setting, patterns) in [
+            ("excludeInterfaces", &self.exclude),
+            ("closeInterfaces", &self.close),
+        ] {
+            for pattern in patterns {
+                let matched: Vec<_> = links.iter().filter(|it| pattern.matches(it)).collect();
+                let cause = match matched[..] {
+                    // A prefix is for interfaces that come and go.
+                    [] if pattern.0.ends_with('*') => continue,
+                    [] => "no interface has this name",
+                    [link] if link.kind == LinkKind::Loopback => "it is the loopback interface",
+                    _ if matched.iter().all(|it| it.is_port) => {
+                        "name the bond or bridge instead of its ports"
+                    }
+                    _ => continue,
+                };
+                problems.push(format!("{setting}: {} has no effect: {cause}", pattern.0));
+            }
+        }
+        let unsupported = links.iter().filter(|it| it.kind == LinkKind::Unsupported);
+        for link in unsupported.filter(|it| it.usable().next().is_some()) {
+            let effect = match (self.closes(link), self.excludes(link)) {
+                (true, _) => "is not closed",
+                (false, false) => "serves no NodePorts",
+                (false, true) => continue,
+            };
+            problems.push(format!(
+                "{} {effect}: its link type is not supported",
+                link.name
+            ));
+        }
+        problems
+    }
+}

@@ -1,0 +1,163 @@
+//! Keeps the node's addresses and the data path's links current, and reports on them in `pintle status`.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use pintle_datapath::links::HostLinks;
+use pintle_datapath::netlink::NetlinkError;
+use pintle_datapath::network::{LinkMonitor, PeerRoute, overlay_name};
+use pintle_datapath::service::Uplink;
+use pintle_proto::admin::{Check, Health};
+use pintle_util::error::chain;
+
+use super::Networking;
+use super::checks::check;
+use super::network::{pod_cidrs, ranges};
+use crate::node::LinkAddress;
+
+const INTERFACES: &str = "interfaces";
+const RETRY: Duration = Duration::from_secs(2);
+/// Nodes that a message names.
+const NAMED: usize = 5;
+
+/// The links to serve now; the previous ones if the kernel fails to list them.
+pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
+    plan(net).unwrap_or_else(|error| {
+        tracing::warn!(error = chain(&error), "failed to read the host's links");
+        net.services.uplink().borrow().clone()
+    })
+}
+
+fn plan(net: &Networking) -> Result<Option<Uplink>, NetlinkError> {
+    let (links, config) = (net.address.update()?, &net.config);
+    let routes = pod_cidrs(net).routes;
+    let second = |peer: &PeerRoute| Some(IpAddr::V6(peer.ipv6?.address?));
+    let peers = routes.iter().map(|peer| IpAddr::V4(peer.address));
+    let peers = peers.chain(routes.iter().filter_map(second)).collect();
+    let uplink = Uplink::plan(
+        &links,
+        net.address.by_family(),
+        peers,
+        &config.interfaces,
+        config.pod_plugins.is_some(),
+    );
+    let Some(network) = net.slot.get() else {
+        return Ok(uplink);
+    };
+    let overlay = overlay_name(&config.instance_id);
+    Ok(uplink.map(|it| it.with_overlay(&overlay, network.gateway(), network.gateway_6())))
+}
+
+/// Plans again whenever a link, an address or a route changes.
+pub(super) async fn follow(net: Networking) {
+    loop {
+        let Err(error) = follow_until_error(&net).await;
+        let problem = format!("failed to follow the host's links: {}", chain(&error));
+        tracing::error!("{problem}");
+        net.view.health.set(INTERFACES, problem);
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+async fn follow_until_error(net: &Networking) -> io::Result<Infallible> {
+    let mut links = LinkMonitor::open(&net.config.instance_id)?;
+    let mut moves = net.address.watch();
+    loop {
+        net.services
+            .set_uplink(plan(net).map_err(io::Error::other)?);
+        net.view.health.set(INTERFACES, String::new());
+        tokio::select! {
+            changed = links.changed() => changed?,
+            Ok(()) = moves.changed() => {}
+        }
+    }
+}
+
+fn degraded(name: &str, detail: String, hint: &str) -> Check {
+    check("node", name, Health::Degraded, detail, hint)
+}
+
+pub(super) fn checks(net: &Networking) -> Vec<Check> {
+    let links = match HostLinks::read() {
+        Ok(links) => links,
+        Err(error) => return vec![degraded(INTERFACES, chain(&error), "")],
+    };
+    let mut problems = net.config.interfaces.problems(&links);
+    let failure = net.view.health.now().rooms.remove(INTERFACES);
+    problems.extend(failure.filter(|it| !it.is_empty()));
+    let settings = (!problems.is_empty()).then(|| degraded(INTERFACES, problems.join("; "), ""));
+    let all = [
+        node_ip(net, &links),
+        overlap(net, &links),
+        settings,
+        families(net),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+fn node_ip(net: &Networking, links: &HostLinks) -> Option<Check> {
+    const NAME: &str = "node IP";
+    let is_alone = net.view.state.peers().is_empty();
+    let unreachable = |cause: String| {
+        let hint = "other nodes cannot reach this one; bring the address up, or set --node-ip";
+        (!is_alone).then(|| degraded(NAME, cause, hint))
+    };
+    if net.address.by_family().0.is_loopback() {
+        return unreachable("the node has no IPv4 address other than loopback".to_owned());
+    }
+    let mut found = Vec::new();
+    for ip in net.address.all() {
+        match links.with_address(ip) {
+            Some(link) if link.is_up => {
+                found.push(format!("{ip} on {} (MTU {})", link.name, link.mtu));
+            }
+            Some(link) => return unreachable(format!("{ip} is on {}, which is down", link.name)),
+            None => return unreachable(format!("no interface has {ip}")),
+        }
+    }
+    Some(check("node", NAME, Health::Ok, found.join(", "), ""))
+}
+
+/// The machine may have been connected to a network that the cluster uses.
+fn overlap(net: &Networking, links: &HostLinks) -> Option<Check> {
+    let (own, config) = (LinkAddress::of(links, net.address.known()), &net.config);
+    let cidrs = [
+        (&config.cluster_cidr, config.pod_plugins.is_some()),
+        (&config.service_cidr, false),
+    ];
+    let mut found = Vec::new();
+    for (text, is_of_plugins) in cidrs {
+        for cidr in ranges(text) {
+            let inside = own.iter().filter(|it| it.conflicts(cidr, is_of_plugins));
+            found.extend(inside.map(|it| format!("{it} is inside the cluster CIDR {cidr}")));
+        }
+    }
+    let hint = "the address may conflict with a pod or Service; move the interface outside the pod and Service CIDRs";
+    (!found.is_empty()).then(|| degraded("address", found.join("; "), hint))
+}
+
+/// `podCIDRs` are immutable, and a machine learns the cluster's CIDRs when it joins, so neither follows a change.
+fn families(net: &Networking) -> Option<Check> {
+    let (state, is_dual_stack) = (&net.view.state, net.config.is_dual_stack());
+    let differs = |node: &Node| {
+        node.spec.as_ref().is_some_and(|spec| {
+            let has_ipv6 = spec.pod_cidrs.iter().flatten().any(|it| it.contains(':'));
+            spec.pod_cidr.is_some() && has_ipv6 != is_dual_stack
+        })
+    };
+    let nodes = state.node().into_iter().chain(state.peers());
+    let names = nodes
+        .filter(|node| differs(node))
+        .filter_map(|node| node.metadata.name.clone());
+    let names = names.take(NAMED).collect::<Vec<_>>().join(", ");
+    let detail = if is_dual_stack {
+        format!("nodes without an IPv6 podCIDR, whose pods get no IPv6 address: {names}")
+    } else {
+        format!("this node runs without IPv6, but these nodes have an IPv6 podCIDR: {names}")
+    };
+    let hint = "the cluster's CIDRs have changed; restore them, or register the nodes again as described under \"Dual stack\" in docs/networking.md";
+    (!names.is_empty()).then(|| degraded("IP families", detail, hint))
+}

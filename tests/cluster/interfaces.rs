@@ -1,0 +1,175 @@
+//! Nodes with several links, and addresses that are missing, added or changed.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use pintle_lab::{Lan, Machine, Nic, Tunnel};
+
+use crate::harness::node::{Node, lan, text};
+use crate::joining::{page, says};
+use crate::network_policy::apply;
+use crate::servers::refused;
+
+const DUAL_STACK: &str =
+    "podCidr: 10.244.0.0/16,fd00:244::/48\nserviceCidr: 10.96.0.0/16,fd00:96::/108";
+const CLUSTER_IP: &str = "10.96.0.80";
+const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {type: NodePort, \
+    clusterIP: 10.96.0.80, ipFamilyPolicy: PreferDualStack, selector: {app: web}, ports: [{port: 80, nodePort: 30080}]}}";
+
+/// A server at host 1 and a client at host 9, each on an IPv4 link (`up0`) and a dual-stack one (`up1`).
+fn machines(lan: &Lan, config: &str) -> (Node, Machine) {
+    let machine =
+        |name, host| Machine::on(lan, name, [Nic::new(0, host), Nic::dual_stack(1, host)]).unwrap();
+    let client = machine("client", 9);
+    (Node::on(machine("server1", 1), config), client)
+}
+
+fn ip(node: &Node, lines: &str) {
+    node.machine().netns().ip(lines).unwrap();
+}
+
+fn status(node: &Node) -> String {
+    text(&node.pintle(&["status"]).output().unwrap().stdout)
+}
+
+fn serve(server: &Node, host_network: bool) {
+    server.import_busybox();
+    let pod = format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: web, labels: {{app: web}}}}, spec: {{\
+         hostNetwork: {host_network}, terminationGracePeriodSeconds: 0, containers: [{{name: main, image: 'busybox:1.36', \
+         readinessProbe: {{tcpSocket: {{port: 80}}, periodSeconds: 1, failureThreshold: 1}}, \
+         command: [sh, -c, 'echo hello > /tmp/index.html; exec httpd -f -h /tmp']}}]}}}}"
+    );
+    apply(server, &format!("---\n{pod}\n---\n{SERVICE}"));
+}
+
+fn restart(server: &mut Node, config: &str) {
+    server.signal(Signal::SIGKILL);
+    server.configure(config);
+    server.up();
+}
+
+fn wait_served(server: &Node, client: &Machine, address: &str, port: u16) {
+    server.wait(&format!("{address} serves port {port}"), |_| {
+        client.netns().run(|| page(address, port)).is_ok()
+    });
+}
+
+fn wait_closed(server: &Node, client: &Machine, address: &str, port: u16) {
+    let to = SocketAddr::new(address.parse().unwrap(), port);
+    let connect = || TcpStream::connect_timeout(&to, Duration::from_secs(2));
+    server.wait(&format!("{to} is closed"), |_| {
+        client.netns().run(connect).is_err()
+    });
+}
+
+fn wait_node_ips(server: &Node, wanted: &str) {
+    server.wait(&format!("the node is at {wanted}"), |server| {
+        server.field("node/server1", "{.status.addresses[*].address}")
+            == format!("{wanted} server1")
+    });
+}
+
+#[test]
+#[ignore = "full: starts a server three times, and waits for closed ports"]
+fn node_ports_are_served_on_every_link_that_is_not_excluded() {
+    let Some(lan) = lan() else { return };
+    let (mut server, client) = machines(&lan, &format!("{DUAL_STACK}\nbind: 198.18.0.1"));
+    ip(&server, "route delete default");
+    server.up();
+    wait_node_ips(&server, "198.18.0.1 2001:db8:1::1");
+    serve(&server, false);
+    let ends = [
+        (server.machine().netns(), "198.19.0.1/24"),
+        (client.netns(), "198.19.0.9/24"),
+    ];
+    let _vpn = Tunnel::new("vpn0", 1_420, ends).unwrap();
+    let all = ["198.18.0.1", "198.18.1.1", "2001:db8:1::1", "198.19.0.1"];
+    for address in all {
+        wait_served(&server, &client, address, 30080);
+    }
+    let via = |next: &str| {
+        client
+            .netns()
+            .ip(&format!("route replace 10.0.0.0/8 via {next}"))
+            .unwrap()
+    };
+    via("198.19.0.1");
+    wait_closed(&server, &client, CLUSTER_IP, 80);
+    via("198.18.1.1");
+    let pod = server.field("pod/web", "{.status.podIP}");
+    wait_served(&server, &client, CLUSTER_IP, 80);
+    wait_served(&server, &client, &pod, 80);
+
+    restart(
+        &mut server,
+        "excludeInterfaces: [vpn*, eht0]\ncloseInterfaces: [up1]",
+    );
+    wait_closed(&server, &client, "198.19.0.1", 30080);
+    wait_closed(&server, &client, CLUSTER_IP, 80);
+    wait_closed(&server, &client, &pod, 80);
+    for address in &all[..3] {
+        wait_served(&server, &client, address, 30080);
+    }
+    says(&status(&server), "eht0 has no effect");
+
+    restart(&mut server, "nodeIp: 198.19.0.1\nbind: 198.18.0.1");
+    wait_node_ips(&server, "198.19.0.1");
+    for address in all {
+        wait_served(&server, &client, address, 30080);
+    }
+    wait_closed(&server, &client, CLUSTER_IP, 80);
+}
+
+#[test]
+#[ignore = "full: starts a server and a pod"]
+fn the_node_and_its_host_network_pods_follow_a_new_lease() {
+    let Some(lan) = lan() else { return };
+    let (mut server, client) = machines(&lan, "bind: 0.0.0.0");
+    ip(&server, "route delete default");
+    server.up();
+    serve(&server, true);
+    wait_served(&server, &client, "198.18.0.1", 30080);
+    server.kubectl("config set-cluster pintle --server=https://127.0.0.1:6443");
+    ip(
+        &server,
+        "address flush dev up0\naddress add 198.18.0.77/24 dev up0",
+    );
+    wait_node_ips(&server, "198.18.0.77");
+    server.wait("the pod has the new address", |server| {
+        server.field("pod/web", "{.status.hostIP},{.status.podIP}") == "198.18.0.77,198.18.0.77"
+    });
+    // Long enough for a probe of the old address to fail.
+    std::thread::sleep(Duration::from_secs(3));
+    wait_served(&server, &client, "198.18.0.77", 30080);
+    says(&status(&server), "--advertise 198.18.0.1: no interface");
+}
+
+#[test]
+fn an_overlap_on_a_second_link_is_refused_or_reported() {
+    let Some(lan) = lan() else { return };
+    let (mut server, _client) = machines(&lan, "");
+    ip(&server, "address add 10.96.0.50/24 dev up1");
+    says(&refused(server.up_command()), "10.96.0.50/24 on up1");
+    ip(&server, "address delete 10.96.0.50/24 dev up1");
+    server.up();
+    ip(&server, "address add 10.244.9.1/24 dev up1");
+    says(&status(&server), "10.244.9.1/24 on up1 is inside");
+}
+
+#[test]
+#[ignore = "full: starts a server three times"]
+fn added_ipv6_cidrs_are_reported_until_the_node_registers_again() {
+    const MISSING: &str = "without an IPv6 podCIDR";
+    let Some(lan) = lan() else { return };
+    let (mut server, client) = machines(&lan, "");
+    server.up();
+    restart(&mut server, DUAL_STACK);
+    says(&status(&server), MISSING);
+    server.kubectl("delete node server1");
+    restart(&mut server, DUAL_STACK);
+    serve(&server, false);
+    wait_served(&server, &client, "2001:db8:1::1", 30080);
+    assert!(!status(&server).contains(MISSING));
+}
