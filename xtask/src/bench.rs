@@ -3,6 +3,7 @@
 
 pub(crate) mod api;
 pub(crate) mod churn;
+pub(crate) mod failover;
 pub(crate) mod fleet;
 pub(crate) mod http;
 mod memory;

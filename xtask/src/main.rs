@@ -219,6 +219,15 @@ enum Bench {
         #[command(flatten)]
         load: bench::churn::Load,
     },
+    /// Outage of a Service's and the API's address when their holder fails or stops, beside keepalived
+    Failover {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+        /// Samples of each fault
+        #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+        rounds: u8,
+    },
     /// From a lost machine's last heartbeat to its pods' replacements
     NodeFailure {
         /// A binary built before, instead of a fresh release build
@@ -321,6 +330,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Churn { pintle, load },
         } => bench::churn::run(&workspace, &binary(&workspace, pintle)?, load),
+        Task::Bench {
+            bench: Bench::Failover { pintle, rounds },
+        } => bench::failover::run(&workspace, &binary(&workspace, pintle)?, rounds),
         Task::Bench {
             bench: Bench::NodeFailure { pintle },
         } => bench::node_failure::run_node_failure(&workspace, &binary(&workspace, pintle)?),

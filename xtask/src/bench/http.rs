@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
 pub(crate) const JSON: &str = "application/json";
@@ -70,6 +71,16 @@ impl Request {
             ..Self::patch(&format!("{path}?fieldManager=applier"), body)
         }
     }
+}
+
+/// The client certificate and key of a kubeconfig, as one PEM file for [`Connection::start`].
+pub(crate) fn identity(kubeconfig: &Path) -> Result<Vec<u8>> {
+    let kubeconfig: Value = serde_saphyr::from_str(&std::fs::read_to_string(kubeconfig)?)?;
+    let pem = |key: &'static str| {
+        let data = kubeconfig["users"][0]["user"][key].as_str().context(key)?;
+        BASE64_STANDARD.decode(data).context(key)
+    };
+    Ok([pem("client-certificate-data")?, pem("client-key-data")?].join(&b'\n'))
 }
 
 /// One keep-alive connection.
