@@ -15,9 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::eviction::EvictionConfig;
 use crate::image::ImageConfig;
+use crate::node::NodeAddress;
 use crate::node::allocatable::Reserved;
 use crate::node::shutdown::ShutdownPolicy;
-use pintle_datapath::dns::KeeperConfig;
+use pintle_datapath::dns::{KeeperConfig, Nameserver};
+use pintle_datapath::links::InterfaceSettings;
 use pintle_datapath::network::PluginsConfig;
 pub use pintle_volumes::kubelet_dir::KubeletDir;
 pub use pintle_volumes::logs::LogDir;
@@ -47,6 +49,8 @@ pub struct AgentConfig {
     pub servers: Vec<String>,
     /// HOST:PORT of what the server in this process listens on or connects to. No Service may capture these or `servers`.
     pub server_endpoints: Vec<String>,
+    /// The listener of the server in this process, while that is fit to hold the cluster's `apiAddress`.
+    pub api_backend: tokio::sync::watch::Receiver<Option<SocketAddr>>,
     /// Whether this machine joined a cluster of other machines: its servers are then those of
     /// its [`Membership`](crate::session::membership::Membership), which follows the cluster.
     pub is_member: bool,
@@ -84,6 +88,8 @@ pub struct AgentConfig {
     /// A server of the cluster: the node is at the address from which this is reached; `None`: at
     /// the source address of the default route.
     pub towards: Option<SocketAddr>,
+    /// The links that are excluded from Services, or closed.
+    pub interfaces: InterfaceSettings,
     /// Labels to put on the Node object besides the well-known ones.
     pub node_labels: BTreeMap<String, String>,
     /// The node's HTTPS port; `None`: closed.
@@ -101,7 +107,7 @@ pub struct AgentConfig {
     /// CNI plugins that connect pods, in place of Pintle's own network.
     pub pod_plugins: Option<PodPlugins>,
     /// Resolvers for names outside the cluster; empty: those of the host's `/etc/resolv.conf`.
-    pub dns_upstreams: Vec<std::net::SocketAddr>,
+    pub dns_upstreams: Vec<Nameserver>,
 }
 
 /// What protects the node from its pods.
@@ -127,6 +133,12 @@ pub struct PodPlugins {
 }
 
 impl AgentConfig {
+    /// Detects the node's addresses.
+    pub fn node_address(&self) -> NodeAddress {
+        let interfaces = self.interfaces.clone();
+        NodeAddress::new(self.node_ip, self.towards, self.is_dual_stack(), interfaces)
+    }
+
     /// Detects the host's security modules.
     pub(crate) fn confinement(&self) -> Confinement {
         Confinement::detect(&self.agent_dir(), &self.instance_id, self.seccomp_default)

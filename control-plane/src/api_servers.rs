@@ -12,7 +12,7 @@
 //! changed, it puts right. The data path follows the endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,10 +21,13 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pintle_api::serving::State;
 use pintle_apiserver::ApiServer;
-use pintle_client::{Client, InformerEvent, InformerEvents, Kind, object_key};
+use pintle_client::{
+    Client, DynamicObject, Informer, InformerEvent, InformerEvents, Kind, object_key,
+};
 use pintle_datastore::{Datastore, Watcher};
 use pintle_etcd::{EtcdListen, Registration};
 use pintle_kube_types::Status;
+use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_session::version_skew::{self, PROGRAM_VERSION};
 use pintle_store::{
     EventKind, LeaseId, Member, Op, RangeRequest, Rejection, Revision, Store, StoreError, Txn,
@@ -87,6 +90,11 @@ impl Announced {
             is_full: false,
         }
     }
+}
+
+/// The cluster's `apiAddress`, from an informer of the ClusterConfig.
+pub(crate) fn api_address(settings: &Informer<DynamicObject>) -> Option<IpAddr> {
+    Spec::of(&settings.get(cluster_config::NAME)?.object).api_address
 }
 
 /// The registration of the server at `address`, from the local state.
@@ -459,6 +467,9 @@ impl Publishing {
         let mut services = client.informer::<Service>().subscribe();
         let mut endpoints = client.informer::<Endpoints>().subscribe();
         let mut slices = client.informer::<EndpointSlice>().subscribe();
+        let settings = client.dyn_informer(&cluster_config::RESOURCE);
+        settings.synced().await;
+        let mut edits = settings.subscribe();
         let mut list = List::read(&self.store, self.own).await?;
         loop {
             // Endpoints have one port for all addresses, which joining sees to.
@@ -475,10 +486,12 @@ impl Publishing {
             let addresses: Vec<_> = servers.map(SocketAddr::ip).collect();
             let members = self.store.own().map(Store::members).unwrap_or_default();
             let listeners = self.all_listeners(&members).await?;
+            while edits.try_next().is_some() {}
+            let virtual_ip = api_address(&settings).map(|it| SocketAddr::new(it, port));
             // Writes nothing where all is as it should be.
             let published = async {
                 self.api.advertise(client, &addresses, port).await?;
-                self.api.reserve(client, &listeners).await
+                self.api.reserve(client, &listeners, virtual_ip).await
             };
             match published.await {
                 // An object was deleted between two of those requests.
@@ -497,6 +510,8 @@ impl Publishing {
             tokio::select! {
                 () = members_changed => {}
                 changed = list.changed() => changed?,
+                // The admin kubeconfigs already name a new apiAddress.
+                _ = edits.next() => continue,
                 () = touched(&mut services) => {}
                 () = touched(&mut endpoints) => {}
                 () = touched(&mut slices) => {}

@@ -3,6 +3,7 @@
 //! Watches the clock. Replaces the serving, Raft member and admin certificates, and rewrites the
 //! admin kubeconfig. The CA's key is never replaced: every node and kubeconfig pins it.
 
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,8 +34,8 @@ pub(crate) struct Certificates {
     pub(crate) member: Arc<MemberCertificate>,
     /// Path of the admin kubeconfig.
     pub(crate) kubeconfig: PathBuf,
-    /// HOST:PORT that it names.
-    pub(crate) server: String,
+    /// The endpoint that it names.
+    pub(crate) server: Mutex<SocketAddr>,
     /// The TLS error, while this server's clock disagrees with all the others'.
     pub(crate) skew: Mutex<Option<String>>,
 }
@@ -43,7 +44,9 @@ impl Certificates {
     /// Writes the admin kubeconfig with the current certificate.
     pub(crate) fn write_kubeconfig(&self) -> std::io::Result<()> {
         let pki = &self.pki;
-        let text = kubeconfig::render(&self.server, pki.ca_pem(), ADMIN_USER, &pki.admin());
+        // Held until the file is written, because two tasks write it.
+        let server = self.server.lock();
+        let text = kubeconfig::render(&server.to_string(), pki.ca_pem(), ADMIN_USER, &pki.admin());
         kubeconfig::write(&self.kubeconfig, &text)
     }
 
@@ -175,7 +178,7 @@ mod tests {
             pki: Arc::new(pki),
             kubeconfig: directory.path().join("kubeconfig"),
             skew: Mutex::default(),
-            server: "127.0.0.1:6443".to_owned(),
+            server: Mutex::new(([127, 0, 0, 1], 6443).into()),
         };
         let path = &certificates.kubeconfig;
         let health = |days| certificates.status(day(days)).health();

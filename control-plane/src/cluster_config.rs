@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
-use pintle_client::{Client, DynamicObject, Informer};
+use pintle_api::auth::UserInfo;
+use pintle_client::{Client, DynamicObject, Informer, Patch};
 use pintle_datastore::Datastore;
 use pintle_kube_types::cluster_config::{GROUP, KIND, NAME, RESOURCE, Spec, VERSION};
 use pintle_kube_types::{GroupVersionKind, Object, Status};
+use pintle_pki::{ADMIN_GROUP, ADMIN_USER};
 use pintle_proto::admin::{Check, Health};
 use tokio_util::sync::CancellationToken;
 
@@ -60,6 +62,25 @@ impl ConfigFile {
         };
         this.import().await;
         this
+    }
+
+    /// Writes the settings from flags as the administrator's edit, and waits until the informer has it and the import.
+    pub(crate) async fn apply_flags(&self, flags: &Spec) -> Result<(), Status> {
+        let mut events = self.informer.subscribe();
+        let current = if *flags == Spec::default() {
+            self.client.dyn_get(&RESOURCE, None, NAME).await.ok()
+        } else {
+            let admin = self
+                .client
+                .impersonate(UserInfo::new(ADMIN_USER, &[ADMIN_GROUP]));
+            let patch = Patch::Merge(serde_json::json!({"spec": flags.to_json()}));
+            Some(admin.dyn_patch(&RESOURCE, None, NAME, &patch, None).await?)
+        };
+        let generation = current.map(|it| it.generation());
+        while self.informer.get(NAME).map(|it| it.object.generation()) < generation {
+            events.next().await;
+        }
+        Ok(())
     }
 
     /// Imports the file whenever the object lacks it, until `shutdown`.

@@ -239,6 +239,9 @@ pub enum ConfigError {
         /// The other range.
         own: GivenRange,
     },
+    /// The API's virtual IP is in a CIDR of the cluster.
+    #[error("apiAddress {0}: is in {1}; use an unused address on the servers' subnet")]
+    ApiAddress(IpAddr, GivenRange),
     /// Not an address others can reach.
     #[error("--advertise {value}: not an address that other machines can reach")]
     Advertise {
@@ -295,7 +298,14 @@ impl ControlPlaneConfig {
                 return Err(ConfigError::Overlap { service, pod });
             }
         }
-        for &value in self.cluster.iter().flat_map(|it| &it.load_balancer_ranges) {
+        let specs = || self.cluster.iter().chain([&self.startup.cluster_flags]);
+        for address in specs().filter_map(|it| it.api_address) {
+            let mut cidrs = services.clone().chain(pods.clone());
+            if let Some(own) = cidrs.find(|own| own.range.contains(&address)) {
+                return Err(ConfigError::ApiAddress(address, own));
+            }
+        }
+        for &value in specs().flat_map(|it| &it.load_balancer_ranges) {
             let mut others = services.clone().chain(pods.clone());
             if let Some(own) = others.find(|own| cidr::overlaps(own.range, value)) {
                 return Err(ConfigError::LoadBalancerRange { value, own });
@@ -341,11 +351,7 @@ impl ControlPlaneConfig {
         if life < NODE_CERTIFICATE_LEAST || life > NODE_CERTIFICATE_LIFE {
             return Err(ConfigError::NodeCertificateLife { value: life });
         }
-        let error = self
-            .cluster
-            .iter()
-            .flat_map(ClusterSpec::out_of_range)
-            .next();
+        let error = specs().flat_map(ClusterSpec::out_of_range).next();
         error.map_or(Ok(()), |error| Err(ConfigError::NodeLife(error)))
     }
 

@@ -85,6 +85,9 @@ pub enum BuildError {
     /// This server could not read the Secrets.
     #[error(transparent)]
     Secrets(#[from] SecretsError),
+    /// The cluster refused a setting from a flag.
+    #[error("failed to apply --api-address or --load-balancer-range")]
+    ClusterFlags(#[source] Box<pintle_kube_types::Status>),
     /// The API cannot start.
     #[error("failed to start the API")]
     Api(#[from] ApiError),
@@ -103,6 +106,7 @@ impl BuildError {
                     | StoreError::OutcomeUnknown { .. }
                     | StoreError::Unavailable { .. }
             ),
+            Self::ClusterFlags(status) => status.code >= 500,
             Self::Api(ApiError::Bootstrap(status)) => status.code >= 500,
             Self::Datastore(DatastoreError::Open(OpenError::Unreachable { .. })) => true,
             _ => false,

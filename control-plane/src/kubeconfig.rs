@@ -10,10 +10,13 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pintle_api::auth::NODE_USER_PREFIX;
+pub use pintle_pki::{ADMIN_GROUP, ADMIN_USER};
 use pintle_pki::{Identity, Pki, PkiError, files};
 
 /// Longest life of a user's certificate: there is no way to revoke one.
 pub const LONGEST_LIFE: Duration = Duration::from_hours(365 * 24);
+/// Starts a comment line that `pintle kubeconfig` repeats on standard error.
+pub const WARNING: &str = "# warning: ";
 /// Longest name or group: `ub-common-name` and `ub-organization-name` of RFC 5280 say 64, but
 /// nobody heeds them; this is what keeps a certificate small.
 const LONGEST_NAME: usize = 253;
@@ -121,7 +124,7 @@ pub fn write(path: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use pintle_pki::{ADMIN_USER, ServingNames};
+    use pintle_pki::ServingNames;
 
     use super::*;
 

@@ -41,6 +41,7 @@ pub mod members;
 pub mod snapshot;
 
 // Layer: credentials
+mod api_address;
 mod certificates;
 mod identity;
 mod join;

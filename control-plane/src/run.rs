@@ -36,6 +36,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::api_address::ApiAddress;
 use crate::api_servers::{Announced, Publishing};
 use crate::certificates::Certificates;
 use crate::cluster_config::ConfigFile;
@@ -79,6 +80,7 @@ struct Inner {
     state: Arc<State>,
     api: ApiServer,
     config_file: ConfigFile,
+    api_address: ApiAddress,
     encryption: Encryption,
     pki: Arc<Pki>,
     /// What this server shows to the others, and asks them for.
@@ -233,14 +235,18 @@ impl ControlPlane {
         }
 
         let config_file = Box::pin(ConfigFile::open(&config, &system, &store, server)).await;
+        let applied = Box::pin(config_file.apply_flags(&config.startup.cluster_flags)).await;
+        applied.map_err(|status| BuildError::ClusterFlags(status.into()))?;
+        let api_address = ApiAddress::new(&config, address.port(), &system).await;
         let pki = Arc::new(pki);
         let certificates = Certificates {
             pki: Arc::clone(&pki),
             member: Arc::clone(&member_tls.certificate),
             kubeconfig: config.kubeconfig.clone(),
             skew: Mutex::default(),
-            server: config.local_endpoint(address.port()).to_string(),
+            server: Mutex::new(config.local_endpoint(address.port())),
         };
+        api_address.apply(&certificates);
         let written = certificates.write_kubeconfig();
         written.map_err(|source| BuildError::Path {
             option: "--kubeconfig",
@@ -267,6 +273,7 @@ impl ControlPlane {
                 state: Arc::new(state),
                 api,
                 config_file,
+                api_address,
                 encryption,
                 pki,
                 member_tls,
@@ -300,6 +307,7 @@ impl ControlPlane {
         let (api, stop) = (inner.api.clone(), shutdown.clone());
         tasks.spawn(async move { api.run(stop).await });
         tasks.spawn(renew_certificates(self.clone(), shutdown.clone()));
+        tasks.spawn(follow_api_address(self.clone(), shutdown.clone()));
         tasks.spawn(take_part(self.clone(), shutdown.clone()));
         let (states, store) = (inner.api.serving().subscribe(), inner.store.clone());
         let failover = inner
@@ -396,8 +404,26 @@ impl ControlPlane {
         groups: &[String],
         life: Duration,
     ) -> Result<String, KubeconfigError> {
-        let (pki, server) = (&self.inner.pki, self.public_endpoint());
-        kubeconfig::for_user(pki, &server, user, groups, life, clock::now())
+        let shared = self.inner.api_address.endpoint();
+        let server = shared.map_or_else(|| self.public_endpoint(), |it| it.to_string());
+        let text =
+            kubeconfig::for_user(&self.inner.pki, &server, user, groups, life, clock::now())?;
+        let warning = if self.is_loopback_only() {
+            "works on this machine only; restart the server with --api-address or --bind"
+        } else if shared.is_none() && self.inner.servers.borrow().len() > 1 {
+            "fails while this server is down; set apiAddress with `kubectl edit clusterconfig cluster`"
+        } else {
+            return Ok(text);
+        };
+        Ok(format!(
+            "{text}{}this kubeconfig {warning}\n",
+            kubeconfig::WARNING
+        ))
+    }
+
+    /// Waits until the API responds at the `apiAddress`, if one is set. After 15 seconds, returns a warning.
+    pub async fn wait_for_api_address(&self) -> Result<(), String> {
+        self.inner.api_address.reachable().await
     }
 
     /// Reports or changes how Secrets are encrypted.
@@ -482,6 +508,7 @@ impl ControlPlane {
         let registration = |address: &String| api_servers::registration(&self.inner.store, address);
         let servers: Vec<_> = addresses.iter().filter_map(registration).collect();
         checks.push(self.inner.config_file.status(&servers));
+        checks.extend(self.inner.api_address.status());
         checks.extend(guards::check(&servers));
         if let Some(etcd) = self.inner.etcd {
             checks.push(check(
@@ -642,6 +669,7 @@ impl ControlPlane {
             member_tls: self.inner.member_tls.client.clone(),
             settings: self.inner.settings.clone(),
             server_version: KUBERNETES_VERSION.to_owned(),
+            election_key: self.inner.pki.election_key(),
             shutdown: shutdown.clone(),
             tasks: tasks.clone(),
         });
@@ -813,6 +841,16 @@ async fn renew_certificates(control_plane: ControlPlane, shutdown: CancellationT
         .certificates
         .run(&inner.api, inner.store.own(), &inner.member_tls);
     shutdown.run_until_cancelled(renewal).await;
+}
+
+async fn follow_api_address(control_plane: ControlPlane, shutdown: CancellationToken) {
+    let inner = &control_plane.inner;
+    let (address, outage) = (&inner.api_address, inner.failover.outage.subscribe());
+    tokio::select! {
+        () = shutdown.cancelled() => {}
+        () = address.follow(&inner.certificates, outage) => {}
+        () = address.probe(inner.member_tls.client.clone()) => {}
+    }
 }
 
 pub(crate) fn version(commit: Option<&str>) -> VersionInfo {

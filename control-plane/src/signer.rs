@@ -183,7 +183,7 @@ impl ClusterSigner {
                         .iter()
                         .any(|(_, server)| Some(&*server.node) == node);
                 if !is_server {
-                    reserved.clone_from(self.pki.serving_names());
+                    reserved = self.pki.serving_names();
                     for (address, server) in servers {
                         reserved.addresses.push(address.ip());
                         reserved.names.push(server.node);

@@ -3,10 +3,12 @@
 //! [`ControlPlane::build`](crate::ControlPlane::build) may wait for a quorum or an etcd indefinitely. The node of the
 //! same process and `pintle status` run meanwhile.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pintle_datastore::Datastore;
+use pintle_kube_types::cluster_config::Spec;
 use pintle_proto::admin::{Check, Health};
 use pintle_store::Store;
 use tokio::sync::watch;
@@ -18,6 +20,10 @@ pub struct Startup {
     pub previous_port: Option<u16>,
     /// `--reconfigure`.
     pub reconfigures: bool,
+    /// Cluster settings from flags, which this start writes to the ClusterConfig.
+    pub cluster_flags: Spec,
+    /// The API's listener, while this server is fit to hold the `apiAddress`.
+    pub api_backend: watch::Sender<Option<SocketAddr>>,
     own_token: String,
     blocker: watch::Sender<Option<Check>>,
     store: Arc<Mutex<Option<Datastore>>>,
@@ -28,6 +34,8 @@ impl Default for Startup {
         Self {
             previous_port: None,
             reconfigures: false,
+            cluster_flags: Spec::default(),
+            api_backend: watch::Sender::default(),
             own_token: hex::encode(rand::random::<[u8; 32]>()),
             blocker: watch::Sender::default(),
             store: Arc::default(),

@@ -11,6 +11,7 @@
 pub(crate) mod member;
 pub(crate) mod request;
 pub(crate) mod subject;
+mod virtual_ip;
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -20,7 +21,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _,
@@ -187,6 +188,8 @@ pub struct Pki {
     ca_hash: [u8; 32],
     issuer: Issuer<'static, KeyPair>,
     names: ServingNames,
+    /// Also locked while the serving certificate is replaced.
+    virtual_ip: Mutex<Option<IpAddr>>,
     serving: Arc<ServingCertificate>,
     admin: RwLock<Identity>,
     service_account_key: KeyPair,
@@ -265,6 +268,7 @@ impl Pki {
             ca_hash,
             issuer,
             names,
+            virtual_ip: Mutex::default(),
             serving,
             admin,
             service_account_key,
@@ -336,18 +340,24 @@ impl Pki {
         &self.service_account_key
     }
 
+    /// The key of the nodes' address elections. It is derived from a key that all servers share.
+    pub fn election_key(&self) -> [u8; 16] {
+        let digest = Sha256::new_with_prefix("pintle election key\0")
+            .chain_update(self.service_account_key().serialized_der())
+            .finalize();
+        std::array::from_fn(|at| digest[at])
+    }
+
     /// Makes the serving certificate anew when it is near its end or not yet valid; connections made from then
     /// on see it.
     pub fn renew_serving(&self, now: SystemTime) -> Result<bool, PkiError> {
         if lasts(&self.serving_validity(), now, RENEW_BEFORE) {
             return Ok(false);
         }
-        let path = self.directory.join("serving.pem");
-        let ca_der = der(&self.directory.join("ca.pem"), &self.ca_pem)?;
-        let serving = issue(&self.issuer, &serving_params(&self.names, now)?)?;
         // Served even if the disk is full.
-        *self.serving.current.write() = certified_key(&path, &serving, &ca_der)?;
-        write(&path, &serving)?;
+        self.reissue_serving(*self.virtual_ip.lock(), now)?;
+        let stored = issue(&self.issuer, &serving_params(&self.names, now)?)?;
+        write(&self.directory.join("serving.pem"), &stored)?;
         Ok(true)
     }
 

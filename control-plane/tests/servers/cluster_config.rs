@@ -82,3 +82,27 @@ async fn a_joining_server_overrides_nothing_and_every_server_reports_it() {
     until_status(&first, "Ok").await;
     tokio::join!(first.stop(), second.stop());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flag_outlasts_its_start_and_a_server_on_loopback_does_not_hold_the_api_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "node-a", [91, 4]);
+    config.cluster = Some(Spec::default());
+    let flags = json!({"apiAddress": "192.0.2.100"});
+    config.startup.cluster_flags = Spec::from_json(&flags);
+    Server::run(&config).await.stop().await;
+    config.startup.cluster_flags = Spec::default();
+    let server = Server::run(&config).await;
+    assert_eq!(spec(&server).await, flags);
+
+    let warning = server
+        .control_plane
+        .wait_for_api_address()
+        .await
+        .unwrap_err();
+    assert!(warning.contains("--bind"), "{warning}");
+    assert_eq!(*config.startup.api_backend.borrow(), None);
+    let kubeconfig = std::fs::read_to_string(&config.kubeconfig).unwrap();
+    assert!(kubeconfig.contains("https://127.0.0.1:"));
+    server.stop().await;
+}

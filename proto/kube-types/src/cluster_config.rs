@@ -1,6 +1,7 @@
 //! The settings that all servers share: the spec of the ClusterConfig, and the same keys of a config file.
 
 use std::fmt::Display;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -23,6 +24,8 @@ pub const RESOURCE: GroupVersionResource = GroupVersionResource::of(GROUP, VERSI
 /// The name of the only object.
 pub const NAME: &str = "cluster";
 
+/// The key of [`Spec::api_address`].
+pub const API_ADDRESS: &str = "apiAddress";
 /// The key of [`Spec::load_balancer_ranges`].
 pub const RANGES: &str = "loadBalancerRanges";
 /// The key of [`Spec::scoring`].
@@ -87,6 +90,8 @@ impl std::str::FromStr for Scoring {
 /// The settings. An unset one has the default of the component that uses it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Spec {
+    /// The API's virtual IP, which a healthy server announces.
+    pub api_address: Option<IpAddr>,
     /// The addresses for Services of type LoadBalancer, in the order of allocation.
     pub load_balancer_ranges: Vec<IpNet>,
     /// Whether pods are spread or packed.
@@ -140,6 +145,7 @@ impl Spec {
         let count = |key: &str| usize::try_from(spec[key].as_u64()?).ok();
         let ranges = items(&spec[RANGES]).iter();
         Self {
+            api_address: text(&spec[API_ADDRESS]).parse().ok(),
             load_balancer_ranges: ranges.filter_map(|it| cidr::parse(text(it))).collect(),
             scoring: text(&spec[SCORING]).parse().ok(),
             grace: parse_duration(text(&spec[GRACE])),
@@ -159,7 +165,11 @@ impl Spec {
         let ranges = &self.load_balancer_ranges;
         let ranges: Option<Value> =
             (!ranges.is_empty()).then(|| ranges.iter().map(ToString::to_string).collect());
-        let all: [(&str, Value); 11] = [
+        let all: [(&str, Value); 12] = [
+            (
+                API_ADDRESS,
+                self.api_address.map(|it| it.to_string()).into(),
+            ),
             (RANGES, ranges.into()),
             (SCORING, self.scoring.map(Scoring::name).into()),
             (GRACE, self.grace.map(format_duration).into()),
@@ -179,13 +189,21 @@ impl Spec {
         set.map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
-    /// The durations and numbers that are out of range.
+    /// The values that are out of range.
     pub fn out_of_range(&self) -> Vec<OutOfRange> {
         let mut errors = Vec::new();
         let mut refuse = |key: &'static str, value: &dyn Display, reason: &'static str| {
             let value = value.to_string();
             errors.push(OutOfRange { key, value, reason });
         };
+        let is_unicast = |it: IpAddr| {
+            matches!(it, IpAddr::V4(v4) if !v4.is_broadcast())
+                && cidr::unroutable(it.into()).is_none()
+        };
+        if let Some(address) = self.api_address.filter(|it| !is_unicast(*it)) {
+            let reason = "expected an unused IPv4 address on the servers' subnet";
+            refuse(API_ADDRESS, &address, reason);
+        }
         for (key, grace) in [(GRACE, self.grace), (STARTUP_GRACE, self.startup_grace)] {
             if let Some(grace) = grace.filter(|it| *it <= HEARTBEAT) {
                 let reason = "expected more than the node heartbeat interval of 10s";

@@ -15,7 +15,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServicePort, ServiceSpec};
 
 pub use claims::{Claim, Claims};
-pub use reserved::{Refusal, Reserved, SERVER_ENDPOINTS, published_endpoints, server_endpoints};
+pub use reserved::{
+    API_ADDRESS, Refusal, Reserved, SERVER_ENDPOINTS, published_endpoints, server_endpoints,
+};
 pub use usage::{Excess, Usage};
 
 /// The key of the API's Service.

@@ -18,7 +18,7 @@ use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_codec::Codec;
 use pintle_kube_types::external::{
-    self, API_SERVICE, ExternalPort, Field, Refusal, Reserved, SERVER_ENDPOINTS, Usage,
+    self, API_ADDRESS, API_SERVICE, ExternalPort, Field, Refusal, Reserved, SERVER_ENDPOINTS, Usage,
 };
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
@@ -243,10 +243,10 @@ impl Addresses {
 
 /// Keeps the list of the servers' listeners under their own control.
 fn check_api_service(old: Option<&Object>, new: &Object) -> Result<(), String> {
-    if new.annotation(SERVER_ENDPOINTS) != old.and_then(|old| old.annotation(SERVER_ENDPOINTS)) {
-        return Err(format!(
-            "only the servers may change the annotation {SERVER_ENDPOINTS}"
-        ));
+    for name in [SERVER_ENDPOINTS, API_ADDRESS] {
+        if new.annotation(name) != old.and_then(|old| old.annotation(name)) {
+            return Err(format!("only the servers may change the annotation {name}"));
+        }
     }
     if new.to_vec().len() > API_SERVICE_BYTES.max(old.map_or(0, |old| old.to_vec().len())) {
         return Err(format!(

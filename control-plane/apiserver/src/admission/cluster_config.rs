@@ -1,15 +1,18 @@
-//! Keeps the ClusterConfig from being deleted, and its `loadBalancerRanges` off the cluster's own addresses.
+//! Keeps the ClusterConfig from being deleted, and its `loadBalancerRanges` and `apiAddress` off the cluster's own addresses.
 
 use std::net::IpAddr;
 
 use async_trait::async_trait;
 use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::auth::UserInfo;
 use pintle_api::config::ApiConfig;
 use pintle_api::storage::lister::Lister;
 use pintle_api::table::format::first_three;
-use pintle_kube_types::cluster_config::{GROUP, NAME, PLURAL, RANGES, Spec};
+use pintle_kube_codec::Codec;
+use pintle_kube_types::announce::Report;
+use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, NAME, PLURAL, RANGES, Spec};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status, cidr};
@@ -24,9 +27,7 @@ pub(crate) struct ClusterConfig {
 #[async_trait]
 impl Plugin for ClusterConfig {
     fn handles(&self, review: &Review<'_>) -> bool {
-        // A server has checked its config file, and must be able to import what an earlier release accepted.
         review.attributes.target() == (GROUP, PLURAL, None)
-            && review.attributes.user.name != UserInfo::apiserver().name
     }
 
     async fn validate(&self, review: &mut Review<'_>, new: Option<&Object>) -> Result<(), Status> {
@@ -35,13 +36,32 @@ impl Plugin for ClusterConfig {
             let why = "it may not be deleted; remove a field of its spec to restore the default";
             return Err(Status::forbidden(&resource, NAME, why));
         };
-        let ranges = |object: &Object| Spec::of(object).load_balancer_ranges;
-        let (before, after) = (review.old.map(ranges).unwrap_or_default(), ranges(new));
-        if before == after {
+        let (before, after) = (review.old.map(Spec::of).unwrap_or_default(), Spec::of(new));
+        if let Some(address) = after
+            .api_address
+            .filter(|it| before.api_address != Some(*it))
+        {
+            self.lister.catch_up().await?;
+            if let Some(why) = self.api_address_error(address)? {
+                return Err(review.refuse(new, &format!("spec.{API_ADDRESS}: {address} {why}")));
+            }
+        }
+        if let Some(old) = before
+            .api_address
+            .filter(|it| after.api_address != Some(*it))
+        {
+            review.warnings.push(format!(
+                "kubeconfigs that name {old} stop working; the servers rewrite their own"
+            ));
+        }
+        let api_address = before.api_address;
+        let (before, after) = (before.load_balancer_ranges, after.load_balancer_ranges);
+        // A server has checked its config file, and must be able to import what an earlier release accepted.
+        if before == after || review.attributes.user.name == UserInfo::apiserver().name {
             return Ok(());
         }
         self.lister.catch_up().await?;
-        for (taken, owner) in self.taken()? {
+        for (taken, owner) in self.taken(api_address)? {
             let mut added = after.iter().filter(|range| !before.contains(range));
             if let Some(range) = added.find(|range| cidr::overlaps(**range, taken)) {
                 let why =
@@ -66,8 +86,35 @@ impl ClusterConfig {
         }
     }
 
-    /// The addresses that no node would announce, each with its owner.
-    fn taken(&self) -> Result<Vec<(IpNet, String)>, Status> {
+    /// Why the servers could not announce an address.
+    fn api_address_error(&self, wanted: IpAddr) -> Result<Option<String>, Status> {
+        let mut taken = self.taken(Some(wanted))?;
+        for service in self.lister.list_decoded("", "services", None)? {
+            let mut ingress = items(at(&service, "/status/loadBalancer/ingress")).iter();
+            if ingress.any(|it| address(&it["ip"]) == Some(wanted)) {
+                taken.push((wanted.into(), format!("Service {}", service.key())));
+            }
+        }
+        let mut subnets = Vec::new();
+        for node in self.lister.list_decoded("", "nodes", None)? {
+            let typed = Node::from_json(&node.to_vec()).map_err(Status::internal_error)?;
+            for link in Report::of(&typed).into_iter().flat_map(|it| it.links) {
+                taken.push((link.addr().into(), format!("node {}", node.key())));
+                subnets.push(link);
+            }
+        }
+        if let Some((_, owner)) = taken.iter().find(|(cidr, _)| cidr.contains(&wanted)) {
+            return Ok(Some(format!("belongs to {owner}")));
+        }
+        let is_host = |subnet: &IpNet| subnet.network() < wanted && wanted < subnet.broadcast();
+        // At bootstrap no node has reported yet.
+        let is_usable = subnets.is_empty() || subnets.iter().any(is_host);
+        Ok((!is_usable).then(|| "is not a host address of any node's subnet".to_owned()))
+    }
+
+    /// The addresses that no node would announce, each with its owner. The API's virtual IP is exempt: it may be in
+    /// `tlsSans`, and in a range, where it is never allocated.
+    fn taken(&self, api_address: Option<IpAddr>) -> Result<Vec<(IpNet, String)>, Status> {
         let mut taken = Vec::new();
         for cidr in &self.cidrs {
             taken.push((*cidr, "pods and ClusterIPs".to_owned()));
@@ -81,7 +128,9 @@ impl ClusterConfig {
         }
         let service = self.lister.get("", "services", None, API_SERVICE)?;
         for endpoint in external::published_endpoints(service.as_ref()) {
-            taken.push((endpoint.address.into(), "the servers".to_owned()));
+            if Some(endpoint.address) != api_address {
+                taken.push((endpoint.address.into(), "the servers".to_owned()));
+            }
         }
         Ok(taken)
     }

@@ -20,7 +20,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_api::auth::UserInfo;
 use pintle_kube_types::Status;
 use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
-use pintle_kube_types::external::SERVER_ENDPOINTS;
+use pintle_kube_types::external::{API_ADDRESS, SERVER_ENDPOINTS};
 use serde_json::json;
 
 use super::ApiServer;
@@ -129,14 +129,17 @@ impl ApiServer {
         client.update(&found).await.map(|_| ())
     }
 
-    /// Publishes the servers' listeners on the `kubernetes` Service, so that admission and the nodes reserve them.
+    /// Publishes the servers' listeners and virtual IP on the `kubernetes` Service, so that admission and the nodes reserve them.
     pub async fn reserve(
         &self,
         client: &Client,
         listeners: &BTreeSet<SocketAddr>,
+        api_address: Option<SocketAddr>,
     ) -> Result<(), Status> {
-        let listed: Vec<String> = listeners.iter().map(ToString::to_string).collect();
-        let patch = json!({"metadata": {"annotations": {SERVER_ENDPOINTS: listed.join(",")}}});
+        let all: BTreeSet<_> = listeners.iter().chain(&api_address).collect();
+        let listed: Vec<String> = all.iter().map(ToString::to_string).collect();
+        let annotations = json!({SERVER_ENDPOINTS: listed.join(","), API_ADDRESS: api_address});
+        let patch = json!({"metadata": {"annotations": annotations}});
         let patch = Patch::Merge(patch);
         let patched = client.patch::<Service>(Some("default"), NAME, &patch, None);
         patched.await.map(drop)

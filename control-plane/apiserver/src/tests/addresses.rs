@@ -2,7 +2,7 @@
 
 use pintle_api::storage::value::Encoded;
 use pintle_kube_types::Object;
-use pintle_kube_types::external::SERVER_ENDPOINTS;
+use pintle_kube_types::external::{API_ADDRESS, SERVER_ENDPOINTS};
 use pintle_store::{Op, Txn};
 
 use super::*;
@@ -21,7 +21,7 @@ async fn start(adjust: fn(&mut ApiConfig)) -> Api {
     let listeners = ["192.0.2.1:6443", "192.0.2.2:30001", "[2001:db8::1]:6443"];
     let listeners = listeners.map(|at| at.parse().unwrap()).into();
     let client = api.server.client(UserInfo::apiserver());
-    api.server.reserve(&client, &listeners).await.unwrap();
+    api.server.reserve(&client, &listeners, None).await.unwrap();
     api
 }
 
@@ -144,11 +144,16 @@ async fn reserved_addresses_are_refused_in_every_field() {
             &api.patch(&format!("{OURS}/{path}"), MERGE, filled).await,
             "at most 65536 bytes",
         );
-        let erased = json!({"metadata": {"annotations": {SERVER_ENDPOINTS: null}}});
-        refused(
-            &api.patch(&format!("{OURS}/{path}"), MERGE, erased).await,
-            "only the servers",
-        );
+        for annotations in [
+            json!({SERVER_ENDPOINTS: null}),
+            json!({API_ADDRESS: "192.0.2.9:6443"}),
+        ] {
+            let patch = json!({"metadata": {"annotations": annotations}});
+            refused(
+                &api.patch(&format!("{OURS}/{path}"), MERGE, patch).await,
+                "only the servers",
+            );
+        }
     }
 }
 

@@ -25,6 +25,11 @@ async fn invalid_settings_other_names_and_deletion_are_refused() {
     let node = json!({"metadata": {"name": "n1"}, "status": {"addresses": addresses}});
     api.create("/api/v1/nodes", node).await;
     for (spec, expected) in [
+        ("apiAddress: '192.0.2.100:6443'", "without a port"),
+        ("apiAddress: 127.0.0.2", "unused IPv4 address"),
+        ("apiAddress: '2001:db8::1'", "unused IPv4 address"),
+        ("apiAddress: 10.96.0.7", "pods and ClusterIPs"),
+        ("apiAddress: 192.0.2.7", "node n1"),
         ("loadBalancerRanges: [192.0.2.240]", "expected a CIDR"),
         ("loadBalancerRanges: [192.0.2.241/28]", "without host bits"),
         ("loadBalancerRanges: ['fe80::/120']", "link-local"),
@@ -87,6 +92,8 @@ async fn a_change_of_ranges_warns_of_the_services_that_it_affects() {
         status,
     )
     .await;
+    let refusal = set(&api, "apiAddress: 192.0.2.1").await.body.to_string();
+    assert!(refusal.contains("Service default/web"), "{refusal}");
     for (ranges, expected) in [
         ("192.0.2.0/24", "have externalIPs"),
         ("", "keep their addresses"),

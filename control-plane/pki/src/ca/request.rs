@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType, SubjectPublicKeyInfo};
 
 use super::subject::{self, SubjectError};
-use super::{LEAF_VALIDITY, Pki, ServingNames, base_params, pem};
+use super::{LEAF_VALIDITY, Pki, base_params, pem};
 
 /// What a certificate takes from its signing request.
 #[derive(Debug)]
@@ -19,11 +19,6 @@ pub struct Requested {
 }
 
 impl Pki {
-    /// The names of this server's serving certificate.
-    pub fn serving_names(&self) -> &ServingNames {
-        &self.names
-    }
-
     /// A leaf certificate with the request's subject, key and alternative names, valid for at most a year.
     pub fn sign_request(
         &self,

@@ -9,6 +9,8 @@ use crate::cidr::IpNet;
 
 /// Annotation of [`API_SERVICE`] that only the servers write: the `ADDRESS:PORT` of their listeners, comma-separated.
 pub const SERVER_ENDPOINTS: &str = "pintle.io/server-endpoints";
+/// Annotation of [`API_SERVICE`] that only the servers write: `ADDRESS:PORT` of the cluster's `apiAddress`, if it has one.
+pub const API_ADDRESS: &str = "pintle.io/api-address";
 const DNS_NAMESPACE: &str = "kube-system";
 const DNS_PORT: u16 = 53;
 /// In the BPF maps of a dual-stack cluster, these stand for IPv6 addresses.

@@ -47,6 +47,7 @@ impl Defined for ClusterConfig {
         let list = |about: &str, items: &Value| json!({"type": "array", "items": items, "description": about});
         let object = |about: &str, properties: &Value| json!({"type": "object", "properties": properties, "description": about});
         let settings = json!({
+            config::API_ADDRESS: string("An unused IPv4 address on the servers' subnet, at which a healthy server serves the API."),
             config::RANGES: list("CIDRs of unused addresses on the nodes' link, for Services of type LoadBalancer.", &json!({"type": "string"})),
             config::SCORING: string("LeastAllocated (the default) spreads pods, and MostAllocated packs them."),
             config::GRACE: string("The time without a heartbeat before a node becomes Unknown. More than 10s; defaults to 50s."),
@@ -94,6 +95,10 @@ impl Strategy for ClusterConfig {
                 let path = path(config::RANGES).index(index);
                 errors.push(FieldError::invalid(&path, range, why));
             }
+        }
+        if spec[config::API_ADDRESS].is_string() && Spec::of(new).api_address.is_none() {
+            let why = "expected an IPv4 address without a port, such as 192.0.2.100";
+            errors.push(invalid(config::API_ADDRESS, why));
         }
         let strategies = [Scoring::LeastAllocated, Scoring::MostAllocated].map(Scoring::name);
         if let Some(name) = spec[config::SCORING].as_str()
