@@ -9,4 +9,5 @@ mod membership;
 pub(crate) mod mirroring;
 pub(crate) mod network_policy;
 pub(crate) mod pool;
+mod request;
 mod unserved;

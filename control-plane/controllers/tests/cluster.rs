@@ -58,6 +58,8 @@ mod crashing;
 mod daemon_set;
 #[path = "cluster/gangs.rs"]
 mod gangs;
+#[path = "cluster/load_balancer.rs"]
+mod load_balancer;
 #[path = "cluster/local.rs"]
 mod local;
 #[path = "cluster/mirroring.rs"]

@@ -2,34 +2,44 @@
 //! families, and a node that answers for these.
 //!
 //! Watches: the ClusterConfig, Services, Nodes and EndpointSlices. Changes: the status of such Services, and which node
-//! is named in their annotation. Who reacts next: that node's network, which tells the link that the
-//! address is there, and the data path of all nodes. Services with a `loadBalancerClass` are left to
+//! is named in their annotation. Who reacts next: the nodes of the address's link, which elect its holder
+//! (see [`Announcer`]), and the data path of all nodes. Services with a `loadBalancerClass` are left to
 //! whoever serves that class.
+//!
+//! The statuses are the only record of allocations. The pool starts from a live list of them, and every write is
+//! conditional on the revision that it was decided on, so a stale cache neither changes nor doubles an address.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{
+    Client, EventRecorder, Informer, InformerEvent, ListParams, Patch, object_key,
+};
 use pintle_kube_types::ANNOUNCED_BY;
+use pintle_kube_types::announce::{Announcer, EXCLUDED, Report};
+use pintle_kube_types::cidr::IpNet;
 use pintle_kube_types::external::Claims;
 use serde_json::json;
 
-use super::endpointslice::{SERVICE_NAME, families};
+use super::endpointslice::SERVICE_NAME;
 use super::membership::HEADLESS_LABEL;
-use super::pool::{AddressPool, Family, Refused};
+use super::pool::{AddressPool, Refused};
+use super::request::{self, Request};
 use super::{balancing, contested, unserved};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
 const NAME: &str = "service-controller";
-/// Label of nodes that nobody outside is to be sent to.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// Index of Services by the fixed addresses that they request.
+const REQUESTED: &str = "requested-address";
+const LIST_RETRY: Duration = Duration::from_secs(1);
 
 /// The controller; see the module documentation.
 pub(crate) struct LoadBalancers {
@@ -38,6 +48,8 @@ pub(crate) struct LoadBalancers {
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
     pool: Mutex<AddressPool>,
+    /// The Services whose last allocation had a warning.
+    unsatisfied: Mutex<BTreeSet<String>>,
     queue: WorkQueue,
     recorder: EventRecorder,
 }
@@ -51,9 +63,14 @@ impl LoadBalancers {
             nodes: client.informer(),
             slices: client.informer(),
             pool: Mutex::default(),
+            unsatisfied: Mutex::default(),
             queue: WorkQueue::new(),
             recorder: host.recorder(NAME, NAME),
             client,
+        });
+        this.services.add_index(REQUESTED, |service| {
+            let fixed = is_ours(service).then(|| request::fixed(service).unwrap_or_default());
+            fixed.iter().flatten().map(ToString::to_string).collect()
         });
         {
             let controller = Arc::clone(&this);
@@ -72,7 +89,12 @@ impl LoadBalancers {
             let controller = Arc::clone(&this);
             host.watch(&this.nodes, move |event| {
                 let (old, new) = objects::sides(&event);
-                if old.is_some_and(is_eligible) != new.is_some_and(is_eligible) {
+                if let Some(node) = new.or(old) {
+                    controller.observe_node(objects::name(&node.metadata));
+                }
+                if old.is_some_and(is_eligible) != new.is_some_and(is_eligible)
+                    || old.and_then(Report::text) != new.and_then(Report::text)
+                {
                     controller.look_at_all();
                 }
             });
@@ -95,8 +117,8 @@ impl LoadBalancers {
             let controller = Arc::clone(&this);
             host.watch_settings(move |spec| {
                 let mut pool = controller.pool.lock();
-                pool.set_ranges(&spec.load_balancer_ranges);
-                controller.occupy(&mut pool);
+                pool.ranges.clone_from(&spec.load_balancer_ranges);
+                pool.api_address = spec.api_address;
                 controller.look_at_all();
             });
         }
@@ -105,18 +127,52 @@ impl LoadBalancers {
             controller.services.synced().await;
             controller.nodes.synced().await;
             controller.slices.synced().await;
-            controller.occupy(&mut controller.pool.lock());
+            while let Err(error) = controller.occupy().await {
+                tracing::warn!(%error, "failed to list LoadBalancer Services; retrying");
+                tokio::time::sleep(LIST_RETRY).await;
+            }
         });
     }
 
     /// All addresses in use must be known before the first one is given away.
-    fn occupy(&self, pool: &mut AddressPool) {
-        for service in self.services.list() {
-            if is_ours(&service) {
-                for address in addresses(&service) {
-                    pool.occupy(&object_key(&service.metadata), address);
-                }
+    async fn occupy(&self) -> Result<(), ReconcileError> {
+        let params = ListParams {
+            field_selector: Some("spec.type=LoadBalancer".to_owned()),
+            ..ListParams::default()
+        };
+        let (mut services, _) = self.client.list::<Service>(None, &params).await?;
+        // Of two Services with one address, the older keeps it.
+        services.sort_by_key(|it| it.metadata.creation_timestamp.as_ref().map(|time| time.0));
+        for service in &services {
+            let key = object_key(&service.metadata);
+            self.observe(&key, service);
+            self.queue.add(key);
+        }
+        for node in self.nodes.list() {
+            self.observe_node(objects::name(&node.metadata));
+        }
+        Ok(())
+    }
+
+    fn observe(&self, key: &str, service: &Service) {
+        let (revision, request) = (objects::revision(&service.metadata), Request::of(service));
+        let mut pool = self.pool.lock();
+        if pool.observe(key, revision, request, &addresses(service)) {
+            for sharer in pool.sharers(key) {
+                self.queue.add(sharer);
             }
+            self.retry_unsatisfied();
+        }
+    }
+
+    fn observe_node(&self, name: &str) {
+        let mut pool = self.pool.lock();
+        let before = match self.nodes.get(name) {
+            Some(node) => pool.nodes.insert(name.to_owned(), subnets(&node)),
+            None => pool.nodes.remove(name),
+        };
+        if before.as_ref() != pool.nodes.get(name) {
+            self.look_at_all();
         }
     }
 
@@ -128,57 +184,71 @@ impl LoadBalancers {
         }
     }
 
-    /// Takes addresses back but those `kept`, and looks whether somebody has waited for them.
-    fn release(&self, key: &str, kept: &[IpAddr]) {
-        if self.pool.lock().release(key, kept) {
-            self.look_at_all();
+    fn retry_unsatisfied(&self) {
+        for key in std::mem::take(&mut *self.unsatisfied.lock()) {
+            self.queue.add(key);
         }
     }
 
-    /// An address of each of the Service's families, as far as there are any, and why one is not there or
-    /// not the one it asks for.
-    fn allocate(&self, key: &str, service: &Service) -> (Vec<IpAddr>, Vec<Refused>) {
-        let mut pool = self.pool.lock();
-        if pool.is_unmanaged() {
-            return (Vec::new(), vec![Refused::Unmanaged]);
+    fn commit(&self, key: &str, revision: u64, kept: &[IpAddr]) {
+        if self.pool.lock().commit(key, revision, kept) {
+            self.retry_unsatisfied();
         }
-        let families = families(service);
-        let families: Vec<Family> = families.iter().map(|name| Family::named(name)).collect();
-        let spec = service.spec.as_ref();
-        let policy = spec.and_then(|spec| spec.ip_family_policy.as_deref());
-        // It can do with one of them.
-        let is_preference = policy == Some("PreferDualStack");
-        let asked = spec.and_then(|spec| spec.load_balancer_ip.as_deref());
-        let asked = match asked.filter(|text| !text.is_empty()) {
-            None => None,
-            Some(text) => match text
-                .parse()
-                .ok()
-                .filter(|it| families.contains(&Family::of(*it)))
-            {
-                Some(address) => Some(address),
-                None => return (Vec::new(), vec![Refused::Foreign(text.to_owned())]),
-            },
-        };
+    }
+
+    fn remove(&self, key: &str) {
+        if self.pool.lock().remove(key) {
+            self.retry_unsatisfied();
+        }
+    }
+
+    /// Releases the addresses of a Service that the cache lacks, unless the cache is behind.
+    async fn remove_deleted(&self, key: &str) -> Result<(), ReconcileError> {
+        if self.pool.lock().revision(key).is_none() {
+            return Ok(());
+        }
+        let (namespace, name) = key.split_once('/').unwrap_or_default();
+        match self.client.get::<Service>(Some(namespace), name).await {
+            Ok(_) => return Err(ReconcileError::Stale),
+            Err(status) if status.is_not_found() => self.remove(key),
+            Err(status) => return Err(status.into()),
+        }
+        Ok(())
+    }
+
+    /// The addresses for the status; `None` leaves it to another controller.
+    fn allocate(&self, key: &str, service: &Service, is_announced: bool) -> Option<Vec<IpAddr>> {
         let current = addresses(service);
-        let (mut given, mut refused) = (Vec::new(), Vec::new());
-        for family in families {
-            let is_of_it = |address: &IpAddr| Family::of(*address) == family;
-            let asked = asked.filter(is_of_it);
-            let current = current.iter().copied().find(is_of_it);
-            match pool.allocate(key, family, asked, current) {
-                Ok(address) => given.push(address),
-                Err(Refused::NoRange(_)) if is_preference => {}
-                Err(reason) => {
-                    refused.push(reason);
-                    given.extend(current.filter(|address| pool.may_keep(key, *address)));
-                }
-            }
+        let is_requested = |it: IpAddr| {
+            !self
+                .services
+                .by_index(REQUESTED, &it.to_string())
+                .is_empty()
+        };
+        let mut pool = self.pool.lock();
+        let (given, refused) = pool.allocate(key, &current, &is_requested);
+        let is_allocated = is_announced || pool.is_allocated(key);
+        if !is_allocated && !current.is_empty() && refused.contains(&Refused::Unmanaged) {
+            return None;
         }
-        (given, refused)
+        for reason in refused {
+            self.unsatisfied.lock().insert(key.to_owned());
+            let name = if reason == Refused::NamedPool {
+                "InvalidAnnotation"
+            } else {
+                "AllocationFailed"
+            };
+            self.recorder.record(
+                objects::reference(service),
+                "Warning",
+                name,
+                reason.to_string(),
+            );
+        }
+        is_allocated.then_some(given)
     }
 
-    /// The node that is to answer for the addresses: the one that does, as long as it can.
+    /// The node for addresses that the nodes do not elect: the present one, as long as it is eligible.
     fn announcer(&self, service: &Service, address: IpAddr) -> Option<String> {
         let spec = service.spec.as_ref();
         let stays_local =
@@ -227,19 +297,20 @@ impl LoadBalancers {
             .collect()
     }
 
+    /// Returns the new revision. Fails if the Service has changed since it was read.
     async fn write(
         &self,
         service: &Service,
         addresses: &[IpAddr],
-        node: Option<&str>,
-    ) -> Result<(), ReconcileError> {
+        announcer: &Announcer,
+    ) -> Result<u64, ReconcileError> {
         let ingress = addresses.iter();
         let ingress: Vec<_> = ingress
             .map(|address| json!({"ip": address, "ipMode": "VIP"}))
             .collect();
         let ingress = Some(ingress).filter(|ingress| !ingress.is_empty());
         let patch = json!({
-            "metadata": {"uid": service.metadata.uid, "annotations": {ANNOUNCED_BY: node}},
+            "metadata": {"resourceVersion": service.metadata.resource_version, "annotations": announcer.annotations()},
             "status": {"loadBalancer": {"ingress": ingress}},
         });
         let meta = &service.metadata;
@@ -249,8 +320,8 @@ impl LoadBalancers {
             .client
             .patch::<Service>(namespace, name, &patch, Some("status"));
         match patched.await {
-            Ok(_) => Ok(()),
-            Err(error) if error.is_not_found() => Ok(()),
+            Ok(written) => Ok(objects::revision(&written.metadata)),
+            Err(error) if error.is_not_found() => Err(ReconcileError::Stale),
             Err(error) => Err(error.into()),
         }
     }
@@ -267,7 +338,7 @@ fn is_ours(service: &Service) -> bool {
 /// controller owns: the API of 0.1.0 kept the status when the type changed.
 fn has_leftovers(service: &Service) -> bool {
     let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
-    announced_by(service).is_some()
+    Announcer::of(service) != Announcer::default()
         || (kind != Some("LoadBalancer") && !addresses(service).is_empty())
 }
 
@@ -280,6 +351,18 @@ fn is_eligible(node: &Node) -> bool {
         .flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|it| it.type_ == "Ready" && it.status == "True")
         && !labels.is_some_and(|labels| labels.contains_key(EXCLUDED))
+}
+
+/// A node's addresses with their prefix lengths. An agent of 0.2.0 reports only its InternalIPs.
+fn subnets(node: &Node) -> Vec<IpNet> {
+    let all = node
+        .status
+        .iter()
+        .flat_map(|it| it.addresses.iter().flatten());
+    let internal = all.filter(|it| it.type_ == "InternalIP");
+    let internal = internal.filter_map(|it| it.address.parse::<IpAddr>().ok());
+    let links = Report::of(node).into_iter().flat_map(|it| it.links);
+    links.chain(internal.map(IpNet::from)).collect()
 }
 
 /// The addresses it has.
@@ -304,44 +387,39 @@ impl Reconcile for LoadBalancers {
 
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         let Some(service) = self.services.get(key) else {
-            self.release(key, &[]);
+            return self.remove_deleted(key).await;
+        };
+        let mut revision = objects::revision(&service.metadata);
+        if self.pool.lock().revision(key) > Some(revision) {
+            return Err(ReconcileError::Stale);
+        }
+        let (current, announcer) = (addresses(&service), Announcer::of(&service));
+        if !is_ours(&service) {
+            if has_leftovers(&service) {
+                self.write(&service, &[], &Announcer::default()).await?;
+            } else if current.is_empty() {
+                self.remove(key);
+            } else {
+                self.observe(key, &service);
+                self.commit(key, revision, &current);
+            }
+            return Ok(());
+        }
+        self.observe(key, &service);
+        let Some(given) = self.allocate(key, &service, announcer != Announcer::default()) else {
+            self.commit(key, revision, &current);
             return Ok(());
         };
-        let (current, announcer) = (addresses(&service), announced_by(&service));
-        if !is_ours(&service) {
-            self.release(key, &[]);
-            if has_leftovers(&service) {
-                self.write(&service, &[], None).await?;
-            }
-            return Ok(());
-        }
-        let (mut given, refused) = self.allocate(key, &service);
-        let is_allocated =
-            announcer.is_some() || current.iter().any(|it| self.pool.lock().is_owner(key, *it));
-        if !is_allocated && !current.is_empty() && refused.contains(&Refused::Unmanaged) {
-            // Another controller's.
-            return Ok(());
-        }
-        for reason in refused {
-            self.recorder.record(
-                objects::reference(service.as_ref()),
-                "Warning",
-                "AllocationFailed",
-                reason.to_string(),
-            );
-        }
-        if given.is_empty() {
-            if !is_allocated {
-                return Ok(());
-            }
-            let pool = self.pool.lock();
-            given.extend(current.iter().filter(|it| pool.may_keep(key, **it)));
-        }
         let node = given.first().and_then(|it| self.announcer(&service, *it));
-        if current != given || announcer != node.as_deref() {
-            self.write(&service, &given, node.as_deref()).await?;
+        let chosen = Announcer::choose(&given, node, self.nodes.list().iter().map(AsRef::as_ref));
+        if current != given || announcer != chosen {
+            revision = self.write(&service, &given, &chosen).await?;
         }
-        self.release(key, &given);
+        self.commit(key, revision, &given);
+        // A pending Service may be able to share the new address.
+        if current != given && Request::of(&service).sharing_key.is_some() {
+            self.retry_unsatisfied();
+        }
         for address in given.iter().filter(|address| !current.contains(address)) {
             self.recorder.record(
                 objects::reference(service.as_ref()),

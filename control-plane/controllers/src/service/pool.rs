@@ -1,256 +1,292 @@
-//! Which Service has which of the addresses for load balancers. Pure.
+//! Which Services hold which load-balancer addresses. Pure.
+//!
+//! The pool covers every address in a Service's status, in the ranges or not, and every address that a write in flight
+//! may add. An address is free again only once no status has it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
 
 use pintle_kube_types::cidr::{self, IpNet};
 
-/// A family of addresses; a Service has an address for load balancers of each of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Family {
-    /// IPv4.
-    V4,
-    /// IPv6.
-    V6,
-}
+use super::request::{Conflict, Family, Invalid, Request};
 
-impl Family {
-    /// That of an address.
-    pub(crate) fn of(address: IpAddr) -> Self {
-        if address.is_ipv4() {
-            Self::V4
-        } else {
-            Self::V6
-        }
-    }
-
-    /// As `spec.ipFamilies` has it.
-    pub(crate) fn named(name: &str) -> Self {
-        if name == "IPv6" { Self::V6 } else { Self::V4 }
-    }
-}
-
-impl fmt::Display for Family {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::V4 => "IPv4",
-            Self::V6 => "IPv6",
-        })
-    }
-}
-
-/// All routers of a link answer for its first address of IPv6 (RFC 4291 section 2.6.1).
-fn is_anycast(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(address) if address.segments()[4..] == [0; 4])
-}
-
-/// The addresses there are, and who has which.
-#[derive(Debug, Default)]
-pub(crate) struct AddressPool {
-    ranges: Vec<IpNet>,
-    owners: BTreeMap<IpAddr, String>,
-}
-
-/// Why a Service gets no address.
+/// Why a Service does not get what it requests, or what is wrong with an address that it keeps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refused {
-    /// There are none.
+pub(super) enum Refused {
     #[error(
         "failed to allocate a LoadBalancer address: set `loadBalancerRanges` with `kubectl edit clusterconfig cluster`, or run a load balancer controller"
     )]
     Unmanaged,
-    /// There are none of this family.
     #[error("`loadBalancerRanges` has no {0} CIDR")]
     NoRange(Family),
-    /// All are taken.
-    #[error("all {0} addresses in `loadBalancerRanges` are allocated")]
+    #[error("all usable {0} addresses in `loadBalancerRanges` are allocated")]
     Exhausted(Family),
-    /// It was asked for and is none of these.
-    #[error("spec.loadBalancerIP {0} is not in `loadBalancerRanges` for the Service's IP families")]
-    Foreign(String),
-    /// It was asked for and somebody has it.
-    #[error("spec.loadBalancerIP {address} is already allocated to Service {owner}")]
-    Taken {
-        /// What was asked for.
-        address: IpAddr,
-        /// Who has it.
-        owner: String,
-    },
+    #[error(transparent)]
+    Invalid(Invalid),
+    #[error("the requested address {0} is not in `loadBalancerRanges`")]
+    Foreign(IpAddr),
+    #[error("address {0} is unusable: it is {1}; request another with spec.loadBalancerIP")]
+    Unusable(IpAddr, &'static str),
+    #[error("address {0} is already allocated to Service {1}, and cannot be shared: {2}")]
+    Taken(IpAddr, String, Conflict),
+    #[error(
+        "the address-pool annotation is ignored: `loadBalancerRanges` has no named pools; request an address with metallb.io/loadBalancerIPs"
+    )]
+    NamedPool,
+}
+
+#[derive(Debug)]
+struct Holder {
+    request: Request,
+    /// The Service's latest known resourceVersion.
+    revision: u64,
+    addresses: Vec<IpAddr>,
+    /// Whether it has had an address of the ranges.
+    is_allocated: bool,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct AddressPool {
+    pub(super) ranges: Vec<IpNet>,
+    pub(super) api_address: Option<IpAddr>,
+    /// The addresses of each node, with their prefix lengths.
+    pub(super) nodes: BTreeMap<String, Vec<IpNet>>,
+    holders: BTreeMap<String, Holder>,
+    /// The keys of the Services, in the order in which they got the address.
+    owners: BTreeMap<IpAddr, Vec<String>>,
 }
 
 impl AddressPool {
-    /// Replaces the ranges. An address outside them keeps its owner until it is released, so that a range which is
-    /// removed and added again gives no address to two Services.
-    pub(crate) fn set_ranges(&mut self, ranges: &[IpNet]) {
-        self.ranges = ranges.to_vec();
+    /// Records a Service and the addresses in its status; true if other Services may now share differently.
+    pub(super) fn observe(
+        &mut self,
+        key: &str,
+        revision: u64,
+        request: Request,
+        current: &[IpAddr],
+    ) -> bool {
+        let before = self.holders.remove(key);
+        let has_changed = before.as_ref().is_some_and(|it| it.request != request);
+        let (addresses, is_allocated) = before
+            .map(|it| (it.addresses, it.is_allocated))
+            .unwrap_or_default();
+        self.holders.insert(
+            key.to_owned(),
+            Holder {
+                request,
+                revision,
+                addresses,
+                is_allocated,
+            },
+        );
+        self.hold(key, current);
+        has_changed
     }
 
-    /// Whether a Service may keep an address. Without ranges, none is withdrawn.
-    pub(crate) fn may_keep(&self, key: &str, address: IpAddr) -> bool {
-        self.is_unmanaged() || (self.contains(address) && self.is_owner(key, address))
+    fn hold(&mut self, key: &str, addresses: &[IpAddr]) {
+        let is_allocated = addresses.iter().any(|it| self.contains(*it));
+        let Some(holder) = self.holders.get_mut(key) else {
+            return;
+        };
+        holder.is_allocated |= is_allocated;
+        for address in addresses {
+            if !holder.addresses.contains(address) {
+                holder.addresses.push(*address);
+                self.owners
+                    .entry(*address)
+                    .or_default()
+                    .push(key.to_owned());
+            }
+        }
     }
 
-    /// Whether there are no addresses to give: then another controller may do so.
-    pub(crate) fn is_unmanaged(&self) -> bool {
-        self.ranges.is_empty()
+    /// Records that the status has only `kept` at this revision; true if an address was released.
+    pub(super) fn commit(&mut self, key: &str, revision: u64, kept: &[IpAddr]) -> bool {
+        let Some(holder) = self.holders.get_mut(key) else {
+            return false;
+        };
+        holder.revision = revision;
+        let before = holder.addresses.len();
+        for address in holder.addresses.extract_if(.., |it| !kept.contains(it)) {
+            let owners = self.owners.entry(address).or_default();
+            owners.retain(|owner| owner != key);
+            if owners.is_empty() {
+                self.owners.remove(&address);
+            }
+        }
+        holder.addresses.len() < before
+    }
+
+    /// Releases everything of a Service; true if it was known.
+    pub(super) fn remove(&mut self, key: &str) -> bool {
+        self.commit(key, 0, &[]);
+        self.holders.remove(key).is_some()
+    }
+
+    pub(super) fn revision(&self, key: &str) -> Option<u64> {
+        self.holders.get(key).map(|it| it.revision)
+    }
+
+    pub(super) fn is_allocated(&self, key: &str) -> bool {
+        self.holders.get(key).is_some_and(|it| it.is_allocated)
+    }
+
+    /// The other Services that hold one of its addresses.
+    pub(super) fn sharers(&self, key: &str) -> Vec<String> {
+        let addresses = self
+            .holders
+            .get(key)
+            .into_iter()
+            .flat_map(|it| &it.addresses);
+        let owners = addresses.filter_map(|it| self.owners.get(it)).flatten();
+        owners.filter(|it| *it != key).cloned().collect()
+    }
+
+    /// Chooses and holds the addresses of an observed Service. One that `is_requested` goes only to its requester.
+    pub(super) fn allocate(
+        &mut self,
+        key: &str,
+        current: &[IpAddr],
+        is_requested: &dyn Fn(IpAddr) -> bool,
+    ) -> (Vec<IpAddr>, Vec<Refused>) {
+        // Without ranges, no address is withdrawn.
+        let Some(holder) = self.holders.get(key).filter(|_| !self.ranges.is_empty()) else {
+            return (current.to_vec(), vec![Refused::Unmanaged]);
+        };
+        let request = &holder.request;
+        let mut given = Vec::new();
+        let mut refused = Vec::from_iter(request.names_pool.then_some(Refused::NamedPool));
+        for &family in &request.families {
+            // Sharers are edited one at a time, so a conflict of ports or policies moves no address.
+            let mut kept = current.to_vec();
+            kept.retain(|it| {
+                Family::of(*it) == family
+                    && self.contains(*it)
+                    && self
+                        .check_owners(key, *it, |other| request.consent(other))
+                        .is_ok()
+            });
+            match self.choose(key, holder, family, &kept, is_requested) {
+                Ok(chosen) => given.extend(chosen),
+                Err(Refused::NoRange(_)) if request.is_preference => {}
+                Err(reason) => {
+                    refused.push(reason);
+                    given.extend(kept);
+                }
+            }
+        }
+        refused.extend(
+            given
+                .iter()
+                .filter_map(|it| self.check(key, request, *it).err()),
+        );
+        refused.dedup();
+        self.hold(key, &given);
+        (given, refused)
+    }
+
+    fn choose(
+        &self,
+        key: &str,
+        holder: &Holder,
+        family: Family,
+        kept: &[IpAddr],
+        is_requested: &dyn Fn(IpAddr) -> bool,
+    ) -> Result<Vec<IpAddr>, Refused> {
+        let request = &holder.request;
+        let mut fixed = Vec::from_iter(request.fixed.clone().map_err(Refused::Invalid)?);
+        fixed.retain(|it| Family::of(*it) == family);
+        for address in fixed.iter().filter(|it| !kept.contains(it)) {
+            self.check(key, request, *address)?;
+        }
+        if !fixed.is_empty() {
+            return Ok(fixed);
+        }
+        if let Some(address) = kept.first() {
+            return Ok(vec![*address]);
+        }
+        let mut ranges = self
+            .ranges
+            .iter()
+            .filter(|it| Family::of(it.addr()) == family)
+            .peekable();
+        ranges.peek().ok_or(Refused::NoRange(family))?;
+        let shared = request.sharing_key.iter().flat_map(|_| self.owners.keys());
+        let free = ranges
+            .flat_map(|range| (0..u128::MAX).map_while(|index| cidr::nth(*range, index)))
+            .filter(|it| {
+                !self.owners.contains_key(it) && !is_requested(*it) && !self.is_doubtful(*it)
+            });
+        // Its own come first: a write that failed may have been stored.
+        let mut candidates = holder.addresses.iter().chain(shared).copied().chain(free);
+        let found = candidates
+            .find(|it| Family::of(*it) == family && self.check(key, request, *it).is_ok());
+        Ok(vec![found.ok_or(Refused::Exhausted(family))?])
     }
 
     fn contains(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(&address))
     }
 
-    fn is_free_for(&self, address: IpAddr, key: &str) -> bool {
-        self.owners.get(&address).is_none_or(|owner| owner == key)
-    }
-
-    /// Notes that a Service has an address already.
-    pub(crate) fn occupy(&mut self, key: &str, address: IpAddr) {
-        if self.contains(address) {
-            self.owners.entry(address).or_insert_with(|| key.to_owned());
+    /// Whether a Service could be given an address now.
+    fn check(&self, key: &str, request: &Request, address: IpAddr) -> Result<(), Refused> {
+        if !self.contains(address) {
+            return Err(Refused::Foreign(address));
         }
+        self.check_owners(key, address, |other| request.fits(other))?;
+        self.other_use(address)
+            .map_or(Ok(()), |why| Err(Refused::Unusable(address, why)))
     }
 
-    /// An address of a family for a Service: the one it asks for, else the one it has, else the first
-    /// free one.
-    pub(crate) fn allocate(
-        &mut self,
+    /// Applies `rule` to the Services that got an address before this one.
+    fn check_owners(
+        &self,
         key: &str,
-        family: Family,
-        asked: Option<IpAddr>,
-        current: Option<IpAddr>,
-    ) -> Result<IpAddr, Refused> {
-        if !self
-            .ranges
-            .iter()
-            .any(|range| Family::of(range.addr()) == family)
-        {
-            return Err(Refused::NoRange(family));
+        address: IpAddr,
+        rule: impl Fn(&Request) -> Result<(), Conflict>,
+    ) -> Result<(), Refused> {
+        let owners = self.owners.get(&address).into_iter().flatten();
+        let earlier = owners.take_while(|it| *it != key);
+        for (owner, holder) in earlier.filter_map(|it| self.holders.get_key_value(it)) {
+            rule(&holder.request).map_err(|why| Refused::Taken(address, owner.clone(), why))?;
         }
-        let address = match asked {
-            Some(address) if !self.contains(address) => {
-                return Err(Refused::Foreign(address.to_string()));
+        Ok(())
+    }
+
+    fn subnets(&self, address: IpAddr) -> impl Iterator<Item = &IpNet> {
+        self.nodes
+            .values()
+            .flatten()
+            .filter(move |it| it.contains(&address))
+    }
+
+    fn other_use(&self, address: IpAddr) -> Option<&'static str> {
+        if self.api_address == Some(address) {
+            return Some("the apiAddress");
+        }
+        self.subnets(address).find_map(|subnet| {
+            // RFC 3021 and RFC 6164 exempt subnets of two addresses; RFC 4291 section 2.6.1 gives routers the first.
+            let is_edge =
+                address == subnet.network() || (address.is_ipv4() && address == subnet.broadcast());
+            if subnet.addr() == address {
+                Some("a node's address")
+            } else {
+                (is_edge && cidr::size(*subnet) > 2)
+                    .then_some("the network or broadcast address of a node's subnet")
             }
-            Some(address) => match self.owners.get(&address).filter(|owner| *owner != key) {
-                Some(owner) => {
-                    let owner = owner.clone();
-                    return Err(Refused::Taken { address, owner });
-                }
-                None => address,
-            },
-            None => current
-                .filter(|address| self.contains(*address) && self.is_free_for(*address, key))
-                .or_else(|| self.allocated(key, family))
-                .or_else(|| self.first_free(family))
-                .ok_or(Refused::Exhausted(family))?,
+        })
+    }
+
+    /// Where no node reports the subnet, it is taken for a /24 or a /64, unless a range names just this address.
+    fn is_doubtful(&self, address: IpAddr) -> bool {
+        let is_edge = match address {
+            IpAddr::V4(address) => matches!(address.octets()[3], 0 | 255),
+            IpAddr::V6(address) => address.segments()[4..] == [0; 4],
         };
-        self.owners.insert(address, key.to_owned());
-        Ok(address)
-    }
-
-    /// Whether a Service has this address.
-    pub(crate) fn is_owner(&self, key: &str, address: IpAddr) -> bool {
-        self.owners.get(&address).is_some_and(|owner| owner == key)
-    }
-
-    /// The address that a Service was given, which its cached status may not show yet.
-    fn allocated(&self, key: &str, family: Family) -> Option<IpAddr> {
-        let own = self.owners.iter().filter(|(_, owner)| *owner == key);
-        own.map(|(address, _)| *address)
-            .find(|address| Family::of(*address) == family && self.contains(*address))
-    }
-
-    fn first_free(&self, family: Family) -> Option<IpAddr> {
-        let ranges = self
-            .ranges
-            .iter()
-            .filter(|range| Family::of(range.addr()) == family);
-        ranges
-            .flat_map(|range| (0..u128::MAX).map_while(|index| cidr::nth(*range, index)))
-            .filter(|address| !is_anycast(*address))
-            .find(|address| !self.owners.contains_key(address))
-    }
-
-    /// Takes back what a Service has besides `kept`; whether it had anything.
-    pub(crate) fn release(&mut self, key: &str, kept: &[IpAddr]) -> bool {
-        let before = self.owners.len();
-        self.owners
-            .retain(|address, owner| owner != key || kept.contains(address));
-        self.owners.len() < before
+        is_edge && self.subnets(address).next().is_none() && !self.ranges.contains(&address.into())
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use super::*;
-
-    fn address(last: u8) -> IpAddr {
-        Ipv4Addr::new(192, 0, 2, last).into()
-    }
-
-    fn pool_of(ranges: &[String]) -> AddressPool {
-        AddressPool {
-            ranges: ranges.iter().map(|it| it.parse().unwrap()).collect(),
-            ..AddressPool::default()
-        }
-    }
-
-    #[test]
-    fn a_service_keeps_its_address_and_gets_the_one_it_asks_for() {
-        let ranges = ["192.0.2.240/31".to_owned(), "192.0.2.8/32".to_owned()];
-        let mut pool = pool_of(&ranges);
-        let v4 = Family::V4;
-        pool.occupy("old", address(240));
-        pool.occupy("old", address(1));
-        assert_eq!(pool.allocate("a", v4, None, None), Ok(address(241)));
-        let stale = pool.allocate("a", v4, None, None);
-        assert_eq!(stale, Ok(address(241)), "before its status is cached");
-        assert_eq!(
-            pool.allocate("a", v4, None, Some(address(241))),
-            Ok(address(241))
-        );
-        assert_eq!(
-            pool.allocate("b", v4, None, Some(address(240))),
-            Ok(address(8))
-        );
-        assert_eq!(
-            pool.allocate("c", v4, None, None),
-            Err(Refused::Exhausted(v4))
-        );
-        assert_eq!(
-            pool.allocate("c", v4, Some(address(9)), None),
-            Err(Refused::Foreign("192.0.2.9".to_owned()))
-        );
-        assert_eq!(
-            pool.allocate("c", v4, Some(address(8)), None),
-            Err(Refused::Taken {
-                address: address(8),
-                owner: "b".to_owned()
-            })
-        );
-        assert!(pool.is_owner("b", address(8)) && !pool.is_owner("c", address(8)));
-        assert!(pool.release("b", &[]) && !pool.release("b", &[]));
-        let asked = pool.allocate("a", v4, Some(address(8)), Some(address(241)));
-        assert_eq!(asked, Ok(address(8)));
-        assert!(pool.release("a", &[address(8)]), "the one it had before");
-        assert_eq!(pool.allocate("c", v4, None, None), Ok(address(241)));
-    }
-
-    #[test]
-    fn each_family_has_ranges_of_its_own() {
-        let ranges = ["2001:db8::/64".to_owned(), "192.0.2.8/32".to_owned()];
-        let mut pool = pool_of(&ranges);
-        let first: IpAddr = "2001:db8::1".parse().unwrap();
-        assert_eq!(pool.allocate("a", Family::V6, None, None), Ok(first));
-        assert_eq!(pool.allocate("a", Family::V4, None, None), Ok(address(8)));
-        assert!(!pool.release("a", &[first, address(8)]));
-        let second: IpAddr = "2001:db8::2".parse().unwrap();
-        assert_eq!(pool.allocate("b", Family::V6, None, None), Ok(second));
-        assert_eq!(
-            pool_of(&ranges[..1]).allocate("a", Family::V4, None, None),
-            Err(Refused::NoRange(Family::V4))
-        );
-    }
-}
+mod tests;

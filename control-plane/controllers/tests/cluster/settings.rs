@@ -6,7 +6,7 @@ use pintle_kube_types::{ANNOUNCED_BY, Object};
 use super::storage::{merge, until_event};
 use super::*;
 
-async fn start(spec: Value) -> Cluster {
+pub(super) async fn start(spec: Value) -> Cluster {
     let cluster = Cluster::start().await;
     let config = json!({
         "apiVersion": "config.pintle.io/v1alpha1", "kind": "ClusterConfig",
@@ -21,7 +21,7 @@ async fn start(spec: Value) -> Cluster {
     cluster
 }
 
-async fn set(cluster: &Cluster, spec: Value) {
+pub(super) async fn set(cluster: &Cluster, spec: Value) {
     let informer = cluster.client.dyn_informer(&RESOURCE);
     let mut events = informer.subscribe();
     let patch = Patch::Merge(json!({"spec": spec}));

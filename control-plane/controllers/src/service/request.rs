@@ -1,0 +1,223 @@
+//! The addresses that a LoadBalancer Service requests, and the Services that it may share them with. Pure.
+//!
+//! Reads `spec.loadBalancerIP` and the annotations of MetalLB and Cilium, in their current and deprecated spellings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Service;
+
+use super::endpointslice::families;
+use crate::runtime::objects;
+
+const METALLB_IPS: [&str; 2] = [
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+];
+const METALLB_KEY: [&str; 2] = [
+    "metallb.io/allow-shared-ip",
+    "metallb.universe.tf/allow-shared-ip",
+];
+const METALLB_POOL: [&str; 2] = [
+    "metallb.io/address-pool",
+    "metallb.universe.tf/address-pool",
+];
+const CILIUM_IPS: [&str; 2] = ["lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips"];
+const CILIUM_KEY: [&str; 2] = [
+    "lbipam.cilium.io/sharing-key",
+    "io.cilium/lb-ipam-sharing-key",
+];
+const CILIUM_NAMESPACES: [&str; 2] = [
+    "lbipam.cilium.io/sharing-cross-namespace",
+    "io.cilium/lb-ipam-sharing-cross-namespace",
+];
+/// A quota counts Services, so one Service must not be able to take every address.
+const MAX_ADDRESSES: usize = 4;
+
+/// A family of addresses; a Service has an address for load balancers of each of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Family {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+impl Family {
+    /// That of an address.
+    pub(crate) fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() {
+            Self::V4
+        } else {
+            Self::V6
+        }
+    }
+
+    /// As `spec.ipFamilies` has it.
+    pub(crate) fn named(name: &str) -> Self {
+        if name == "IPv6" { Self::V6 } else { Self::V4 }
+    }
+}
+
+impl fmt::Display for Family {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::V4 => "IPv4",
+            Self::V6 => "IPv6",
+        })
+    }
+}
+
+/// A request that no pool can satisfy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Invalid {
+    #[error("invalid {0}: expected at most {MAX_ADDRESSES} comma-separated IP addresses")]
+    Syntax(&'static str),
+    #[error("invalid {0}: {1} is not of the Service's ipFamilies")]
+    Family(&'static str, IpAddr),
+    #[error("{0} and {1} name different addresses; remove one of them")]
+    Ambiguous(&'static str, &'static str),
+}
+
+/// Why two Services cannot share an address.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Conflict {
+    #[error("they have no common sharing key")]
+    Key,
+    #[error("both must allow the other's namespace in {}", CILIUM_NAMESPACES[0])]
+    Namespace,
+    #[error("both use port {0}/{1}")]
+    Port(i32, String),
+    #[error("both need externalTrafficPolicy Cluster, or Local with the same selector")]
+    Policy,
+}
+
+/// What allocation depends on in a Service.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Request {
+    pub(super) families: Vec<Family>,
+    /// `PreferDualStack`: a family without a range is no error.
+    pub(super) is_preference: bool,
+    pub(super) fixed: Result<BTreeSet<IpAddr>, Invalid>,
+    pub(super) names_pool: bool,
+    pub(super) sharing_key: Option<String>,
+    namespace: String,
+    /// The other namespaces that it shares with, comma-separated; `*` is all.
+    partners: String,
+    ports: BTreeSet<(i32, String)>,
+    /// The selector, if `externalTrafficPolicy` is `Local`.
+    local: Option<BTreeMap<String, String>>,
+}
+
+/// The first of `names` that has a value.
+fn annotation<'a>(
+    service: &'a Service,
+    names: [&'static str; 2],
+) -> Option<(&'static str, &'a str)> {
+    let all = service.metadata.annotations.as_ref()?;
+    let mut found = names
+        .into_iter()
+        .filter_map(|name| Some((name, all.get(name)?.trim())));
+    found.find(|(_, value)| !value.is_empty())
+}
+
+/// The addresses that a Service names.
+pub(super) fn fixed(service: &Service) -> Result<BTreeSet<IpAddr>, Invalid> {
+    let field = service
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.load_balancer_ip.as_deref());
+    let field = field
+        .filter(|it| !it.is_empty())
+        .map(|it| ("spec.loadBalancerIP", it));
+    let sources = [
+        field,
+        annotation(service, METALLB_IPS),
+        annotation(service, CILIUM_IPS),
+    ];
+    let (mut all, mut last) = (BTreeSet::new(), "");
+    for (name, list) in sources.into_iter().flatten() {
+        let parsed: Option<BTreeSet<IpAddr>> =
+            list.split(',').map(|it| it.trim().parse().ok()).collect();
+        let parsed = parsed
+            .filter(|it| it.len() <= MAX_ADDRESSES)
+            .ok_or(Invalid::Syntax(name))?;
+        let families = families(service);
+        if let Some(other) = parsed
+            .iter()
+            .find(|it| !families.contains(&Family::of(**it).to_string()))
+        {
+            return Err(Invalid::Family(name, *other));
+        }
+        // Charts often repeat an address for several load balancers.
+        if !all.is_subset(&parsed) {
+            return Err(Invalid::Ambiguous(last, name));
+        }
+        (all, last) = (parsed, name);
+    }
+    Ok(all)
+}
+
+impl Request {
+    pub(super) fn of(service: &Service) -> Self {
+        let spec = service.spec.clone().unwrap_or_default();
+        let value = |names| annotation(service, names).map(|(_, value)| value);
+        // MetalLB shares across namespaces; Cilium only by consent.
+        let default = if value(CILIUM_KEY).is_some() { "" } else { "*" };
+        // The announcers of two load balancers do not coordinate.
+        let key = value(CILIUM_KEY)
+            .or(value(METALLB_KEY))
+            .filter(|_| spec.load_balancer_class.is_none());
+        let ports = spec.ports.into_iter().flatten();
+        let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
+        Self {
+            families: families(service)
+                .iter()
+                .map(|name| Family::named(name))
+                .collect(),
+            is_preference: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
+            fixed: fixed(service),
+            names_pool: value(METALLB_POOL).is_some(),
+            sharing_key: key.map(str::to_owned),
+            namespace: objects::namespace(&service.metadata).to_owned(),
+            partners: value(CILIUM_NAMESPACES).unwrap_or(default).to_owned(),
+            ports: ports
+                .map(|it| (it.port, it.protocol.unwrap_or_else(|| "TCP".to_owned())))
+                .collect(),
+            local: is_local.then(|| spec.selector.unwrap_or_default()),
+        }
+    }
+
+    fn allows(&self, other: &Self) -> bool {
+        let mut partners = self.partners.split(',').map(str::trim);
+        self.namespace == other.namespace || partners.any(|it| it == "*" || it == other.namespace)
+    }
+
+    /// Whether both Services agree to share an address.
+    pub(super) fn consent(&self, other: &Self) -> Result<(), Conflict> {
+        if self.sharing_key.is_none() || self.sharing_key != other.sharing_key {
+            return Err(Conflict::Key);
+        }
+        (self.allows(other) && other.allows(self))
+            .then_some(())
+            .ok_or(Conflict::Namespace)
+    }
+
+    /// Whether they agree, and one announcer can serve all ports of both.
+    pub(super) fn fits(&self, other: &Self) -> Result<(), Conflict> {
+        self.consent(other)?;
+        if let Some((port, protocol)) = self.ports.intersection(&other.ports).next() {
+            return Err(Conflict::Port(*port, protocol.clone()));
+        }
+        match (&self.local, &other.local) {
+            (None, None) => Ok(()),
+            (Some(own), Some(theirs))
+                if own == theirs && !own.is_empty() && self.namespace == other.namespace =>
+            {
+                Ok(())
+            }
+            _ => Err(Conflict::Policy),
+        }
+    }
+}

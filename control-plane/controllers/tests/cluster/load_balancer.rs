@@ -1,0 +1,132 @@
+//! A load-balancer address is allocated once.
+
+use super::settings::{set, start};
+use super::storage::{merge, until_event};
+use super::*;
+
+fn service(name: &str, port: u16, annotations: &Value) -> Value {
+    json!({
+        "metadata": {"name": name, "namespace": "default", "annotations": annotations},
+        "spec": {"type": "LoadBalancer", "ports": [{"port": port}]},
+    })
+}
+
+fn address(service: &Service) -> Option<String> {
+    service.status.clone()?.load_balancer?.ingress?.pop()?.ip
+}
+
+async fn until_address(cluster: &Cluster, name: &str, expected: &str) {
+    let found = || address(cluster.get::<Service>(&format!("default/{name}"))?.as_ref());
+    cluster
+        .until(&format!("{expected} for {name}"), || {
+            found().as_deref() == Some(expected)
+        })
+        .await;
+}
+
+#[tokio::test]
+async fn no_address_changes_or_doubles_while_leaders_change() {
+    const COUNT: usize = 150;
+    let mut cluster = start(json!({"loadBalancerRanges": ["192.0.2.0/24"]})).await;
+    let mut seen = BTreeSet::new();
+    let mut look = |cluster: &Cluster| {
+        let all = cluster.all::<Service>().into_iter();
+        seen.extend(all.filter_map(|it| Some((address(&it)?, it.metadata.name.clone()))));
+    };
+    // A new leader meets the pending Services first.
+    for index in (0..COUNT).rev() {
+        cluster
+            .create::<Service>(service(&format!("s{index:03}"), 80, &json!({})))
+            .await;
+        look(&cluster);
+        if index % 40 == 1 {
+            cluster.restart_controllers();
+        }
+    }
+    let all = || -> BTreeSet<_> {
+        cluster
+            .all::<Service>()
+            .iter()
+            .filter_map(|it| address(it))
+            .collect()
+    };
+    cluster
+        .until("distinct addresses", || all().len() == COUNT)
+        .await;
+    look(&cluster);
+    assert_eq!(seen.len(), COUNT, "{seen:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_pending_service_gets_an_address_once_it_is_shared_or_released() {
+    let cluster = start(json!({"apiAddress": "192.0.2.253"})).await;
+    let mut foreign = service("foreign", 80, &json!({}));
+    foreign["spec"]["loadBalancerClass"] = "example.com/lb".into();
+    cluster.create::<Service>(foreign).await;
+    let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.252"}]}}});
+    merge::<Service>(&cluster, "foreign", status).await;
+    let shared = json!({"metallb.io/allow-shared-ip": "key"});
+    let fixed = json!({"lbipam.cilium.io/ips": "192.0.2.254"});
+    for service in [
+        service("a", 80, &json!({})),
+        service("b", 81, &shared),
+        service("fixed", 80, &fixed),
+    ] {
+        cluster.create::<Service>(service).await;
+    }
+    cluster
+        .until("three pending Services", || {
+            cluster.messages("AllocationFailed").len() >= 3
+        })
+        .await;
+    set(&cluster, json!({"loadBalancerRanges": ["192.0.2.252/30"]})).await;
+    until_address(&cluster, "fixed", "192.0.2.254").await;
+    until_event(&cluster, "AllocationFailed", "all usable IPv4").await;
+
+    merge::<Service>(
+        &cluster,
+        "fixed",
+        json!({"metadata": {"annotations": shared}}),
+    )
+    .await;
+    until_address(&cluster, "b", "192.0.2.254").await;
+    assert_eq!(address(&cluster.get::<Service>("default/a").unwrap()), None);
+    let params = DeleteParams::default();
+    cluster
+        .client
+        .delete::<Service>(Some("default"), "foreign", &params)
+        .await
+        .unwrap();
+    until_address(&cluster, "a", "192.0.2.252").await;
+    cluster.stop().await;
+}
+
+/// Admission checks neither the ranges of a config file nor a node that joins later.
+#[tokio::test]
+async fn a_node_inside_a_range_keeps_its_address() {
+    let cluster = start(json!({"loadBalancerRanges": ["192.0.2.40/30"]})).await;
+    cluster
+        .create::<Service>(service("early", 80, &json!({})))
+        .await;
+    until_address(&cluster, "early", "192.0.2.40").await;
+    let addresses =
+        ["192.0.2.40", "192.0.2.41"].map(|it| json!({"type": "InternalIP", "address": it}));
+    merge::<Node>(
+        &cluster,
+        "node1",
+        json!({"status": {"addresses": addresses}}),
+    )
+    .await;
+    until_event(&cluster, "AllocationFailed", "192.0.2.40 is unusable").await;
+    cluster
+        .create::<Service>(service("late", 80, &json!({})))
+        .await;
+    until_address(&cluster, "late", "192.0.2.42").await;
+    let fixed = json!({"metallb.io/loadBalancerIPs": "192.0.2.41"});
+    cluster
+        .create::<Service>(service("fixed", 80, &fixed))
+        .await;
+    until_event(&cluster, "AllocationFailed", "192.0.2.41 is unusable").await;
+    cluster.stop().await;
+}
