@@ -94,9 +94,9 @@ pub(crate) enum Command {
     /// Import, pull, list and remove this node's container images
     #[command(subcommand)]
     Image(ImageCommand),
-    /// Inspect this node's data path: Services, connections, policies and drops
+    /// Test the cluster's network, or inspect this node's Services, connections, policies and drops
     ///
-    /// Reads the pinned BPF maps, so it works while the agent is down, except with --follow.
+    /// Reads the pinned BPF maps, so it works while the agent is down, except for `check` and --follow.
     #[command(
         subcommand,
         after_help = "To debug a connection, run on the client pod's node:\n  \
@@ -138,7 +138,7 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<CniCommand>,
     },
-    /// Print a kubeconfig with a new client certificate for a user
+    /// Print a kubeconfig with a new client certificate for the administrator or a user
     ///
     /// Members of system:masters have full access; other users need RBAC role bindings. A
     /// certificate cannot be revoked, so keep --ttl short.

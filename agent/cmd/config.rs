@@ -6,6 +6,7 @@
 
 mod audit;
 mod authentication;
+pub(crate) mod bind;
 pub(crate) mod check;
 mod cidr_text;
 mod cri;
@@ -16,7 +17,7 @@ mod resources;
 pub(crate) mod stored;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ use pintle_control_plane::{
     ClusterCidr, ControlPlaneConfig, DatastoreConfig, EtcdAddress, EtcdListen, Forwarding,
     JwtAuthenticators,
 };
+use pintle_datapath::dns::Nameserver;
+use pintle_datapath::links::{InterfacePattern, InterfaceSettings};
 use pintle_util::atomic::{self, Durability};
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +48,7 @@ use datastore::datastore;
 pub(crate) struct ConfigFile {
     kubeconfig: Option<PathBuf>,
     bind: Option<IpAddr>,
+    api_address: Option<IpAddr>,
     advertise: Option<IpAddr>,
     tls_sans: Option<Vec<String>>,
     node_certificate_life: Option<String>,
@@ -55,6 +59,10 @@ pub(crate) struct ConfigFile {
     node_name: Option<String>,
     node_ip: Option<IpAddr>,
     kubelet_port: Option<u16>,
+    #[serde(default)]
+    exclude_interfaces: Vec<InterfacePattern>,
+    #[serde(default)]
+    close_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
     node_labels: BTreeMap<String, String>,
     #[serde(default, deserialize_with = "cidr_text::option::deserialize")]
@@ -162,6 +170,7 @@ impl ConfigFile {
     /// The settings that all servers share.
     fn cluster(&self) -> ClusterSpec {
         ClusterSpec {
+            api_address: self.api_address,
             load_balancer_ranges: self.load_balancer_ranges.clone(),
             scoring: self.scheduler_scoring_strategy,
             grace: self.node_monitor_grace_period,
@@ -212,7 +221,7 @@ const PLUGINS: [&str; 2] = ["/opt/cni/bin", "/usr/lib/cni"];
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Dns {
     #[serde(default)]
-    upstreams: Vec<SocketAddr>,
+    upstreams: Vec<Nameserver>,
 }
 
 /// What an instance is to its cluster.
@@ -251,6 +260,8 @@ pub(crate) struct Settings {
     pub(crate) port: u16,
     pub(crate) node_name: String,
     pub(crate) node_ip: Option<IpAddr>,
+    #[serde(skip)]
+    pub(crate) interfaces: InterfaceSettings,
     /// 0 is off, like `None`.
     #[serde(skip)]
     pub(crate) kubelet_port: Option<u16>,
@@ -295,7 +306,7 @@ pub(crate) struct Settings {
     /// Not saved: it may hold passwords.
     #[serde(skip)]
     pub(crate) images: ImageConfig,
-    pub(crate) dns_upstreams: Vec<SocketAddr>,
+    pub(crate) dns_upstreams: Vec<Nameserver>,
     /// CNI plugins that connect pods, in place of Pintle; pods know who has connected them.
     #[serde(skip)]
     pub(crate) pod_plugins: Option<PodPlugins>,
@@ -308,6 +319,9 @@ pub(crate) struct Settings {
     /// The config file's values for the ClusterConfig; `None` without a file.
     #[serde(skip)]
     pub(crate) cluster: Option<ClusterSpec>,
+    /// Those of the flags.
+    #[serde(skip)]
+    pub(crate) cluster_flags: ClusterSpec,
     /// How clients outside reach endpoints on other nodes, where a Service does not say it.
     #[serde(skip)]
     pub(crate) forwarding: Forwarding,
@@ -368,6 +382,7 @@ impl Settings {
         let defaults = ControlPlaneConfig::default();
         let file = up.config.as_deref().map(read_file).transpose()?;
         let mut file = file.unwrap_or_default();
+        bind::fill(&mut file, up, stored)?;
         stored.fill_server(&mut file, up, joined.is_some())?;
         let cluster = up.config.is_some().then(|| file.cluster());
         let datastore = datastore(up, &file)?;
@@ -405,6 +420,10 @@ impl Settings {
             node_name,
             node_ip: up.node_ip.or(file.node_ip),
             kubelet_port: up.kubelet_port.or(file.kubelet_port),
+            interfaces: InterfaceSettings {
+                exclude: file.exclude_interfaces,
+                close: file.close_interfaces,
+            },
             node_labels: file.node_labels,
             pod_cidr: of_cluster(
                 "pod-cidr",
@@ -444,6 +463,11 @@ impl Settings {
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
             cluster,
+            cluster_flags: ClusterSpec {
+                api_address: up.api_address,
+                load_balancer_ranges: up.load_balancer_ranges.clone(),
+                ..ClusterSpec::default()
+            },
             forwarding: file.forwarding.unwrap_or_default(),
             strict_network_policy: file.strict_network_policy.unwrap_or_default(),
             deny_external_ips: file.deny_external_ips.unwrap_or_default(),
@@ -488,6 +512,10 @@ impl Settings {
             node_name: membership.node_name.clone(),
             node_ip: agent.node_ip.or(file.node_ip),
             kubelet_port: agent.kubelet_port.or(file.kubelet_port),
+            interfaces: InterfaceSettings {
+                exclude: file.exclude_interfaces,
+                close: file.close_interfaces,
+            },
             node_labels: file.node_labels,
             pod_cidr: cluster("podCidr", &membership.pod_cidr)?,
             service_cidr: cluster("serviceCidr", &membership.service_cidr)?,
@@ -498,6 +526,7 @@ impl Settings {
             raft_advertise: None,
             joined: None,
             cluster: None,
+            cluster_flags: ClusterSpec::default(),
             forwarding: defaults.forwarding,
             strict_network_policy: defaults.strict_network_policy,
             deny_external_ips: false,
@@ -523,15 +552,16 @@ impl Settings {
         Ok(settings)
     }
 
-    /// The `loadBalancerRanges` of the config file. The cluster may have others.
+    /// The `loadBalancerRanges` of the config file and the flags. The cluster may have others.
     pub(crate) fn load_balancer_ranges(&self) -> impl Iterator<Item = IpNet> {
-        let ranges = self.cluster.iter().flat_map(|it| &it.load_balancer_ranges);
-        ranges.copied()
+        let specs = self.cluster.iter().chain([&self.cluster_flags]);
+        specs.flat_map(|it| &it.load_balancer_ranges).copied()
     }
 
     /// The control plane's part of the settings.
     pub(crate) fn control_plane(&self) -> ControlPlaneConfig {
-        let defaults = ControlPlaneConfig::default();
+        let mut defaults = ControlPlaneConfig::default();
+        defaults.startup.cluster_flags = self.cluster_flags.clone();
         ControlPlaneConfig {
             advertise: self.advertise,
             more_names: self.tls_sans.clone(),
@@ -766,6 +796,7 @@ impl ConfigFile {
         for (field, is_given) in [
             ("kubeconfig", file.kubeconfig.is_some()),
             ("bind", file.bind.is_some()),
+            ("apiAddress", file.api_address.is_some()),
             ("advertise", file.advertise.is_some()),
             ("tlsSans", file.tls_sans.iter().any(|it| !it.is_empty())),
             ("nodeCertificateLife", file.node_certificate_life.is_some()),

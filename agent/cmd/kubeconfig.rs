@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use pintle_control_plane::kubeconfig::{ADMIN_GROUP, ADMIN_USER, WARNING};
 use pintle_proto::admin::CreateKubeconfigRequest;
 use pintle_util::atomic::{self, Durability};
 
@@ -14,11 +15,11 @@ use crate::{admin, duration};
 /// `pintle kubeconfig`.
 #[derive(Debug, Args)]
 pub(crate) struct Kubeconfig {
-    /// Name of the user
+    /// Name of the user [default: the administrator, in the group system:masters]
     #[arg(long, value_name = "NAME")]
-    pub(crate) user: String,
+    pub(crate) user: Option<String>,
     /// A group the user is a member of; may be repeated
-    #[arg(long = "group", value_name = "NAME")]
+    #[arg(long = "group", value_name = "NAME", requires = "user")]
     pub(crate) groups: Vec<String>,
     /// Time until the certificate expires, such as 12h or 30d
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = duration::parse)]
@@ -32,12 +33,19 @@ pub(crate) struct Kubeconfig {
 pub(crate) async fn run(run_dir: &Path, user: Kubeconfig) -> Result<()> {
     let mut client = admin::connect_running(run_dir).await?;
     let request = CreateKubeconfigRequest {
-        user: user.user,
-        groups: user.groups,
+        groups: if user.user.is_some() {
+            user.groups
+        } else {
+            vec![ADMIN_GROUP.to_owned()]
+        },
+        user: user.user.unwrap_or_else(|| ADMIN_USER.to_owned()),
         ttl_seconds: user.ttl.as_secs(),
     };
     let made = client.create_kubeconfig(request).await;
     let text = made.map_err(admin::refused)?.into_inner().kubeconfig;
+    for warning in text.lines().filter_map(|line| line.strip_prefix(WARNING)) {
+        eprintln!("warning: {warning}");
+    }
     match user.output {
         None => std::io::stdout().write_all(text.as_bytes())?,
         Some(path) => {

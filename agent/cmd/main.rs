@@ -8,6 +8,7 @@
 mod duration;
 mod flags;
 mod notify;
+mod start_flags;
 mod table;
 mod telemetry;
 mod version;
@@ -26,6 +27,7 @@ mod join_server;
 mod node;
 mod server;
 mod shutdown;
+mod systemd;
 
 // Layer: commands
 mod agent;
@@ -76,7 +78,7 @@ fn main() -> ExitCode {
     if matches!(cli.command, Command::Cni { command: None }) && cni::is_called() {
         return cni::plugin();
     }
-    match run(cli) {
+    match with_start_flags(cli).and_then(run) {
         Ok(()) => ExitCode::SUCCESS,
         // Whoever read our output has seen enough, as `head` does.
         Err(error) if is_closed_output(&error) => ExitCode::SUCCESS,
@@ -98,10 +100,27 @@ fn is_closed_output(error: &anyhow::Error) -> bool {
         .is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
+/// Adds the flags that `--systemd` has left for this start of its unit.
+fn with_start_flags(cli: Cli) -> Result<Cli> {
+    let unit = match &cli.command {
+        _ if std::env::var_os("NOTIFY_SOCKET").is_none() => return Ok(cli),
+        Command::Up(up) if !up.systemd => systemd::SERVER,
+        Command::Agent(agent) if !agent.systemd => systemd::AGENT,
+        _ => return Ok(cli),
+    };
+    let flags = start_flags::read(&cli.instance.run_dir, unit.name)?;
+    Ok(Cli::try_parse_from(
+        std::env::args_os().chain(flags.into_iter().map(Into::into)),
+    )?)
+}
+
 fn run(cli: Cli) -> Result<()> {
     match cli.command {
         Command::Up(up) => {
             need_root("up", "a node creates namespaces, cgroups and BPF programs")?;
+            if up.systemd {
+                return systemd::server(&cli.instance, *up);
+            }
             if up.detach {
                 // What can be refused at once is refused here, not in the background's log.
                 let stored = config::stored::Stored::load(&cli.instance)?;
@@ -117,6 +136,9 @@ fn run(cli: Cli) -> Result<()> {
                 "agent",
                 "a node creates namespaces, cgroups and BPF programs",
             )?;
+            if agent.systemd {
+                return systemd::agent(&cli.instance, *agent);
+            }
             if agent.detach {
                 let data_dir = std::path::absolute(&cli.instance.data_dir)?;
                 return notify::detach(&data_dir.join("pintle.log"));
@@ -168,7 +190,9 @@ fn run(cli: Cli) -> Result<()> {
             command_runtime()?.block_on(image::run(&cli.instance.run_dir, command))
         }
         Command::Net(command) => {
-            need_root("net", "only root may read BPF maps")?;
+            if !matches!(command, net::NetCommand::Check(_)) {
+                need_root("net", "only root may read BPF maps")?;
+            }
             command_runtime()?.block_on(net::run(&cli.instance, command))
         }
         Command::Ui(ui) => command_runtime()?.block_on(ui::run(&cli.instance, ui)),

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Role, Settings};
 use crate::instance::Running;
 use crate::server::Launch;
-use crate::{admin, erase, notify};
+use crate::{admin, erase, notify, start_flags};
 
 /// How long the parts may take to end after a signal.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -153,7 +153,13 @@ pub(crate) async fn serve(
         if let Some(server) = &server {
             server.started.cancelled().await;
         }
-        node_ready.wait_for(|is_ready| *is_ready).await.map(drop)
+        let waited = node_ready.wait_for(|is_ready| *is_ready).await.map(drop);
+        if let Some(control_plane) = server.as_ref().and_then(|it| it.control_plane().ok())
+            && let Err(warning) = control_plane.wait_for_api_address().await
+        {
+            ready.warn(&warning);
+        }
+        waited
     });
     node.spawn({
         let (agent, stop) = (agent.clone(), shutdown.clone());
@@ -233,6 +239,7 @@ pub(crate) fn offline_agent_config(
         service_cidr: settings.service_cidr.to_string(),
         servers: Vec::new(),
         server_endpoints: Vec::new(),
+        api_backend: tokio::sync::watch::channel(None).1,
         is_member: false,
         ca_pem: String::new(),
         bootstrap_token: None,
@@ -248,9 +255,10 @@ pub(crate) fn offline_agent_config(
         dns_upstreams: settings.dns_upstreams.clone(),
         shim_command: vec!["/proc/self/exe".into(), "shim".into()],
         keeper_command: vec!["/proc/self/exe".into(), "keep-sockets".into()],
-        node_ip: settings.node_ip,
+        node_ip: settings.fixed_node_ip(),
         kubelet_port: settings.kubelet_port.filter(|port| *port != 0),
-        towards: None,
+        towards: settings.advertised(),
+        interfaces: settings.interfaces.clone(),
         node_labels: settings.node_labels.clone(),
         max_pods: settings.max_pods,
         pod_pids_limit: settings.pod_pids_limit,
@@ -268,6 +276,7 @@ pub(crate) fn bpffs_dir(run_dir: &Path) -> std::path::PathBuf {
 fn announce(settings: &Settings, ready: notify::Ready) -> Result<()> {
     let kubeconfig = settings.kubeconfig.display().to_string();
     let is_server = settings.role == Role::Server;
+    start_flags::remove(&settings.run_dir)?;
     ready.tell(if is_server { &kubeconfig } else { "" })?;
     let lines = match (is_server, std::io::stdout().is_terminal()) {
         (true, true) => format!("export KUBECONFIG={kubeconfig}\n"),

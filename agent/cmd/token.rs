@@ -13,7 +13,7 @@ use pintle_proto::admin::{
 };
 
 use crate::flags::Output;
-use crate::{admin, duration, table};
+use crate::{admin, duration, systemd, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
@@ -102,15 +102,16 @@ fn created_token(created: &CreateTokenResponse, role: TokenRole) -> Result<()> {
     writeln!(std::io::stdout(), "{token}")?;
     if created.loopback_only {
         eprintln!(
-            "hint: this server listens on {server} only, which no other machine can reach; restart it with `pintle up --bind ADDRESS`"
+            "hint: this server listens on {server} only, which no other machine can reach; restart it with `pintle up --bind ADDRESS` or --api-address; pods keep running"
         );
     } else {
-        let bind = match role {
-            TokenRole::Agent => "",
-            TokenRole::Server => " --bind ADDRESS",
+        let systemd = if systemd::is_booted() {
+            " --systemd"
+        } else {
+            ""
         };
         eprintln!(
-            "on the new machine, as root:\n  pintle {}{bind} --join {server} --token {token}",
+            "on the new machine, as root:\n  pintle {}{systemd} --join {server} --token {token}",
             word(role)
         );
     }

@@ -42,14 +42,19 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
             membership.joined_at
         );
     }
+    // A new cluster has no Node by which admission could judge the address.
+    let in_file = settings.cluster.as_ref().and_then(|it| it.api_address);
+    if let (Some(address), None, None) = (up.api_address.or(in_file), stored.server(), &up.join) {
+        config::bind::neighbour_of(address)?;
+    }
     let run_dir = RunDir::take(&settings.run_dir).await?;
     run_dir.sign(&settings.data_dir);
     // Before the store or the settings of a newer release are written to.
     pintle_view::formats::check(&settings.data_dir.join("agent"), &settings.run_dir)?;
     addresses::wait(&settings, &stored, ready).await;
     let last = stored.server().filter(|_| !up.reconfigure);
-    let detected =
-        addresses::detect(&settings, last.and_then(|it| it.detected_address), ready).await;
+    let last = last.and_then(|it| it.detected_address);
+    let detected = addresses::detect(&settings, last, up.join.as_deref(), ready).await;
     settings.detected_address = detected;
     // Never as the member of before on a data directory that was emptied since.
     if Joined::load(&data_dir)? != settings.joined {
@@ -138,7 +143,7 @@ fn steps_after_move(last: &Settings, config: &ControlPlaneConfig) -> Option<Stri
 
 /// The address that this machine has to its cluster.
 pub(crate) fn address(settings: &Settings) -> IpAddr {
-    NodeAddress::of(settings.node_ip, None).known()
+    NodeAddress::of(settings.fixed_node_ip(), settings.advertised()).known()
 }
 
 /// Whether a cluster begins here, or this machine has just joined one. The ranges of one that was made of a snapshot
@@ -215,6 +220,7 @@ fn agent_config(
     Ok(AgentConfig {
         servers: vec![config.local_endpoint(config.port).to_string()],
         server_endpoints: config.endpoints(),
+        api_backend: config.startup.api_backend.subscribe(),
         ca_pem: ControlPlane::stored_ca(config)?.context("failed to find the cluster's CA")?,
         bootstrap_token: Some(config.startup.own_token().to_owned()),
         ..node::offline_agent_config(settings, cgroup_root)

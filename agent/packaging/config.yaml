@@ -17,7 +17,9 @@
 
 # --- Servers only
 
-# Listen address of the API. With the default, 127.0.0.1, no other machine can join.
+# An unused IPv4 address on the servers' subnet, at which a healthy server serves the API.
+#apiAddress: 192.0.2.100
+# Listen address of the API. Without apiAddress or --join it is 127.0.0.1, and no machine can join.
 #bind: 192.0.2.10
 #port: 6443
 # Additional names for the API's serving certificate.

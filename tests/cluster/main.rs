@@ -18,6 +18,8 @@
 #![allow(dead_code, reason = "the harness serves other tests too")]
 
 mod addresses;
+mod announcements;
+mod api_address;
 mod cluster_config;
 mod cni_network;
 mod datastore;
@@ -29,12 +31,15 @@ mod five;
 mod foreign;
 mod full_disk;
 mod gangs;
+mod host_dns;
+mod interfaces;
 mod joining;
 mod linearizable;
 mod members;
 mod network_policy;
 mod node_failure;
 mod node_identity;
+mod paths;
 mod playground;
 mod restarts;
 mod routed;
@@ -47,7 +52,9 @@ mod snapshot;
 mod static_pods;
 mod streams;
 mod survival;
+mod topologies;
 mod traffic;
+mod tutorial;
 mod upgrade;
 mod virtual_machine;
 mod volume_pressure;
@@ -57,6 +64,7 @@ mod workloads;
 /// What the stories share.
 #[path = "../harness"]
 mod harness {
+    pub mod dns;
     pub mod etcdctl;
     pub mod http;
     pub mod maps;

@@ -70,6 +70,7 @@ impl Settings {
             kubelet_port: None,
             config: None,
             detach: cri.detach,
+            systemd: false,
         };
         let membership = Membership {
             node_name: "localhost".to_owned(),

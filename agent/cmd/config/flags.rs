@@ -8,7 +8,7 @@ use pintle_control_plane::cidr::{self, IpNet};
 use pintle_control_plane::{ClusterCidr, EtcdAddress, EtcdListen};
 
 /// `pintle up`. A flag wins over the config file, then come the stored identity and the default.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Up {
     /// Join an existing cluster as an additional server, via this server
     #[arg(long, value_name = "HOST:PORT")]
@@ -52,9 +52,22 @@ pub(crate) struct Up {
     /// Address the API listens on [default: 127.0.0.1]
     ///
     /// For a multi-node cluster, use an address that the other machines can reach, or 0.0.0.0 for
-    /// all addresses.
+    /// all addresses. With --api-address or --join, the default is this machine's address on that
+    /// network.
     #[arg(long, value_name = "ADDR")]
     pub(crate) bind: Option<IpAddr>,
+    /// Virtual IP of the API: an unused IPv4 address on the servers' subnet
+    ///
+    /// A healthy server announces it, and certificates and kubeconfigs name it. Sets the cluster's
+    /// apiAddress, so other servers and later starts do not need the flag.
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) api_address: Option<IpAddr>,
+    /// Unused addresses on the nodes' subnet for LoadBalancer Services; may be repeated
+    ///
+    /// Replaces the cluster's loadBalancerRanges, so other servers and later starts do not need
+    /// the flag.
+    #[arg(long = "load-balancer-range", value_name = "CIDR", value_parser = cidr::parse)]
+    pub(crate) load_balancer_ranges: Vec<IpNet>,
     /// API address advertised to nodes and pods [default: --bind, or the node IP if that is
     /// 0.0.0.0]
     #[arg(long, value_name = "ADDR")]
@@ -68,7 +81,7 @@ pub(crate) struct Up {
     /// Name of this node [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// IP address of this node [default: the source address of the default route]
+    /// IP address of this node [default: --bind, else the source address of the default route]
     #[arg(long, value_name = "ADDR")]
     pub(crate) node_ip: Option<IpAddr>,
     /// Serve the node's metrics and stats over HTTPS on this port, usually 10250 [default: off]
@@ -104,10 +117,19 @@ pub(crate) struct Up {
     /// Run in the background; return when the node is Ready
     #[arg(long)]
     pub(crate) detach: bool,
+    /// Start and enable pintle.service with these flags; return when the node is Ready
+    ///
+    /// Later starts keep the name, addresses and CIDRs. Other settings belong in
+    /// /etc/pintle/config.yaml.
+    #[arg(long, conflicts_with_all = [
+        "detach", "config", "kubeconfig", "kubelet_port", "etcd_listen",
+        "datastore", "datastore_ca", "datastore_cert", "datastore_key",
+    ])]
+    pub(crate) systemd: bool,
 }
 
 /// `pintle agent`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Agent {
     /// Server to join; on a node that has already joined, the server's new address
     #[arg(long, value_name = "HOST:PORT")]
@@ -138,6 +160,11 @@ pub(crate) struct Agent {
     /// Run in the background; return when the node is Ready
     #[arg(long)]
     pub(crate) detach: bool,
+    /// Start and enable pintle-agent.service with these flags; return when the node is Ready
+    ///
+    /// Later starts keep the name and addresses. Other settings belong in /etc/pintle/config.yaml.
+    #[arg(long, conflicts_with_all = ["detach", "config", "kubelet_port"])]
+    pub(crate) systemd: bool,
 }
 
 /// The flags of `pintle cri`.

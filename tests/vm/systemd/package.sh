@@ -6,7 +6,9 @@ boot_1() {
     check install-starts-nothing units_are inactive inactive
     check completions-and-man-pages ls /usr/share/{bash-completion/completions/pintle,zsh/vendor-completions/_pintle} \
         /usr/share/fish/vendor_completions.d/pintle.fish /usr/share/man/man1/pintle{,-up,-agent,-snapshot-save}.1.gz
-    check starts-with-the-example-config timeout 400 systemctl enable --now pintle
+    check failed-join-is-reported join_fails
+    check failed-join-enables-nothing eval '! systemctl is-enabled pintle-agent'
+    check starts-with-the-example-config timeout 400 pintle up --systemd --load-balancer-range 198.18.0.240/29
     check api-reports-the-commit api_reports_the_commit
     check image-imports pintle image import images/{nginx-1.27,busybox-1.36}.tar
     check web-applies kubectl apply --validate=false -f tests/manifests/web.yaml
@@ -46,6 +48,7 @@ boot_2() {
     eventually web-reachable-after-reboot web_reachable
     eventually reboot-stops-pods-gracefully prints 'start hook term clean start' paste -sd ' ' /srv/db
     check reboot-waits-for-no-shim prints '' cat survivors
+    check reboot-keeps-the-flags prints 198.18.0.240/29 get clusterconfig/cluster '{.spec.loadBalancerRanges[0]}'
     check reboot-keeps-the-cluster prints "$(<identity)" identity
 
     eventually postgres-commits-after-reboot commits_exceed "$((acknowledged + 2))"
@@ -143,6 +146,11 @@ request_until() { # FILE
         fetch "$address" >/dev/null && echo ok || echo lost
         sleep 1
     done
+}
+
+join_fails() {
+    { ! timeout 400 pintle agent --systemd --join 127.0.0.1:1; } 2>&1 | grep 'Pintle is not running' &&
+        systemctl reset-failed
 }
 
 api_reports_the_commit() {

@@ -1,0 +1,39 @@
+//! The flags that `--systemd` passes to one start of its unit.
+//!
+//! They may hold a join token, so only root can read the file, and it is deleted once the node is Ready. Later starts
+//! need none of them: the machine's identity and the ClusterConfig have stored their values.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use pintle_util::atomic::{self, Durability};
+
+const FILE: &str = "start-flags.json";
+
+pub(crate) fn write(run_dir: &Path, unit: &str, flags: &[String]) -> Result<()> {
+    let (path, json) = (run_dir.join(FILE), serde_json::to_vec(&(unit, flags))?);
+    atomic::write(&path, &json, 0o600, Durability::FileOnly)
+        .with_context(|| format!("failed to write {}", path.display()))
+}
+
+/// The flags for `unit`, if there are any.
+pub(crate) fn read(run_dir: &Path, unit: &str) -> Result<Vec<String>> {
+    let path = run_dir.join(FILE);
+    let failed = || format!("failed to read {}", path.display());
+    let json = match std::fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read.with_context(failed)?,
+    };
+    let (owner, flags): (String, Vec<String>) =
+        serde_json::from_slice(&json).with_context(failed)?;
+    Ok(if owner == unit { flags } else { Vec::new() })
+}
+
+pub(crate) fn remove(run_dir: &Path) -> Result<()> {
+    let path = run_dir.join(FILE);
+    match std::fs::remove_file(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("failed to remove {}", path.display())),
+    }
+}
