@@ -50,8 +50,6 @@ pub(crate) trait Address:
     fn try_from_ip(address: IpAddr) -> Option<Self>;
     /// The CIDR around the address. The prefix length is capped at [`BITS`](Self::BITS).
     fn net(self, prefix: u8) -> Self::Net;
-    /// The first address of a CIDR.
-    fn network(net: Self::Net) -> Self;
 
     /// A CIDR, if it is of this family.
     fn try_from_net(net: IpNet) -> Option<Self::Net> {
@@ -80,10 +78,6 @@ impl Address for Ipv4Addr {
     fn net(self, prefix: u8) -> Ipv4Net {
         Ipv4Net::new_assert(self, prefix.min(32)).trunc()
     }
-
-    fn network(net: Ipv4Net) -> Self {
-        net.network()
-    }
 }
 
 impl Address for Ipv6Addr {
@@ -101,10 +95,6 @@ impl Address for Ipv6Addr {
 
     fn net(self, prefix: u8) -> Ipv6Net {
         Ipv6Net::new_assert(self, prefix.min(128)).trunc()
-    }
-
-    fn network(net: Ipv6Net) -> Self {
-        net.network()
     }
 }
 

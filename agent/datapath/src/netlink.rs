@@ -5,7 +5,10 @@
 //! its own. Changes links, addresses, routes and neighbours; decides nothing.
 
 mod big_tcp;
+pub(crate) mod path;
+mod peer_route;
 pub(crate) mod raw;
+mod solicited;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -21,7 +24,7 @@ use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
 };
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, CacheInfo,
+    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressProtocol,
 };
 use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoNetkit, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
@@ -43,6 +46,7 @@ use crate::sys;
 use transport::Transport;
 
 pub(crate) use big_tcp::GsoSize;
+pub(crate) use peer_route::NextHop;
 pub(crate) use transport::{Notification, Notifications};
 
 /// The qdisc that limits bandwidth.
@@ -52,7 +56,7 @@ const TOKEN_BUCKET: &str = "tbf";
 pub(crate) const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(112);
 
 /// `ifa_proto` of addresses that are not the node's own.
-const BALANCED_PROTOCOL: AddressProtocol = AddressProtocol::Other(112);
+pub(crate) const BALANCED_PROTOCOL: AddressProtocol = AddressProtocol::Other(112);
 
 /// Hardware address.
 pub(crate) type Mac = [u8; 6];
@@ -134,11 +138,6 @@ pub(crate) enum Via<A = Ipv4Addr> {
     Link(u32),
     /// A gateway on that link.
     Gateway(A, u32),
-    /// A neighbour on whichever link the kernel reaches it by. The metric tells whose route it
-    /// is.
-    Neighbour { address: A, metric: u32 },
-    /// An address at the other end of the overlay's link. The metric tells whose route it is.
-    Overlay { next: A, index: u32, metric: u32 },
     /// Nowhere: senders are told at once. The metric tells whose route it is.
     Unreachable { metric: u32 },
 }
@@ -205,6 +204,11 @@ impl Netlink {
         self.list("list interfaces", links.map_ok(Link::from))
     }
 
+    /// The same with all attributes.
+    pub(crate) fn link_messages(&mut self) -> Result<Vec<LinkMessage>, NetlinkError> {
+        self.list("list interfaces", self.handle.link().get().execute())
+    }
+
     /// Makes both ends of a veth pair, the second one in another namespace and still down: the
     /// kernel cannot take it up before the pair is complete.
     pub(crate) fn add_veth(&mut self, pair: &LinkPair<'_>) -> Result<(), NetlinkError> {
@@ -268,6 +272,11 @@ impl Netlink {
         self.set_link(format!("set the alias {alias}"), link)
     }
 
+    pub(crate) fn set_mtu(&mut self, index: u32, mtu: u32) -> Result<(), NetlinkError> {
+        let link = LinkUnspec::new_with_index(index).mtu(mtu).build();
+        self.set_link(format!("set the MTU {mtu}"), link)
+    }
+
     /// Takes a link up.
     pub(crate) fn set_up(&mut self, index: u32) -> Result<(), NetlinkError> {
         let link = LinkUnspec::new_with_index(index).up().build();
@@ -294,27 +303,7 @@ impl Netlink {
         self.run(format!("add the address {address}"), request.execute())
     }
 
-    /// Has a link answer for an address that is not the node's own: it is never the source of what the
-    /// node sends, and makes no route.
-    pub(crate) fn add_balanced_address(
-        &mut self,
-        balanced: &BalancedAddress,
-    ) -> Result<(), NetlinkError> {
-        let address = balanced.address.into();
-        let request = self.handle.address().add(balanced.index, address, 128);
-        let mut request = request.replace();
-        let mut life = CacheInfo::default();
-        life.ifa_valid = u32::MAX;
-        request.message_mut().attributes.extend([
-            AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute),
-            AddressAttribute::CacheInfo(life),
-            AddressAttribute::RoutePriority(balanced.metric),
-            AddressAttribute::Protocol(BALANCED_PROTOCOL),
-        ]);
-        self.run(format!("add the address {address}"), request.execute())
-    }
-
-    /// All of those, of whichever instance; none where the kernel has no IPv6.
+    /// The LoadBalancer addresses that earlier releases added, of whichever instance; none without IPv6.
     pub(crate) fn balanced_addresses(&mut self) -> Result<Vec<BalancedAddress>, NetlinkError> {
         let messages = self.all_addresses(AddressFamily::Inet6)?;
         Ok(messages.into_iter().filter_map(balanced).collect())
@@ -402,17 +391,6 @@ impl Netlink {
         message.attributes.extend(input.map(RouteAttribute::Iif));
         let routes = self.handle.route().get(message).execute();
         self.list(format!("look up the route to {destination}"), routes)
-    }
-
-    /// Whether the kernel knows a way to an address.
-    pub(crate) fn has_route_to(&mut self, address: Ipv4Addr) -> Result<bool, NetlinkError> {
-        let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32);
-        let routes = self.handle.route().get(route.build()).execute();
-        match self.list(format!("look up the route to {address}"), routes) {
-            Ok(_) => Ok(true),
-            Err(error) if error.is_unreachable() => Ok(false),
-            Err(error) => Err(error),
-        }
     }
 
     /// Removes a route as the kernel listed it.
@@ -561,15 +539,6 @@ impl<A: Address> Route<A> {
         let (route, gateway) = match self.via {
             Via::Link(index) => (route.scope(RouteScope::Link).output_interface(index), None),
             Via::Gateway(gateway, index) => (route.onlink().output_interface(index), Some(gateway)),
-            Via::Neighbour { address, metric } => (route.priority(metric), Some(address)),
-            Via::Overlay {
-                next,
-                index,
-                metric,
-            } => (
-                route.onlink().output_interface(index).priority(metric),
-                Some(next),
-            ),
             Via::Unreachable { metric } => {
                 (route.kind(RouteType::Unreachable).priority(metric), None)
             }

@@ -7,8 +7,10 @@
 //! what it enforces of NetworkPolicies ([`policy`]), and one lease file per pod under the state directory. Who reacts next: the pod's status,
 //! which carries the address; from there EndpointSlices and the service data path.
 
+pub mod announce;
 mod arp;
 mod bandwidth;
+pub(crate) mod checksum;
 mod drift;
 mod ipam;
 mod local;
@@ -18,6 +20,7 @@ mod ndp;
 mod nft;
 mod node;
 mod overlay;
+pub(crate) mod paths;
 mod peers;
 mod plugins;
 mod pod;
@@ -27,7 +30,7 @@ mod request;
 mod reserved;
 mod way;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -43,8 +46,10 @@ pub(crate) use local::node_addresses;
 pub use mesh::TranslationError;
 pub use monitor::LinkMonitor;
 pub use overlay::overlay_name;
+pub use paths::{Choice, Choices, Path as PeerPath, PathReport, Prober};
 pub use plugins::{PluginsConfig, PluginsError};
 pub use pod_cidrs::PodCidrs;
+pub(crate) use pod_cidrs::internal_ips;
 pub(crate) use policy::isolating;
 pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};
@@ -57,7 +62,7 @@ use node::Node;
 use plugins::Plugins;
 
 use crate::netlink::NetlinkError;
-use crate::service::{DataPath, DataPathError, Uplink};
+use crate::service::{DataPath, DataPathError};
 
 /// How long a detached pod's interface may take to go with its namespace before it is removed.
 const LINK_GRACE: Duration = Duration::from_secs(1);
@@ -79,8 +84,10 @@ pub struct NetworkConfig {
     pub ipv6: Option<Ipv6Ranges>,
     /// Directory of the leases.
     pub state_dir: PathBuf,
-    /// MTU of the pods' interfaces; `None`: that of the interface of the default route.
+    /// MTU of the pods' interfaces; `None`: that of the link with `node_ip`.
     pub mtu: Option<u32>,
+    /// The node's address at startup; `None`: that of the default route.
+    pub node_ip: Option<IpAddr>,
     /// Where pods have been, or are to be, connected by plugins of others.
     pub plugins: Option<PluginsConfig>,
 }
@@ -224,18 +231,6 @@ pub enum NetworkError {
     /// An interface vanished while it was being set up.
     #[error("interface {0} disappeared during setup")]
     LinkGone(String),
-    /// The link cannot be told of a load balancer's address.
-    #[error(
-        "failed to announce {address} on {interface}: hosts with a stale neighbour entry may not reach this node"
-    )]
-    Announce {
-        /// The address.
-        address: IpAddr,
-        /// The interface to the link.
-        interface: String,
-        /// What the kernel said.
-        source: io::Error,
-    },
     /// The thread that did the work died.
     #[error("the network task was cancelled")]
     Stopped(#[source] tokio::task::JoinError),
@@ -388,43 +383,31 @@ impl Network {
         self.node.containers()
     }
 
-    /// Brings the routes to other nodes' pods to `peers`; those that are right already are not
-    /// touched. [`problem`](Self::problem) speaks of those that cannot be made.
-    pub async fn set_peers(&self, mut peers: Vec<PeerRoute>) -> Result<(), NetworkError> {
+    /// Reconciles the routes to other nodes' pods, and returns them. [`problem`](Self::problem) names those that
+    /// cannot be made.
+    pub async fn set_peers(
+        &self,
+        mut peers: Vec<PeerRoute>,
+        choices: Choices,
+    ) -> Result<Vec<PeerPath>, NetworkError> {
         if self.plugins_in_use().is_some() {
             // Nobody else knows where their pods are.
             peers.clear();
         }
         let node = self.node.clone();
-        blocking(move || node.set_peers(&peers)).await
+        blocking(move || node.set_paths(&peers, &choices)).await
+    }
+
+    /// Gives the pods the MTU of the link that has the node's address now.
+    pub async fn sync_mtu(&self, node_ip: IpAddr) -> Result<(), NetworkError> {
+        let node = self.node.clone();
+        blocking(move || node.sync_mtu(node_ip)).await
     }
 
     /// Updates the addresses that NetworkPolicy treats as this node's.
     pub async fn sync_addresses(&self) -> Result<(), NetworkError> {
         let node = self.node.clone();
         blocking(move || node.sync_addresses()).await
-    }
-
-    /// Has the machines on the uplink's link send what is for these addresses to this node, and no
-    /// more what is for others: those of load balancers, which one node each answers for. After an
-    /// error all that can be done is done; repeating it is harmless.
-    pub async fn announce(
-        &self,
-        addresses: BTreeSet<IpAddr>,
-        uplink: Option<Uplink>,
-    ) -> Result<(), NetworkError> {
-        let node = self.node.clone();
-        blocking(move || node.announce(&addresses, uplink.as_ref())).await
-    }
-
-    /// Whether the uplink still answers for them, as far as somebody else can have ended that.
-    pub async fn answers(
-        &self,
-        addresses: BTreeSet<IpAddr>,
-        uplink: Option<Uplink>,
-    ) -> Result<bool, NetworkError> {
-        let node = self.node.clone();
-        blocking(move || node.answers(&addresses, uplink.as_ref())).await
     }
 
     /// Restores what is missing of this node's state in the kernel.

@@ -2,8 +2,7 @@
 
 use pintle_proto::admin::{Check, Health};
 
-use super::{Agent, certificate, network, shims};
-use crate::node::LinkAddress;
+use super::{Agent, certificate, dns, interfaces, shims};
 use crate::node::heartbeat::REGISTRATION;
 
 impl Agent {
@@ -41,6 +40,7 @@ impl Agent {
             };
             checks.push(check(component, room, health, detail, hint));
         }
+        checks.extend(dns::upstreams_check(&inner.net));
         let missing = inner.runtime.cgroups().missing_controllers();
         checks.push(if missing.is_empty() {
             check(
@@ -62,16 +62,15 @@ impl Agent {
                 "boot with systemd.unified_cgroup_hierarchy=1 (or cgroup_no_v1=all)",
             )
         });
-        if let Some(how) = inner.net.services.status().borrow().outside.clone() {
-            checks.push(check(
-                "data path",
-                "clients outside",
-                Health::Ok,
-                format!("served {how}"),
-                "",
-            ));
+        let services = inner.net.services.status().borrow().clone();
+        let failure = services.unattached.map(|why| (Health::Degraded, why));
+        let served = services.outside.map(|how| (Health::Ok, format!("served {how}")));
+        if let Some((health, detail)) = failure.or(served) {
+            checks.push(check("data path", "clients outside", health, detail, ""));
         }
-        checks.extend(self.address_check());
+        checks.extend(interfaces::checks(&inner.net));
+        checks.extend(inner.announcements.check());
+        checks.extend(inner.net.paths.check());
         checks.extend(shims::check(&inner.runtime.list_all()));
         checks.extend(inner.storage.orphan_checks());
         checks.extend(inner.static_pods.checks());
@@ -99,23 +98,6 @@ impl Agent {
         checks
     }
 
-    /// The machine may have moved to a network that the cluster has for itself.
-    fn address_check(&self) -> Option<Check> {
-        let inner = &self.inner;
-        let own = LinkAddress::all(inner.net.address.known());
-        let config = &inner.config;
-        let ranges = [&config.cluster_cidr, &config.service_cidr];
-        let ranges = ranges.map(|text| network::ranges(text)).concat();
-        let (own, range) = LinkAddress::taken(&own, &ranges)?;
-        Some(check(
-            "node",
-            "address",
-            Health::Degraded,
-            format!("{own} is inside the cluster CIDR {range}"),
-            "the address may conflict with a pod or Service; move the node outside the pod and Service CIDRs",
-        ))
-    }
-
     fn session_check(&self) -> Check {
         let inner = &self.inner;
         let connected = inner.session.client().is_some();
@@ -135,7 +117,7 @@ impl Agent {
     }
 }
 
-fn check(component: &str, name: &str, health: Health, detail: String, hint: &str) -> Check {
+pub(super) fn check(component: &str, name: &str, health: Health, detail: String, hint: &str) -> Check {
     Check {
         component: component.to_owned(),
         name: name.to_owned(),

@@ -6,23 +6,23 @@
 //! wait for the network, and the heartbeat.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
 
 use pintle_datapath::cidr::ClusterCidr;
-use pintle_datapath::dns::{Dns, DnsConfig, DnsHandle};
+use pintle_datapath::dns::DnsHandle;
 use pintle_datapath::network::{
-    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, PeerRoute, PodCidrs, Policies,
-    overlay_name,
+    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, PathReport, PodCidrs, Policies,
+    Prober,
 };
-use pintle_datapath::service::{DataPath, ServiceHandle, ServiceProxy, Uplink};
+use pintle_datapath::service::{DataPath, ServiceHandle, ServiceProxy};
 use pintle_kube_types::cidr::IpNet;
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
-use super::{AgentError, View, balancers, pod_cidr, repair, reserved};
+use super::interfaces::{self, uplink};
+use super::{AgentError, View, dns, pod_cidr, repair, reserved};
 use crate::config::AgentConfig;
 use crate::node::NodeAddress;
 use crate::pod::Message;
@@ -30,7 +30,7 @@ use crate::pod::seams::NetworkSlot;
 use crate::runtime::{Runtime, RuntimeError};
 use crate::supervisor::{Kind, Supervisor, follow};
 
-const RETRY: Backoff = Backoff::from_millis(500, 10_000);
+pub(super) const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 /// Parts of the node's health that `pintle status` shows, and that do not affect readiness.
 pub(super) const POD_CIDRS: &str = "pod CIDRs";
 pub(super) const OWN_ADDRESSES: &str = "policy addresses";
@@ -48,6 +48,8 @@ pub(super) struct Networking {
     pub(super) address: NodeAddress,
     pub(super) slot: NetworkSlot,
     pub(super) services: ServiceHandle,
+    pub(super) paths: PathReport,
+    pub(super) dns: Arc<OnceLock<DnsHandle>>,
 }
 
 impl Networking {
@@ -67,6 +69,11 @@ impl Networking {
         if let Some(text) = &config.pod_cidr {
             cidr("pod-cidr", text)?;
         }
+        let (mut moves, workers) = (self.address.watch(), news.clone());
+        supervisor.spawn_cancellable("host IPs", Kind::Work, async move {
+            // Each worker then publishes its pod's status.
+            while moves.changed().await.is_ok() && workers.send(Message::Retry).is_ok() {}
+        });
         let (net, data_path, tasks) = (self.clone(), service.data_path(), supervisor.clone());
         supervisor.spawn_cancellable("network", Kind::Work, async move {
             keep_network(&net, &runtime, &ranges, &data_path, &tasks, &news).await;
@@ -74,10 +81,14 @@ impl Networking {
         Ok(())
     }
 
-    /// The Service data path and DNS, fed by one subscription.
+    /// The Service data path and DNS. Neither waits for the other.
     pub(super) fn start_services(&self, service: ServiceProxy, supervisor: &Supervisor) {
         self.services.set_uplink(uplink(self));
         reserved::start(self.clone(), supervisor);
+        if !self.config.is_standalone() {
+            let dns = dns::run(self.clone(), service.data_path(), supervisor.clone());
+            supervisor.spawn_cancellable("dns changes", Kind::Essential, dns);
+        }
         let service = service.with_events(self.view.events.clone());
         supervisor.spawn(
             "data path",
@@ -92,8 +103,8 @@ impl Networking {
             .await;
             std::future::pending::<()>().await;
         });
-        supervisor.spawn_cancellable("uplink", Kind::Essential, follow_uplink(self.clone()));
-        let feed = feed(self.clone(), supervisor.clone());
+        supervisor.spawn_cancellable("uplink", Kind::Essential, interfaces::follow(self.clone()));
+        let feed = feed(self.clone());
         supervisor.spawn_cancellable("cluster changes", Kind::Essential, feed);
     }
 }
@@ -128,6 +139,7 @@ fn network_config(net: &Networking, ranges: &Ranges, own: ClusterCidr) -> Networ
         },
         state_dir: net.config.agent_dir().join("ipam"),
         mtu: None,
+        node_ip: Some(net.address.known()),
         plugins: Some(net.config.plugins()),
     }
 }
@@ -189,7 +201,6 @@ async fn keep_network(
 async fn maintain(net: &Networking, network: Network) {
     tokio::join!(
         follow_peers(net, &network),
-        balancers::follow(net, &network, net.services.uplink()),
         repair::follow(net, &network),
         follow_addresses(net, &network),
     );
@@ -226,10 +237,13 @@ fn is_new(net: &Networking, data_path: &DataPath) -> bool {
 }
 
 /// Keeps the routes to the other nodes' pods: when nodes come, go or move, and when a link of
-/// this node went away with the routes over it and is back.
+/// this node went away with the routes over it and is back, and when probes choose another transport or MTU.
 async fn follow_peers(net: &Networking, network: &Network) {
     let mut peers = net.view.state.watch_peers();
+    let mut moves = net.address.watch();
     let mut reported = Vec::new();
+    let View { state, events, .. } = net.view.clone();
+    let mut prober = Prober::new(net.paths.clone(), state, events);
     let mut links = match LinkMonitor::open(&net.config.instance_id) {
         Ok(links) => Some(links),
         Err(error) => {
@@ -250,8 +264,13 @@ async fn follow_peers(net: &Networking, network: &Network) {
                 reported = conflicts;
             }
             tracing::debug!(?routes, "routes to other nodes");
-            if let Err(error) = network.set_peers(routes).await {
-                tracing::error!("routes to other nodes: {}", chain(&error));
+            // The routes' MTUs follow the pods'. `follow_addresses` reports a failure.
+            if let Err(error) = network.sync_mtu(net.address.known()).await {
+                tracing::debug!(%error, "failed to update the MTU of pods");
+            }
+            match network.set_peers(routes, prober.choices()).await {
+                Ok(paths) => prober.set_paths(paths),
+                Err(error) => tracing::error!("routes to other nodes: {}", chain(&error)),
             }
             // There may be an overlay now, or none any more.
             net.services.set_uplink(uplink(net));
@@ -268,6 +287,8 @@ async fn follow_peers(net: &Networking, network: &Network) {
                     return;
                 }
             }
+            () = prober.rerouted() => {}
+            Ok(()) = moves.changed() => {}
             heard = heard => {
                 if let Err(error) = heard {
                     tracing::warn!(%error, "stopped receiving link notifications");
@@ -278,54 +299,20 @@ async fn follow_peers(net: &Networking, network: &Network) {
     }
 }
 
-/// By which interfaces the world and nodes behind routers reach this one now.
-pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
-    let mut uplink = Uplink::of(net.address.look())?;
-    let peers = pod_cidrs(net).routes;
-    let second = |peer: &PeerRoute| Some(IpAddr::V6(peer.ipv6?.address?));
-    let at = peers.iter().map(|peer| IpAddr::V4(peer.address));
-    uplink.peers = at.chain(peers.iter().filter_map(second)).collect();
-    if net.config.pod_plugins.is_some() {
-        // Behind any of the others may be pods, as on a plugin's bridge. Their answers would be taken
-        // for what clients send, and the kernel drops what comes in there in the node's name.
-        uplink.others.clear();
-    }
-    let Some(network) = net.slot.get() else {
-        return Some(uplink);
-    };
-    let overlay = overlay_name(&net.config.instance_id);
-    Some(uplink.with_overlay(&overlay, network.gateway(), network.gateway_6()))
-}
-
-/// Tells the data path by which interface the world reaches the node, whenever links or addresses
-/// change.
-async fn follow_uplink(net: Networking) {
-    let mut links = match LinkMonitor::open(&net.config.instance_id) {
-        Ok(links) => links,
-        Err(error) => {
-            tracing::warn!(%error, "failed to watch link changes; NodePorts stay on the current address");
-            return std::future::pending().await;
-        }
-    };
-    loop {
-        // Once more also at the start: it may have changed before the subscription.
-        net.services.set_uplink(uplink(&net));
-        if let Err(error) = links.changed().await {
-            tracing::warn!(%error, "stopped receiving link notifications");
-            return std::future::pending().await;
-        }
-    }
-}
-
-/// Keeps the addresses current that NetworkPolicy treats as this node's.
+/// Keeps the addresses current that NetworkPolicy treats as this node's, and the MTU of pods.
 async fn follow_addresses(net: &Networking, network: &Network) {
     let follow = || async {
         let failed = NetworkError::ListAddresses;
         let mut links = LinkMonitor::open(&net.config.instance_id).map_err(failed)?;
+        let mut moves = net.address.watch();
         loop {
             network.sync_addresses().await?;
+            network.sync_mtu(net.address.known()).await?;
             net.view.health.set(OWN_ADDRESSES, String::new());
-            links.changed().await.map_err(failed)?;
+            tokio::select! {
+                changed = links.changed() => changed.map_err(failed)?,
+                Ok(()) = moves.changed() => {}
+            }
         }
     };
     loop {
@@ -333,14 +320,14 @@ async fn follow_addresses(net: &Networking, network: &Network) {
         let error = chain(&error);
         tracing::error!(
             error,
-            "failed to update the node's addresses for NetworkPolicy"
+            "failed to apply the node's addresses and MTU to pods"
         );
         net.view.health.set(OWN_ADDRESSES, error);
         tokio::time::sleep(RETRY.max).await;
     }
 }
 
-fn pod_cidrs(net: &Networking) -> PodCidrs {
+pub(super) fn pod_cidrs(net: &Networking) -> PodCidrs {
     let (cluster, state) = (ranges(&net.config.cluster_cidr), &net.view.state);
     PodCidrs::resolve(&cluster, state.node().as_deref(), &state.peers())
 }
@@ -389,17 +376,10 @@ async fn connect(
     Ok(network)
 }
 
-/// Hands Services and EndpointSlices to the data path and to DNS.
-async fn feed(net: Networking, supervisor: Supervisor) {
+/// Hands Services and EndpointSlices to the data path.
+async fn feed(net: Networking) {
     let mut changes = net.view.state.subscribe_cluster();
-    let mut dns = None;
-    if !net.config.is_standalone() {
-        dns = Some(start_dns(&net, &supervisor, supervisor.shutdown()).await);
-    }
     while let Some(change) = changes.recv().await {
-        if let Some(dns) = &dns {
-            dns.apply(change.clone());
-        }
         net.services.apply(change);
     }
 }
@@ -408,44 +388,4 @@ async fn feed(net: Networking, supervisor: Supervisor) {
 pub(super) fn ranges(text: &str) -> Vec<IpNet> {
     let parsed = text.parse().map(|cidr: ClusterCidr| cidr.ranges());
     parsed.unwrap_or_default()
-}
-
-/// Binds and runs the DNS server, however long that takes.
-async fn start_dns(
-    net: &Networking,
-    supervisor: &Supervisor,
-    shutdown: CancellationToken,
-) -> DnsHandle {
-    let upstreams = net.config.dns_upstreams.clone();
-    let config = DnsConfig {
-        cluster_domain: net.config.cluster_domain.clone(),
-        listen: SocketAddr::new(net.config.cluster_dns, 53),
-        service_ranges: ranges(&net.config.service_cidr),
-        pod_ranges: ranges(&net.config.cluster_cidr),
-        upstreams: (!upstreams.is_empty()).then_some(upstreams),
-        keeper: Some(net.config.dns_keeper()),
-    };
-    let mut wait = RETRY.first;
-    loop {
-        match Dns::build(config.clone()).await {
-            Ok(dns) => {
-                let handle = dns.handle();
-                let health = net.view.health.clone();
-                health.set("dns", String::new());
-                supervisor.spawn("dns", Kind::Essential, async move {
-                    if let Err(error) = Box::pin(dns.run(shutdown)).await {
-                        health.set("dns", chain(&error));
-                    }
-                });
-                return handle;
-            }
-            Err(error) => {
-                let words = chain(&error);
-                tracing::error!("dns: {words}");
-                net.view.health.set("dns", words);
-            }
-        }
-        tokio::time::sleep(wait).await;
-        wait = RETRY.after(wait);
-    }
 }

@@ -9,24 +9,26 @@
 //! <pod_cidr>       unreachable, unless a pod's own /32 route says otherwise
 //! <service_cidr>   unreachable: what is not a Service never leaves the node
 //! <podCIDR of a peer>  pods of other nodes: by way of that node's address, see `peers`
-//! pt<instance>vx   the overlay, where a node shares no link with this one
+//! pt<instance>vx   the overlay, while a node has no working direct route
 //! ip_forward       on (and as it was before, after teardown), and that of IPv6 where pods have it
 //! ip_local_reserved_ports  with those of pods, see `reserved`
 //! pintle-<instance>  nf_tables table that masquerades
 //! ```
 
+mod accept_ra;
 mod containers;
+mod mtu;
 mod repair;
 
 pub use containers::Release;
 pub(super) use containers::release;
 pub use repair::Repair;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU32;
 
-use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use pintle_kube_types::cidr::index_of;
 use pintle_util::error;
@@ -35,22 +37,20 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage,
 
 use super::ipam::{self, Ipam};
 use super::overlay::overlay_name;
-use super::peers::Peers;
+use super::paths::{Choices, Path as PeerPath};
+use super::peers::{Peers, Routed};
 use super::pod::{
     Connected, INSIDE, Inside, PodPlan, host_mac, host_route, pod_mac, remove_link, set_ipv6,
 };
 use super::reserved::ReservedPorts;
 use super::{
-    Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, arp, ndp, nft,
+    Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, nft,
 };
 use crate::cidr::Address;
 use crate::link_names::{link_alias, link_name, link_prefix};
-use crate::netlink::{BalancedAddress, GsoSize, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
-use crate::service::{DataPath, PodLink, Uplink};
+use crate::netlink::{GsoSize, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
+use crate::service::{DataPath, PodLink};
 use repair::{Desired, Sandbox};
-
-/// MTU where no default route tells one.
-const USUAL_MTU: u32 = 1_500;
 
 /// A kernel setting by which the node passes packets on.
 #[derive(Clone, Copy)]
@@ -79,7 +79,7 @@ pub(super) struct Node {
     data_path: Option<DataPath>,
     gateway: Ipv4Addr,
     gateway_6: Option<Ipv6Addr>,
-    mtu: u32,
+    mtu: AtomicU32,
     /// Of the uplink.
     gso_size: GsoSize,
     has_netkit: bool,
@@ -111,14 +111,13 @@ impl Node {
         let gateway_6 = config.ipv6.and_then(|ipv6| Ipv6Addr::nth(ipv6.pod_cidr, 1));
         let ipam = Ipam::open(&config.state_dir, config.pod_cidr)?;
         let mut netlink = Netlink::open()?;
-        let uplink = default_link(&mut netlink)?;
-        let uplink_mtu = uplink.as_ref().map_or(USUAL_MTU, |link| link.mtu);
-        let mtu = config.mtu.unwrap_or(uplink_mtu);
+        let uplink = mtu::node_link(&mut netlink, config.node_ip)?;
+        let mtu = mtu::of_pods(&config, uplink.as_ref());
         // A pair of netkit is nothing without its programs, and clsact has none for it.
         let has_netkit = data_path.as_ref().is_some_and(DataPath::has_tcx) && netlink.has_netkit();
         set_forwarding(&config.state_dir, FORWARDING)?;
         if config.ipv6.is_some() {
-            listen_to_routers();
+            accept_ra::preserve(&config.state_dir)?;
             set_forwarding(&config.state_dir, FORWARDING_6)?;
         }
         let by_plugins = config
@@ -146,7 +145,7 @@ impl Node {
             data_path,
             gateway,
             gateway_6,
-            mtu,
+            mtu: mtu.into(),
             gso_size: uplink.map(|link| link.gso_size).unwrap_or_default(),
             has_netkit,
             has_pods,
@@ -283,7 +282,7 @@ impl Node {
             address,
             gateway: self.gateway,
             ipv6: self.ipv6_of(address),
-            mtu: self.mtu,
+            mtu: self.mtu(),
             gso_size: self.pod_gso_size(netlink)?,
             bandwidth,
             near: &[],
@@ -437,155 +436,38 @@ impl Node {
     }
 
     /// Brings the routes to other nodes' pods to `peers`.
-    pub(super) fn set_peers(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
+    pub(super) fn set_paths(
+        &self,
+        peers: &[PeerRoute],
+        choices: &Choices,
+    ) -> Result<Vec<PeerPath>, NetworkError> {
         let mut state = self.state.lock();
-        self.desired.lock().peers = Some(peers.to_vec());
-        self.route_peers(&mut state.netlink, peers)
+        self.desired.lock().peers = Some((peers.to_vec(), choices.clone()));
+        let paths = self.route_peers(&mut state.netlink, peers, choices)?;
+        // With the choices adopted from the kernel, which a repair may no longer find there.
+        let choices = paths.iter().map(|path| (path.pods, path.choice)).collect();
+        self.desired.lock().peers = Some((peers.to_vec(), choices));
+        Ok(paths)
     }
 
-    fn route_peers(&self, netlink: &mut Netlink, peers: &[PeerRoute]) -> Result<(), NetworkError> {
-        let problems = Peers {
+    fn route_peers(
+        &self,
+        netlink: &mut Netlink,
+        peers: &[PeerRoute],
+        choices: &Choices,
+    ) -> Result<Vec<PeerPath>, NetworkError> {
+        let Routed { paths, problems } = Peers {
             config: &self.config,
-            gateway: self.gateway,
-            gateway_6: self.gateway_6,
-            mtu: self.mtu,
+            mtu: self.mtu(),
             gso_size: self.gso_size,
         }
-        .set(netlink, peers)?;
+        .set(netlink, peers, choices)?;
         let mut known = self.peer_problems.lock();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
             tracing::warn!("{problem}");
         }
         *known = problems;
-        Ok(())
-    }
-
-    /// Answers for these addresses, and for no others that are not the node's. Who knows another machine
-    /// as theirs is told.
-    pub(super) fn announce(
-        &self,
-        addresses: &BTreeSet<IpAddr>,
-        uplink: Option<&Uplink>,
-    ) -> Result<(), NetworkError> {
-        let mut state = self.state.lock();
-        let netlink = &mut state.netlink;
-        self.answer_4(netlink, &ipv4(addresses).collect())?;
-        self.answer_6(netlink, &self.balanced_6(addresses, uplink))?;
-        let Some(uplink) = uplink else {
-            return Ok(());
-        };
-        let interface = &uplink.interface;
-        let link = netlink.link(interface)?;
-        let link = link.ok_or_else(|| NetworkError::LinkGone(interface.clone()))?;
-        // On an interface without one nobody asks for addresses.
-        let Some(hardware) = link.address else {
-            return Ok(());
-        };
-        drop(state);
-        let mut result = Ok(());
-        for address in addresses {
-            let announced = match address {
-                IpAddr::V4(address) => arp::announce(uplink.ifindex, hardware, *address),
-                IpAddr::V6(address) => ndp::announce(uplink.ifindex, hardware, *address),
-            };
-            if let Err(source) = announced {
-                result = Err(NetworkError::Announce {
-                    address: *address,
-                    interface: interface.clone(),
-                    source,
-                });
-            }
-        }
-        result
-    }
-
-    /// Whether the interfaces still have what [`announce`](Self::announce) gave them. The kernel takes addresses
-    /// of IPv6 from a link that goes down, and others may do so when they set one up.
-    pub(super) fn answers(
-        &self,
-        addresses: &BTreeSet<IpAddr>,
-        uplink: Option<&Uplink>,
-    ) -> Result<bool, NetworkError> {
-        let mut state = self.state.lock();
-        let Some(gateway) = state
-            .netlink
-            .link(&gateway_name(&self.config.instance_id))?
-        else {
-            return Ok(false);
-        };
-        let present = state.netlink.addresses::<Ipv4Addr>(gateway.index)?;
-        if !ipv4(addresses).all(|address| present.contains(&address)) {
-            return Ok(false);
-        }
-        let wanted = self.balanced_6(addresses, uplink);
-        if wanted.is_empty() {
-            return Ok(true);
-        }
-        let present = state.netlink.balanced_addresses()?;
-        Ok(wanted.iter().all(|address| present.contains(address)))
-    }
-
-    /// The kernel answers on every link for IPv4 addresses that the node has on any.
-    fn answer_4(
-        &self,
-        netlink: &mut Netlink,
-        addresses: &BTreeSet<Ipv4Addr>,
-    ) -> Result<(), NetworkError> {
-        let name = gateway_name(&self.config.instance_id);
-        let link = netlink.link(&name)?.ok_or(NetworkError::LinkGone(name))?;
-        let own = [Some(self.gateway), self.config.cluster_dns];
-        let present = netlink.addresses(link.index)?;
-        for address in &present {
-            if !own.contains(&Some(*address)) && !addresses.contains(address) {
-                tracing::info!(%address, "stopped announcing a LoadBalancer address");
-                netlink.delete_address(link.index, *address)?;
-            }
-        }
-        for address in addresses {
-            if !present.contains(address) {
-                tracing::info!(%address, "announcing a LoadBalancer address");
-                netlink.add_address(link.index, *address)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// For those of IPv6 it answers only on the link that has them.
-    fn answer_6(
-        &self,
-        netlink: &mut Netlink,
-        wanted: &[BalancedAddress],
-    ) -> Result<(), NetworkError> {
-        let metric = route_metric(&self.config.instance_id);
-        let mut present = netlink.balanced_addresses()?;
-        present.retain(|balanced| balanced.metric == metric);
-        for balanced in present.iter().filter(|it| !wanted.contains(it)) {
-            tracing::info!(address = %balanced.address, "stopped announcing a LoadBalancer address");
-            netlink.delete_address(balanced.index, balanced.address)?;
-        }
-        for balanced in wanted.iter().filter(|it| !present.contains(it)) {
-            tracing::info!(address = %balanced.address, "announcing a LoadBalancer address");
-            netlink.add_balanced_address(balanced)?;
-        }
-        Ok(())
-    }
-
-    /// Where those of IPv6 are to be.
-    fn balanced_6(
-        &self,
-        addresses: &BTreeSet<IpAddr>,
-        uplink: Option<&Uplink>,
-    ) -> Vec<BalancedAddress> {
-        let on = |uplink: &Uplink| {
-            let second = addresses.iter().filter_map(|it| Ipv6Addr::try_from_ip(*it));
-            let balanced = second.map(|address| BalancedAddress {
-                index: uplink.ifindex,
-                address,
-                metric: route_metric(&self.config.instance_id),
-            });
-            balanced.collect()
-        };
-        uplink.map(on).unwrap_or_default()
+        Ok(paths)
     }
 
     /// Removes what is of pods other than `live`, and of those that plugins have connected.
@@ -657,9 +539,11 @@ pub(super) fn cleanup(instance: &str, state_dir: &Path) -> Result<(), NetworkErr
             netlink.delete_address(balanced.index, balanced.address)?;
         }
     }
+    netlink.set_solicited_groups(route_metric(instance), &[])?;
     remove_masquerade(instance);
     restore_forwarding(state_dir, FORWARDING)?;
     restore_forwarding(state_dir, FORWARDING_6)?;
+    accept_ra::restore(state_dir)?;
     ReservedPorts::open(state_dir, sysctl_path(IPV4)).release(|_| true)?;
     Ok(ipam::remove_all(state_dir)?)
 }
@@ -782,10 +666,6 @@ fn make_unreachable<A: Address>(
     Ok(())
 }
 
-pub(super) fn destination(route: &RouteMessage) -> Ipv4Net {
-    destination_of::<Ipv4Addr>(route)
-}
-
 /// Where a route of that family leads.
 pub(super) fn destination_of<A: Address>(route: &RouteMessage) -> A::Net {
     let network = route
@@ -873,19 +753,6 @@ fn remove_masquerade(instance: &str) {
     ] {
         if let Err(error) = removed {
             tracing::debug!(%error, "failed to remove the masquerade table");
-        }
-    }
-}
-
-/// A kernel that forwards IPv6 takes no more routes from routers, and so would lose its own way out after
-/// some time, unless it is told to go on (`accept_ra`, Documentation/networking/ip-sysctl.rst).
-fn listen_to_routers() {
-    let interfaces = std::fs::read_dir(sysctl_path("net/ipv6/conf"));
-    for interface in interfaces.into_iter().flatten().flatten() {
-        let setting = interface.path().join("accept_ra");
-        let listens = std::fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "1");
-        if listens && let Err(error) = std::fs::write(&setting, "2") {
-            tracing::warn!(%error, setting = %setting.display(), "failed to set accept_ra; IPv6 routes may be lost");
         }
     }
 }

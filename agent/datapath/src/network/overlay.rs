@@ -1,4 +1,4 @@
-//! The way to pods of nodes that share no link with this one: VXLAN (RFC 7348).
+//! VXLAN (RFC 7348), for the pods of nodes to which no direct route works.
 //!
 //! ```text
 //!   10.244.8.0/24  via 10.244.8.0 dev pt<instance>vx        route
@@ -10,34 +10,33 @@
 //! left of the uplink's: the kernel tells senders, whose own MTU stays that of the uplink for
 //! everybody nearer.
 //!
-//! Changes one link of the node, which exists while a peer needs it, and its routes and
-//! neighbours. Who reacts next: the kernel.
+//! Changes one link of the node, which exists while a peer needs it, its neighbours and its
+//! [probe addresses](Transport::probe_address). Who reacts next: the kernel.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::LinkVxlan;
 use sha2::{Digest as _, Sha256};
 
+use super::paths::{Transport, minimum_mtu};
 use super::pod::set_ipv6;
 use super::{NetworkConfig, NetworkError, PeerRoute};
 use crate::cidr::Address;
 use crate::link_names::{link_alias, link_prefix};
-use crate::netlink::{GsoSize, Link, Mac, Netlink, NetlinkError, Route, Via};
+use crate::netlink::{GsoSize, Link, Mac, Netlink, NetlinkError};
 
 /// The UDP port, which the BPF programs keep pods from.
 const PORT: u16 = pintle_ebpf_abi::OVERLAY_PORT;
 /// Outer Ethernet, IP, UDP and VXLAN headers.
-const HEADERS: u32 = 50;
+pub(super) const HEADERS: u32 = 50;
 
 /// The overlay's link on this node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Overlay {
-    index: u32,
-    /// Source addresses of what the node itself sends, so that answers come the same way.
-    source: Ipv4Addr,
-    source_6: Option<Ipv6Addr>,
-    metric: u32,
+    pub(super) index: u32,
+    pub(super) mtu: u32,
 }
 
 /// Name of the link.
@@ -50,16 +49,17 @@ impl Overlay {
     pub(super) fn make(
         netlink: &mut Netlink,
         config: &NetworkConfig,
-        (source, source_6): (Ipv4Addr, Option<Ipv6Addr>),
         mtu: u32,
         gso_size: GsoSize,
-        metric: u32,
     ) -> Result<Self, NetworkError> {
         let name = overlay_name(&config.instance_id);
-        let (mac, mtu) = (mac(config.pod_cidr), mtu.saturating_sub(HEADERS));
+        let mac = mac(config.pod_cidr.network());
+        // The kernel disables IPv6 on a link below its minimum. The outer packets are fragmented instead.
+        let minimum = config.ipv6.map_or(0, |it| minimum_mtu(it.pod_cidr.into()));
+        let mtu = mtu.saturating_sub(HEADERS).max(minimum);
         let mut present = netlink.link(&name)?;
-        // The node had other pods' addresses, or another uplink, when it was made.
-        let is_other = |link: &mut Link| link.address != Some(mac) || link.mtu != mtu;
+        // The node had another `podCIDR` when it was made.
+        let is_other = |link: &mut Link| link.address != Some(mac);
         if let Some(old) = present.take_if(is_other) {
             netlink.delete_link(old.index)?;
         }
@@ -69,82 +69,94 @@ impl Overlay {
             let vxlan = LinkVxlan::new(&name, network_id(config.cluster_cidr));
             let vxlan = vxlan.port(PORT).learning(false);
             let vxlan = vxlan.address(mac.to_vec()).mtu(mtu).up().build();
-            netlink.add_link(format!("create the VXLAN interface {name}"), vxlan)?;
+            let what =
+                format!("create the VXLAN interface {name} (the kernel needs the module vxlan)");
+            netlink.add_link(what, vxlan)?;
             netlink
                 .link(&name)?
                 .ok_or_else(|| NetworkError::LinkGone(name.clone()))?
         };
+        if link.mtu != mtu {
+            netlink.set_mtu(link.index, mtu)?;
+        }
         gso_size.apply(netlink, &link)?;
         let alias = link_alias(&config.instance_id, "overlay");
         if link.alias.as_deref() != Some(&alias) {
             netlink.set_alias(link.index, &alias)?;
         }
-        set_ipv6(&name, source_6.is_some());
+        set_ipv6(&name, config.ipv6.is_some());
         netlink.set_up(link.index)?;
-        Ok(Self {
+        let overlay = Self {
             index: link.index,
-            source,
-            source_6,
-            metric,
-        })
+            mtu,
+        };
+        overlay.add_probe_addresses::<Ipv4Addr>(netlink, config.pod_cidr)?;
+        if let Some(ipv6) = config.ipv6 {
+            overlay.add_probe_addresses::<Ipv6Addr>(netlink, ipv6.pod_cidr)?;
+        }
+        Ok(overlay)
     }
 
-    /// Makes the way to a node's pods, or brings it up to date.
+    fn add_probe_addresses<A: Address>(
+        self,
+        netlink: &mut Netlink,
+        pods: A::Net,
+    ) -> Result<(), NetlinkError> {
+        let present = netlink.addresses::<A>(self.index)?;
+        for transport in [Transport::Vxlan, Transport::Direct] {
+            // Replacing an address would notify the monitors, which would start another pass.
+            if let Some(address) = A::try_from_ip(transport.probe_address(pods.into()))
+                && !present.contains(&address)
+            {
+                netlink.add_address(self.index, address)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the entries for one of a peer's CIDRs. The IPv4 neighbour outlives the forwarding entry, which
+    /// [`retain`](Self::retain) finds by it.
     pub(super) fn connect(
         self,
         netlink: &mut Netlink,
         peer: &PeerRoute,
+        pods: IpNet,
     ) -> Result<(), NetlinkError> {
-        self.route(netlink, peer, peer.pods, Some(self.source))
+        let mac = mac(peer.pods.network());
+        netlink.add_neighbour(self.index, peer.pods.network(), mac)?;
+        if let IpNet::V6(pods) = pods {
+            netlink.add_neighbour(self.index, pods.network(), mac)?;
+        }
+        netlink.add_fdb_entry(self.index, mac, peer.address)
     }
 
-    /// The same to their IPv6 addresses, whether or not the others are reached so.
-    pub(super) fn connect_6(
+    /// Removes the entries of all other neighbours.
+    pub(super) fn retain(
         self,
         netlink: &mut Netlink,
-        peer: &PeerRoute,
-        pods: Ipv6Net,
+        config: &NetworkConfig,
+        neighbours: &BTreeSet<IpAddr>,
     ) -> Result<(), NetlinkError> {
-        self.route(netlink, peer, pods, self.source_6)
+        let mut entries = netlink.permanent_neighbours()?;
+        entries.retain(|(index, address)| *index == self.index && !neighbours.contains(address));
+        for (index, address) in entries {
+            match address {
+                IpAddr::V4(address) if config.cluster_cidr.contains(&address) => {
+                    netlink.delete_fdb_entry(index, mac(address))?;
+                    netlink.delete_neighbour(index, address)?;
+                }
+                // The remote end of a forwarding entry.
+                IpAddr::V4(_) => {}
+                IpAddr::V6(address) => netlink.delete_neighbour(index, address)?,
+            }
+        }
+        Ok(())
     }
-
-    fn route<A: Address>(
-        self,
-        netlink: &mut Netlink,
-        peer: &PeerRoute,
-        pods: A::Net,
-        source: Option<A>,
-    ) -> Result<(), NetlinkError> {
-        let mac = mac(peer.pods);
-        let next = A::network(pods);
-        netlink.add_fdb_entry(self.index, mac, peer.address)?;
-        netlink.add_neighbour(self.index, next, mac)?;
-        netlink.add_route(&Route {
-            destination: pods,
-            via: Via::Overlay {
-                next,
-                index: self.index,
-                metric: self.metric,
-            },
-            source,
-        })
-    }
-}
-
-/// Forgets where a node is, whose route goes or has gone another way.
-pub(super) fn disconnect(
-    netlink: &mut Netlink,
-    index: u32,
-    pods: Ipv4Net,
-) -> Result<(), NetlinkError> {
-    let mac = mac(pods);
-    netlink.delete_neighbour(index, pods.network())?;
-    netlink.delete_fdb_entry(index, mac)
 }
 
 /// Hardware address of a node's end: locally administered, unique by the node's PodCIDR.
-fn mac(pods: Ipv4Net) -> Mac {
-    let [a, b, c, d] = pods.network().octets();
+fn mac(pod_network: Ipv4Addr) -> Mac {
+    let [a, b, c, d] = pod_network.octets();
     [0x0a, 0x72, a, b, c, d]
 }
 

@@ -1,232 +1,320 @@
-//! The ways to the pods of other nodes.
+//! The routes to the pods of other nodes, one per node and family.
 //!
-//! Watches nothing; the node says who the others are. Changes this instance's routes: by way of the
-//! other node's address where both share a link, through the [`overlay`] where routers lie between.
-//! Which of the two is found out by the kernel, for each node and anew at every change, so a cluster
-//! may have both. Who reacts next: the kernel, which forwards pods' packets.
+//! A route is direct, via the node's address, if the kernel accepts that as a next hop and the
+//! [probes](super::paths) have not chosen VXLAN. Otherwise it leads through the [`overlay`]. The routes also record
+//! what the probes chose, so a restarted agent keeps it.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use pintle_kube_types::cidr::overlaps;
-use pintle_util::error;
-use rtnetlink::packet_route::route::RouteType;
+use pintle_util::error::chain;
+use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 
-use super::node::{destination, destination_of, gateway_of, is_own_route, route_metric};
+use super::node::{destination_of, is_own_route, route_metric};
 use super::overlay::{self, Overlay, overlay_name};
-use super::{NetworkConfig, NetworkError, PeerRoute, PeerRoute6};
-use crate::netlink::{GsoSize, Netlink, NetlinkError, Route, Via};
+use super::paths::{Choice, Choices, Mode, Path, Transport, gateway, minimum_mtu};
+use super::{NetworkConfig, NetworkError, PeerRoute};
+use crate::cidr::Address;
+use crate::netlink::path::PathTo;
+use crate::netlink::{GsoSize, Netlink, NetlinkError, NextHop};
 
-/// What the ways start from.
+/// The node that the routes start from.
 pub(super) struct Peers<'a> {
     pub(super) config: &'a NetworkConfig,
-    pub(super) gateway: Ipv4Addr,
-    pub(super) gateway_6: Option<Ipv6Addr>,
-    /// Of the uplink.
+    /// Of the link with the node's address.
     pub(super) mtu: u32,
     pub(super) gso_size: GsoSize,
 }
 
-/// The routes there are.
+/// The result of a pass.
 #[derive(Default)]
-struct Present {
-    direct: Vec<Ipv4Net>,
-    overlaid: Vec<Ipv4Net>,
+pub(super) struct Routed {
+    pub(super) paths: Vec<Path>,
+    pub(super) problems: Vec<String>,
+}
+
+/// One family of a peer.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    peer: &'a PeerRoute,
+    own_pods: IpNet,
+    pods: IpNet,
+    address: Option<IpAddr>,
+}
+
+/// One reconciliation.
+struct Pass<'a> {
+    node: &'a Peers<'a>,
+    netlink: &'a mut Netlink,
+    /// By link index.
+    mtus: BTreeMap<u32, u32>,
+    /// This instance's routes that the pass has not replaced.
+    stale: BTreeMap<IpNet, RouteMessage>,
+    overlay: Option<Overlay>,
+    /// The overlay's neighbours that are in use.
+    neighbours: BTreeSet<IpAddr>,
+    problems: Vec<String>,
 }
 
 impl Peers<'_> {
-    /// Brings the ways to `peers`; answers what is wrong with those that cannot be made.
+    /// Reconciles the routes. A path without a choice keeps the one that its routes show.
     pub(super) fn set(
         &self,
         netlink: &mut Netlink,
         peers: &[PeerRoute],
-    ) -> Result<Vec<String>, NetworkError> {
-        let wanted: Vec<&PeerRoute> = peers.iter().filter(|peer| self.may_have(peer)).collect();
-        let name = overlay_name(&self.config.instance_id);
-        let link = netlink.link(&name)?.map(|link| link.index);
-        let present = self.remove_others(netlink, &wanted, link)?;
-        let present_6 = self.remove_others_6(netlink, &wanted)?;
-        let mut overlay = None;
-        let mut problems = Vec::new();
-        for peer in wanted {
-            if let Some(ipv6) = peer.ipv6.filter(|ipv6| self.may_have_6(ipv6))
-                && !present_6.contains(&ipv6.pods)
-                && let Err(error) = self.connect_6(netlink, peer, ipv6, &mut overlay)
-            {
-                problems.push(format!(
-                    "cannot reach the IPv6 addresses of the pods of node {} ({}): {}",
-                    peer.name,
-                    ipv6.pods,
-                    error::chain(&error)
-                ));
-            }
-            if present.direct.contains(&peer.pods) {
-                continue;
-            }
-            let was_overlaid = present.overlaid.contains(&peer.pods);
-            let Err(error) = self.connect(netlink, peer) else {
-                tracing::info!(node = peer.name, pods = %peer.pods, via = %peer.address, "using a direct route to a node's pods");
-                if let Some(link) = link.filter(|_| was_overlaid) {
-                    overlay::disconnect(netlink, link, peer.pods)?;
-                }
-                continue;
-            };
-            if !netlink.has_route_to(peer.address)? {
-                // There may be one soon, and then nothing is missing.
-                problems.push(format!(
-                    "cannot reach the pods of node {} ({}): this node has no route to {} ({}); hint: set --node-ip on each node to an address that the others can reach",
-                    peer.name, peer.pods, peer.address, error.source
-                ));
-            }
-            let overlaid = match self.overlay(netlink, &mut overlay) {
-                Ok(overlay) => overlay.connect(netlink, peer).map_err(Into::into),
-                Err(error) => Err(error),
-            };
-            if let Err(error) = overlaid {
-                problems.push(format!(
-                    "cannot reach the pods of node {} ({}): it is not on this node's L2 network, and VXLAN setup failed ({}); hint: load the vxlan kernel module",
-                    peer.name, peer.pods, error::chain(&error)
-                ));
-                continue;
-            }
-            if !was_overlaid {
-                tracing::info!(node = peer.name, pods = %peer.pods, at = %peer.address, "using VXLAN to reach a node's pods");
-            }
-        }
-        if let Some(link) = link.filter(|_| overlay.is_none()) {
-            netlink.delete_link(link)?;
-        }
-        Ok(problems)
-    }
-
-    /// A node that claims what is not its to give would cut off this one's own pods.
-    fn may_have(&self, peer: &PeerRoute) -> bool {
-        let cluster = self.config.cluster_cidr;
-        cluster.contains(&peer.pods) && !overlaps(peer.pods.into(), self.config.pod_cidr.into())
-    }
-
-    fn may_have_6(&self, peer: &PeerRoute6) -> bool {
-        self.config.ipv6.is_some_and(|own| {
-            own.cluster_cidr.contains(&peer.pods)
-                && !overlaps(peer.pods.into(), own.pod_cidr.into())
-        })
-    }
-
-    /// Removes the routes to IPv6 addresses that lead to nobody any more; answers those that need nothing.
-    fn remove_others_6(
-        &self,
-        netlink: &mut Netlink,
-        wanted: &[&PeerRoute],
-    ) -> Result<Vec<Ipv6Net>, NetworkError> {
-        let routes = match netlink.routes_of::<Ipv6Addr>() {
-            Ok(routes) => routes,
-            // A kernel without IPv6 has none.
-            Err(_) if self.config.ipv6.is_none() => return Ok(Vec::new()),
+        choices: &Choices,
+    ) -> Result<Routed, NetworkError> {
+        let mut stale = self.routes::<Ipv4Addr>(netlink)?;
+        match self.routes::<Ipv6Addr>(netlink) {
+            Ok(routes) => stale.extend(routes),
+            // The kernel may lack IPv6.
+            Err(_) if self.config.ipv6.is_none() => {}
             Err(error) => return Err(error.into()),
+        }
+        let mut pass = Pass {
+            node: self,
+            mtus: netlink
+                .links()?
+                .iter()
+                .map(|it| (it.index, it.mtu))
+                .collect(),
+            netlink,
+            stale,
+            overlay: None,
+            neighbours: BTreeSet::new(),
+            problems: Vec::new(),
         };
-        let mut direct = Vec::new();
-        for route in routes {
-            if !is_own_route(&route, &self.config.instance_id)
-                || route.header.kind != RouteType::Unicast
-            {
-                continue;
-            }
-            let (pods, next) = (destination_of::<Ipv6Addr>(&route), gateway_of(&route));
-            let mut peers = wanted.iter().filter_map(|peer| peer.ipv6);
-            match peers.find(|peer| peer.pods == pods && self.may_have_6(peer)) {
-                Some(peer) if next.is_some() && next == peer.address => direct.push(pods),
-                Some(_) if next == Some(pods.network()) => {}
-                _ => netlink.delete_listed_route(route)?,
-            }
-        }
-        Ok(direct)
-    }
-
-    /// By way of the other node's IPv6 address where both share a link, else through the overlay.
-    fn connect_6(
-        &self,
-        netlink: &mut Netlink,
-        peer: &PeerRoute,
-        PeerRoute6 { pods, address }: PeerRoute6,
-        overlay: &mut Option<Overlay>,
-    ) -> Result<(), NetworkError> {
-        let metric = route_metric(&self.config.instance_id);
-        if let Some(address) = address {
-            let connected = netlink.add_route(&Route {
-                destination: pods,
-                via: Via::Neighbour { address, metric },
-                source: None,
-            });
-            if connected.is_ok() {
-                return Ok(());
-            }
-        }
-        let overlay = self.overlay(netlink, overlay)?;
-        Ok(overlay.connect_6(netlink, peer, pods)?)
-    }
-
-    /// Removes the routes that lead to nobody, or where nobody is any more.
-    fn remove_others(
-        &self,
-        netlink: &mut Netlink,
-        wanted: &[&PeerRoute],
-        link: Option<u32>,
-    ) -> Result<Present, NetworkError> {
-        let mut present = Present::default();
-        for route in netlink.routes()? {
-            if !is_own_route(&route, &self.config.instance_id)
-                || route.header.kind != RouteType::Unicast
-            {
-                continue;
-            }
-            let (pods, next) = (destination(&route), gateway_of(&route));
-            let peer = wanted.iter().find(|peer| peer.pods == pods);
-            let is_overlaid = next == Some(pods.network());
-            match peer {
-                Some(_) if is_overlaid => present.overlaid.push(pods),
-                Some(peer) if next == Some(peer.address) => present.direct.push(pods),
-                _ => {
-                    if let Some(link) = link.filter(|_| is_overlaid) {
-                        overlay::disconnect(netlink, link, pods)?;
-                    }
-                    netlink.delete_listed_route(route)?;
+        let mut paths = Vec::new();
+        for target in peers.iter().flat_map(|peer| self.targets(peer)) {
+            let choice = choices.get(&target.pods).copied();
+            let choice = choice.unwrap_or_else(|| pass.recorded_choice(target.pods));
+            match pass.route(target, choice) {
+                Ok(path) => paths.push(path),
+                Err(error) => {
+                    // The present route may still work.
+                    pass.stale.remove(&target.pods);
+                    pass.report(target, &chain(&error));
                 }
             }
         }
-        Ok(present)
+        for path in &mut paths {
+            path.overlay = pass.overlay.map(|it| it.index);
+        }
+        let problems = pass.finish()?;
+        Ok(Routed { paths, problems })
     }
 
-    /// The short way, which takes the place of one through the overlay.
-    fn connect(&self, netlink: &mut Netlink, peer: &PeerRoute) -> Result<(), NetlinkError> {
-        netlink.add_route(&Route {
-            destination: peer.pods,
-            via: Via::Neighbour {
-                address: peer.address,
-                metric: route_metric(&self.config.instance_id),
-            },
-            source: None,
-        })
-    }
-
-    fn overlay(
+    fn routes<A: Address>(
         &self,
         netlink: &mut Netlink,
-        made: &mut Option<Overlay>,
-    ) -> Result<Overlay, NetworkError> {
-        if let Some(overlay) = made {
-            return Ok(*overlay);
+    ) -> Result<BTreeMap<IpNet, RouteMessage>, NetlinkError> {
+        let mut routes = netlink.routes_of::<A>()?;
+        routes.retain(|it| {
+            is_own_route(it, &self.config.instance_id) && it.header.kind == RouteType::Unicast
+        });
+        Ok(routes
+            .into_iter()
+            .map(|it| (destination_of::<A>(&it).into(), it))
+            .collect())
+    }
+
+    /// A CIDR outside the cluster's or over this node's gets no route: it would capture other traffic.
+    fn targets<'a>(&self, peer: &'a PeerRoute) -> Vec<Target<'a>> {
+        let config = self.config;
+        let target = |[cluster, own_pods, pods]: [IpNet; 3], address| {
+            let is_valid = cluster.contains(&pods) && !overlaps(pods, own_pods);
+            is_valid.then_some(Target {
+                peer,
+                own_pods,
+                pods,
+                address,
+            })
+        };
+        let cidrs = [config.cluster_cidr, config.pod_cidr, peer.pods];
+        let Some(ipv4) = target(cidrs.map(IpNet::V4), Some(IpAddr::V4(peer.address))) else {
+            return Vec::new();
+        };
+        let ipv6 = config.ipv6.zip(peer.ipv6).and_then(|(own, other)| {
+            let cidrs = [own.cluster_cidr, own.pod_cidr, other.pods];
+            target(cidrs.map(IpNet::V6), other.address.map(IpAddr::V6))
+        });
+        [ipv4].into_iter().chain(ipv6).collect()
+    }
+}
+
+impl Pass<'_> {
+    fn present(&self, pods: IpNet) -> Option<(Transport, Option<u32>)> {
+        let route = PathTo::from(self.stale.get(&pods)?);
+        let is_vxlan = route.gateway == Some(pods.network());
+        let transport = if is_vxlan {
+            Transport::Vxlan
+        } else {
+            Transport::Direct
+        };
+        Some((transport, route.mtu))
+    }
+
+    fn recorded_choice(&self, pods: IpNet) -> Choice {
+        let (transport, mtu) = self.present(pods).unzip();
+        let probe = IpNet::from(Transport::Vxlan.probe_address(pods));
+        let mode = match (self.stale.contains_key(&probe), transport) {
+            (false, _) => Mode::Default,
+            (true, Some(Transport::Vxlan)) => Mode::Fallback,
+            (true, _) => Mode::Trial,
+        };
+        Choice {
+            mode,
+            mtu: mtu.flatten(),
         }
-        let metric = route_metric(&self.config.instance_id);
-        let sources = (self.gateway, self.gateway_6);
-        let overlay = Overlay::make(
-            netlink,
-            self.config,
-            sources,
-            self.mtu,
-            self.gso_size,
-            metric,
-        )?;
-        *made = Some(overlay);
+    }
+
+    fn route(&mut self, target: Target<'_>, choice: Choice) -> Result<Path, NetworkError> {
+        let Target {
+            peer,
+            own_pods,
+            pods,
+            ..
+        } = target;
+        let before = self.present(pods).map(|(transport, _)| transport);
+        let mut path = Path {
+            node: peer.name.clone(),
+            address: peer.address,
+            own_pods,
+            pods,
+            transport: Transport::Direct,
+            is_on_link: false,
+            link_mtu: self.node.mtu,
+            overlay: None,
+            choice,
+        };
+        if choice.mode != Mode::Default {
+            match self.add_probe_routes(target) {
+                Ok(is_on_link) => path.is_on_link = is_on_link,
+                Err(error) => self.report(target, &chain(&error)),
+            }
+        }
+        let mut is_direct = false;
+        if let Some(address) = target.address.filter(|_| choice.mode != Mode::Fallback) {
+            let (device, underlay) = self
+                .mtus_to(address)?
+                .unwrap_or((self.node.mtu, self.node.mtu));
+            path.link_mtu = underlay.min(self.node.mtu).max(minimum_mtu(pods));
+            let mtu = Some(path.mtu()).filter(|mtu| *mtu < device);
+            is_direct = self.add(pods, NextHop::Neighbour(address), mtu).is_ok();
+            path.is_on_link = is_direct;
+        }
+        if !is_direct {
+            // IPv6 refuses a gateway that is routed over another link, unless a probe route covers it.
+            if (before, choice.mode) == (Some(Transport::Direct), Mode::Default)
+                && let Some(route) = self.stale.remove(&pods)
+            {
+                self.netlink.delete_listed_route(route)?;
+            }
+            self.route_over_vxlan(target, &mut path)?;
+        }
+        if before != Some(path.transport) {
+            tracing::info!(node = peer.name, %pods, "using {} to reach a node's pods", path.transport);
+        }
+        Ok(path)
+    }
+
+    fn route_over_vxlan(
+        &mut self,
+        target: Target<'_>,
+        path: &mut Path,
+    ) -> Result<(), NetworkError> {
+        let (address, pods) = (target.peer.address, target.pods);
+        let underlay = self.mtus_to(address.into())?;
+        if underlay.is_none() {
+            // The pods get their route all the same: it works as soon as the node has one.
+            let problem = format!(
+                "this node has no route to {address}; hint: set --node-ip on each node to an address that the others can reach"
+            );
+            self.report(target, &problem);
+        }
+        let overlay = self.connect(target)?;
+        let underlay = underlay.map_or(self.node.mtu, |(_, mtu)| mtu.min(self.node.mtu));
+        path.transport = Transport::Vxlan;
+        path.link_mtu = underlay
+            .saturating_sub(overlay::HEADERS)
+            .max(minimum_mtu(pods));
+        let hop = NextHop::OnLink {
+            index: overlay.index,
+            gateway: pods.network(),
+            // So that replies to the host's own packets use the overlay too.
+            source: gateway(target.own_pods),
+        };
+        Ok(self.add(pods, hop, Some(path.mtu()).filter(|mtu| *mtu < overlay.mtu))?)
+    }
+
+    /// Routes each probe address over its transport. Returns whether the kernel accepts the direct route.
+    fn add_probe_routes(&mut self, target: Target<'_>) -> Result<bool, NetworkError> {
+        let [vxlan, direct] = [Transport::Vxlan, Transport::Direct]
+            .map(|it| IpNet::from(it.probe_address(target.pods)));
+        let overlay = self.connect(target)?;
+        self.add(vxlan, NextHop::Link(overlay.index), None)?;
+        let hop = target.address.map(NextHop::Neighbour);
+        Ok(hop.is_some_and(|hop| self.add(direct, hop, None).is_ok()))
+    }
+
+    fn add(
+        &mut self,
+        destination: IpNet,
+        hop: NextHop,
+        mtu: Option<u32>,
+    ) -> Result<(), NetlinkError> {
+        let metric = route_metric(&self.node.config.instance_id);
+        self.netlink.add_peer_route(destination, metric, hop, mtu)?;
+        self.stale.remove(&destination);
+        Ok(())
+    }
+
+    /// The MTUs of the link and of the route to a node.
+    fn mtus_to(&mut self, address: IpAddr) -> Result<Option<(u32, u32)>, NetlinkError> {
+        Ok(self.netlink.route_to(address)?.map(|route| {
+            let link = self
+                .mtus
+                .get(&route.index)
+                .copied()
+                .unwrap_or(self.node.mtu);
+            (link, route.mtu.map_or(link, |mtu| mtu.min(link)))
+        }))
+    }
+
+    /// Makes the peer a neighbour on the overlay, which is created at its first use.
+    fn connect(&mut self, target: Target<'_>) -> Result<Overlay, NetworkError> {
+        let node = self.node;
+        let overlay = match self.overlay {
+            Some(overlay) => overlay,
+            None => Overlay::make(self.netlink, node.config, node.mtu, node.gso_size)?,
+        };
+        self.overlay = Some(overlay);
+        self.neighbours
+            .extend([target.peer.pods.network().into(), target.pods.network()]);
+        overlay.connect(self.netlink, target.peer, target.pods)?;
         Ok(overlay)
+    }
+
+    fn report(&mut self, target: Target<'_>, problem: &str) {
+        let (name, pods) = (&target.peer.name, target.pods);
+        self.problems.push(format!(
+            "cannot reach the pods of node {name} ({pods}): {problem}"
+        ));
+    }
+
+    /// Removes what no peer needs, and returns the problems.
+    fn finish(self) -> Result<Vec<String>, NetlinkError> {
+        let config = self.node.config;
+        for route in self.stale.into_values() {
+            self.netlink.delete_listed_route(route)?;
+        }
+        if let Some(overlay) = self.overlay {
+            overlay.retain(self.netlink, config, &self.neighbours)?;
+        } else if let Some(link) = self.netlink.link(&overlay_name(&config.instance_id))? {
+            self.netlink.delete_link(link.index)?;
+        }
+        Ok(self.problems)
     }
 }

@@ -60,6 +60,10 @@ impl<'a> Claim<'a> {
     }
 }
 
+pub(crate) fn internal_ips(node: &Node) -> Vec<IpAddr> {
+    Claim::of(node).addresses
+}
+
 impl PodCidrs {
     /// `cluster` has the cluster's pod CIDRs, which are disjoint from its Service CIDRs.
     pub fn resolve(cluster: &[IpNet], own: Option<&Node>, peers: &[Arc<Node>]) -> Self {

@@ -21,6 +21,7 @@ use crate::cidr::Address;
 use crate::link_names::{link_name, link_prefix};
 use crate::netlink::{Link, Netlink, NetlinkError, ROUTE_PROTOCOL, raw};
 use crate::network::overlay::overlay_name;
+use crate::network::paths::Choices;
 use crate::network::pod::{Connected, Inside, host_route, pod_mac};
 use crate::network::{Bandwidth, Drift, NetworkConfig, NetworkError, PeerRoute, bandwidth, nft};
 
@@ -31,7 +32,7 @@ const CLSACT_PARENTS: [u32; 2] = [0xffff_fff2, 0xffff_fff3];
 #[derive(Debug, Default)]
 pub(super) struct Desired {
     /// `None` until the other nodes are known.
-    pub(super) peers: Option<Vec<PeerRoute>>,
+    pub(super) peers: Option<(Vec<PeerRoute>, Choices)>,
     /// By pod UID. Containers of other runtimes have none.
     pub(super) sandboxes: HashMap<String, Sandbox>,
     /// The masquerade tables as the kernel listed them after they were installed.
@@ -274,8 +275,8 @@ impl Node {
                 repair.note(filters.map(drop));
             }
         }
-        if let Some(peers) = &desired.peers {
-            repair.note(self.route_peers(netlink, peers));
+        if let Some((peers, choices)) = &desired.peers {
+            repair.note(self.route_peers(netlink, peers, choices).map(drop));
         }
         let after = Inventory::read(netlink, &self.config)?;
         let restored = after.items.difference(&before.items);

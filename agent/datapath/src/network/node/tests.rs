@@ -1,4 +1,5 @@
 //! Pods in real network namespaces, on a node that is a namespace too.
+mod announce;
 mod bandwidth;
 mod big_tcp;
 mod chaos;
@@ -6,13 +7,17 @@ mod cluster_ip;
 mod containers;
 mod direct;
 mod driver;
+mod host_links;
 mod ipv6;
 mod mesh;
 mod overlay;
+mod paths;
 mod policy;
 mod repair;
+mod transit;
 mod uplink;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -21,6 +26,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use nix::sched::{CloneFlags, unshare};
 use pintle_view::ClusterChange;
 
@@ -95,6 +101,12 @@ impl Namespace {
     }
 }
 
+impl Node {
+    fn set_peers(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
+        self.set_paths(peers, &Choices::new()).map(drop)
+    }
+}
+
 fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -117,6 +129,7 @@ fn config(state: &Path) -> NetworkConfig {
         cluster_dns: Some(Ipv4Addr::new(10, 96, 0, 10)),
         state_dir: state.to_owned(),
         mtu: None,
+        node_ip: None,
         plugins: None,
     }
 }

@@ -1,0 +1,71 @@
+//! Adds routes to other nodes, in either family and with an MTU.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMetric, RouteScope};
+
+use super::{Netlink, NetlinkError, ROUTE_PROTOCOL};
+
+/// The bit of `RTAX_MTU` in `RTAX_LOCK`. `bpf_fib_lookup` ignores an MTU that is not locked.
+const LOCK_MTU: u32 = 1 << 2;
+
+/// The next hop of such a route.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NextHop {
+    /// The kernel refuses an address that is on no link.
+    Neighbour(IpAddr),
+    /// The destination is on the link with this index.
+    Link(u32),
+    /// A gateway on the link, outside its subnets, and the source of the host's own packets.
+    OnLink {
+        index: u32,
+        gateway: IpAddr,
+        source: IpAddr,
+    },
+}
+
+impl Netlink {
+    /// Adds or atomically replaces the route with this destination and metric.
+    pub(crate) fn add_peer_route(
+        &mut self,
+        destination: IpNet,
+        metric: u32,
+        hop: NextHop,
+        mtu: Option<u32>,
+    ) -> Result<(), NetlinkError> {
+        let route = RouteMessageBuilder::<IpAddr>::new()
+            .protocol(ROUTE_PROTOCOL)
+            .priority(metric);
+        let mut attributes = vec![RouteAttribute::Destination(destination.network().into())];
+        let route = match hop {
+            NextHop::Neighbour(gateway) => {
+                attributes.push(RouteAttribute::Gateway(gateway.into()));
+                route
+            }
+            NextHop::Link(index) => route.scope(RouteScope::Link).output_interface(index),
+            NextHop::OnLink {
+                index,
+                gateway,
+                source,
+            } => {
+                attributes.push(RouteAttribute::Gateway(gateway.into()));
+                attributes.push(RouteAttribute::PrefSource(source.into()));
+                route.onlink().output_interface(index)
+            }
+        };
+        let metrics = mtu.map(|mtu| vec![RouteMetric::Lock(LOCK_MTU), RouteMetric::Mtu(mtu)]);
+        attributes.extend(metrics.map(RouteAttribute::Metrics));
+        let mut message = route.build();
+        message.header.address_family = match destination {
+            IpNet::V4(_) => AddressFamily::Inet,
+            IpNet::V6(_) => AddressFamily::Inet6,
+        };
+        message.header.destination_prefix_length = destination.prefix_len();
+        message.attributes.extend(attributes);
+        let request = self.handle.route().add(message).replace();
+        self.run(format!("add the route to {destination}"), request.execute())
+    }
+}

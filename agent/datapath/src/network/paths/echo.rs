@@ -1,0 +1,179 @@
+//! Probes that the destination's kernel answers: ICMP echo, and a TCP SYN for hosts that ignore that.
+//!
+//! Each probe has its own socket in the caller's network namespace, with a filter that passes only its reply.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, ErrorKind, IoSliceMut, Read as _};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::time::Duration;
+
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
+use rustix::net::sockopt::{
+    Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
+};
+use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
+use tokio::io::Interest;
+use tokio::net::TcpSocket;
+use tokio::time::timeout;
+
+use crate::network::checksum::checksum;
+use crate::sys;
+
+/// The size of a small probe, with its IP header.
+pub(crate) const SMALL: u32 = 64;
+const ATTEMPTS: usize = 3;
+/// Of one attempt. A late reply counts during the next ones.
+const TIMEOUT: Duration = Duration::from_millis(400);
+/// The discard service, which is usually closed.
+const TCP_PORT: u16 = 9;
+pub(super) const ECHO_REQUEST: u8 = 8;
+const ECHO_REPLY: u8 = 0;
+const ECHO_REQUEST_6: u8 = 128;
+const ECHO_REPLY_6: u8 = 129;
+
+/// How the destination responded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Response {
+    /// An echo reply arrived on the link with this index.
+    Echo(u32),
+    Tcp,
+}
+
+/// The two ends of a probe.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Probe {
+    /// `None`: the route's.
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) destination: IpAddr,
+}
+
+impl Probe {
+    /// Sends small packets.
+    pub(crate) async fn reach(self) -> io::Result<Response> {
+        match self.echo(SMALL).await {
+            // Not after an ICMP error: the same error for a SYN would look like the destination's reset.
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                self.connect().await.map(|()| Response::Tcp)
+            }
+            result => result.map(Response::Echo),
+        }
+    }
+
+    /// Whether an IP packet of this size gets a reply. It is not fragmented, whatever the route's MTU.
+    pub(crate) async fn carries(self, size: u32) -> bool {
+        self.echo(size).await.is_ok()
+    }
+
+    async fn echo(self, size: u32) -> io::Result<u32> {
+        let is_ipv4 = self.destination.is_ipv4();
+        let (header, request, reply) = if is_ipv4 {
+            (20, ECHO_REQUEST, ECHO_REPLY)
+        } else {
+            (40, ECHO_REQUEST_6, ECHO_REPLY_6)
+        };
+        let [a, b, c, d, ..] = RandomState::new().hash_one(size).to_be_bytes();
+        let token = [a, b, c, d];
+        let socket = open(is_ipv4, reply, token)?;
+        if is_ipv4 {
+            set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
+            setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;
+        } else {
+            set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?;
+            setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
+        }
+        self.address(&socket)?;
+        let socket = sys::watch(socket.into(), Interest::READABLE)?;
+        let mut packet = message(request, token, &[]);
+        // Zeros leave the checksum as it is.
+        packet.resize((size.max(SMALL) - header) as usize, 0);
+        let mut failure = io::Error::from(ErrorKind::TimedOut);
+        for _ in 0..ATTEMPTS {
+            let sent = SockRef::from(socket.get_ref()).send(&packet);
+            // This also reports an ICMP error about the previous attempt.
+            failure = sent.err().unwrap_or(failure);
+            match timeout(TIMEOUT, socket.async_io(Interest::READABLE, arrival)).await {
+                Ok(Ok(index)) => return Ok(index),
+                Ok(Err(error)) => failure = error,
+                Err(_) => {}
+            }
+        }
+        // On a starved CPU the timer can fire before the reply is noticed.
+        arrival(socket.get_ref()).or(Err(failure))
+    }
+
+    pub(super) fn address(self, socket: &Socket) -> io::Result<()> {
+        if let Some(source) = self.source {
+            socket.bind(&SocketAddr::new(source, 0).into())?;
+        }
+        socket.connect(&SocketAddr::new(self.destination, 0).into())
+    }
+
+    async fn connect(self) -> io::Result<()> {
+        let socket = match self.destination {
+            IpAddr::V4(_) => TcpSocket::new_v4()?,
+            IpAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if let Some(source) = self.source {
+            socket.bind(SocketAddr::new(source, 0))?;
+        }
+        match timeout(
+            TIMEOUT,
+            socket.connect(SocketAddr::new(self.destination, TCP_PORT)),
+        )
+        .await?
+        {
+            Err(error) if error.kind() != ErrorKind::ConnectionRefused => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A raw socket for the ICMP messages of one type whose data starts with `token`.
+pub(super) fn open(is_ipv4: bool, kind: u8, token: [u8; 4]) -> io::Result<Socket> {
+    // X is the offset of the ICMP header: only IPv4 sockets get the IP header.
+    let (domain, protocol, load_offset) = if is_ipv4 {
+        (Domain::IPV4, Protocol::ICMPV4, 0xb1) // ldxb 4*([0]&0xf)
+    } else {
+        (Domain::IPV6, Protocol::ICMPV6, 0x01) // ldx #0
+    };
+    let mut socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
+    socket.attach_filter(&[
+        SockFilter::new(load_offset, 0, 0, 0),
+        SockFilter::new(0x50, 0, 0, 0),           // ldb [x]
+        SockFilter::new(0x15, 0, 3, kind.into()), // jne drop
+        SockFilter::new(0x40, 0, 0, 8),           // ld [x+8]
+        SockFilter::new(0x15, 0, 1, u32::from_be_bytes(token)), // jne drop
+        SockFilter::new(0x06, 0, 0, u32::MAX),    // ret all
+        SockFilter::new(0x06, 0, 0, 0),           // drop: ret #0
+    ])?;
+    // Discards what arrived before the filter.
+    while socket.read(&mut [0]).is_ok() {}
+    Ok(socket)
+}
+
+/// An echo message. For ICMPv6 the kernel replaces the checksum.
+pub(super) fn message(kind: u8, token: [u8; 4], data: &[u8]) -> Vec<u8> {
+    let mut message = [&[kind, 0, 0, 0, token[0], token[1], 0, 1][..], &token, data].concat();
+    let sum = checksum(&message);
+    message[2..4].copy_from_slice(&sum);
+    message
+}
+
+/// Receives a packet and returns the index of its link.
+fn arrival(socket: &OwnedFd) -> io::Result<u32> {
+    let (mut byte, mut control) = ([0], nix::cmsg_space!(libc::in6_pktinfo));
+    let mut buffers = [IoSliceMut::new(&mut byte)];
+    let received = recvmsg::<()>(
+        socket.as_raw_fd(),
+        &mut buffers,
+        Some(&mut control),
+        MsgFlags::empty(),
+    )?;
+    let index = received.cmsgs()?.find_map(|message| match message {
+        ControlMessageOwned::Ipv4PacketInfo(info) => Some(info.ipi_ifindex.cast_unsigned()),
+        ControlMessageOwned::Ipv6PacketInfo(info) => Some(info.ipi6_ifindex),
+        _ => None,
+    });
+    index.ok_or_else(|| ErrorKind::InvalidData.into())
+}

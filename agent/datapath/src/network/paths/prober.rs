@@ -1,0 +1,259 @@
+//! Schedules the measurements of all paths, and publishes the results as a [`PathReport`] and as Events.
+//!
+//! The rate has a fixed limit, so a larger cluster makes a round longer and a node no busier.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abortable};
+use futures_util::stream::FuturesUnordered;
+use ipnet::IpNet;
+use pintle_view::{ClusterState, EventSink};
+use tokio::time::{Instant, sleep_until};
+
+use super::measure::{Measurement, measure};
+use super::signal::{Listener, Received, Signal};
+use super::state::State;
+use super::{Choices, Mode, Path, PathReport};
+use crate::network::internal_ips;
+
+/// The least time between two periodic measurements, and between two urgent ones.
+const SPACING: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(25)];
+const IN_FLIGHT: usize = 32;
+/// Bounds the work that a flood of signals causes.
+const SIGNAL_SPACING: Duration = Duration::from_millis(2);
+
+/// Probes while [`rerouted`](Self::rerouted) is awaited.
+pub struct Prober {
+    states: BTreeMap<IpNet, State>,
+    measurements: FuturesUnordered<Abortable<BoxFuture<'static, (IpNet, Measurement)>>>,
+    in_flight: BTreeMap<IpNet, AbortHandle>,
+    limiter: Limiter,
+    listener: Option<Listener>,
+    next_signal: Instant,
+    report: PathReport,
+    cluster: ClusterState,
+    events: EventSink,
+}
+
+/// The earliest start of the next periodic and the next urgent measurement.
+struct Limiter([Instant; 2]);
+
+impl Limiter {
+    fn next<'a>(&self, states: impl Iterator<Item = &'a State>) -> Option<(Instant, IpNet)> {
+        let start = |state: &State| state.due.max(self.0[usize::from(state.is_urgent)]);
+        let state = states.min_by_key(|state| (start(state), state.due))?;
+        Some((start(state), state.path.pods))
+    }
+
+    fn started(&mut self, state: &State, now: Instant) {
+        let class = usize::from(state.is_urgent);
+        self.0[class] = now + SPACING[class];
+    }
+}
+
+impl Prober {
+    /// Has no paths yet.
+    pub fn new(report: PathReport, cluster: ClusterState, events: EventSink) -> Self {
+        Self {
+            states: BTreeMap::new(),
+            measurements: FuturesUnordered::new(),
+            in_flight: BTreeMap::new(),
+            limiter: Limiter([Instant::now(); 2]),
+            listener: None,
+            next_signal: Instant::now(),
+            report,
+            cluster,
+            events,
+        }
+    }
+
+    /// What the routes should follow.
+    pub fn choices(&self) -> Choices {
+        self.states
+            .iter()
+            .map(|(pods, state)| (*pods, state.choice))
+            .collect()
+    }
+
+    /// Sets the routes as they are now.
+    pub fn set_paths(&mut self, paths: Vec<Path>) {
+        if self.listener.is_none() && !paths.is_empty() {
+            let listener = Listener::open();
+            self.listener = listener
+                .inspect_err(|error| tracing::error!(%error, "failed to open an ICMP socket"))
+                .ok();
+        }
+        let now = Instant::now();
+        let mut before = std::mem::take(&mut self.states);
+        let mut outdated = std::mem::take(&mut self.in_flight);
+        for path in paths {
+            let pods = path.pods;
+            let state = match before.remove(&pods).filter(|it| it.path.node == path.node) {
+                Some(state) if state.path == path => {
+                    self.in_flight.extend(outdated.remove_entry(&pods));
+                    state
+                }
+                Some(mut state) => {
+                    state.rerouted(path, now);
+                    state
+                }
+                None => State::new(path, now),
+            };
+            self.states.insert(pods, state);
+        }
+        outdated.values().for_each(AbortHandle::abort);
+        self.report.replace(self.states.values().map(State::status));
+    }
+
+    /// Probes until the [choices](Self::choices) differ from the routes. Cancel safe.
+    pub async fn rerouted(&mut self) {
+        loop {
+            let idle = self
+                .states
+                .values()
+                .filter(|it| !self.in_flight.contains_key(&it.path.pods));
+            let next = self
+                .limiter
+                .next(idle)
+                .filter(|_| self.in_flight.len() < IN_FLIGHT);
+            let due = OptionFuture::from(next.map(|(start, pods)| async move {
+                sleep_until(start).await;
+                pods
+            }));
+            let (listener, next_signal) = (self.listener.as_ref(), self.next_signal);
+            let signal = async move {
+                let Some(listener) = listener else {
+                    return std::future::pending().await;
+                };
+                sleep_until(next_signal).await;
+                listener.receive().await
+            };
+            let is_rerouted = tokio::select! {
+                Some(pods) = due => {
+                    self.start(pods);
+                    false
+                }
+                Some(result) = self.measurements.next() => result.is_ok_and(|(pods, found)| {
+                    self.in_flight.remove(&pods);
+                    self.update(pods, |state| state.measured(found, Instant::now()))
+                }),
+                received = signal => {
+                    self.next_signal = Instant::now() + SIGNAL_SPACING;
+                    received.is_some_and(|received| self.receive(&received))
+                }
+            };
+            if is_rerouted {
+                return;
+            }
+        }
+    }
+
+    fn start(&mut self, pods: IpNet) {
+        let Some(state) = self.states.get(&pods) else {
+            return;
+        };
+        self.limiter.started(state, Instant::now());
+        let path = state.path.clone();
+        let work: BoxFuture<'static, _> = Box::pin(async move { (pods, measure(&path).await) });
+        let (work, handle) = abortable(work);
+        self.measurements.push(work);
+        self.in_flight.insert(pods, handle);
+    }
+
+    fn receive(&mut self, received: &Received) -> bool {
+        let mut paths = self.states.values().map(|state| &state.path);
+        let path = paths.find(|it| {
+            it.address == received.sender && it.pods.addr().is_ipv6() == received.is_ipv6
+        });
+        let pods = path.map(|it| it.pods);
+        pods.is_some_and(|pods| {
+            self.update(pods, |state| {
+                state.signalled(received.signal, Instant::now())
+            })
+        })
+    }
+
+    /// Returns whether the path's routes have to change.
+    fn update(&mut self, pods: IpNet, change: impl FnOnce(&mut State) -> Option<Signal>) -> bool {
+        let Some(state) = self.states.get_mut(&pods) else {
+            return false;
+        };
+        let (problem, mode) = (state.status().problem, state.choice.mode);
+        if let Some(signal) = change(state)
+            && let Err(error) = signal.send(own_address(&self.cluster), &state.path)
+        {
+            tracing::debug!(%error, node = state.path.node, "failed to signal a node");
+        }
+        let (status, node) = (state.status(), &state.path.node);
+        let record = |is_warning: bool, reason: &str, message: String| {
+            if is_warning {
+                tracing::warn!("{message}");
+            } else {
+                tracing::info!("{message}");
+            }
+            self.events
+                .node(self.cluster.node().as_deref(), is_warning, reason, message);
+        };
+        match &status.problem {
+            same if *same == problem => {}
+            Some(problem) => record(true, "NetworkPathFailed", problem.clone()),
+            None => record(
+                false,
+                "NetworkPathRestored",
+                format!("the path to the pods of node {node} ({pods}) works again"),
+            ),
+        }
+        if mode != Mode::Fallback && state.choice.mode == Mode::Fallback {
+            let message = format!(
+                "the direct route to the pods of node {node} ({pods}) does not work in both directions; using VXLAN"
+            );
+            record(false, "NetworkPathFallback", message);
+        }
+        self.report.set(status);
+        state.choice != state.path.choice
+    }
+}
+
+/// The IPv4 address by which the peers know this node.
+fn own_address(cluster: &ClusterState) -> Option<IpAddr> {
+    internal_ips(&*cluster.node()?)
+        .into_iter()
+        .find(IpAddr::is_ipv4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::measure::Reply;
+    use super::super::state::tests::path;
+    use super::*;
+
+    #[test]
+    fn the_rate_is_the_same_in_a_larger_cluster_and_no_path_starves() {
+        for nodes in [50, 250] {
+            let began = Instant::now();
+            let mut limiter = Limiter([began; 2]);
+            let mut states: Vec<_> = (1..=nodes).map(|it| State::new(path(it), began)).collect();
+            let found = Measurement {
+                pods: Some(Reply::Tcp),
+                ..Measurement::default()
+            };
+            let mut counts = BTreeMap::<IpNet, u32>::new();
+            while let Some((now, pods)) = limiter.next(states.iter())
+                && (now - began).as_secs() < 200
+            {
+                let state = states.iter_mut().find(|it| it.path.pods == pods).unwrap();
+                limiter.started(state, now);
+                state.measured(found, now);
+                *counts.entry(pods).or_default() += u32::from((now - began).as_secs() >= 100);
+            }
+            assert_eq!(counts.values().sum::<u32>(), 400);
+            assert_eq!(
+                counts.values().filter(|it| **it > 0).count(),
+                usize::from(nodes)
+            );
+        }
+    }
+}
