@@ -14,13 +14,14 @@ use hyper_util::rt::TokioIo;
 use pintle_proto::admin::admin_client::AdminClient;
 use pintle_proto::admin::admin_server::{Admin, AdminServer};
 use pintle_proto::admin::{
-    CreateKubeconfigRequest, CreateKubeconfigResponse, CreateTokenRequest, CreateTokenResponse,
-    Drop, FlowNews, FollowFlowsRequest, Image, ImageProgress, ImportImageRequest, ListDropsRequest,
-    ListImagesRequest, ListImagesResponse, ListMembersRequest, ListMembersResponse,
-    ListTokensRequest, ListTokensResponse, PullImageRequest, RemoveImageRequest,
-    RemoveImageResponse, RemoveMemberRequest, RemoveMemberResponse, RevokeTokenRequest,
-    RevokeTokenResponse, SaveSnapshotRequest, SecretsRequest, SecretsResponse, SnapshotProgress,
-    StatusRequest, StatusResponse, StopProgress, StopRequest,
+    CheckNetworkRequest, CheckNetworkResponse, CreateKubeconfigRequest, CreateKubeconfigResponse,
+    CreateTokenRequest, CreateTokenResponse, Drop, FlowNews, FollowFlowsRequest, Image,
+    ImageProgress, ImportImageRequest, ListDropsRequest, ListImagesRequest, ListImagesResponse,
+    ListMembersRequest, ListMembersResponse, ListTokensRequest, ListTokensResponse,
+    PullImageRequest, RemoveImageRequest, RemoveImageResponse, RemoveMemberRequest,
+    RemoveMemberResponse, RevokeTokenRequest, RevokeTokenResponse, SaveSnapshotRequest,
+    SecretsRequest, SecretsResponse, SnapshotProgress, StatusRequest, StatusResponse, StopProgress,
+    StopRequest,
 };
 use pintle_proto::cni::container_network_server::ContainerNetworkServer;
 use tokio::net::{UnixListener, UnixStream};
@@ -254,6 +255,20 @@ impl Admin for AdminService {
         let drops = self.running.drops(request.into_inner().follow);
         let drops = ReceiverStream::new(drops).map(Ok);
         Ok(Response::new(Box::pin(drops)))
+    }
+
+    async fn check_network(
+        &self,
+        _: Request<CheckNetworkRequest>,
+    ) -> Result<Response<CheckNetworkResponse>, Status> {
+        let report = self.running.check_network().await;
+        let report =
+            report.ok_or_else(|| Status::failed_precondition("this node is in no cluster"))?;
+        let report =
+            serde_json::to_vec(&report).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(Response::new(CheckNetworkResponse {
+            report: report.into(),
+        }))
     }
 
     async fn follow_flows(

@@ -45,10 +45,19 @@ pub(crate) struct Cluster {
 }
 
 impl Access {
+    /// Whether a flag or the user's kubeconfig chooses a cluster or namespace.
+    pub(crate) fn is_given(&self) -> bool {
+        self.context.is_some() || self.namespace.is_some() || !self.files().is_empty()
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        let (variable, home) = (std::env::var_os("KUBECONFIG"), std::env::home_dir());
+        user_kubeconfigs(self.kubeconfig.clone(), variable, home)
+    }
+
     /// Finds and loads the kubeconfig. Sends no request to the API.
     pub(crate) async fn connect(&self, instance: &Instance) -> Result<Cluster> {
-        let (variable, home) = (std::env::var_os("KUBECONFIG"), std::env::home_dir());
-        let mut files = user_kubeconfigs(self.kubeconfig.clone(), variable, home);
+        let mut files = self.files();
         if files.is_empty() {
             files.push(local_kubeconfig(instance).await?);
         }

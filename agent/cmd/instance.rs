@@ -97,6 +97,11 @@ impl Running {
         }
     }
 
+    /// The node's part of `pintle net check`; `None` if it is in no cluster.
+    pub(crate) async fn check_network(&self) -> Option<pintle_datapath::observe::check::Report> {
+        self.inner.agent.check_network().await
+    }
+
     /// What the node's data path dropped.
     pub(crate) fn drops(&self, follow: bool) -> mpsc::Receiver<Drop> {
         self.inner.agent.drops(follow)

@@ -3,6 +3,7 @@
 //! Lists read the pinned BPF maps and the node's own copy of the cluster, so they need neither an agent nor
 //! a server that runs. Only drops and connections as they happen come from the running instance.
 
+mod check;
 mod follow;
 
 use std::io::Write;
@@ -24,6 +25,7 @@ use crate::{admin, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetCommand {
+    Check(check::Check),
     /// List the Services programmed on this node, with connection counts
     #[command(alias = "service")]
     Services(NetList),
@@ -104,6 +106,7 @@ pub(crate) struct NetList {
 /// Runs a command on the node of `instance`.
 pub(crate) async fn run(instance: &Instance, command: NetCommand) -> Result<()> {
     match command {
+        NetCommand::Check(args) => Box::pin(check::run(instance, &args)).await,
         NetCommand::Services(list) => services(&view(instance)?, &list),
         NetCommand::Backends(list) => backends(&view(instance)?, &list),
         NetCommand::Flows { follow, list } => {

@@ -8,7 +8,9 @@ mod certificate;
 mod checks;
 mod cri;
 mod devices;
+mod dns;
 mod images;
+mod interfaces;
 mod logs;
 mod network;
 mod observe;
@@ -28,7 +30,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pintle_datapath::cidr::CidrError;
-use pintle_datapath::network::NetworkError;
+use pintle_datapath::network::{NetworkError, PathReport};
+use pintle_datapath::observe::check::{Checker, Report, Scope};
 use pintle_datapath::observe::flows::FlowReader;
 use pintle_datapath::observe::traffic::Collector;
 use pintle_datapath::observe::{Drops, FlowStream, Flows, Traffic};
@@ -51,7 +54,7 @@ use crate::host::{self, HostInfo};
 use crate::image::{ImageConfig, ImageError, ImageStore};
 use crate::manager::{Inputs, Manager};
 use crate::node::object::NodeFacts;
-use crate::node::{Heartbeat, HeartbeatConfig, NodeAddress, Periods};
+use crate::node::{Heartbeat, HeartbeatConfig, Periods};
 use crate::pod::PodTable;
 use crate::pod::seams::NetworkSlot;
 use crate::runtime::cdi::Cdi;
@@ -153,6 +156,7 @@ struct Inner {
     images: ImageStore,
     view: View,
     net: Networking,
+    announcements: balancers::Announcements,
     observer: Observer,
     storage: Storage,
     devices: Devices,
@@ -247,14 +251,14 @@ impl Agent {
         };
         let devices = Devices::build(devices::config(&config), state.clone(), view.health.clone())?;
         let storage = Storage::build(&config, view.clone(), Arc::new(session.clone()))?;
-        let address = NodeAddress::of(config.node_ip, config.towards);
-        let address = address.with_second(config.is_dual_stack());
+        let address = config.node_address();
         let host = HostInfo::read(&config.data_dir, address.known());
         let (table, status) = (PodTable::default(), StatusPublisher::new());
         let (flows, flow_reader) = Flows::new(state.clone());
         let drops = Drops::default();
         let (traffic, collector) =
             Traffic::new(flows.clone(), drops.clone(), pod_ips, Clock::system());
+        let (slot, paths) = (NetworkSlot::default(), PathReport::default());
         let pages = Pages::new(Sources {
             node_name: config.node_name.clone(),
             cpus: host.cpus,
@@ -278,6 +282,16 @@ impl Agent {
             state: state.clone(),
             services: service.handle(),
             traffic,
+            network: slot.clone(),
+            checker: Checker {
+                node: config.node_name.clone(),
+                state: state.clone(),
+                paths: paths.clone(),
+                pod_cidrs: pod_ips.ranges(),
+                dns: config.cluster_dns,
+                domain: config.cluster_domain.clone(),
+                running: Arc::default(),
+            },
             clock: Clock::system(),
             started,
         });
@@ -288,9 +302,12 @@ impl Agent {
                     config: config.clone(),
                     view: view.clone(),
                     address,
-                    slot: NetworkSlot::default(),
+                    slot,
+                    paths,
                     services: service.handle(),
+                    dns: Arc::default(),
                 },
+                announcements: balancers::Announcements::default(),
                 observer: Observer {
                     bpffs_dir: config.bpffs_dir.clone(),
                     view: view.clone(),
@@ -426,6 +443,8 @@ impl Agent {
         net.start_network(&parts.service, inner.runtime.clone(), supervisor, broadcast)?;
         net.start_services(parts.service, supervisor);
         inner.observer.start(&net.services, parts.flows, supervisor);
+        let (session, announcements) = (inner.session.clone(), inner.announcements.clone());
+        balancers::start(net.clone(), session, announcements, supervisor);
         supervisor.spawn_cancellable("flow counts", Kind::Work, parts.traffic.run());
         let handles = Arc::new(self.worker_handles(&parts.status, control_plane.clone(), &clock));
         let runtime = inner.runtime.clone();
@@ -645,6 +664,14 @@ impl Agent {
     /// the log says why.
     pub async fn flows(&self) -> Option<FlowStream> {
         self.inner.observer.flows.follow().await
+    }
+
+    /// This node's part of `pintle net check`; `None` if it is in no cluster.
+    pub async fn check_network(&self) -> Option<Report> {
+        if self.inner.config.is_standalone() {
+            return None;
+        }
+        Some(self.inner.pages.check_network(Scope::default()).await)
     }
 
     /// The pods of this node, as `pintle status` prints them.

@@ -11,6 +11,7 @@
 //! - [`kubelet`]: the `kubelet_*` and `process_*` series of `/metrics`.
 //! - [`sockets`]: `/sockets`, the ports that a pod listens on.
 //! - [`journey`]: `/journey`. `/flows` is made by [`Traffic`]; [`query`] parses the parameters of both.
+//! - `/netcheck` is made by [`Checker`], which sends test traffic.
 
 mod cadvisor;
 mod exposition;
@@ -45,9 +46,11 @@ use self::sampler::Sampler;
 use crate::eviction::measure::Meter;
 use crate::image::ImageStore;
 use crate::pod::PodTable;
+use crate::pod::seams::NetworkSlot;
 use crate::status::StatusPublisher;
 pub use metrics::{Metrics, MetricsError};
 use pintle_datapath::observe::Traffic;
+use pintle_datapath::observe::check::{Checker, Report, Scope};
 use pintle_datapath::service::ServiceHandle;
 use pintle_view::Clock;
 use pintle_view::ClusterState;
@@ -124,6 +127,10 @@ pub struct Sources {
     pub services: ServiceHandle,
     /// Counts connections and drops.
     pub traffic: Traffic,
+    /// The pod network.
+    pub network: NetworkSlot,
+    /// Tests it, and has the paths to other nodes.
+    pub checker: Checker,
     /// The time.
     pub clock: Clock,
     /// When this agent started.
@@ -173,7 +180,8 @@ impl Pages {
                 (JSON, page.await?.into())
             }
             "/metrics" => {
-                let registry = kubelet::registry(&sources);
+                let mut registry = kubelet::registry(&sources);
+                sources.checker.paths.register(&mut registry);
                 let page = Box::pin(sources.metrics.page(registry));
                 (OPEN_METRICS, page.await?.into())
             }
@@ -209,9 +217,18 @@ impl Pages {
                 });
                 (JSON, page.await??.into())
             }
+            "/netcheck" => {
+                let report = self.check_network(query::check_scope(query)?).await;
+                (JSON, serde_json::to_vec(&report)?.into())
+            }
             _ => return Err(PageError::NotFound),
         };
         Ok(Page { content_type, body })
+    }
+
+    pub(crate) async fn check_network(&self, scope: Scope) -> Report {
+        let sources = &self.sources;
+        sources.checker.run(sources.network.get(), scope).await
     }
 
     async fn summary(&self, query: &str) -> Result<String, PageError> {

@@ -6,7 +6,17 @@ use std::fs::File;
 use std::io;
 use std::thread;
 
-use nix::sched::{CloneFlags, setns};
+use nix::sched::{CloneFlags, setns, unshare};
+
+const OWN: &str = "/proc/thread-self/ns/net";
+
+/// A new namespace, which lasts as long as the file and its sockets.
+pub(crate) fn create() -> io::Result<File> {
+    within(&File::open(OWN)?, || {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        File::open(OWN)
+    })?
+}
 
 /// Runs `work` on a thread of its own that has joined `netns`, and waits for it. Sockets it
 /// opens stay in that namespace, and `/proc/sys/net` is that namespace's.

@@ -13,9 +13,11 @@
 //! - [`crowding`]: maps that connections leave hardly any room.
 //! - [`view`]: the data path as tables; [`rules`]: those of policies.
 //! - [`trace`]: what would happen to a connection.
+//! - [`check`]: real traffic from a temporary client, for `pintle net check`.
 //! - [`firewall`]: host firewall chains that drop pod traffic.
 //! - [`denials`]: Events of what NetworkPolicies do not allow.
 
+pub mod check;
 pub mod drops;
 pub mod firewall;
 pub mod flows;

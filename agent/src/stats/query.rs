@@ -1,8 +1,9 @@
-//! The query parameters of `/journey` and `/flows` (pure). Unknown parameters are refused.
+//! The query parameters of `/journey`, `/flows` and `/netcheck` (pure). Unknown parameters are refused.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use pintle_datapath::observe::check::Scope;
 use url::form_urlencoded;
 
 /// Why a query is refused.
@@ -53,12 +54,7 @@ impl JourneyQuery {
                 "namespace" => set_namespace(&mut namespace, &value)?,
                 "pod" => parsed.pods.extend(names("pod", &value)?),
                 "service" => parsed.services.extend(names("service", &value)?),
-                "address" => {
-                    for item in value.split(',') {
-                        let invalid = |_| invalid("address", item, "an IP address");
-                        parsed.addresses.insert(item.parse().map_err(invalid)?);
-                    }
-                }
+                "address" => parsed.addresses.extend(addresses("address", &value)?),
                 "only" => {
                     parsed.only = Some(match (&*value, parsed.only) {
                         ("pods", None) => Part::Pods,
@@ -84,6 +80,27 @@ pub(super) fn flows_namespace(query: &str) -> Result<Option<String>, QueryError>
         set_namespace(&mut namespace, &value)?;
     }
     Ok(namespace)
+}
+
+/// What `/netcheck` is asked for.
+pub(super) fn check_scope(query: &str) -> Result<Scope, QueryError> {
+    let mut scope = Scope::default();
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        match &*name {
+            "namespace" => set_namespace(&mut scope.namespace, &value)?,
+            "pod" => scope.pods.extend(addresses("pod", &value)?),
+            _ => return Err(unknown(&name, "namespace or pod")),
+        }
+    }
+    Ok(scope)
+}
+
+fn addresses(parameter: &'static str, value: &str) -> Result<Vec<IpAddr>, QueryError> {
+    let parse = |item: &str| {
+        let invalid = |_| invalid(parameter, item, "an IP address");
+        item.parse().map_err(invalid)
+    };
+    value.split(',').map(parse).collect()
 }
 
 const ONE_NAME: &str = "one name";
@@ -159,5 +176,6 @@ mod tests {
             assert!(error.starts_with(expected), "{query}: {error}");
         }
         assert!(flows_namespace("pod=a").is_err());
+        assert!(check_scope("pod=a").is_err() && check_scope("node=a").is_err());
     }
 }

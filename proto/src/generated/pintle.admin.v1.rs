@@ -146,6 +146,14 @@ pub struct RemoveImageResponse {
     pub removed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckNetworkRequest {}
+/// The JSON of the node's page `/netcheck`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckNetworkResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub report: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListDropsRequest {
     #[prost(bool, tag = "1")]
     pub follow: bool,
@@ -718,6 +726,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("pintle.admin.v1.Admin", "FollowFlows"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// This node's part of `pintle net check`.
+        pub async fn check_network(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckNetworkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckNetworkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.admin.v1.Admin/CheckNetwork",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.admin.v1.Admin", "CheckNetwork"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Of a server only: an agent answers FailedPrecondition.
         pub async fn create_token(
             &mut self,
@@ -993,6 +1026,14 @@ pub mod admin_server {
             request: tonic::Request<super::FollowFlowsRequest>,
         ) -> std::result::Result<
             tonic::Response<Self::FollowFlowsStream>,
+            tonic::Status,
+        >;
+        /// This node's part of `pintle net check`.
+        async fn check_network(
+            &self,
+            request: tonic::Request<super::CheckNetworkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckNetworkResponse>,
             tonic::Status,
         >;
         /// Of a server only: an agent answers FailedPrecondition.
@@ -1521,6 +1562,51 @@ pub mod admin_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pintle.admin.v1.Admin/CheckNetwork" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckNetworkSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::CheckNetworkRequest>
+                    for CheckNetworkSvc<T> {
+                        type Response = super::CheckNetworkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckNetworkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::check_network(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckNetworkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
