@@ -1,14 +1,14 @@
 //! Redirects a packet into a local pod's interface, bypassing the host's routing and netfilter.
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_SHOT};
-use aya_ebpf::helpers::generated::{bpf_redirect, bpf_redirect_peer};
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT};
+use aya_ebpf::helpers::generated::{bpf_check_mtu, bpf_redirect, bpf_redirect_peer};
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::{LIMITED, Pod, Reason};
 
 use crate::drops::{addresses, shot, shot_unseen};
-use crate::maps;
-use crate::packet::Packet;
+use crate::packet::{FRAGMENT, Packet};
 use crate::policy::{Subject, Way, permits};
+use crate::{link, maps};
 
 /// Mark of a packet that needs nothing any more on the host side of the pod that it is for. No mark goes from one
 /// network namespace to another, so no pod can set it.
@@ -27,7 +27,38 @@ pub(crate) fn admit(ctx: &TcContext, packet: &Packet) -> i32 {
     if !permits(ctx, pod, address, packet, &subject, Way::In) {
         return TC_ACT_SHOT;
     }
-    enter(ctx, pod, pod.flags & LIMITED == 0)
+    from_link(ctx, packet, pod, pod.flags & LIMITED == 0)
+}
+
+/// [`enter`] for a packet from one of the host's links. The host side of the pod's interface would drop one that
+/// exceeds its MTU, so that is left to the host's stack.
+#[inline(always)]
+pub(crate) fn from_link(ctx: &TcContext, packet: &Packet, pod: &Pod, is_straight: bool) -> i32 {
+    if !is_straight && fits_pod(ctx.skb.skb, packet, pod.ifindex) == 0 {
+        return TC_ACT_OK;
+    }
+    if !link::ensure_ethernet(ctx, packet) {
+        return shot_unseen(Reason::Unwritable);
+    }
+    enter(ctx, pod, is_straight)
+}
+
+/// 1 if the packet fits the interface. A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn fits_pod(skb: *mut __sk_buff, packet: *const Packet, interface: u32) -> u32 {
+    // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
+    let Some(packet) = (unsafe { packet.as_ref() }) else {
+        return 0;
+    };
+    let mut length = u32::from(packet.length);
+    if packet.is(FRAGMENT) {
+        // The stack needs all fragments of a datagram or none, so each counts as the longest that its link carries.
+        // SAFETY: the context is valid for the whole program. The helper replaces the length with the link's MTU.
+        unsafe { bpf_check_mtu(skb.cast(), 0, &raw mut length, 0, 0) };
+    }
+    // SAFETY: as above.
+    u32::from(unsafe { bpf_check_mtu(skb.cast(), interface, &raw mut length, 0, 0) } == 0)
 }
 
 /// Puts a packet into a pod's interface: straight, or by way of the host side, where limits are and answers are

@@ -2,34 +2,44 @@
 //!
 //! `bpf_fib_lookup` looks up the route and the neighbour, and `bpf_redirect_neigh` the neighbour again. To save both,
 //! each CPU caches the next hop until the kernel's clock ticks, for at most 10 ms. The first packet of each tick still
-//! goes through the neighbour subsystem, which therefore keeps resolving and probing the next hop.
+//! goes through the neighbour subsystem, which therefore keeps resolving and probing the next hop. The lookup also
+//! checks the MTU, so it is repeated for a packet that is longer than those before it.
 
 use aya_ebpf::bindings::{
-    BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS,
+    __sk_buff, BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS,
     bpf_fib_lookup as Route, bpf_redir_neigh as Neighbour,
 };
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_redirect, bpf_redirect_neigh};
 use aya_ebpf::macros::map;
-use aya_ebpf::maps::{Array, PerCpuArray};
+use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::link::ETHERNET;
 
 use crate::alias::NOBODY;
-use crate::ip::{IP, IP_CHECKSUM, IP_TTL};
+use crate::ip::{IP_CHECKSUM, IP_TTL};
+use crate::mtu::TOO_BIG;
 use crate::packet::Packet;
-use crate::{ip6, route};
+use crate::{ip6, link, route};
 
 /// Bits of a slot in [`EXITS`].
 const BITS: u32 = 8;
-const INTERFACES: u32 = 64;
+/// In place of a link's flags: it has no programs, and may be of a kind, such as InfiniBand, whose header only the
+/// kernel can build.
+const UNKNOWN_LINK: u32 = 1 << 31;
+/// Packets up to this length are taken to fit any route: Linux's `min_pmtu`.
+pub(crate) const SHORT: u16 = 552;
+
+/// Results of [`Exit::find`], besides a [`TOO_BIG`] verdict.
+pub(crate) const FOUND: i32 = 0;
+const NO_ROUTE: i32 = 1;
 
 /// By a hash of the addresses.
 #[map]
 static EXITS: PerCpuArray<Exit> = PerCpuArray::with_max_entries(1 << BITS, 0);
 
-/// Interfaces known to be Ethernet, each at its index modulo [`INTERFACES`]. A route may also lead to another kind,
-/// such as InfiniBand, whose header only the kernel can build.
+/// The route lookup in progress, for which the callers leave too little stack.
 #[map]
-static ETHERNET: Array<u32> = Array::with_max_entries(INTERFACES, 0);
+static LOOKUP: PerCpuArray<Route> = PerCpuArray::with_max_entries(1, 0);
 
 /// The interface and the next hop for packets between two addresses.
 #[repr(C)]
@@ -41,111 +51,152 @@ pub(crate) struct Exit {
     /// The interface that the packets come from.
     ingress: u32,
     pub(crate) interface: u32,
+    /// The flags of that link.
+    pub(crate) link: u32,
     neighbour: Neighbour,
     /// The destination and source of the Ethernet header, if `is_resolved`.
-    addresses: [[u8; 6]; 2],
+    addresses: [[u16; 3]; 2],
+    /// The longest packet that is known to fit.
+    length: u16,
     is_resolved: bool,
     /// Whether packets may bypass the neighbour subsystem.
     is_direct: bool,
 }
 
-/// For a program that the agent attaches only to Ethernet interfaces.
-#[inline(always)]
-pub(crate) fn note_ethernet(ctx: &TcContext) {
-    // SAFETY: the context is valid for the whole program.
-    let interface = unsafe { (*ctx.skb.skb).ifindex };
-    if !is_ethernet(interface)
-        && let Some(slot) = ETHERNET.get_ptr_mut(interface % INTERFACES)
-    {
-        // SAFETY: elements of an array always exist, and any CPU's value is right.
-        unsafe { slot.write(interface) };
-    }
-}
-
-#[inline(always)]
-fn is_ethernet(interface: u32) -> bool {
-    ETHERNET.get(interface % INTERFACES) == Some(&interface)
+/// A global function, which the verifier checks once.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_exit(skb: *mut __sk_buff, source: u32, destination: u32, length: u32) -> i32 {
+    let ctx = &TcContext::new(skb);
+    let Some(exit) = Exit::slot(source, destination) else {
+        return NO_ROUTE;
+    };
+    exit.refresh(
+        ctx,
+        (source, destination),
+        length as u16,
+        #[inline(always)]
+        |route| route::find(ctx, route, source, destination),
+    )
 }
 
 impl Exit {
-    /// For a translated packet. `None`: the node has no route, or does not forward.
+    /// Looks up the exit for a packet of `length` bytes that NAT gives these addresses. If the result is [`FOUND`], the
+    /// exit is in its [`slot`](Self::slot) until the next lookup.
     #[inline(always)]
-    pub(crate) fn of(ctx: &TcContext, source: u32, destination: u32) -> Option<&'static mut Self> {
-        Self::cached(
-            ctx,
-            source,
-            destination,
-            #[inline(always)]
-            |route| route::find(ctx, route, source, destination),
-        )
+    pub(crate) fn find(ctx: &TcContext, source: u32, destination: u32, length: u16) -> i32 {
+        find_exit(ctx.skb.skb, source, destination, length.into())
     }
 
-    /// For a packet as it is. `None` also if the next hop is not resolved.
+    #[inline(always)]
+    pub(crate) fn slot(source: u32, destination: u32) -> Option<&'static mut Self> {
+        let slot = (source.rotate_left(16) ^ destination).wrapping_mul(0x9e37_79b1);
+        // SAFETY: this CPU's values are not used elsewhere while the program runs.
+        Some(unsafe { &mut *EXITS.get_ptr_mut(slot >> (u32::BITS - BITS))? })
+    }
+
+    /// Both steps, for a short packet. `None`: the node has no route, or does not forward.
+    #[inline(always)]
+    pub(crate) fn of(ctx: &TcContext, source: u32, destination: u32) -> Option<&'static mut Self> {
+        if Self::find(ctx, source, destination, SHORT) != FOUND {
+            return None;
+        }
+        Self::slot(source, destination)
+    }
+
+    /// For a packet as it is. `None` also if it is too big, or the next hop is not resolved.
     #[inline(always)]
     pub(crate) fn resolved(ctx: &TcContext, packet: &Packet) -> Option<&'static mut Self> {
-        let exit = Self::cached(
+        let (source, destination) = (packet.key.source, packet.key.destination);
+        let exit = Self::slot(source, destination)?;
+        let found = exit.refresh(
             ctx,
-            packet.key.source,
-            packet.key.destination,
+            (source, destination),
+            packet.length,
             #[inline(always)]
             |route| route::of(ctx, route, packet),
         );
-        exit.filter(|exit| exit.is_resolved)
+        (found == FOUND && exit.is_resolved).then_some(exit)
     }
 
-    /// The result is valid until the next call.
     #[inline(always)]
-    fn cached(
+    fn refresh(
+        &mut self,
         ctx: &TcContext,
-        source: u32,
-        destination: u32,
+        (source, destination): (u32, u32),
+        length: u16,
         look_up: impl FnOnce(&mut Route) -> Option<i64>,
-    ) -> Option<&'static mut Self> {
-        let slot = (source.rotate_left(16) ^ destination).wrapping_mul(0x9e37_79b1);
-        // SAFETY: this CPU's values are not used elsewhere while the program runs.
-        let exit = unsafe { &mut *EXITS.get_ptr_mut(slot >> (u32::BITS - BITS))? };
-        // SAFETY: the context is valid for the whole program.
-        let ingress = unsafe { (*ctx.skb.skb).ifindex };
+    ) -> i32 {
+        let ingress = link::index(ctx);
         // SAFETY: the helper has no preconditions.
         let tick = unsafe { bpf_jiffies64() };
-        if exit.is_resolved
-            && exit.tick == tick
-            && (exit.source, exit.destination, exit.ingress) == (source, destination, ingress)
+        if self.is_resolved
+            && self.tick == tick
+            && length <= self.length
+            && (self.source, self.destination, self.ingress) == (source, destination, ingress)
             // All IPv6 addresses without an alias look alike.
             && destination != NOBODY
         {
-            return Some(exit);
+            return FOUND;
         }
-        let route = &mut route::request(ingress);
-        let found = look_up(route)?;
+        let Some(route) = LOOKUP.get_ptr_mut(0) else {
+            return NO_ROUTE;
+        };
+        // SAFETY: this CPU's value is not used elsewhere while the program runs.
+        let route = unsafe { &mut *route };
+        // With a length of 0 the kernel would check the frame against the link.
+        *route = route::request(ingress, if length > SHORT { length } else { 1 });
+        let Some(found) = look_up(route) else {
+            return NO_ROUTE;
+        };
+        if found == i64::from(BPF_FIB_LKUP_RET_FRAG_NEEDED) {
+            // SAFETY: both fields of the union are 16-bit integers.
+            return TOO_BIG | i32::from(unsafe { route.__bindgen_anon_1.mtu_result });
+        }
         let is_resolved = found == i64::from(BPF_FIB_LKUP_RET_SUCCESS);
-        // A neighbour that is not known yet is asked for by who sends the packet; one that is too long
-        // is sent as well, and cut up on the way where it may be.
-        if !is_resolved
-            && found != i64::from(BPF_FIB_LKUP_RET_NO_NEIGH)
-            && found != i64::from(BPF_FIB_LKUP_RET_FRAG_NEEDED)
-        {
-            return None;
+        // `bpf_redirect_neigh` resolves an unknown neighbour.
+        if !is_resolved && found != i64::from(BPF_FIB_LKUP_RET_NO_NEIGH) {
+            return NO_ROUTE;
         }
-        (exit.source, exit.destination, exit.ingress) = (source, destination, ingress);
-        exit.tick = tick;
-        exit.interface = route.ifindex;
-        exit.neighbour.nh_family = u32::from(route.family);
+        (self.source, self.destination, self.ingress) = (source, destination, ingress);
+        self.tick = tick;
+        self.interface = route.ifindex;
+        self.link = link::flags_of(route.ifindex, UNKNOWN_LINK);
+        self.length = length.max(SHORT);
+        self.neighbour.nh_family = u32::from(route.family);
         // SAFETY: both unions start with the IPv4 address or hold the IPv6 one, and all of their bytes are set.
-        exit.neighbour.__bindgen_anon_1.ipv6_nh = unsafe { route.__bindgen_anon_4.ipv6_dst };
-        exit.addresses = [route.dmac, route.smac];
-        exit.is_resolved = is_resolved;
-        exit.is_direct = false;
-        Some(exit)
+        let [a, b, c, d] = unsafe { route.__bindgen_anon_4.ipv6_dst };
+        // Word by word: a copy of an array between maps becomes a call of `memmove`.
+        self.neighbour.__bindgen_anon_1.ipv6_nh = [a, b, c, d];
+        self.addresses = [route::halves(route.dmac), route::halves(route.smac)];
+        self.is_resolved = is_resolved;
+        self.is_direct = false;
+        FOUND
     }
 
+    /// Whether the programs can build the link's header themselves.
+    #[inline(always)]
+    pub(crate) fn is_known(&self) -> bool {
+        self.link != UNKNOWN_LINK
+    }
+
+    /// Transmits a copy of the frame on a known link. It is lost while the next hop is unresolved.
+    #[inline(always)]
+    pub(crate) fn send_clone(&self, ctx: &TcContext) {
+        if self.is_resolved || self.link & ETHERNET == 0 {
+            _ = ctx.store(0, &self.addresses, 0);
+            _ = ctx.clone_redirect(self.interface, 0);
+        }
+    }
+
+    /// Transmits the frame, which must have an Ethernet header whatever the link is.
     #[inline(always)]
     pub(crate) fn take(&mut self, ctx: &TcContext) -> i32 {
         if self.is_direct && ctx.store(0, &self.addresses, 0).is_ok() {
             // SAFETY: the helper has no preconditions; the kernel drops the packet if the interface is gone.
             return unsafe { bpf_redirect(self.interface, 0) as i32 };
         }
-        self.is_direct = self.is_resolved && is_ethernet(self.interface);
+        self.is_direct = self.is_resolved && self.link & ETHERNET != 0;
         let length = size_of::<Neighbour>() as i32;
         // SAFETY: the structure is as long as is said; the helper drops what it cannot send.
         unsafe { bpf_redirect_neigh(self.interface, &raw mut self.neighbour, length, 0) as i32 }
@@ -160,10 +211,10 @@ pub(crate) fn hop(ctx: &TcContext, packet: &Packet) -> Result<(), i64> {
         return Err(0);
     }
     if packet.is_ipv6() {
-        return ctx.store(IP + ip6::HOPS, &(ttl - 1), 0);
+        return ctx.store(packet.ip() + ip6::HOPS, &(ttl - 1), 0);
     }
     // The checksum is of 16-bit words: this one is time to live and protocol.
     let word = |ttl: u8| u64::from(u16::from_ne_bytes([ttl, packet.protocol()]));
-    ctx.l3_csum_replace(IP_CHECKSUM, word(ttl), word(ttl - 1), 2)?;
-    ctx.store(IP_TTL, &(ttl - 1), 0)
+    ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, word(ttl), word(ttl - 1), 2)?;
+    ctx.store(packet.ip() + IP_TTL, &(ttl - 1), 0)
 }

@@ -11,13 +11,13 @@ pub(crate) const IPPROTO_UDP: u8 = 17;
 pub(crate) const IPPROTO_SCTP: u8 = 132;
 /// Version 4 and a header of 20 bytes, without options.
 pub(crate) const PLAIN: u8 = 0x45;
-/// The IPv4 header follows the Ethernet header.
-pub(crate) const IP: usize = 14;
-/// Offset of the time to live; the protocol follows it.
-pub(crate) const IP_TTL: usize = IP + 8;
-pub(crate) const IP_CHECKSUM: usize = IP + 10;
+/// Its offset in the Ethernet header.
+pub(crate) const ETHER_TYPE: usize = 12;
+/// Offset of the time to live in the IPv4 header; the protocol follows it.
+pub(crate) const IP_TTL: usize = 8;
+pub(crate) const IP_CHECKSUM: usize = 10;
 /// Offset of the source's address; the destination's follows it.
-pub(crate) const IP_SOURCE: usize = IP + 12;
+pub(crate) const IP_SOURCE: usize = 12;
 pub(crate) const FIN: u8 = 0x01;
 pub(crate) const SYN: u8 = 0x02;
 pub(crate) const RST: u8 = 0x04;
@@ -26,6 +26,7 @@ pub(crate) const ACK: u8 = 0x10;
 pub(crate) const OFFSET: u16 = 0x1fff_u16.to_be();
 /// The bit there that says that it is not the last one.
 pub(crate) const MORE: u16 = 0x2000_u16.to_be();
+pub(crate) const DONT_FRAGMENT: u16 = 0x4000_u16.to_be();
 
 /// The IPv4 header.
 #[repr(C)]

@@ -18,14 +18,14 @@ pub(crate) const DESTINATION: usize = 24;
 /// Headers that may stand between it and what the packet carries.
 pub(crate) const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
-const FRAGMENT: u8 = 44;
+pub(crate) const FRAGMENT: u8 = 44;
 const AUTHENTICATION: u8 = 51;
 const OPTIONS: u8 = 60;
 /// Most of them that are passed over; senders use one or two.
 const HEADERS: u32 = 5;
 /// Bits of a fragment's place in the datagram, in units of eight bytes, and the one that says that it is
 /// not the last.
-const OFFSET: u16 = 0xfff8_u16.to_be();
+pub(crate) const OFFSET: u16 = 0xfff8_u16.to_be();
 const MORE: u16 = 1_u16.to_be();
 
 /// The fixed header.

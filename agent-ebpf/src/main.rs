@@ -8,7 +8,7 @@
 //! ([`policy`]), and let clients outside reach Services ([`uplink`]), and those in pods whose sockets are not
 //! this node's ([`cluster_ip`]). What does not get through is
 //! counted, and told to the agent ([`drops`]), and so is every connection while somebody follows them ([`events`]).
-//! The TC programs share one parser ([`packet`]) and the modules [`nat`], [`deliver`] and [`exit`].
+//! The TC programs share one parser ([`packet`]) and the modules [`nat`], [`deliver`], [`exit`], [`link`] and [`mtu`].
 //! Who reacts next: the kernel's network stack. They need
 //! Linux 6.1 and keep working while no agent runs.
 #![no_std]
@@ -24,17 +24,21 @@
 #[macro_use]
 mod log;
 mod alias;
+mod announce;
 mod choice;
 mod cidr;
 mod cluster_ip;
 mod deliver;
+mod dns;
 mod drops;
 mod events;
 mod exit;
 mod flows;
 mod ip;
 mod ip6;
+mod link;
 mod maps;
+mod mtu;
 mod nat;
 mod packet;
 mod pod;
@@ -45,9 +49,10 @@ mod socket;
 mod uplink;
 mod zero;
 
-use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_UNSPEC};
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
+use pintle_ebpf_abi::link::{CLOSED, KERNEL};
 use pintle_ebpf_abi::{INSIDE, OF_POD, OUTSIDE};
 
 use packet::{ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
@@ -147,6 +152,8 @@ pub fn pod_egress(ctx: TcContext) -> i32 {
     let verdict = noted(&ctx, pod_packets(skb, packet) as u32) as i32;
     if verdict == TC_ACT_UNSPEC && packet.is(TO_POD) {
         pod_departures(skb, packet)
+    } else if verdict >= mtu::TOO_BIG {
+        mtu::handle(skb, packet, verdict)
     } else {
         verdict
     }
@@ -216,12 +223,24 @@ fn pod_translated(skb: *mut __sk_buff, packet: &Packet) -> i32 {
     go_on(nat::reverse(&TcContext::new(skb), packet, OF_POD))
 }
 
-/// What comes in over the interface with the node's address.
+/// What comes in over one of the host's links.
 #[classifier]
 pub fn uplink_ingress(ctx: TcContext) -> i32 {
     let skb = ctx.skb.skb;
     let packet = &mut Packet::empty();
-    packet.parse(&ctx);
+    packet.parse_on(&ctx, link::flags(&ctx));
+    if announce::may_concern(packet) {
+        let verdict = announce::announce_ingress(skb);
+        if verdict != TC_ACT_UNSPEC {
+            return verdict;
+        }
+    }
+    if packet.link & CLOSED != 0 && link::closed_link_drops(skb, packet) != 0 {
+        return TC_ACT_SHOT;
+    }
+    if packet.link & KERNEL != 0 && packet.is(TO_POD | TO_CLUSTER_IP) {
+        return TC_ACT_UNSPEC;
+    }
     let scope = if packet.is(TO_CLUSTER_IP) {
         INSIDE
     } else {
@@ -242,11 +261,14 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
         uplink_packets(skb, packet, noted(&ctx, u32::from(scope)))
     };
     let verdict = noted(&ctx, verdict as u32) as i32;
+    if verdict >= mtu::TOO_BIG {
+        return mtu::handle(skb, packet, verdict);
+    }
     if verdict != uplink::NEEDS_POLICY {
         return verdict;
     }
     // Policies apply to the translated headers.
-    packet.parse(&ctx);
+    packet.parse_on(&ctx, packet.link);
     pod_admissions(skb, packet)
 }
 
@@ -273,12 +295,11 @@ fn uplink_packets(skb: *mut __sk_buff, packet: &Packet, scope: u32) -> i32 {
 /// What goes out over it.
 #[classifier]
 pub fn uplink_egress(ctx: TcContext) -> i32 {
-    exit::note_ethernet(&ctx);
     if maps::is_quiet() {
         return TC_ACT_UNSPEC;
     }
     let packet = &mut Packet::empty();
-    packet.parse(&ctx);
+    packet.parse_on(&ctx, link::flags(&ctx));
     translated(ctx.skb.skb, packet)
 }
 

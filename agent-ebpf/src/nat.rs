@@ -13,7 +13,7 @@ use pintle_ebpf_abi::{Flow, FlowKey, FragmentKey, Reason, THROUGH};
 use crate::alias::{self, NOBODY};
 use crate::drops::shot_unseen;
 use crate::flows::goes_on;
-use crate::ip::{IP, IP_CHECKSUM, IP_SOURCE, IPPROTO_UDP, difference};
+use crate::ip::{IP_CHECKSUM, IP_SOURCE, IPPROTO_UDP, difference};
 use crate::packet::{FRAGMENT, HAS_TRANSPORT, LATER_FRAGMENT, Packet, VALID_LENGTH, is_elsewhere};
 use crate::route::words;
 use crate::{ip6, maps};
@@ -34,17 +34,18 @@ pub(crate) fn key(ctx: &TcContext, packet: &Packet) -> Option<FlowKey> {
     let mut key = packet.key;
     if packet.is_ipv6() {
         if key.destination == NOBODY {
-            key.destination = alias::client(&ip6::address(ctx, IP + ip6::DESTINATION)?)?;
+            key.destination = alias::client(&ip6::address(ctx, packet.ip() + ip6::DESTINATION)?)?;
         }
         if key.source == NOBODY {
-            key.source = alias::client(&ip6::address(ctx, IP + ip6::SOURCE)?).unwrap_or(NOBODY);
+            key.source =
+                alias::client(&ip6::address(ctx, packet.ip() + ip6::SOURCE)?).unwrap_or(NOBODY);
         }
     }
     if packet.is(FRAGMENT) {
         let datagram = FragmentKey {
             source: if packet.is_ipv6() {
                 // A new client gets its alias between the first fragment and the second.
-                alias::hash(&ip6::address(ctx, IP + ip6::SOURCE)?) as u32
+                alias::hash(&ip6::address(ctx, packet.ip() + ip6::SOURCE)?) as u32
             } else {
                 key.source
             },
@@ -94,25 +95,26 @@ pub(crate) fn translate(
 ) -> Result<(), i64> {
     let is_ipv6 = packet.is_ipv6();
     let addresses = if is_ipv6 {
-        u64::from(readdress6(ctx, flow)?)
+        u64::from(readdress6(ctx, packet, flow)?)
     } else {
         let addresses = u64::from(difference([
             (key.source, flow.source),
             (key.destination, flow.destination),
         ]));
-        ctx.l3_csum_replace(IP_CHECKSUM, 0, addresses, 0)?;
-        ctx.store(IP_SOURCE, &[flow.source, flow.destination], 0)?;
+        ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, 0, addresses, 0)?;
+        ctx.store(packet.ip() + IP_SOURCE, &[flow.source, flow.destination], 0)?;
         addresses
     };
     if packet.is(LATER_FRAGMENT) {
         return Ok(());
     }
     let start = packet.transport();
-    let (checksum, mangled) = if packet.is_tcp() {
-        (start + TCP_CHECKSUM, 0)
+    let checksum = checksum_offset(packet);
+    let mangled = if packet.is_tcp() {
+        0
     } else {
         // A datagram without a checksum stays without.
-        (start + UDP_CHECKSUM, u64::from(BPF_F_MARK_MANGLED_0))
+        u64::from(BPF_F_MARK_MANGLED_0)
     };
     let flags = mangled | u64::from(BPF_F_PSEUDO_HDR);
     ctx.l4_csum_replace(checksum, 0, addresses, flags)?;
@@ -130,16 +132,27 @@ pub(crate) fn translate(
     ctx.store(start, &[flow.source_port, flow.destination_port], 0)
 }
 
+/// The offset of the TCP or UDP checksum in the frame.
+#[inline(always)]
+pub(crate) fn checksum_offset(packet: &Packet) -> usize {
+    let field = if packet.is_tcp() {
+        TCP_CHECKSUM
+    } else {
+        UDP_CHECKSUM
+    };
+    packet.transport() + field
+}
+
 /// Replaces the addresses of an IPv6 packet, and answers by what that changes sums.
 #[inline(always)]
-fn readdress6(ctx: &TcContext, flow: &Flow) -> Result<u32, i64> {
+fn readdress6(ctx: &TcContext, packet: &Packet, flow: &Flow) -> Result<u32, i64> {
     let source = alias::address(flow.source).ok_or(0)?;
     let destination = alias::address(flow.destination).ok_or(0)?;
-    let before: [u32; 8] = ctx.load(IP + ip6::SOURCE)?;
+    let before: [u32; 8] = ctx.load(packet.ip() + ip6::SOURCE)?;
     let [a, b, c, d] = words(source);
     let [e, f, g, h] = words(destination);
     let after = [a, b, c, d, e, f, g, h];
-    ctx.store(IP + ip6::SOURCE, &after, 0)?;
+    ctx.store(packet.ip() + ip6::SOURCE, &after, 0)?;
     Ok(difference6(&before, &after))
 }
 

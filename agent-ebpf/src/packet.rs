@@ -6,13 +6,13 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::link::{ETHERNET, PLAIN};
 use pintle_ebpf_abi::{FIRST_PORT, FlowKey};
 
 use crate::alias::{self, NOBODY};
 use crate::cidr::{CLUSTER_IPS, CLUSTER_IPS_6, POD_IPS, POD_IPS_6, contains, contains_6};
 use crate::ip::{
-    self, ETH_P_IP, IP, IPPROTO_ICMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET,
-    ether_type,
+    self, ETH_P_IP, IPPROTO_ICMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET, ether_type,
 };
 use crate::ip6::{self, ETH_P_IPV6, IPPROTO_ICMPV6};
 use crate::zero::zeroed;
@@ -47,11 +47,12 @@ const ECHO: u8 = 8;
 /// The first ICMPv6 type that is not an error.
 const INFORMATIONAL: u8 = 128;
 /// Bytes of the shortest transport header with ports.
-const UDP_HEADER: usize = 8;
+pub(crate) const UDP_HEADER: usize = 8;
 /// The first byte of 127.0.0.0/8.
 const LOOPBACK_NETWORK: u8 = 127;
-/// `skb->pkt_type` of frames for another host.
-const PACKET_OTHERHOST: u32 = 3;
+/// `skb->pkt_type` of frames for this host, and for another.
+pub(crate) const PACKET_HOST: u32 = 0;
+pub(crate) const PACKET_OTHERHOST: u32 = 3;
 
 /// The headers of a packet. At most 32 bytes, the least stack that Linux 6.1 charges a program anyway.
 #[repr(C)]
@@ -65,7 +66,10 @@ pub(crate) struct Packet {
     pub(crate) ttl: u8,
     /// The TCP flags, the ICMP type or the type of the first SCTP chunk.
     pub(crate) control: u8,
-    padding: u16,
+    /// The length that an MTU limits: of the IP packet, or of the longest segment of a GSO packet.
+    pub(crate) length: u16,
+    /// The flags of the link that it is on.
+    pub(crate) link: u32,
 }
 
 /// The start of a TCP header.
@@ -81,13 +85,14 @@ struct Tcp {
 /// A global function: the verifier checks it once, instead of following each of its paths through the caller.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn parse_packet(skb: *mut __sk_buff, packet: *mut Packet) -> u32 {
+extern "C" fn parse_packet(skb: *mut __sk_buff, packet: *mut Packet, link: u32) -> u32 {
     // SAFETY: the only caller passes a `&mut Packet`. The verifier assumes that it may be null.
     let Some(packet) = (unsafe { packet.as_mut() }) else {
         return 0;
     };
     let ctx = TcContext::new(skb);
     *packet = Packet::empty();
+    packet.link = link;
     let protocol = ether_type(&ctx);
     let parsed = if protocol == ETH_P_IP {
         packet.ipv4(&ctx)
@@ -102,6 +107,7 @@ extern "C" fn parse_packet(skb: *mut __sk_buff, packet: *mut Packet) -> u32 {
     {
         packet.flags |= HAS_TRANSPORT;
     }
+    packet.measure(&ctx);
     0
 }
 
@@ -110,13 +116,31 @@ impl Packet {
     #[inline(always)]
     pub(crate) fn empty() -> Self {
         // SAFETY: all fields are integers.
-        unsafe { zeroed::<Self, 7>() }
+        unsafe { zeroed::<Self, 8>() }
     }
 
-    /// Reads the headers as they are now.
+    /// Reads the headers as they are now, on a pod's interface.
     #[inline(always)]
     pub(crate) fn parse(&mut self, ctx: &TcContext) {
-        parse_packet(ctx.skb.skb, self);
+        self.parse_on(ctx, PLAIN);
+    }
+
+    /// The same on a link with these flags.
+    #[inline(always)]
+    pub(crate) fn parse_on(&mut self, ctx: &TcContext, link: u32) {
+        parse_packet(ctx.skb.skb, self, link);
+    }
+
+    #[inline(always)]
+    pub(crate) fn has_ethernet(&self) -> bool {
+        self.ip() != 0
+    }
+
+    /// The offset of the IP header in the frame.
+    #[inline(always)]
+    pub(crate) fn ip(&self) -> usize {
+        // SAFETY: it points into `self`. Volatile keeps the compiler from saving each derived offset on the stack.
+        (unsafe { (&raw const self.link).read_volatile() } & ETHERNET) as usize
     }
 
     /// Whether any of these flags is set.
@@ -175,7 +199,7 @@ impl Packet {
     #[inline(always)]
     fn ipv4(&mut self, ctx: &TcContext) -> Option<usize> {
         self.flags = IPV4;
-        let (header, start) = ip::header(ctx, IP)?;
+        let (header, start) = ip::header(ctx, self.ip())?;
         // No host has such an address, and the maps would take it for an IPv6 one.
         if alias::is_of_ipv6(header.source) || alias::is_of_ipv6(header.destination) {
             return None;
@@ -195,7 +219,7 @@ impl Packet {
         self.set(TO_CLUSTER_IP, contains(&CLUSTER_IPS, header.destination));
         self.set(MORE_FRAGMENTS, header.fragment & MORE != 0);
         self.set(LATER_FRAGMENT, header.fragment & OFFSET != 0);
-        self.check_length(ctx, IP, header.length, start);
+        self.check_length(ctx, self.ip(), header.length, start);
         Some(start)
     }
 
@@ -203,7 +227,7 @@ impl Packet {
     #[inline(always)]
     fn ipv6(&mut self, ctx: &TcContext) -> Option<usize> {
         self.flags = IPV6;
-        let header = ip6::header(ctx, IP)?;
+        let header = ip6::header(ctx, self.ip())?;
         let (source, destination) = (&header.source, &header.destination);
         if ip6::is_loopback(destination) {
             return None;
@@ -219,20 +243,19 @@ impl Packet {
         self.set(FROM_POD, contains_6(&POD_IPS_6, source));
         self.set(TO_POD, contains_6(&POD_IPS_6, destination));
         self.set(TO_CLUSTER_IP, contains_6(&CLUSTER_IPS_6, destination));
-        let payload = ip6::payload(ctx, IP, header.next)?;
+        let payload = ip6::payload(ctx, self.ip(), header.next)?;
         self.key.protocol = u32::from(payload.protocol);
         self.id = payload.id;
         self.set(MORE_FRAGMENTS, payload.has_more);
         self.set(LATER_FRAGMENT, payload.is_rest);
-        self.check_length(ctx, IP + ip6::HEADER, header.length, payload.start);
+        self.check_length(ctx, self.ip() + ip6::HEADER, header.length, payload.start);
         Some(payload.start)
     }
 
     /// Sets [`VALID_LENGTH`], given the IP header's big-endian `length`, which counts from the offset `from`.
     #[inline(always)]
     fn check_length(&mut self, ctx: &TcContext, from: usize, length: u16, transport: usize) {
-        // SAFETY: the context is valid for the whole program.
-        let is_gso = unsafe { (*ctx.skb.skb).gso_size } != 0;
+        let is_gso = gso_size(ctx) != 0;
         let frame = ctx.len() as usize;
         // As the kernel's `iph_totlen` does.
         let end = if length == 0 && is_gso {
@@ -249,6 +272,17 @@ impl Packet {
         self.set(VALID_LENGTH, has_ports && end <= frame);
     }
 
+    /// Sets `length`, which so far holds that of the transport header.
+    #[inline(always)]
+    fn measure(&mut self, ctx: &TcContext) {
+        let mut end = ctx.len() as usize;
+        let segment = gso_size(ctx) as usize;
+        if segment != 0 {
+            end = end.min(self.transport() + usize::from(self.length) + segment);
+        }
+        self.length = end.wrapping_sub(self.ip()).min(u16::MAX.into()) as u16;
+    }
+
     /// `None`: the header is truncated.
     #[inline(always)]
     fn read_transport(&mut self, ctx: &TcContext, start: usize) -> Option<()> {
@@ -256,10 +290,12 @@ impl Packet {
             return Some(());
         }
         self.transport = start as u16;
+        self.length = UDP_HEADER as u16;
         let ports = match self.protocol() {
             IPPROTO_TCP => {
                 let tcp: Tcp = ctx.load(start).ok()?;
                 self.control = tcp.flags;
+                self.length = u16::from(tcp.offset >> 4) * 4;
                 tcp.ports
             }
             IPPROTO_UDP => ctx.load(start).ok()?,
@@ -287,6 +323,13 @@ impl Packet {
         self.set(ICMP_ERROR, is_error(self.control) && !self.is(FRAGMENT));
         Some(())
     }
+}
+
+/// The payload of each segment of a GSO packet; 0 for other packets.
+#[inline(always)]
+pub(crate) fn gso_size(ctx: &TcContext) -> u32 {
+    // SAFETY: the context is valid for the whole program.
+    unsafe { (*ctx.skb.skb).gso_size }
 }
 
 /// Whether the frame is for another host, or for a VLAN interface, which sees it later.

@@ -15,13 +15,12 @@ use pintle_ebpf_abi::{FlowKey, LIMITED, OVERLAY_PORT, Reason};
 
 use crate::deliver::enter;
 use crate::drops::{addresses, shot, shot_unseen};
-use crate::ip::{IPPROTO_UDP, ether_type};
+use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
 use crate::packet::{HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet};
 use crate::policy::{Subject, Way, is_isolated, node, permits};
 use crate::{events, maps, uplink};
 
 const ETH_P_ARP: u32 = 0x0806_u16.to_be() as u32;
-const ETHER_TYPE: usize = 12;
 
 #[inline(always)]
 pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {

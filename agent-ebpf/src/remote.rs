@@ -17,6 +17,7 @@ use aya_ebpf::bindings::bpf_check_mtu_flags::BPF_MTU_CHK_SEGS;
 use aya_ebpf::helpers::generated::bpf_check_mtu;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::LIMITED;
+use pintle_ebpf_abi::link::KERNEL;
 
 use crate::exit::{Exit, hop};
 use crate::packet::{FRAGMENT, FROM_POD, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
@@ -47,10 +48,7 @@ pub(crate) fn arrive(ctx: &TcContext, packet: &Packet) -> i32 {
     }
     // On the host side are its limits, its policies, and what translates answers.
     let is_straight = pod.flags & LIMITED == 0 && !is_isolated && !packet.may_be_reply();
-    if !is_straight && !fits(ctx, pod.ifindex) {
-        return TC_ACT_OK;
-    }
-    deliver::enter(ctx, pod, is_straight)
+    deliver::from_link(ctx, packet, pod, is_straight)
 }
 
 /// Whether an address is this node's, or a pod's of this node.
@@ -72,7 +70,7 @@ pub(crate) fn leave(ctx: &TcContext, packet: &Packet) -> i32 {
     let Some(exit) = Exit::resolved(ctx, packet) else {
         return TC_ACT_OK;
     };
-    if !fits(ctx, exit.interface) || hop(ctx, packet).is_err() {
+    if exit.link & KERNEL != 0 || !fits(ctx, exit.interface) || hop(ctx, packet).is_err() {
         return TC_ACT_OK;
     }
     exit.take(ctx)

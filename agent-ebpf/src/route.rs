@@ -8,7 +8,6 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::Address6;
 
-use crate::ip::IP;
 use crate::packet::Packet;
 use crate::zero::zeroed;
 use crate::{alias, ip6};
@@ -16,12 +15,13 @@ use crate::{alias, ip6};
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 
-/// An empty request. The lookups fill it in place, since a copy would take as much stack again.
+/// A request for a packet of `length` bytes. The lookups fill it in place, since a copy would take as much stack again.
 #[inline(always)]
-pub(crate) fn request(ingress: u32) -> Route {
+pub(crate) fn request(ingress: u32, length: u16) -> Route {
     // SAFETY: zeros are valid for all of its fields.
     let mut route = unsafe { zeroed::<Route, 16>() };
     route.ifindex = ingress;
+    route.__bindgen_anon_1.tot_len = length;
     route
 }
 
@@ -50,8 +50,8 @@ pub(crate) fn find<C: EbpfContext>(
 pub(crate) fn of(ctx: &TcContext, route: &mut Route, packet: &Packet) -> Option<i64> {
     if packet.is_ipv6() {
         route.family = AF_INET6;
-        route.__bindgen_anon_3.ipv6_src = ctx.load(IP + ip6::SOURCE).ok()?;
-        route.__bindgen_anon_4.ipv6_dst = ctx.load(IP + ip6::DESTINATION).ok()?;
+        route.__bindgen_anon_3.ipv6_src = ctx.load(packet.ip() + ip6::SOURCE).ok()?;
+        route.__bindgen_anon_4.ipv6_dst = ctx.load(packet.ip() + ip6::DESTINATION).ok()?;
     } else {
         route.family = AF_INET;
         route.__bindgen_anon_3.ipv4_src = packet.key.source;
@@ -70,4 +70,10 @@ fn ask<C: EbpfContext>(ctx: &C, route: &mut Route) -> i64 {
 pub(crate) fn words(address: Address6) -> [u32; 4] {
     let Address6 { a, b, c, d } = address;
     [a, b, c, d]
+}
+
+/// A MAC address as 16-bit words.
+#[inline(always)]
+pub(crate) fn halves([a, b, c, d, e, f]: [u8; 6]) -> [u16; 3] {
+    [[a, b], [c, d], [e, f]].map(u16::from_ne_bytes)
 }

@@ -23,7 +23,7 @@
 //! goes out again does so before it costs a packet's memory, where the interface's driver can
 //! ([`xdp`]); what reaches a pod has to meet its policies like anything else.
 //! ICMP errors about such packets ([`icmp`](crate::nat::icmp)) go the same ways, or a smaller MTU on the path would be
-//! known to nobody.
+//! known to nobody. A packet that exceeds the MTU of this node's own route goes to [`mtu`](crate::mtu).
 //!
 //! Where there is no endpoint on this node, but on others, and connections are to stay here, nobody answers, as with
 //! kube-proxy: a client then tries the next node, which a refusal would keep it from.
@@ -34,22 +34,24 @@
 
 pub(crate) mod xdp;
 
-use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY};
+use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_REDIRECT};
 use aya_ebpf::helpers::generated::bpf_redirect_neigh;
 use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::link::EXCLUDED;
 use pintle_ebpf_abi::{
     DIRECT, Flow, FlowKey, HASHED, INSIDE, LIMITED, Pod, Reason, THROUGH, UNTOUCHED,
 };
 
 use crate::drops::{shot, shot_unseen};
-use crate::exit::{Exit, hop};
+use crate::exit::{Exit, FOUND, SHORT, hop};
 use crate::flows::{self, ANY_PORT, choose, frontend, goes_on, silence};
-use crate::ip::{IP, opens};
+use crate::ip::opens;
 use crate::maps::{Asker, OF_OTHERS};
+use crate::mtu::TOO_BIG;
 use crate::nat::icmp::Quoted;
 use crate::packet::Packet;
 use crate::policy::is_isolated;
-use crate::{alias, cidr, deliver, events, ip6, maps, nat};
+use crate::{alias, announce, cidr, deliver, events, ip6, link, maps, nat};
 
 /// In place of a verdict: the packet is translated and for an isolated pod, so [`deliver::admit`] decides.
 pub(crate) const NEEDS_POLICY: i32 = TC_ACT_RECLASSIFY;
@@ -66,13 +68,18 @@ pub(crate) fn ingress(ctx: &TcContext, packet: &Packet, scope: u8) -> i32 {
         known => match open(ctx, packet, &mut key, scope, known) {
             Opened::Yes(flow) => flow,
             Opened::NotOurs => return TC_ACT_OK,
+            Opened::Draining => return TC_ACT_REDIRECT,
             Opened::No(reason) => return shot(reason, &key, 0, 0),
         },
     };
+    let found = find_exit(ctx, &flow, packet.length);
+    if found >= TOO_BIG {
+        return found;
+    }
     if flow.flags & UNTOUCHED == 0 && nat::translate(ctx, packet, &key, &flow).is_err() {
         return shot_unseen(Reason::Unwritable);
     }
-    dispatch(ctx, packet, &flow)
+    dispatch(ctx, packet, &flow, found)
 }
 
 /// What comes in by ICMP: an error about a packet that was translated goes to who sent that packet.
@@ -87,37 +94,50 @@ pub(crate) fn pass_on(ctx: &TcContext, packet: &Packet) -> i32 {
     if flow.flags & UNTOUCHED == 0 && quoted.translate(ctx, packet, &flow).is_err() {
         return shot_unseen(Reason::Unwritable);
     }
-    dispatch(ctx, packet, &flow)
+    dispatch(ctx, packet, &flow, find_exit(ctx, &flow, SHORT))
 }
 
-/// Sends a translated packet where its flow goes.
+/// [`Exit::find`] for a flow that leaves the node again.
 #[inline(always)]
-fn dispatch(ctx: &TcContext, packet: &Packet, flow: &Flow) -> i32 {
+fn find_exit(ctx: &TcContext, flow: &Flow, length: u16) -> i32 {
+    if flow.flags & THROUGH == 0 {
+        return FOUND;
+    }
+    Exit::find(ctx, flow.source, flow.destination, length)
+}
+
+/// Sends a translated packet where its flow goes. `found` is the result of [`find_exit`].
+#[inline(always)]
+fn dispatch(ctx: &TcContext, packet: &Packet, flow: &Flow, found: i32) -> i32 {
     if flow.flags & THROUGH != 0 {
-        return forward(ctx, packet, flow);
+        return forward(ctx, packet, flow, found);
     }
     match maps::pod(flow.destination) {
         // Those that others have connected have no interface here.
         Some(Pod { ifindex: 0, .. }) | None => TC_ACT_OK,
         Some(pod) if is_isolated(pod) => NEEDS_POLICY,
-        Some(pod) => deliver::enter(ctx, pod, pod.flags & LIMITED == 0),
+        Some(pod) => deliver::from_link(ctx, packet, pod, pod.flags & LIMITED == 0),
     }
 }
 
 /// Sends a packet out again, with this node as one on the way.
 #[inline(always)]
-fn forward(ctx: &TcContext, packet: &Packet, flow: &Flow) -> i32 {
+fn forward(ctx: &TcContext, packet: &Packet, flow: &Flow, found: i32) -> i32 {
     if hop(ctx, packet).is_err() {
         return shot_unseen(Reason::Expired);
     }
-    if let Some(exit) = Exit::of(ctx, flow.source, flow.destination) {
-        return exit.take(ctx);
-    }
-    if maps::is_own(flow.destination) {
+    if found != FOUND && maps::is_own(flow.destination) {
         return TC_ACT_OK;
     }
-    // SAFETY: the context is valid for the whole program.
-    let uplink = unsafe { (*ctx.skb.skb).ifindex };
+    if !link::ensure_ethernet(ctx, packet) {
+        return shot_unseen(Reason::Unwritable);
+    }
+    if found == FOUND
+        && let Some(exit) = Exit::slot(flow.source, flow.destination)
+    {
+        return exit.take(ctx);
+    }
+    let uplink = link::index(ctx);
     // SAFETY: without parameters the helper asks the routes itself; it drops what it cannot send.
     unsafe { bpf_redirect_neigh(uplink, core::ptr::null_mut(), 0, 0) as i32 }
 }
@@ -143,7 +163,12 @@ pub(crate) fn answer(ctx: &TcContext, packet: &Packet) -> i32 {
     let Some(flow) = maps::flow(&key, OF_OTHERS) else {
         return TC_ACT_OK;
     };
-    let Some(exit) = Exit::of(ctx, flow.source, flow.destination) else {
+    let length = if own.is_some() { packet.length } else { SHORT };
+    let found = Exit::find(ctx, flow.source, flow.destination, length);
+    if found >= TOO_BIG {
+        return found;
+    }
+    let (FOUND, Some(exit)) = (found, Exit::slot(flow.source, flow.destination)) else {
         // The stack says why, or `nat::reverse` sees it.
         return TC_ACT_OK;
     };
@@ -161,6 +186,8 @@ enum Opened {
     Yes(Flow),
     /// The node's stack takes it, and refuses what is for nobody.
     NotOurs,
+    /// It is redirected to the address's previous holder.
+    Draining,
     /// Nobody is to answer.
     No(Reason),
 }
@@ -168,11 +195,11 @@ enum Opened {
 /// Who asks, by the address alone: each node has another alias for one of IPv6. A client of that gets one
 /// here, and keeps it as long as his connections are remembered.
 #[inline(always)]
-fn client_of(ctx: &TcContext, key: &mut FlowKey) -> Option<u64> {
+fn client_of(ctx: &TcContext, packet: &Packet, key: &mut FlowKey) -> Option<u64> {
     if !alias::is_of_ipv6(key.destination) {
         return Some(u64::from(key.source));
     }
-    let address = ip6::address(ctx, IP + ip6::SOURCE)?;
+    let address = ip6::address(ctx, packet.ip() + ip6::SOURCE)?;
     key.source = alias::give_client(&address)?;
     Some(alias::hash(&address))
 }
@@ -211,6 +238,20 @@ pub extern "C" fn is_returned(flags: u32, client: u32, at: u32) -> u32 {
     u32::from(is_secondary && !maps::is_own(at))
 }
 
+/// 1 if the client may open no connection over a link with these flags. A global function, like the next one.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_excluded(link: u32, scope: u32, client: u32) -> u32 {
+    u32::from(link & EXCLUDED != 0 && scope != u32::from(INSIDE) && !maps::is_peer(client))
+}
+
+/// 1 if the backend is a pod of this node, or at any of the node's addresses.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_local_backend(backend: u32, node: u32) -> u32 {
+    u32::from(backend == node || maps::pod(backend).is_some() || maps::is_own(backend))
+}
+
 /// A packet of no known connection, or one that opens a known one again.
 #[inline(always)]
 fn open(
@@ -224,10 +265,16 @@ fn open(
     let Some(mut frontend) = frontend(key, scope) else {
         return Opened::NotOurs;
     };
+    if is_excluded(packet.link, scope.into(), key.source) != 0 {
+        return Opened::NotOurs;
+    }
     frontend.flags = own_flags(frontend.flags, frontend.count);
     if packet.is_tcp() && !opens(flags) {
         if maps::is_own(key.destination) {
             return Opened::NotOurs;
+        }
+        if announce::announce_drain(ctx.skb.skb) == TC_ACT_REDIRECT {
+            return Opened::Draining;
         }
         // Of a connection that is forgotten, or that came by way of another node. With direct server return its
         // endpoint knows it, and is found again; else none does.
@@ -235,7 +282,7 @@ fn open(
             frontend.count = 0;
         }
     }
-    let Some(client) = client_of(ctx, key) else {
+    let Some(client) = client_of(ctx, packet, key) else {
         return Opened::No(Reason::NoPort);
     };
     let key = &*key;
@@ -260,18 +307,19 @@ fn open(
     if scope == INSIDE {
         maps::end_quiet();
     }
-    let is_here = backend.address == node || maps::pod(backend.address).is_some();
+    let is_here = is_local_backend(backend.address, node) != 0;
     let (source, flags) = if is_here {
         (key.source, 0)
     } else {
         let exit = Exit::of(ctx, node, backend.address);
-        match exit.and_then(|exit| maps::overlay(exit.interface, backend.address)) {
-            // Its node sends answers the way that packets come there.
-            Some(name) => (name, THROUGH),
-            None if frontend.flags & DIRECT != 0 && may_leave(key.source, key.destination) != 0 => {
-                (key.source, THROUGH | UNTOUCHED)
-            }
-            None => (node, THROUGH),
+        let interface = exit.map_or(u32::MAX, |exit| exit.interface);
+        if frontend.flags & DIRECT != 0
+            && may_leave(key.source, key.destination) != 0
+            && link::allows_dsr(packet.link, interface, backend.address) != 0
+        {
+            (key.source, THROUGH | UNTOUCHED)
+        } else {
+            (link::snat_source(interface, backend.address, node), THROUGH)
         }
     };
     if flags & UNTOUCHED != 0 {

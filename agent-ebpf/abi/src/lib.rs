@@ -29,7 +29,7 @@ pub const VERSION: u32 = 10;
 /// namespaces are whose. Programs of before and after an upgrade use them at the same time. What they
 /// hold must mean the same beside any other map, so no number of a rule set is in them; those of services
 /// follow from their names.
-pub const LASTING: [(&str, u32); 20] = [
+pub const LASTING: [(&str, u32); 23] = [
     (map::PEERS, 1),
     (map::UDP_FLOWS, 1),
     (map::CONNECTED, 1),
@@ -50,6 +50,9 @@ pub const LASTING: [(&str, u32); 20] = [
     (map::LOADS, 3),
     (map::AFFINITIES, 1),
     (map::QUIET, 1),
+    (announce::ANNOUNCED, 1),
+    (announce::VOTER, 1),
+    (announce::BALLOTS, 1),
 ];
 
 /// Folder of the [`LASTING`] maps, below that of an instance.
@@ -443,6 +446,9 @@ macro_rules! entry {
         }
     };
 }
+
+pub mod announce;
+pub mod link;
 
 /// Who gives an [`alias`], and to whom.
 #[repr(u8)]

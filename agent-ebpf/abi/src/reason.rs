@@ -48,6 +48,8 @@ reasons! {
     Unwritable = 11, "unwritable", "failed to rewrite the packet's addresses";
     NoLocalEndpoints = 12, "no-local-endpoints", "the Service has no endpoint on this node, and its traffic policy is Local";
     OfLink = 13, "of-link", "link-scoped IPv6 traffic of a pod";
+    ClosedInterface = 14, "closed-interface", "traffic for a pod, a ClusterIP or VXLAN arrived on an interface in closeInterfaces";
+    TooBig = 15, "too-big", "the packet exceeds the MTU of its route, and cannot be fragmented";
 }
 
 impl Reason {

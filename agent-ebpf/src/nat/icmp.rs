@@ -6,17 +6,18 @@
 
 use aya_ebpf::bindings::BPF_F_PSEUDO_HDR;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::{Flow, FlowKey};
+use pintle_ebpf_abi::{Flow, FlowKey, THROUGH};
 
 use super::keep_sum;
 use crate::alias;
-use crate::ip::{Header, IP, IP_CHECKSUM, IP_SOURCE, IPPROTO_TCP, IPPROTO_UDP, PLAIN, difference};
+use crate::ip::{Header, IP_CHECKSUM, IP_SOURCE, IPPROTO_TCP, IPPROTO_UDP, PLAIN, difference};
 use crate::ip6;
 use crate::packet::{ICMP_ERROR, Packet, is_elsewhere};
 use crate::route::words;
 
+// Offsets count from the IP header.
 /// The ICMP header: type, code, checksum and four bytes that depend on the type.
-const ICMP: usize = IP + 20;
+const ICMP: usize = 20;
 const CHECKSUM: usize = ICMP + 2;
 const UNREACHABLE: u8 = 3;
 const TIME_EXCEEDED: u8 = 11;
@@ -28,12 +29,12 @@ const QUOTED_SOURCE: usize = QUOTED + 12;
 const QUOTED_PORTS: usize = QUOTED + 20;
 
 /// The same of IPv6; the header has no checksum, and eight bytes more are quoted there too.
-const ICMP_6: usize = IP + ip6::HEADER;
+const ICMP_6: usize = ip6::HEADER;
 const UNREACHABLE_6: u8 = 1;
 const BAD_PARAMETER_6: u8 = 4;
 const QUOTED_6: usize = ICMP_6 + 8;
-/// Bytes of the hop-by-hop header that a quoted BIG TCP packet may have.
-const JUMBO_HEADER: usize = 8;
+/// Bytes of the hop-by-hop header that a quoted BIG TCP packet may have, and of a fragment header.
+const EXTENSION: usize = 8;
 
 /// An error and the packet it is about.
 pub(crate) struct Quoted {
@@ -54,15 +55,16 @@ impl Quoted {
             return Self::read6(ctx, packet);
         }
         let is_quoting = matches!(packet.control, UNREACHABLE | TIME_EXCEEDED | BAD_PARAMETER);
-        if packet.transport() != ICMP || !is_quoting {
+        if packet.transport() != packet.ip() + ICMP || !is_quoting {
             return None;
         }
-        let quoted: Header = ctx.load(QUOTED).ok()?;
+        let quoted: Header = ctx.load(packet.ip() + QUOTED).ok()?;
         let is_known = quoted.protocol == IPPROTO_TCP || quoted.protocol == IPPROTO_UDP;
         if quoted.version != PLAIN || !is_known {
             return None;
         }
-        let [source_port, destination_port]: [u16; 2] = ctx.load(QUOTED_PORTS).ok()?;
+        let [source_port, destination_port]: [u16; 2] =
+            ctx.load(packet.ip() + QUOTED_PORTS).ok()?;
         Some(Self {
             answer: FlowKey {
                 source: quoted.destination,
@@ -71,7 +73,7 @@ impl Quoted {
                 destination_port: source_port,
                 protocol: u32::from(quoted.protocol),
             },
-            ports: QUOTED_PORTS,
+            ports: packet.ip() + QUOTED_PORTS,
         })
     }
 
@@ -79,22 +81,25 @@ impl Quoted {
     #[inline(always)]
     fn read6(ctx: &TcContext, packet: &Packet) -> Option<Self> {
         let is_quoting = (UNREACHABLE_6..=BAD_PARAMETER_6).contains(&packet.control);
-        if packet.transport() != ICMP_6 || !is_quoting {
+        if packet.transport() != packet.ip() + ICMP_6 || !is_quoting {
             return None;
         }
-        let mut protocol: u8 = ctx.load(QUOTED_6 + ip6::NEXT).ok()?;
-        let mut ports = QUOTED_6 + ip6::HEADER;
-        if protocol == ip6::HOP_BY_HOP {
-            let [next, 0]: [u8; 2] = ctx.load(ports).ok()? else {
+        let mut protocol: u8 = ctx.load(packet.ip() + QUOTED_6 + ip6::NEXT).ok()?;
+        let mut ports = packet.ip() + QUOTED_6 + ip6::HEADER;
+        if protocol == ip6::HOP_BY_HOP || protocol == ip6::FRAGMENT {
+            let [next, 0, high, low]: [u8; 4] = ctx.load(ports).ok()? else {
                 return None;
             };
-            (protocol, ports) = (next, ports + JUMBO_HEADER);
+            if protocol == ip6::FRAGMENT && u16::from_ne_bytes([high, low]) & ip6::OFFSET != 0 {
+                return None;
+            }
+            (protocol, ports) = (next, ports + EXTENSION);
         }
         if protocol != IPPROTO_TCP && protocol != IPPROTO_UDP {
             return None;
         }
-        let destination = ip6::address(ctx, QUOTED_6 + ip6::DESTINATION)?;
-        let source = ip6::address(ctx, QUOTED_6 + ip6::SOURCE)?;
+        let destination = ip6::address(ctx, packet.ip() + QUOTED_6 + ip6::DESTINATION)?;
+        let source = ip6::address(ctx, packet.ip() + QUOTED_6 + ip6::SOURCE)?;
         let [source_port, destination_port]: [u16; 2] = ctx.load(ports).ok()?;
         Some(Self {
             answer: FlowKey {
@@ -110,15 +115,18 @@ impl Quoted {
 
     /// The error's checksum is of its addresses and of all that it quotes.
     #[inline(always)]
-    fn translate6(&self, ctx: &TcContext, flow: &Flow) -> Result<(), i64> {
+    fn translate6(&self, ctx: &TcContext, packet: &Packet, flow: &Flow) -> Result<(), i64> {
         let name = words(alias::address(flow.source).ok_or(0)?);
         let client = words(alias::address(flow.destination).ok_or(0)?);
-        let checksum = ICMP_6 + 2;
-        let [source, receiver] = [IP + ip6::SOURCE, QUOTED_6 + ip6::DESTINATION];
+        let checksum = packet.ip() + ICMP_6 + 2;
+        let [source, receiver] = [
+            packet.ip() + ip6::SOURCE,
+            packet.ip() + QUOTED_6 + ip6::DESTINATION,
+        ];
         // Who was to get the packet says so himself.
         let is_receivers = ctx.load::<[u32; 4]>(source)? == ctx.load::<[u32; 4]>(receiver)?;
-        let mut ends = replace(ctx, IP + ip6::DESTINATION, &client)?;
-        if is_receivers {
+        let mut ends = replace(ctx, packet.ip() + ip6::DESTINATION, &client)?;
+        if is_receivers || flow.flags & THROUGH != 0 {
             ends = difference([(!0, ends), (!0, replace(ctx, source, &name)?)]);
         }
         ctx.l4_csum_replace(checksum, 0, u64::from(ends), u64::from(BPF_F_PSEUDO_HDR))?;
@@ -126,7 +134,10 @@ impl Quoted {
         let answer = &self.answer;
         let inner = difference([
             // All ones are nothing to begin with.
-            (u32::MAX, replace(ctx, QUOTED_6 + ip6::SOURCE, &client)?),
+            (
+                u32::MAX,
+                replace(ctx, packet.ip() + QUOTED_6 + ip6::SOURCE, &client)?,
+            ),
             (u32::MAX, replace(ctx, receiver, &name)?),
             (
                 u32::from(answer.destination_port),
@@ -139,7 +150,8 @@ impl Quoted {
         ctx.store(self.ports, &ports, 0)
     }
 
-    /// Makes the error one about the packet as its sender knows it, and addresses it to that one.
+    /// Makes the error one about the packet as its sender knows it, and addresses it to that one. An error that
+    /// leaves the node gets its flow's source, because a VPN or a closed link would drop the router's.
     #[inline(always)]
     pub(crate) fn translate(
         &self,
@@ -148,11 +160,11 @@ impl Quoted {
         flow: &Flow,
     ) -> Result<(), i64> {
         if packet.is_ipv6() {
-            return self.translate6(ctx, flow);
+            return self.translate6(ctx, packet, flow);
         }
         let answer = &self.answer;
         // Who was to get the packet says so himself: by the name that the sender has for him.
-        let source = if packet.key.source == answer.source {
+        let source = if packet.key.source == answer.source || flow.flags & THROUGH != 0 {
             flow.source
         } else {
             packet.key.source
@@ -161,15 +173,15 @@ impl Quoted {
             (packet.key.source, source),
             (packet.key.destination, flow.destination),
         ]);
-        ctx.l3_csum_replace(IP_CHECKSUM, 0, u64::from(ends), 0)?;
-        ctx.store(IP_SOURCE, &[source, flow.destination], 0)?;
+        ctx.l3_csum_replace(packet.ip() + IP_CHECKSUM, 0, u64::from(ends), 0)?;
+        ctx.store(packet.ip() + IP_SOURCE, &[source, flow.destination], 0)?;
         // A header and its checksum add up to the same before and after, so the error's own
         // checksum, which is of all that is quoted, changes by the ports alone.
         let quoted = difference([
             (answer.destination, flow.destination),
             (answer.source, flow.source),
         ]);
-        ctx.l3_csum_replace(QUOTED_CHECKSUM, 0, u64::from(quoted), 0)?;
+        ctx.l3_csum_replace(packet.ip() + QUOTED_CHECKSUM, 0, u64::from(quoted), 0)?;
         let ports = difference([
             (
                 u32::from(answer.destination_port),
@@ -177,9 +189,17 @@ impl Quoted {
             ),
             (u32::from(answer.source_port), u32::from(flow.source_port)),
         ]);
-        ctx.l4_csum_replace(CHECKSUM, 0, u64::from(ports), 0)?;
-        ctx.store(QUOTED_SOURCE, &[flow.destination, flow.source], 0)?;
-        ctx.store(QUOTED_PORTS, &[flow.destination_port, flow.source_port], 0)
+        ctx.l4_csum_replace(packet.ip() + CHECKSUM, 0, u64::from(ports), 0)?;
+        ctx.store(
+            packet.ip() + QUOTED_SOURCE,
+            &[flow.destination, flow.source],
+            0,
+        )?;
+        ctx.store(
+            packet.ip() + QUOTED_PORTS,
+            &[flow.destination_port, flow.source_port],
+            0,
+        )
     }
 }
 

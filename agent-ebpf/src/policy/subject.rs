@@ -7,7 +7,7 @@ use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::FlowKey;
 
 use crate::alias;
-use crate::ip::{IP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, header, opens};
+use crate::ip::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, header, opens};
 use crate::ip6;
 use crate::packet::{HAS_TRANSPORT, ICMP, LATER_FRAGMENT, Packet, VALID_LENGTH};
 
@@ -60,8 +60,8 @@ impl Subject {
             role: Role::Any,
         };
         if packet.is_ipv6() {
-            subject.source = remote(ctx, IP + ip6::SOURCE)?;
-            subject.destination = remote(ctx, IP + ip6::DESTINATION)?;
+            subject.source = remote(ctx, packet.ip() + ip6::SOURCE)?;
+            subject.destination = remote(ctx, packet.ip() + ip6::DESTINATION)?;
         }
         if packet.is(ICMP) {
             return if packet.is_ipv6() {

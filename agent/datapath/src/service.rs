@@ -7,6 +7,7 @@
 //! `connect` or `sendmsg` of a process.
 
 mod aliases;
+mod api_address;
 mod arrivals;
 mod bpffs;
 pub(crate) mod cluster;
@@ -16,6 +17,7 @@ mod driver;
 mod health_check;
 mod hook;
 mod host_ports;
+mod local_endpoints;
 mod log;
 mod orphans;
 pub(crate) mod pins;
@@ -52,14 +54,16 @@ use sync::Synchroniser;
 
 use crate::cidr::ClusterCidr;
 
+pub use api_address::ApiFrontend;
 pub use arrivals::ServiceBackends;
 pub use datapath::{DataPath, DataPathError, PodLink};
 pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
 pub use hook::has_tcx;
+pub(crate) use local_endpoints::local_endpoints;
 pub use reserved::release_endpoints;
 pub use sizes::{default_memory, parse_memory};
 pub use sock_diag::probe as probe_ending;
-pub use uplink::Uplink;
+pub use uplink::{ClusterAccess, ServedLink, Uplink};
 
 /// Changes taken at once; several changes of one Service cost one comparison.
 const BATCH: usize = 1_024;
@@ -104,6 +108,8 @@ pub struct ServiceStatus {
     pub backends: usize,
     /// How clients outside the cluster are served, in one line for people; `None`: nobody is.
     pub outside: Option<String>,
+    /// Why one of the links is not served. The node stays Ready.
+    pub unattached: Option<String>,
     /// What is wrong, in one line for people.
     pub problem: Option<String>,
     /// What a full map keeps out, likewise. Everything else works.
@@ -129,6 +135,7 @@ pub struct ServiceHandle {
     queries: mpsc::Sender<Query>,
     uplink: watch::Sender<Option<Uplink>>,
     reserved: watch::Sender<Reserved>,
+    api: watch::Sender<Option<ApiFrontend>>,
     status: watch::Sender<ServiceStatus>,
 }
 
@@ -151,6 +158,7 @@ impl ServiceProxy {
                 queries: query_sender,
                 uplink: watch::Sender::default(),
                 reserved: watch::Sender::default(),
+                api: watch::Sender::default(),
                 status: watch::Sender::default(),
             },
             changes,
@@ -211,6 +219,7 @@ impl ServiceProxy {
         synchroniser.set_uplink(uplink.borrow_and_update().clone());
         let mut reserved = self.handle.reserved();
         synchroniser.reserve(reserved.borrow_and_update().clone());
+        let mut api = self.handle.api.subscribe();
         let mut retry = pin!(tokio::time::sleep(RETRY));
         let mut has_failed = false;
         loop {
@@ -240,6 +249,10 @@ impl ServiceProxy {
                     let reserved = reserved.borrow_and_update().clone();
                     synchroniser.reserve(reserved)
                 }
+                Ok(()) = api.changed() => {
+                    let frontend = *api.borrow_and_update();
+                    synchroniser.set_api_frontend(frontend)
+                }
                 taken = self.changes.recv_many(&mut batch, BATCH) => {
                     if taken == 0 {
                         return;
@@ -251,10 +264,11 @@ impl ServiceProxy {
             if let Some(events) = &self.events {
                 synchroniser.record(events);
             }
-            if status.problem.is_some() && !has_failed {
+            let needs_retry = status.problem.is_some() || status.unattached.is_some();
+            if needs_retry && !has_failed {
                 retry.as_mut().reset(Instant::now() + RETRY);
             }
-            has_failed = status.problem.is_some();
+            has_failed = needs_retry;
             let stranded = synchroniser.take_stranded();
             if !stranded.is_empty() {
                 let data_path = self.data_path.clone();
@@ -328,6 +342,12 @@ impl ServiceHandle {
     /// Follows them.
     pub fn reserved(&self) -> watch::Receiver<Reserved> {
         self.reserved.subscribe()
+    }
+
+    /// Replaces the frontend at the API's address. The data path must be in sync.
+    pub fn set_api_frontend(&self, frontend: Option<ApiFrontend>) {
+        self.api
+            .send_if_modified(|known| std::mem::replace(known, frontend) != frontend);
     }
 
     /// Follows the state of the data path.

@@ -11,6 +11,7 @@ use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::XdpContext;
 use pintle_ebpf_abi::{Flow, FlowKey, THROUGH};
 
+use super::ETHERNET;
 use crate::flows::goes_on;
 use crate::maps::OF_OTHERS;
 use crate::{maps, route};
@@ -37,9 +38,11 @@ pub(super) struct Way {
     pub(super) sender: [u16; 3],
     /// That of the next machine.
     pub(super) receiver: [u16; 3],
+    /// The longest packet that is known to fit the route.
+    length: u64,
 }
 
-/// `None`: it does not go on, or not like that.
+/// `None`: it does not go on, or not like that. A packet that exceeds the route's MTU is left to TC.
 #[inline(always)]
 pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
     let interface = ctx.ingress_ifindex() as u32;
@@ -48,14 +51,19 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
     let kept = WAYS.get_ptr_mut(place(key))?;
     // SAFETY: this processor's values are nobody else's while the program runs.
     let known = unsafe { &mut *kept };
-    if known.tick == tick && known.interface == interface && known.key == *key {
+    let length = ((ctx.data_end() - ctx.data()) as u64).wrapping_sub(ETHERNET.into());
+    if known.tick == tick
+        && length <= known.length
+        && known.interface == interface
+        && known.key == *key
+    {
         return Some(*known);
     }
     let flow = maps::flow(key, OF_OTHERS).filter(|flow| flow.flags & THROUGH != 0)?;
     if !goes_on(key, &flow, 0) {
         return None;
     }
-    let route = &mut route::request(interface);
+    let route = &mut route::request(interface, length as u16);
     let found = route::find(ctx, route, flow.source, flow.destination)?;
     if found != i64::from(BPF_FIB_LKUP_RET_SUCCESS) || route.ifindex != interface {
         return None;
@@ -65,8 +73,9 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
         key: *key,
         flow,
         interface,
-        sender: halves(route.smac),
-        receiver: halves(route.dmac),
+        sender: route::halves(route.smac),
+        receiver: route::halves(route.dmac),
+        length,
     };
     Some(*known)
 }
@@ -76,10 +85,4 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
 fn place(key: &FlowKey) -> u32 {
     let ports = u32::from(key.source_port) << 16 | u32::from(key.destination_port);
     (key.source ^ key.destination ^ ports).wrapping_mul(0x9e37_79b1) >> (u32::BITS - BITS)
-}
-
-/// As they are in a frame.
-#[inline(always)]
-fn halves([a, b, c, d, e, f]: [u8; 6]) -> [u16; 3] {
-    [[a, b], [c, d], [e, f]].map(u16::from_ne_bytes)
 }

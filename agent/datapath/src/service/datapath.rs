@@ -5,6 +5,7 @@
 //! ```text
 //! <bpffs_dir>/v<ABI>/… lasting/…                                 maps, see `pins`
 //! <bpffs_dir>/links/connect4 …                                   cgroup links
+//! <bpffs_dir>/links/dns                                          the network namespace's sk_lookup link
 //! <bpffs_dir>/links/pod-<interface>                              TCX links (Linux 6.6), or those of netkit
 //! <bpffs_dir>/links/policy-<interface>                           … for what the host sends there: always TCX
 //! <bpffs_dir>/links/uplink-ingress-<ifindex> uplink-egress-…     … where clients outside come
@@ -22,14 +23,15 @@
 mod aliases;
 mod cgroup;
 mod counts;
+mod dns;
 mod flows;
 mod isolation;
+mod links;
 mod outside;
 mod places;
 mod release;
 mod resize;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::AsFd;
@@ -62,7 +64,8 @@ use aliases::AliasMaps;
 use counts::Counts;
 use isolation::{Isolated, PolicyMaps};
 pub(crate) use isolation::{Isolation, PortPrefix, RemoteRange};
-pub(super) use outside::Reach;
+use links::LinkMaps;
+pub(super) use outside::{Outside, Reach};
 use places::PlacesMap;
 pub(super) use release::remove_frontends;
 
@@ -249,6 +252,7 @@ struct Maps {
     addresses: HashMap<MapData, u32, u32>,
     pods: HashMap<MapData, u32, <Pod as Entry>::Bytes>,
     namespaces: HashMap<MapData, u64, u32>,
+    links: LinkMaps,
     policy: PolicyMaps,
     counts: Counts,
     aliases: AliasMaps,
@@ -383,6 +387,7 @@ impl DataPath {
             addresses: take(&mut ebpf, map::ADDRESSES)?,
             pods: take(&mut ebpf, map::PODS)?,
             namespaces: take(&mut ebpf, map::NAMESPACES)?,
+            links: LinkMaps::take(&mut ebpf)?,
             policy: PolicyMaps::take(&mut ebpf)?,
             counts: counts::take(&mut ebpf)?,
             aliases: AliasMaps::take(&mut ebpf)?,
@@ -733,7 +738,7 @@ fn own_namespace() -> Result<u64, DataPathError> {
 /// Removes an instance's pins, which ends its data path.
 pub(super) fn remove_pins(bpffs_dir: &Path) -> Result<(), DataPathError> {
     // Links first, so that no program runs on maps that are going.
-    remove_clsact(&bpffs_dir.join("links"), &BTreeMap::new())?;
+    remove_clsact(&bpffs_dir.join("links"), |_| false)?;
     bpffs::remove(&bpffs_dir.join("links"))?;
     bpffs::remove(bpffs_dir)?;
     bpffs::unmount_own(bpffs_dir);

@@ -4,7 +4,6 @@
 //! Watches nothing. Changes what runs on an interface, and the pins by which a later agent finds it.
 //! Who reacts next: the kernel, which runs the programs.
 
-use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
@@ -135,17 +134,14 @@ impl Hook<'_> {
 }
 
 /// Removes the filters of uplinks other than `keep`, by index, which are known by their pins.
-pub(super) fn remove_clsact(
-    links: &Path,
-    keep: &BTreeMap<u32, String>,
-) -> Result<(), DataPathError> {
+pub(super) fn remove_clsact(links: &Path, keep: impl Fn(u32) -> bool) -> Result<(), DataPathError> {
     for entry in std::fs::read_dir(links).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let ifindex = name.to_str().and_then(|name| name.strip_prefix(CLSACT));
         let Some(ifindex) = ifindex.and_then(|index| index.parse().ok()) else {
             continue;
         };
-        if keep.contains_key(&ifindex) {
+        if keep(ifindex) {
             continue;
         }
         let interface = nix::net::if_::if_indextoname(ifindex).ok();

@@ -13,13 +13,14 @@ use std::thread::{self, JoinHandle};
 
 use pintle_ebpf_abi::map;
 use pintle_kube_types::balancing::ALGORITHM;
-use pintle_kube_types::external::Reserved;
+use pintle_kube_types::external::{API_SERVICE, Reserved};
 use pintle_util::error;
 use pintle_view::{Clock, ClusterChange, EventSink};
 
+use super::api_address::ApiFrontend;
 use super::arrivals::{Arrivals, ServiceBackends};
 use super::cluster::{ClusterServices, Owner};
-use super::datapath::{DataPath, DataPathError, Reach};
+use super::datapath::{DataPath, DataPathError, Outside, Reach};
 use super::desired::{self, DesiredPort, Site};
 use super::health_check::{HealthCheck, HealthChecks};
 use super::orphans::{Departures, Orphan};
@@ -47,7 +48,7 @@ pub(crate) struct Synchroniser {
     /// The interface on which clients outside are served, and what they reach there.
     serving: Option<(Uplink, Reach)>,
     /// How they are, for people.
-    outside: Option<String>,
+    outside: Outside,
     cluster: ClusterServices,
     table: Option<Table>,
     /// `None`: only the size of the maps limits a namespace.
@@ -111,7 +112,9 @@ impl Wanted {
     fn of(owner: Owner, cluster: &ClusterServices, site: &Site) -> Self {
         let (ports, check, sends_on) = match &owner {
             Owner::Service(key) => {
-                let ports = desired::ports(cluster, site, key);
+                let mut ports = desired::ports(cluster, site, key);
+                let api = site.api.filter(|_| key == API_SERVICE);
+                ports.extend(api.map(|it| it.port(&site.aliases)));
                 let sends_on = desired::sends_on(cluster, site, key, &ports);
                 (ports, desired::health_check(cluster, site, key), sends_on)
             }
@@ -195,12 +198,13 @@ impl Synchroniser {
                 node,
                 addresses: Vec::new(),
                 aliases: data_path.aliases(),
+                api: None,
             },
             data_path,
             uplink: None,
             sends_on: false,
             serving: None,
-            outside: None,
+            outside: Outside::default(),
             cluster: ClusterServices::default(),
             table: None,
             shares: None,
@@ -233,6 +237,15 @@ impl Synchroniser {
         let concerned = self.cluster.reserve(reserved);
         if self.table.is_some() {
             self.write(concerned);
+        }
+        self.apply([])
+    }
+
+    /// Replaces the frontend at the API's address, and returns the state afterwards.
+    pub(super) fn set_api_frontend(&mut self, frontend: Option<ApiFrontend>) -> ServiceStatus {
+        self.site.api = frontend;
+        if self.table.is_some() {
+            self.write([Owner::Service(API_SERVICE.to_owned())]);
         }
         self.apply([])
     }
@@ -278,6 +291,8 @@ impl Synchroniser {
     pub(super) fn retry(&mut self) -> ServiceStatus {
         if self.broken.is_some() {
             self.try_start();
+        } else if self.outside.unattached.is_some() {
+            self.serve_outside(true);
         }
         self.apply([])
     }
@@ -409,14 +424,14 @@ impl Synchroniser {
         };
         let uplink = self.uplink.clone().filter(|_| self.table.is_some());
         let wanted = uplink.map(|uplink| (uplink, reach));
-        if !anew && self.serving == wanted {
+        if !anew && self.serving == wanted && self.unreachable.is_none() {
             return;
         }
         let uplink = wanted.as_ref().map(|(uplink, _)| uplink);
         match self.data_path.set_uplink(uplink, reach) {
             Ok(outside) => {
-                if outside != self.outside
-                    && let Some(how) = &outside
+                if outside.how != self.outside.how
+                    && let Some(how) = &outside.how
                 {
                     tracing::info!("external traffic is served {how}");
                 }
@@ -664,7 +679,8 @@ impl Synchroniser {
             synced: self.table.is_some() && self.broken.is_none(),
             frontends,
             backends,
-            outside: self.outside.clone(),
+            outside: self.outside.how.clone(),
+            unattached: self.outside.unattached.clone(),
             problem: self
                 .broken
                 .clone()

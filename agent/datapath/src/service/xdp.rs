@@ -18,15 +18,14 @@ use super::datapath::{
     DataPathError, link_error, pin_link, remove_pin, replace_program, tcx_ifindex,
 };
 use super::driver::Driver;
-use super::uplink::Uplink;
 
 /// Puts the program in place, or says why the interface has to do without.
 pub(super) fn attach(
     ebpf: &mut Ebpf,
-    uplink: &Uplink,
+    ifindex: u32,
     pin: &Path,
 ) -> Result<Option<String>, DataPathError> {
-    let name = match Driver::of(uplink.ifindex) {
+    let name = match Driver::of(ifindex) {
         Ok(Driver::Card) => program::UPLINK_XDP,
         Ok(Driver::Veth) => program::UPLINK_XDP_VETH,
         Err(hindrance) => {
@@ -48,12 +47,12 @@ pub(super) fn attach(
     }
     if pin.exists() {
         let fd = program.fd().map_err(load_error)?;
-        if tcx_ifindex(pin) == Some(uplink.ifindex) && replace_program(pin, fd.as_fd())? {
+        if tcx_ifindex(pin) == Some(ifindex) && replace_program(pin, fd.as_fd())? {
             return Ok(None);
         }
         remove_pin(pin)?;
     }
-    let id = program.attach_to_if_index(uplink.ifindex, XdpMode::Driver);
+    let id = program.attach_to_if_index(ifindex, XdpMode::Driver);
     let link = match id.and_then(|id| program.take_link(id)) {
         Ok(link) => link,
         Err(error) => return Ok(Some(refusal(&error))),

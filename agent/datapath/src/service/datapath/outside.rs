@@ -16,8 +16,9 @@ use pintle_ebpf_abi::{
 use pintle_util::error;
 
 use super::super::hook::{Hook, clsact_mark, remove_clsact};
-use super::super::uplink::Uplink;
+use super::super::uplink::{ClusterAccess, Uplink};
 use super::super::xdp;
+use super::links::Links;
 use super::{
     DataPath, DataPathError, Loaded, classifier, collect, is_not_found, map_error, remove_pin, wire,
 };
@@ -39,6 +40,15 @@ pub(in crate::service) enum Reach {
     Here,
     /// The same, and other nodes have endpoints of theirs.
     OtherNodes,
+}
+
+/// The state of the host's links, for `pintle status`.
+#[derive(Debug, Default)]
+pub(in crate::service) struct Outside {
+    /// Where and how external clients are served, unless they reach only ClusterIPs.
+    pub(in crate::service) how: Option<String>,
+    /// Why a link that the cluster does not depend on has no programs.
+    pub(in crate::service) unattached: Option<String>,
 }
 
 impl DataPath {
@@ -91,13 +101,12 @@ impl DataPath {
     }
 
     /// Puts the node's interfaces on the path of Services that are reached from outside, in place of
-    /// those before; `None`: there is none now. Answers how clients are served there, unless that is by
-    /// ClusterIPs alone.
+    /// those before; `None`: there is none now, and only closed links keep their programs.
     pub(in crate::service) fn set_uplink(
         &self,
         uplink: Option<&Uplink>,
         reach: Reach,
-    ) -> Result<Option<String>, DataPathError> {
+    ) -> Result<Outside, DataPathError> {
         let mut loaded = self.inner.loaded.lock();
         let is_quiet = uplink.is_none()
             || reach == Reach::ClusterIps && !self.is_reached_still(&loaded.maps.addresses)?;
@@ -121,38 +130,68 @@ impl DataPath {
                 .map_err(|source| map_error(map::NODE, source))?;
         }
         let links = self.inner.bpffs_dir.join("links");
-        let interfaces = uplink.map(interfaces).unwrap_or_default();
-        for (index, interface) in &interfaces {
-            let attached = self.attach_outside(&mut loaded, &links, *index, interface);
-            match attached {
-                Err(error) if uplink.is_some_and(|uplink| uplink.ifindex != *index) => {
-                    let error = error::chain(&error);
-                    tracing::warn!(
-                        interface,
-                        error,
-                        "failed to attach to the interface; Services are not reachable through it"
-                    );
-                }
-                attached => attached?,
-            }
-        }
-        remove_clsact(&links, &interfaces)?;
-        remove_others(&links, &interfaces)?;
         let pin = links.join(DRIVER);
         let Some(uplink) = uplink else {
-            remove_pin(&pin)?;
-            return Ok(None);
+            let closed = loaded.maps.links.closed()?;
+            loaded.maps.links.put(&closed)?;
+            remove_others(&mut loaded, &links, &closed)?;
+            return remove_pin(&pin).map(|()| Outside::default());
         };
-        let interface = &uplink.interface;
-        // Where nothing goes on to other nodes there is no work for it, and drivers pay for having one.
-        if reach != Reach::OtherNodes {
+        let failed = self.attach_links(&mut loaded, &links, uplink)?;
+        let served = uplink.links.values().filter(|it| it.is_external);
+        let mut served: Vec<_> = served.map(|it| &it.link).collect();
+        served.retain(|link| !failed.contains_key(&link.index));
+        let mut how = Vec::new();
+        // XDP only returns packets over the link to the other nodes, and drivers pay for having a program.
+        if let Some(link) = uplink.node_link()
+            && reach == Reach::OtherNodes
+            && link.kind.has_ethernet_header()
+            && served.contains(&link)
+        {
+            served.retain(|other| other.index != link.index);
+            how.push(match xdp::attach(&mut loaded.ebpf, link.index, &pin)? {
+                None => format!("on {} via XDP", link.name),
+                Some(reason) => format!("on {} via TC: {reason}", link.name),
+            });
+        } else {
             remove_pin(&pin)?;
-            return Ok((reach == Reach::Here).then(|| format!("on {interface}")));
         }
-        Ok(Some(match xdp::attach(&mut loaded.ebpf, uplink, &pin)? {
-            None => format!("on {interface} via XDP"),
-            Some(reason) => format!("on {interface} via TC: {reason}"),
-        }))
+        if reach != Reach::ClusterIps && !served.is_empty() {
+            let names: Vec<_> = served.iter().map(|link| link.name.as_str()).collect();
+            how.push(format!("on {}", names.join(", ")));
+        }
+        Ok(Outside {
+            how: (!how.is_empty()).then(|| how.join("; also ")),
+            unattached: failed.values().next().map(|error| error::chain(error)),
+        })
+    }
+
+    /// Puts the TC programs on exactly these links, and returns the failures by index. One on the node's own link or
+    /// on a closed link is an error.
+    fn attach_links(
+        &self,
+        loaded: &mut Loaded,
+        pins: &Path,
+        uplink: &Uplink,
+    ) -> Result<BTreeMap<u32, DataPathError>, DataPathError> {
+        let entries = self.link_entries(uplink);
+        let aliases = entries.values().map(|link| link.address_6);
+        loaded.maps.aliases.write(&self.inner.aliases, aliases)?;
+        loaded.maps.links.put(&entries)?;
+        let mut failed = BTreeMap::new();
+        for (index, interface) in interfaces(uplink) {
+            if let Err(error) = self.attach_outside(loaded, pins, index, &interface) {
+                failed.insert(index, error);
+            }
+        }
+        remove_others(loaded, pins, &entries)?;
+        let closed = uplink
+            .links
+            .values()
+            .filter(|it| matches!(it.cluster, ClusterAccess::NodesOnly | ClusterAccess::Closed));
+        let mut required = closed.map(|it| &it.link).chain(uplink.node_link());
+        let error = required.find_map(|link| failed.remove(&link.index));
+        error.map_or(Ok(failed), Err)
     }
 
     /// Whether somebody has a connection by way of one of these addresses, though nobody may reach a Service there any
@@ -241,18 +280,22 @@ impl DataPath {
 
 /// All by which clients, or answers to them, come: by index, with their names.
 fn interfaces(uplink: &Uplink) -> BTreeMap<u32, String> {
-    let mut interfaces = uplink.others.clone();
-    interfaces.insert(uplink.ifindex, uplink.interface.clone());
+    let links = uplink.links.iter();
+    let links = links.map(|(index, it)| (*index, it.link.name.clone()));
     let overlay = uplink.overlay.and_then(|(index, ..)| {
         let name = nix::net::if_::if_indextoname(index).ok()?;
         Some((index, name.into_string().ok()?))
     });
-    interfaces.extend(overlay);
-    interfaces
+    links.chain(overlay).collect()
 }
 
 /// Takes the programs off all other interfaces.
-fn remove_others(links: &Path, interfaces: &BTreeMap<u32, String>) -> Result<(), DataPathError> {
+fn remove_others(
+    loaded: &mut Loaded,
+    links: &Path,
+    interfaces: &Links,
+) -> Result<(), DataPathError> {
+    remove_clsact(links, |index| interfaces.contains_key(&index))?;
     for entry in std::fs::read_dir(links).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let Some(name) = name.to_str().filter(|name| name.starts_with(PINS)) else {
@@ -265,5 +308,5 @@ fn remove_others(links: &Path, interfaces: &BTreeMap<u32, String>) -> Result<(),
             remove_pin(&entry.path())?;
         }
     }
-    Ok(())
+    loaded.maps.links.retain(interfaces)
 }

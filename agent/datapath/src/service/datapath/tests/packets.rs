@@ -6,6 +6,7 @@ mod big_tcp;
 mod damaged;
 mod direct;
 mod fail_closed;
+mod links;
 mod pods;
 
 use std::process::Command;

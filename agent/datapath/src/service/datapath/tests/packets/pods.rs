@@ -1,7 +1,5 @@
 //! What pods send and get of which none of the node's sockets knows, as virtual machines in them do.
 
-use std::collections::BTreeSet;
-
 use pintle_ebpf_abi::ONLY_CLUSTER_IPS;
 
 use super::*;
@@ -205,20 +203,11 @@ fn connections_of_pods_stay_with_whom_they_were_opened_to() {
             let loaded = data_path.inner.loaded.lock();
             loaded.maps.addresses.get(&wire(EXTERNAL), 0).is_ok()
         };
-        let uplink = Uplink {
-            interface: "uplink".to_owned(),
-            ifindex: programs.uplink,
-            address: NODE,
-            address_6: None,
-            others: BTreeMap::new(),
-            addresses: BTreeSet::new(),
-            overlay: None,
-            peers: BTreeSet::new(),
-        };
+        let uplink = Uplink::of(NODE.into()).unwrap();
         // Once no Service is to be reached but at its ClusterIP.
         let is_quiet = || {
             let outside = data_path.set_uplink(Some(&uplink), Reach::ClusterIps);
-            assert_eq!(outside.unwrap(), None);
+            assert_eq!(outside.unwrap().how, None);
             let loaded = data_path.inner.loaded.lock();
             loaded.maps.quiet.get(&ONLY_CLUSTER_IPS, 0).unwrap() == 1
         };

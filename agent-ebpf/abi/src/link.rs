@@ -1,0 +1,38 @@
+//! The host's links, as the TC programs see them.
+
+use crate::Entry;
+
+/// The map from an interface index to its [`Link`]. The programs treat a link without an entry as [`PLAIN`] when it
+/// receives a packet, and leave its link-layer header to the kernel when it transmits one.
+pub const MAP: &str = "LINKS";
+/// Its capacity.
+pub const CAPACITY: u32 = 4_096;
+/// An array that saves the lookup in [`MAP`]: the indexes of [`PLAIN`] links, each at its index modulo [`SLOTS`].
+pub const PLAIN_MAP: &str = "PLAIN_LINKS";
+/// Its length.
+pub const SLOTS: u32 = 64;
+
+/// Flag: frames have an Ethernet header. Its value is that header's length, so the offset of IP needs no branch.
+pub const ETHERNET: u32 = 14;
+/// Flag: only other nodes may open connections to NodePorts, `hostPort`s and external addresses.
+pub const EXCLUDED: u32 = 1 << 4;
+/// Flag: packets for pods and ClusterIPs are left to the host's routing and firewall.
+pub const KERNEL: u32 = 1 << 5;
+/// Flag: packets for pods, ClusterIPs and VXLAN are dropped.
+pub const CLOSED: u32 = 1 << 6;
+/// Flag: other nodes and their pods are exempt from [`CLOSED`].
+pub const HAS_NODES: u32 = 1 << 7;
+/// The flags of an Ethernet link without restrictions.
+pub const PLAIN: u32 = ETHERNET;
+
+entry! {
+    /// A link that has the TC programs.
+    Link, 12 {
+        /// [`ETHERNET`], [`EXCLUDED`], [`KERNEL`], [`CLOSED`] and [`HAS_NODES`].
+        flags: u32,
+        /// The SNAT source for backends outside the cluster that are routed over this link; 0: the node's address.
+        address: u32,
+        /// The same for IPv6, as an alias.
+        address_6: u32,
+    }
+}

@@ -1,0 +1,161 @@
+//! What differs between the host's links: the link layer, the SNAT source, and access to the cluster's CIDRs.
+//!
+//! The agent writes both maps. The `extern` functions are global, so that the verifier checks each of them once.
+
+use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC};
+use aya_ebpf::helpers::generated::bpf_skb_change_head;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::{Array, HashMap};
+use aya_ebpf::programs::TcContext;
+use pintle_ebpf_abi::link::{CAPACITY, ETHERNET, EXCLUDED, HAS_NODES, Link, PLAIN, SLOTS};
+use pintle_ebpf_abi::{OVERLAY_PORT, Reason};
+
+use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
+use crate::packet::{
+    FRAGMENT, FROM_POD, HAS_ADDRESSES, PACKET_OTHERHOST, Packet, TO_CLUSTER_IP, TO_POD, UDP_HEADER,
+    gso_size,
+};
+use crate::{alias, cidr, drops, maps};
+
+const ETH_P_8021Q: u32 = 0x8100_u16.to_be() as u32;
+const ETH_P_8021AD: u32 = 0x88a8_u16.to_be() as u32;
+const VLAN_ID: u32 = 0xfff;
+/// The first word of a VXLAN header. The kernel drops packets with any other flags.
+const VXLAN_FLAGS: u32 = 0x0800_0000_u32.to_be();
+
+#[map]
+static LINKS: HashMap<u32, Link> = HashMap::pinned(CAPACITY, BPF_F_NO_PREALLOC);
+
+#[map]
+static PLAIN_LINKS: Array<u32> = Array::pinned(SLOTS, 0);
+
+#[inline(always)]
+fn get(interface: u32) -> Option<&'static Link> {
+    // SAFETY: the map is BPF_F_NO_PREALLOC, so the element is not reused before an RCU grace period.
+    unsafe { LINKS.get(interface) }
+}
+
+/// The flags of a link, or `default` if it has no entry.
+#[inline(always)]
+pub(crate) fn flags_of(interface: u32, default: u32) -> u32 {
+    if PLAIN_LINKS.get(interface % SLOTS) == Some(&interface) {
+        return PLAIN;
+    }
+    get(interface).map_or(default, |link| link.flags)
+}
+
+/// The index of the link that the program runs on.
+#[inline(always)]
+pub(crate) fn index(ctx: &TcContext) -> u32 {
+    // SAFETY: the context is valid for the whole program.
+    unsafe { (*ctx.skb.skb).ifindex }
+}
+
+/// Its flags.
+#[inline(always)]
+pub(crate) fn flags(ctx: &TcContext) -> u32 {
+    link_flags(index(ctx))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn link_flags(interface: u32) -> u32 {
+    flags_of(interface, PLAIN)
+}
+
+/// Adds the Ethernet header that a redirect needs, unless the packet has one. The offsets in `packet` are then stale.
+#[inline(always)]
+pub(crate) fn ensure_ethernet(ctx: &TcContext, packet: &Packet) -> bool {
+    packet.has_ethernet() || push_ethernet(ctx.skb.skb) != 0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn push_ethernet(skb: *mut __sk_buff) -> u32 {
+    let ctx = TcContext::new(skb);
+    // SAFETY: the context is valid for the whole program, which holds no pointer into the packet.
+    let is_pushed = unsafe { bpf_skb_change_head(skb, ETHERNET, 0) } == 0;
+    u32::from(is_pushed && ctx.store(ETHER_TYPE, &(ether_type(&ctx) as u16), 0).is_ok())
+}
+
+/// 1 if a packet from a link with the flags `ingress` may leave untranslated by `interface`, for direct server return.
+/// A VPN picks its peer by the destination address, and the backend's node may have no route to this node's VPN
+/// clients. On an excluded link, that node would ignore the packet.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn allows_dsr(ingress: u32, interface: u32, backend: u32) -> u32 {
+    let egress = flags_of(interface, PLAIN);
+    let is_overlay = maps::overlay(interface, backend).is_some();
+    u32::from(ingress & egress & ETHERNET != 0 && egress & EXCLUDED == 0 && !is_overlay)
+}
+
+/// The SNAT source with which the replies of `backend` return over `interface`. Nodes know only the address `node`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn snat_source(interface: u32, backend: u32, node: u32) -> u32 {
+    if let Some(overlay) = maps::overlay(interface, backend) {
+        return overlay;
+    }
+    let own = match get(interface) {
+        Some(link) if alias::is_of_ipv6(backend) => link.address_6,
+        Some(link) => link.address,
+        None => 0,
+    };
+    if own == 0 || cidr::is_pod(backend) || maps::is_peer(backend) {
+        node
+    } else {
+        own
+    }
+}
+
+/// 1 if a closed link must drop the packet, which is then counted.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
+    // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
+    let Some(packet) = (unsafe { packet.as_ref() }) else {
+        return 1;
+    };
+    let ctx = &TcContext::new(skb);
+    if is_for_other_link(ctx) || !may_be_internal(ctx, packet) {
+        return 0;
+    }
+    if packet.link & HAS_NODES != 0
+        && (packet.is(FROM_POD) && packet.is(TO_POD) || maps::is_peer(packet.key.source))
+    {
+        return 0;
+    }
+    drops::note(Reason::ClosedInterface, &packet.key, 0, index(ctx));
+    1
+}
+
+/// Whether the frame is for a VLAN or macvlan interface. The kernel receives one with VLAN ID 0 on this link.
+#[inline(always)]
+fn is_for_other_link(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the whole program.
+    let kind = unsafe { (*ctx.skb.skb).pkt_type };
+    // SAFETY: as above.
+    let is_tagged = unsafe { (*ctx.skb.skb).vlan_present } != 0;
+    // SAFETY: as above.
+    let tag = unsafe { (*ctx.skb.skb).vlan_tci };
+    kind == PACKET_OTHERHOST || is_tagged && tag & VLAN_ID != 0
+}
+
+/// Whether the packet is for a pod, a ClusterIP or VXLAN, or the parser cannot rule that out.
+#[inline(always)]
+fn may_be_internal(ctx: &TcContext, packet: &Packet) -> bool {
+    if !packet.is(HAS_ADDRESSES) {
+        // The kernel strips further tags with ID 0 without running the program again.
+        return packet.is_ip() || matches!(ether_type(ctx), ETH_P_8021Q | ETH_P_8021AD);
+    }
+    if packet.is(TO_POD | TO_CLUSTER_IP) {
+        return true;
+    }
+    if packet.protocol() != IPPROTO_UDP || packet.key.destination_port != OVERLAY_PORT.to_be() {
+        return false;
+    }
+    // Masquerading may have given the port to a pod's flow, whose replies must pass.
+    packet.is(FRAGMENT)
+        || gso_size(ctx) != 0
+        || ctx.load(packet.transport() + UDP_HEADER) == Ok(VXLAN_FLAGS)
+}

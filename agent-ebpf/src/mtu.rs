@@ -1,0 +1,25 @@
+//! Packets of translated connections that exceed the MTU of their route.
+//!
+//! The programs act as a router: they [`fragment`] the packet if its sender allows that, and return an ICMP [`error`]
+//! otherwise. The host's stack cannot do either, since it would take the packet for its own before NAT, and for a
+//! spoofed one after it.
+
+mod error;
+mod fragment;
+
+use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK};
+
+use crate::packet::Packet;
+
+/// In place of a verdict, with the MTU in the lower bits: the packet is unchanged, and [`handle`] decides.
+pub(crate) const TOO_BIG: i32 = 1 << 16;
+
+/// Replaces a [`TOO_BIG`] verdict with a real one.
+#[inline(always)]
+pub(crate) fn handle(skb: *mut __sk_buff, packet: &Packet, verdict: i32) -> i32 {
+    let mtu = u32::from(verdict as u16);
+    match fragment::send_fragments(skb, packet, mtu) {
+        TC_ACT_OK => error::send_too_big(skb, packet, mtu),
+        verdict => verdict,
+    }
+}

@@ -1,0 +1,378 @@
+//! External traffic across links of different kinds and MTUs, in both families.
+//!
+//! ```text
+//!   client ── front ── near ── back ── far        each node has one pod, with an MTU of 1500
+//! ```
+
+use std::sync::Arc;
+
+use pintle_kube_types::balancing::FORWARDING as FORWARDING_MODE;
+use pintle_lab::{Netns, Tunnel};
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
+
+use super::ipv6::both;
+use super::uplink::NODE_PORT;
+use super::*;
+use crate::service::Uplink;
+use crate::service::cluster::fixtures::{adjusted, annotated};
+use crate::service::testing::Synchroniser;
+
+/// An address of each family.
+type Pair = (Ipv4Addr, Ipv6Addr);
+
+const fn at(network: u8, host: u8) -> Pair {
+    let v6 = Ipv6Addr::new(0x2001, 0xdb8, network as u16, 0, 0, 0, 0, host as u16);
+    (Ipv4Addr::new(198, 18, network, host), v6)
+}
+
+const CLIENT: Pair = at(0, 9);
+const FRONT: Pair = at(0, 1);
+const NODES: [Pair; 2] = [at(1, 1), at(1, 2)];
+const EXTERNAL: Pair = at(2, 1);
+const NEAR: usize = 0;
+const FAR: usize = 1;
+
+fn each((v4, v6): Pair) -> [IpAddr; 2] {
+    [v4.into(), v6.into()]
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    /// Passes GSO packets and unfinished checksums, as virtio does.
+    Veth,
+    Tun,
+    Vxlan,
+}
+
+fn connect(name: &str, (kind, mtu): (Kind, u32), ends: [(&Netns, Pair); 2]) -> Option<Tunnel> {
+    let [(one, _), (other, _)] = ends;
+    let [first, second] = ends.map(|(_, (v4, _))| format!("{v4}/24"));
+    let mut tunnel = None;
+    match kind {
+        Kind::Veth => one.veth(name, other, name).unwrap(),
+        Kind::Tun => {
+            tunnel = Some(Tunnel::new(name, mtu, [(one, &first), (other, &second)]).unwrap());
+        }
+        Kind::Vxlan => {
+            connect(
+                "under",
+                (Kind::Veth, mtu + 50),
+                [(one, at(3, 1)), (other, at(3, 2))],
+            );
+            for (netns, (remote, _)) in [(one, at(3, 2)), (other, at(3, 1))] {
+                let add =
+                    format!("link add name {name} type vxlan id 1 dstport 4789 remote {remote}");
+                netns.ip(&add).unwrap();
+            }
+        }
+    }
+    for (netns, (v4, v6)) in ends {
+        let lines = format!(
+            "link set dev {name} mtu {mtu} up
+             address replace {v4}/24 dev {name}
+             address add {v6}/64 dev {name} nodad"
+        );
+        netns.ip(&lines).unwrap();
+    }
+    tunnel
+}
+
+/// Sends the client's address on each connection, and then echoes. Datagrams are echoed too.
+fn serve(netns: &Netns) {
+    let (listener, socket) = netns.run(|| {
+        (
+            TcpListener::bind("[::]:80").unwrap(),
+            UdpSocket::bind("[::]:80").unwrap(),
+        )
+    });
+    thread::spawn(move || {
+        while let Ok((mut stream, client)) = listener.accept() {
+            let sent = write!(stream, "{:40}", client.ip().to_canonical());
+            drop(sent.and_then(|()| io::copy(&mut &stream, &mut &stream)));
+        }
+    });
+    thread::spawn(move || {
+        let mut datagram = vec![0; 1 << 16];
+        while let Ok((length, client)) = socket.recv_from(&mut datagram) {
+            drop(socket.send_to(&datagram[..length], client));
+        }
+    });
+}
+
+fn pattern(length: usize) -> Vec<u8> {
+    (0..=250).cycle().take(length).collect()
+}
+
+/// Has 20 kB echoed, and returns the client's address as the backend saw it.
+fn echo(client: &Netns, to: (IpAddr, u16)) -> IpAddr {
+    let exchange = || {
+        let mut stream = TcpStream::connect_timeout(&to.into(), WAIT)?;
+        stream.set_read_timeout(Some(WAIT))?;
+        stream.write_all(&pattern(20_000))?;
+        let mut reply = vec![0; 20_040];
+        stream.read_exact(&mut reply).map(|()| reply)
+    };
+    let reply = client
+        .run(exchange)
+        .unwrap_or_else(|error| panic!("{to:?}: {error}"));
+    assert!(reply[40..] == pattern(20_000));
+    String::from_utf8_lossy(&reply[..40])
+        .trim()
+        .parse()
+        .unwrap()
+}
+
+#[track_caller]
+fn assert_path_mtu(sender: &Netns, to: IpAddr, mtu: u32) {
+    let route = sender.ip(&format!("route get {to}")).unwrap();
+    assert!(route.contains(&format!("mtu {mtu}")), "{route}");
+}
+
+/// Makes the kernel finish checksums as a NIC would, so that the receiver verifies them.
+fn finish_checksums(netns: &Netns, link: &str) {
+    let out = netns
+        .command("ethtool")
+        .args(["-K", link, "tx", "off"])
+        .output();
+    assert!(out.unwrap().status.success());
+}
+
+struct Site {
+    host: Netns,
+    node: Node,
+    services: Synchroniser,
+    _state: tempfile::TempDir,
+}
+
+struct Transit {
+    client: Netns,
+    sites: [Site; 2],
+    _tunnels: [Option<Tunnel>; 2],
+    _test: TestNode,
+}
+
+impl Transit {
+    fn new(name: &str, front: (Kind, u32), back: (Kind, u32)) -> Option<Self> {
+        let test = TestNode::new(name)?;
+        let [client, near, far] = [(); 3].map(|()| {
+            let netns = Netns::new().unwrap();
+            netns.sysctl("ipv6/conf/default/accept_dad", "0").unwrap();
+            netns.sysctl("ipv4/conf/all/rp_filter", "1").unwrap();
+            netns
+        });
+        let tunnels = [
+            connect("front", front, [(&client, CLIENT), (&near, FRONT)]),
+            connect("back", back, [(&near, NODES[NEAR]), (&far, NODES[FAR])]),
+        ];
+        for (netns, router) in [(&client, FRONT), (&near, NODES[FAR]), (&far, NODES[NEAR])] {
+            for router in each(router) {
+                netns
+                    .ip(&format!("route add default via {router}"))
+                    .unwrap();
+            }
+        }
+        let sites = [(NEAR, near), (FAR, far)].map(|(own, host)| {
+            let state = tempfile::tempdir().unwrap();
+            let (mut network, mut service) = (config(state.path()), test.config());
+            network.mtu = Some(1_500);
+            network.pod_cidr = format!("10.244.{own}.0/24").parse().unwrap();
+            network.ipv6.as_mut().unwrap().pod_cidr =
+                format!("fd00:244:0:{own}::/64").parse().unwrap();
+            service.bpffs_dir.push(own.to_string());
+            let data_path = host.run(|| DataPath::open(&service).unwrap());
+            let mut services = test.synchroniser(data_path.clone());
+            let node = host.run(|| {
+                let mut uplink = Uplink::of(NODES[own].0.into()).unwrap();
+                uplink.peers.extend(each(NODES[1 - own]));
+                services.set_uplink(Some(uplink));
+                Node::build(network, Some(data_path)).unwrap()
+            });
+            let (peer, (v4, v6)) = (1 - own, NODES[1 - own]);
+            let routes = format!(
+                "route add 10.244.{peer}.0/24 via {v4}
+                 route add fd00:244:0:{peer}::/64 via {v6}"
+            );
+            host.ip(&routes).unwrap();
+            Site {
+                host,
+                node,
+                services,
+                _state: state,
+            }
+        });
+        Some(Self {
+            client,
+            sites,
+            _tunnels: tunnels,
+            _test: test,
+        })
+    }
+
+    /// Starts the pod of a node, and makes it the Service's backend.
+    fn start_pod(&mut self, site: usize, forwarding: &str, bandwidth: Bandwidth) -> Netns {
+        let (pod, Site { host, node, .. }) = (Netns::new().unwrap(), &self.sites[site]);
+        let request = PodRequest {
+            uid: "uid".to_owned(),
+            bandwidth,
+            ..PodRequest::default()
+        };
+        let network = host.run(|| node.attach(&request, Path::new(&pod.path())).unwrap());
+        let [IpAddr::V4(v4), IpAddr::V6(v6)] = network.ips[..] else {
+            panic!("expected both families: {:?}", network.ips);
+        };
+        serve(&pod);
+        self.set_backend((v4, v6), forwarding);
+        pod
+    }
+
+    fn set_backend(&mut self, (v4, v6): Pair, forwarding: &str) {
+        let mut changes = both(&[v4], &[v6]);
+        let service = annotated(changes[0].clone(), FORWARDING_MODE, forwarding);
+        changes[0] = adjusted(service, |spec| {
+            spec.external_ips = Some(each(EXTERNAL).map(|it| it.to_string()).into());
+        });
+        for change in &mut changes {
+            if let ClusterChange::EndpointSlice(_, Some(slice)) = change {
+                let endpoints = Arc::make_mut(slice).endpoints.as_mut().unwrap();
+                endpoints[0].node_name = Some("any".to_owned());
+            }
+        }
+        for Site { host, services, .. } in &mut self.sites {
+            let status = host.run(|| services.apply(changes.clone()));
+            assert_eq!((status.problem, status.unattached), (None, None));
+        }
+    }
+
+    /// Lowers the MTU towards the client, without changing the MSS that the client offers.
+    fn narrow_front(&self) {
+        for client in each(CLIENT) {
+            let route = format!("route add {client} dev front mtu lock 1280");
+            self.sites[NEAR].host.ip(&route).unwrap();
+        }
+    }
+
+    fn seen(&self, to: Pair, port: u16) -> [IpAddr; 2] {
+        each(to).map(|to| echo(&self.client, (to, port)))
+    }
+
+    /// Datagrams without the DF flag arrive at the first attempt.
+    fn check_datagrams(&self, lengths: &[usize]) {
+        let socket = self.client.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::OMIT).unwrap();
+        socket.set_read_timeout(Some(WAIT)).unwrap();
+        socket.connect((EXTERNAL.0, 80)).unwrap();
+        let mut reply = vec![0; 1 << 16];
+        for &length in lengths {
+            socket.send(&pattern(length)).unwrap();
+            let received = socket.recv(&mut reply).map_err(|error| error.kind());
+            assert_eq!(received, Ok(length));
+            assert!(reply[..length] == pattern(length));
+        }
+    }
+}
+
+fn check_both_directions(name: &str, front: Kind, back: Kind) {
+    let Some(mut transit) = Transit::new(name, (front, 1_500), (back, 1_400)) else {
+        return;
+    };
+    for link in ["front", "back"] {
+        finish_checksums(&transit.sites[NEAR].host, link);
+    }
+    transit.narrow_front();
+    let pod = transit.start_pod(FAR, "snat", Bandwidth::default());
+    transit.check_datagrams(&[1, 3_000, 8_001]);
+    assert_eq!(transit.seen(FRONT, NODE_PORT), each(NODES[NEAR]));
+    for (front, node) in each(FRONT).into_iter().zip(each(NODES[NEAR])) {
+        assert_path_mtu(&transit.client, front, 1_400);
+        assert_path_mtu(&pod, node, 1_280);
+    }
+}
+
+#[test]
+fn both_ends_learn_the_mtu_through_snat() {
+    check_both_directions("transit-snat", Kind::Veth, Kind::Veth);
+}
+
+#[test]
+fn both_ends_learn_the_mtu_through_vxlan() {
+    check_both_directions("transit-vxlan", Kind::Veth, Kind::Vxlan);
+}
+
+#[test]
+fn both_ends_learn_the_mtu_with_the_nodes_on_a_vpn() {
+    check_both_directions("transit-vpn-nodes", Kind::Veth, Kind::Tun);
+}
+
+#[test]
+fn both_ends_learn_the_mtu_with_the_client_on_a_vpn() {
+    check_both_directions("transit-vpn-client", Kind::Tun, Kind::Veth);
+}
+
+#[test]
+fn both_ends_learn_the_mtu_through_dsr() {
+    let Some(mut transit) = Transit::new("transit-dsr", (Kind::Veth, 1_500), (Kind::Veth, 1_400))
+    else {
+        return;
+    };
+    let pod = transit.start_pod(FAR, "dsr", Bandwidth::default());
+    transit.check_datagrams(&[1, 3_000]);
+    assert_eq!(transit.seen(EXTERNAL, 80), each(CLIENT));
+    for (external, client) in each(EXTERNAL).into_iter().zip(each(CLIENT)) {
+        assert_path_mtu(&transit.client, external, 1_400);
+        assert_path_mtu(&pod, client, 1_400);
+    }
+}
+
+#[test]
+fn jumbo_datagrams_are_fragmented() {
+    let Some(mut transit) = Transit::new("transit-jumbo", (Kind::Veth, 9_000), (Kind::Veth, 1_500))
+    else {
+        return;
+    };
+    finish_checksums(&transit.client, "front");
+    let _far = transit.start_pod(FAR, "snat", Bandwidth::default());
+    let lengths = [1, 1_472, 1_473, 2_952, 8_972, 9_100, 30_000];
+    transit.check_datagrams(&lengths);
+    // Packets for a pod with a bandwidth limit pass the host side of its interface, which enforces the MTU.
+    let limit = Bandwidth {
+        ingress: Some(1 << 30),
+        ..Bandwidth::default()
+    };
+    let _near = transit.start_pod(NEAR, "snat", limit);
+    transit.check_datagrams(&lengths);
+}
+
+#[test]
+fn a_vpn_client_reaches_every_kind_of_backend_but_no_cluster_ip() {
+    let Some(mut transit) = Transit::new("transit-vpn", (Kind::Tun, 1_420), (Kind::Veth, 1_500))
+    else {
+        return;
+    };
+    let check = |transit: &Transit, seen| {
+        assert_eq!(transit.seen(FRONT, NODE_PORT), each(seen));
+        assert_eq!(transit.seen(EXTERNAL, 80), each(seen));
+    };
+    let _near = transit.start_pod(NEAR, "snat", Bandwidth::default());
+    check(&transit, CLIENT);
+    transit.check_datagrams(&[1, 3_000]);
+    let cluster_ip = SocketAddr::from(([10, 96, 0, 80], 80));
+    let refused = transit
+        .client
+        .run(|| TcpStream::connect_timeout(&cluster_ip, WAIT));
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::HostUnreachable);
+
+    // DSR falls back to SNAT.
+    let _far = transit.start_pod(FAR, "dsr", Bandwidth::default());
+    check(&transit, NODES[NEAR]);
+
+    serve(&transit.sites[NEAR].host);
+    for own in [NODES[NEAR], FRONT] {
+        transit.set_backend(own, "snat");
+        check(&transit, CLIENT);
+    }
+
+    // A backend outside the cluster sees the node's address on their common link.
+    serve(&transit.client);
+    transit.set_backend(CLIENT, "snat");
+    check(&transit, FRONT);
+}

@@ -1,0 +1,106 @@
+//! The maps that describe each of the host's links to the TC programs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use aya::Ebpf;
+use aya::maps::{Array, HashMap, MapData};
+use pintle_ebpf_abi::Entry;
+use pintle_ebpf_abi::link::{
+    CLOSED, ETHERNET, EXCLUDED, HAS_NODES, KERNEL, Link, MAP, PLAIN, PLAIN_MAP, SLOTS,
+};
+
+use super::{DataPath, DataPathError, collect, map_error, take, take_array};
+use crate::service::uplink::{ClusterAccess, ServedLink, Uplink};
+
+/// By interface index.
+pub(super) type Links = BTreeMap<u32, Link>;
+
+pub(super) struct LinkMaps {
+    links: HashMap<MapData, u32, <Link as Entry>::Bytes>,
+    plain: Array<MapData, u32>,
+}
+
+impl LinkMaps {
+    pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, DataPathError> {
+        Ok(Self {
+            links: take(ebpf, MAP)?,
+            plain: take_array(ebpf, PLAIN_MAP)?,
+        })
+    }
+
+    /// The links that are closed now, also by an earlier agent.
+    pub(super) fn closed(&self) -> Result<Links, DataPathError> {
+        let links = collect(MAP, self.links.iter())?.into_iter();
+        let links = links.map(|(index, link)| (index, Link::from_bytes(link)));
+        Ok(links.filter(|(_, link)| link.flags & CLOSED != 0).collect())
+    }
+
+    /// Adds or updates these links. The programs need a link's entry from their first packet on it.
+    pub(super) fn put(&mut self, links: &Links) -> Result<(), DataPathError> {
+        let plain = links.iter().filter(|(_, link)| link.flags == PLAIN);
+        for slot in 0..SLOTS {
+            let index = plain.clone().find(|(index, _)| *index % SLOTS == slot);
+            self.plain
+                .set(slot, index.map_or(0, |(index, _)| *index), 0)
+                .map_err(|source| map_error(PLAIN_MAP, source))?;
+        }
+        links
+            .iter()
+            .try_for_each(|(index, link)| self.links.insert(index, link.to_bytes(), 0))
+            .map_err(|source| map_error(MAP, source))
+    }
+
+    /// Removes all other links.
+    pub(super) fn retain(&mut self, links: &Links) -> Result<(), DataPathError> {
+        collect(MAP, self.links.keys())?
+            .iter()
+            .filter(|index| !links.contains_key(index))
+            .try_for_each(|index| self.links.remove(index))
+            .map_err(|source| map_error(MAP, source))
+    }
+}
+
+impl DataPath {
+    /// The entries of the served links and the overlay.
+    pub(super) fn link_entries(&self, uplink: &Uplink) -> Links {
+        let node_6 = uplink.address_6.filter(|_| self.inner.dual_stack);
+        let entry = |served: &ServedLink| {
+            let nodes = [Some(uplink.address.into()), node_6.map(Into::into)];
+            let [address, address_6] = nodes.map(|node: Option<IpAddr>| {
+                let node = node.filter(|node| !served.link.has(*node))?;
+                let own = served.link.usable();
+                let own = own.filter(|it| it.ip.is_ipv4() == node.is_ipv4());
+                Some(self.inner.aliases.wire(own.min_by_key(|it| it.state)?.ip))
+            });
+            Link {
+                flags: flags(served),
+                address: address.unwrap_or(0),
+                address_6: address_6.unwrap_or(0),
+            }
+        };
+        let plain = Link {
+            flags: PLAIN,
+            ..Link::default()
+        };
+        let overlay = uplink.overlay.map(|(index, ..)| (index, plain));
+        let served = uplink.links.iter().map(|(index, it)| (*index, entry(it)));
+        served.chain(overlay).collect()
+    }
+}
+
+fn flags(served: &ServedLink) -> u32 {
+    let mut flags = match served.cluster {
+        ClusterAccess::Open => 0,
+        ClusterAccess::Kernel => KERNEL,
+        ClusterAccess::NodesOnly => CLOSED | HAS_NODES,
+        ClusterAccess::Closed => CLOSED,
+    };
+    if served.link.kind.has_ethernet_header() {
+        flags |= ETHERNET;
+    }
+    if !served.is_external {
+        flags |= EXCLUDED;
+    }
+    flags
+}
