@@ -13,6 +13,7 @@
 //! - [`link`]: the loop that connects, resumes, and carries messages both ways.
 
 pub mod channel;
+mod election_key;
 pub mod identity;
 pub mod join;
 pub mod link;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::harness::node::{Node, lan, run};
+use crate::harness::node::{Node, lan};
 use crate::servers::{add, prepare, vote};
 
 const ADDRESS: &str = "{.status.loadBalancer.ingress[0].ip}";
@@ -17,8 +17,7 @@ fn set(server: &Node, setting: &str) {
 }
 
 fn announces(server: &Node) -> bool {
-    server.enter();
-    run(std::process::Command::new("ip").arg("address")).contains("198.18.0.240/")
+    crate::announcements::holds(server, "198.18.0.240")
 }
 
 #[test]
@@ -47,7 +46,10 @@ fn servers_without_the_ranges_take_over_an_address_within_a_shortened_grace_peri
         server.field("service/back", ADDRESS) == "198.18.0.241"
     });
     set(second, r#""nodeMonitorGracePeriod":"20s""#);
-    second.wait_up_to(Duration::from_secs(90), "the takeover", announces);
+    second.wait_up_to(Duration::from_secs(90), "the grace period", |server| {
+        server.kubectl("get node server1").contains("NotReady")
+    });
+    second.wait("the takeover", announces);
 }
 
 #[test]
@@ -68,5 +70,5 @@ fn a_server_on_all_addresses_does_not_reserve_one_that_it_announces() {
     let reserved = |server: &Node| server.field("service/kubernetes", "{.metadata.annotations}");
     server.wait("its addresses", |it| reserved(it).contains("198.18.0.99:"));
     assert!(!reserved(&server).contains("198.18.0.240"));
-    assert!(announces(&server));
+    server.wait("the address", announces);
 }

@@ -243,9 +243,8 @@ fn kept(server: &Node, client: &Node) -> [BTreeSet<String>; 3] {
     kept
 }
 
-/// A load balancer's addresses of both families, of which the second one also comes back when its link does.
-fn check_balanced(client: &Node, nodes: [&Node; 2]) {
-    let [server, _] = nodes;
+/// A load balancer's addresses of both families.
+fn check_balanced(client: &Node, server: &Node) {
     server.enter();
     apply(server, BALANCED);
     let ips = "{.status.loadBalancer.ingress[*].ip}";
@@ -281,15 +280,6 @@ fn check_balanced(client: &Node, nodes: [&Node; 2]) {
     set_sources(server, r#"["2001:db8::9/128"]"#);
     client.enter();
     server.wait("the client to be let in", |_| page(second, 80).is_ok());
-    server.enter();
-    let announcer = "{.metadata.annotations.pintle\\.io/announced-by}";
-    let announcer = server.field("service/balanced", announcer);
-    nodes[usize::from(announcer == "node2")].enter();
-    run(Command::new("ip").args(["address", "del", &format!("{second}/128"), "dev", "up0"]));
-    client.enter();
-    server.wait("the address to be back", |_| {
-        page(second, 80).is_ok_and(|page| page.ends_with("web\n"))
-    });
     server.enter();
     let addresses = server.field("node/server1", "{.status.addresses[*].address}");
     assert!(!addresses.contains(second), "{addresses}");
@@ -385,7 +375,7 @@ fn pods_and_services_have_both_families() {
     }
     let before = kept(&server, &client);
     let asked = Instant::now();
-    check_balanced(&client, [&server, &other]);
+    check_balanced(&client, &server);
     server.wait("the clients are forgotten", |_| asked.elapsed() > BRIEF);
     // Who comes back late has the next turn.
     let next = kept(&server, &client);

@@ -626,6 +626,9 @@ fn node_ports_and_external_addresses_are_reached_from_outside() {
     });
     let balanced = server.field("service/balanced", ip);
     let announcer = "{.metadata.annotations.pintle\\.io/announced-by}";
+    server.wait("a node is elected", |server| {
+        !server.field("service/balanced", announcer).is_empty()
+    });
     let node = server.field("service/balanced", announcer);
     client.enter();
     let near = |node: &str| {
@@ -643,7 +646,8 @@ fn node_ports_and_external_addresses_are_reached_from_outside() {
     let excluded = "node.kubernetes.io/exclude-from-external-load-balancers";
     server.kubectl(&format!("label node {node} {excluded}=true"));
     server.wait("the other node is named", |server| {
-        server.field("service/balanced", announcer) != node
+        let named = server.field("service/balanced", announcer);
+        !named.is_empty() && named != node
     });
     let other = server.field("service/balanced", announcer);
     client.enter();

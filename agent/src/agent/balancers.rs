@@ -1,197 +1,289 @@
-//! Answers for the addresses of load balancers that name this node.
+//! Runs this node's part in announcing LoadBalancer addresses and the API's address.
 //!
-//! Watches the session's Services, the node's uplink and whether the addresses stay there. Changes the
-//! addresses that the node has and tells its link of them, again and again if that fails. Who reacts
-//! next: the machines on the link, which send here, and the data path.
+//! Watches Services, the Node, its links and its health, and gives the [`Speaker`] a plan for each change. It needs
+//! only the checkpoint and the stored election key, so addresses fail over while all servers are down.
+
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Service;
-use pintle_datapath::network::{LinkMonitor, Network};
-use pintle_datapath::service::Uplink;
-use pintle_kube_types::ANNOUNCED_BY;
-use pintle_kube_types::external::Reserved;
-use pintle_util::backoff::Backoff;
+use pintle_datapath::network::LinkMonitor;
+use pintle_datapath::network::announce::{
+    AnnounceError, Condition, Fitness, Plan, Situation, Speaker, is_local,
+};
+use pintle_datapath::service::{ApiFrontend, release_endpoints};
+use pintle_kube_types::announce::Announcer;
+use pintle_kube_types::external::{API_ADDRESS, API_SERVICE};
 use pintle_util::error::chain;
 use pintle_view::ClusterChange;
-use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::Networking;
+use crate::session::SessionHandle;
+use crate::supervisor::{Kind, Supervisor};
 
-const RETRY: Backoff = Backoff::from_millis(500, 10_000);
+pub(super) use status::Announcements;
 
-/// Follows them until nothing changes any more.
-pub(super) async fn follow(
-    net: &Networking,
-    network: &Network,
-    mut uplinks: watch::Receiver<Option<Uplink>>,
+const RETRY: Duration = Duration::from_secs(2);
+/// Longer than the nodes differ in noticing that the servers have failed or returned.
+const HEALTH_HYSTERESIS: Duration = Duration::from_secs(15);
+const API_HYSTERESIS: Duration = Duration::from_secs(1);
+
+pub(super) fn start(
+    net: Networking,
+    session: SessionHandle,
+    shared: Announcements,
+    supervisor: &Supervisor,
 ) {
-    let mut changes = net.view.state.subscribe_cluster();
-    let mut by_service: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
-    let mut reserved = net.services.reserved();
-    let mut synced = false;
-    let mut attempts = Attempts::default();
-    let mut links = LinkMonitor::open(&net.config.instance_id)
-        .inspect_err(|error| tracing::warn!(%error, "failed to watch link changes"))
-        .ok();
-    loop {
-        let wanted = Announcement::new(
-            &by_service,
-            &reserved.borrow_and_update(),
-            uplinks.borrow_and_update().as_ref(),
+    let publish = shared
+        .clone()
+        .publish(net.view.state.clone(), session.clone());
+    supervisor.spawn_cancellable("announcement reports", Kind::Essential, publish);
+    let shutdown = supervisor.shutdown();
+    supervisor.spawn("announcements", Kind::Essential, async move {
+        // Until the data path is in sync, the leases of an earlier agent age as if none were running.
+        let mut status = net.services.status();
+        shutdown
+            .run_until_cancelled(async { drop(status.wait_for(|it| it.synced).await) })
+            .await;
+        let mut task = Task {
+            net,
+            session,
+            shared,
+            services: BTreeMap::new(),
+            api_address: None,
+            api_backend: None,
+            health: Debounced::new(HEALTH_HYSTERESIS),
+            api_health: Debounced::new(API_HYSTERESIS),
+        };
+        while !shutdown.is_cancelled() {
+            if let Err(error) = task.run(&shutdown).await {
+                tracing::error!(error = chain(&error), "failed to announce addresses");
+                task.shared.set(None, vec![chain(&error)]);
+                shutdown
+                    .run_until_cancelled(tokio::time::sleep(RETRY))
+                    .await;
+            }
+        }
+    });
+}
+
+/// Derives a [`Condition`] from samples.
+struct Debounced {
+    value: bool,
+    since: Instant,
+    delay: Duration,
+}
+
+impl Debounced {
+    fn new(delay: Duration) -> Self {
+        Self {
+            value: false,
+            since: Instant::now(),
+            delay,
+        }
+    }
+
+    fn sample(&mut self, value: bool) -> Condition {
+        if std::mem::replace(&mut self.value, value) != value {
+            self.since = Instant::now();
+        }
+        match value {
+            _ if self.since.elapsed() < self.delay => Condition::Unsure,
+            true => Condition::Holds,
+            false => Condition::Fails,
+        }
+    }
+}
+
+/// For Services and for the API.
+type Fitnesses = [Fitness; 2];
+
+struct Task {
+    net: Networking,
+    session: SessionHandle,
+    shared: Announcements,
+    /// Those with an announcer.
+    services: BTreeMap<String, Arc<Service>>,
+    api_address: Option<SocketAddr>,
+    /// The last one known: a server that is unavailable still responds while it holds the address.
+    api_backend: Option<SocketAddr>,
+    health: Debounced,
+    api_health: Debounced,
+}
+
+impl Task {
+    /// Returns at shutdown, or when the election key changes.
+    async fn run(&mut self, shutdown: &CancellationToken) -> Result<(), AnnounceError> {
+        let net = self.net.clone();
+        let (config, state) = (&net.config, &net.view.state);
+        let (mut changes, mut node, mut peers) = (
+            state.subscribe_cluster(),
+            state.watch_node(),
+            state.watch_peers(),
         );
-        if synced && attempts.is_due(&wanted, Instant::now()) {
-            let Announcement { addresses, uplink } = wanted.clone();
-            let result = network.announce(addresses, uplink).await;
-            if let Err(error) = &result
-                && attempts.next_at().is_none()
+        let (mut uplink, mut reserved) = (net.services.uplink(), net.services.reserved());
+        let (mut health, mut session) = (net.view.health.watch(), self.session.watch());
+        let (mut backend, mut keys) = (config.api_backend.clone(), self.session.election_key());
+        let mut links = LinkMonitor::open(&config.instance_id)?;
+        let leaving = self.shared.leaving.clone();
+        self.services.clear();
+        while let Ok(change) = changes.try_recv() {
+            self.apply(change);
+        }
+        let key = *keys.borrow_and_update();
+        let mut fitness = self.fitness();
+        // A random key makes the node deaf to all others.
+        let (secret, plan) = (
+            key.unwrap_or_else(rand::random),
+            self.plan(fitness, key.is_some()),
+        );
+        let mut speaker = Speaker::open(
+            &config.bpffs_dir,
+            &config.instance_id,
+            secret,
+            rand::random(),
+            plan,
+        )?;
+        let mut has_settled = false;
+        loop {
+            // The first report ends the controller's assignments, so the node must hold these addresses by then.
+            if !has_settled && fitness[0].can_serve && speaker.is_settled() {
+                speaker.remove_interface_addresses()?;
+                has_settled = true;
+            }
+            net.services.set_api_frontend(self.api_frontend(&speaker));
+            self.shared.set(
+                (has_settled && key.is_some()).then(|| speaker.report()),
+                speaker.problems(),
+            );
+            let mut is_stale = true;
+            tokio::select! {
+                () = shutdown.cancelled() => break,
+                Ok(()) = keys.changed() => return Ok(()),
+                () = speaker.step() => is_stale = false,
+                Some(change) = changes.recv() => {
+                    is_stale = self.apply(change);
+                    while let Ok(change) = changes.try_recv() {
+                        is_stale |= self.apply(change);
+                    }
+                }
+                changed = links.changed() => {
+                    changed?;
+                    speaker.links_changed();
+                }
+                () = leaving.cancelled(), if !fitness[0].is_leaving => {}
+                Ok(()) = node.changed() => {}
+                Ok(()) = peers.changed() => {}
+                Ok(()) = uplink.changed() => {}
+                Ok(()) = reserved.changed() => {}
+                Ok(()) = health.changed() => is_stale = false,
+                Ok(()) = session.changed() => is_stale = false,
+                Ok(()) = backend.changed() => is_stale = false,
+            }
+            if std::mem::replace(&mut fitness, self.fitness()) != fitness || is_stale {
+                speaker.set(self.plan(fitness, key.is_some()));
+            }
+        }
+        // The data path keeps serving Services, but the API stops with this process.
+        if let Some(address) = self.api_address {
+            fitness[1].is_leaving = true;
+            speaker.set(self.plan(fitness, key.is_some()));
+            release_endpoints(&config.bpffs_dir, &[address.to_string()]).await;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the change may affect the plan.
+    fn apply(&mut self, change: ClusterChange) -> bool {
+        match change {
+            // A deleted `kubernetes` Service is recreated.
+            ClusterChange::Service(key, Some(service)) if key == API_SERVICE => {
+                let annotations = service.metadata.annotations.as_ref();
+                self.api_address = annotations.and_then(|it| it.get(API_ADDRESS)?.parse().ok());
+                true
+            }
+            ClusterChange::Service(key, Some(service))
+                if Announcer::of(&service) != Announcer::default() =>
             {
-                tracing::warn!("load balancers: {}", chain(error));
+                self.services.insert(key, service);
+                true
             }
-            attempts.record(wanted, result.is_ok(), Instant::now());
+            ClusterChange::Service(key, _) => self.services.remove(&key).is_some(),
+            ClusterChange::EndpointSlice(key, _) => self
+                .local_namespaces()
+                .any(|it| key.split('/').next() == Some(it)),
+            _ => false,
         }
-        let retry = async {
-            match attempts.next_at() {
-                Some(at) => tokio::time::sleep_until(at).await,
-                None => std::future::pending().await,
-            }
-        };
-        let heard = async {
-            match &mut links {
-                Some(links) => links.changed().await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            change = changes.recv() => match change {
-                Some(ClusterChange::Service(key, service)) => {
-                    let own = service.map(|it| announced_here(&it, &net.config.node_name));
-                    match own.filter(|own| !own.is_empty()) {
-                        Some(own) => by_service.insert(key, own),
-                        None => by_service.remove(&key),
-                    };
-                }
-                Some(ClusterChange::Synced) => synced = true,
-                Some(_) => {}
-                None => return,
+    }
+
+    /// The namespaces whose EndpointSlices matter.
+    fn local_namespaces(&self) -> impl Iterator<Item = &str> {
+        let local = self.services.values().filter(|it| is_local(it));
+        local.filter_map(|it| it.metadata.namespace.as_deref())
+    }
+
+    fn fitness(&mut self) -> Fitnesses {
+        let report = self.net.view.health.now();
+        let is_healthy = report.problems().is_empty() && self.session.watch().borrow().is_some();
+        let is_leaving = self.shared.leaving.is_cancelled();
+        let backend = *self.net.config.api_backend.borrow();
+        self.api_backend = backend.or(self.api_backend);
+        [
+            Fitness {
+                can_serve: report.has_network(),
+                health: self.health.sample(is_healthy),
+                is_leaving,
             },
-            Ok(()) = uplinks.changed() => {}
-            Ok(()) = reserved.changed() => {}
-            () = retry => {}
-            heard = heard => {
-                if let Err(error) = heard {
-                    tracing::warn!(%error, "stopped receiving link notifications");
-                    links = None;
-                }
-                let Announcement { addresses, uplink } = attempts.last.clone();
-                if !addresses.is_empty() && !matches!(network.answers(addresses, uplink).await, Ok(true)) {
-                    attempts = Attempts::default();
-                }
-            }
-        }
-    }
-}
-
-/// What a link is told.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Announcement {
-    addresses: BTreeSet<IpAddr>,
-    uplink: Option<Uplink>,
-}
-
-impl Announcement {
-    fn new(
-        by_service: &BTreeMap<String, BTreeSet<IpAddr>>,
-        reserved: &Reserved,
-        uplink: Option<&Uplink>,
-    ) -> Self {
-        let addresses = by_service.values().flatten().copied();
-        let addresses: BTreeSet<_> = addresses.filter(|it| reserved.may_announce(*it)).collect();
-        // Without addresses it does not matter where.
-        let uplink = uplink.cloned().filter(|_| !addresses.is_empty());
-        Self { addresses, uplink }
-    }
-}
-
-/// What was told last, and when it is told again because that failed.
-#[derive(Debug, Default)]
-struct Attempts {
-    last: Announcement,
-    failed: Option<(Instant, Duration)>,
-}
-
-impl Attempts {
-    fn is_due(&self, wanted: &Announcement, now: Instant) -> bool {
-        *wanted != self.last || self.next_at().is_some_and(|at| at <= now)
+            Fitness {
+                can_serve: backend.is_some(),
+                health: self.api_health.sample(backend.is_some()),
+                is_leaving,
+            },
+        ]
     }
 
-    /// When to try again.
-    fn next_at(&self) -> Option<Instant> {
-        self.failed.map(|(since, wait)| since + wait)
-    }
-
-    fn record(&mut self, announcement: Announcement, is_done: bool, now: Instant) {
-        let wait = match self.failed {
-            Some((_, wait)) if announcement == self.last => RETRY.after(wait),
-            _ => RETRY.first,
+    fn plan(&self, [fitness, api]: Fitnesses, has_key: bool) -> Plan {
+        let (state, services) = (&self.net.view.state, &self.net.services);
+        // A node that was deleted from the cluster announces nothing.
+        let Some(node) = state.node() else {
+            return Plan::default();
         };
-        self.failed = (!is_done).then_some((now, wait));
-        self.last = announcement;
-    }
-}
-
-/// The addresses of a Service that the control plane has this node answer for.
-fn announced_here(service: &Service, node: &str) -> BTreeSet<IpAddr> {
-    let annotations = service.metadata.annotations.as_ref();
-    let announcer = annotations.and_then(|all| all.get(ANNOUNCED_BY));
-    let status = service
-        .status
-        .as_ref()
-        .filter(|_| announcer.is_some_and(|name| name == node));
-    let balancer = status.and_then(|status| status.load_balancer.as_ref());
-    let ingress = balancer
-        .into_iter()
-        .flat_map(|balancer| balancer.ingress.iter().flatten());
-    ingress
-        .filter_map(|ingress| ingress.ip.as_ref()?.parse().ok())
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use super::*;
-
-    #[test]
-    fn what_failed_is_tried_again_at_growing_intervals() {
-        let wanted = |last: u8| Announcement {
-            addresses: BTreeSet::from([Ipv4Addr::new(192, 0, 2, last).into()]),
-            uplink: None,
-        };
-        let mut attempts = Attempts::default();
-        let mut now = Instant::now();
-        assert!(
-            !attempts.is_due(&Announcement::default(), now),
-            "nothing to tell"
+        let namespaces: BTreeSet<_> = self.local_namespaces().collect();
+        let slices: Vec<_> = namespaces
+            .into_iter()
+            .flat_map(|it| state.endpoint_slices(it))
+            .collect();
+        let (uplink, reserved) = (
+            services.uplink().borrow().clone(),
+            services.reserved().borrow().clone(),
         );
-        assert!(attempts.is_due(&wanted(1), now));
-        let mut waits = Vec::new();
-        for _ in 0..7 {
-            attempts.record(wanted(1), false, now);
-            assert!(!attempts.is_due(&wanted(1), now), "not at once");
-            assert!(attempts.is_due(&wanted(2), now), "but something else is");
-            let next = attempts.next_at().unwrap();
-            waits.push((next - now).as_millis());
-            now = next;
-            assert!(attempts.is_due(&wanted(1), now));
-        }
-        assert_eq!(waits, [500, 1_000, 2_000, 4_000, 8_000, 10_000, 10_000]);
-        attempts.record(wanted(1), true, now);
-        assert_eq!(attempts.next_at(), None);
-        assert!(!attempts.is_due(&wanted(1), now));
+        let situation = Situation {
+            node: &node,
+            has_peers: !state.peers().is_empty(),
+            has_key,
+            uplink: uplink.as_ref(),
+            reserved: &reserved,
+            services: &self.services,
+            slices: &slices,
+            fitness,
+            api: self.api_address.map(|it| (it.ip(), api)),
+        };
+        situation.plan()
+    }
+
+    fn api_frontend(&self, speaker: &Speaker) -> Option<ApiFrontend> {
+        let (address, backend) = (self.api_address?, self.api_backend?);
+        let is_local = !speaker.is_elsewhere(address.ip());
+        Some(ApiFrontend {
+            address,
+            backend,
+            is_local,
+        })
     }
 }

@@ -34,6 +34,7 @@ impl Agent {
     /// `progress` is told each step.
     pub async fn teardown(&self, progress: Progress<'_>) -> Result<(), AgentError> {
         let inner = &self.inner;
+        inner.announcements.hand_over(&inner.view.state).await;
         self.release_volumes(progress).await;
         // The rooms stop first, or they would start again what is being removed.
         inner.stop.cancel();

@@ -103,8 +103,10 @@ impl Agent {
             // Its sandboxes are for their CRI client to stop.
             return;
         }
-        self.inner.view.health.set_shutting_down();
-        let stopped = self.inner.pods_stopped.cancelled();
+        let inner = &self.inner;
+        inner.view.health.set_shutting_down();
+        let handed_over = inner.announcements.hand_over(&inner.view.state);
+        let stopped = async { tokio::join!(handed_over, inner.pods_stopped.cancelled()) };
         let stopped = tokio::time::timeout(self.shutdown_timeout(), stopped);
         if stopped.await.is_err() {
             tracing::warn!("timed out stopping the pods");

@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,6 +33,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::channel::{self, ChannelError};
+use super::election_key::ElectionKey;
 use super::identity::{self, Identity, IdentityError, IdentityStore, Validity};
 use super::membership::{Membership, MembershipError};
 use super::renewal;
@@ -149,6 +151,7 @@ pub struct Link {
     /// Another machine with this identity is the node.
     is_standby: bool,
     refusal: watch::Sender<Option<String>>,
+    election_key: Arc<ElectionKey>,
     /// The servers that the cluster listed last; empty before the first session.
     listed: Vec<String>,
     watchdog: Watchdog,
@@ -184,10 +187,12 @@ impl Link {
         let (streams, opened) = mpsc::unbounded_channel();
         let channel = watch::Sender::new(None);
         let refusal = watch::Sender::new(None);
+        let election_key = Arc::new(ElectionKey::load(&config.identity_dir));
         let handle = SessionHandle {
             requests,
             channel: channel.subscribe(),
             refusal: refusal.subscribe(),
+            election_key: election_key.clone(),
         };
         let link = Self {
             config,
@@ -205,6 +210,7 @@ impl Link {
             agent_id: format!("{:032x}", rand::random::<u128>()),
             is_standby: false,
             refusal,
+            election_key,
             listed: Vec::new(),
             watchdog: Watchdog::default(),
         };
@@ -466,6 +472,7 @@ impl Link {
 
     fn welcome(&mut self, welcome: &Welcome) {
         self.state.set_served(&welcome.resources);
+        self.election_key.set(&welcome.election_key);
         if let Some(settings) = &welcome.settings {
             self.cluster_id.set(&settings.cluster_id);
         }

@@ -1,5 +1,7 @@
 //! The session's implementation of [`ControlPlane`].
 
+use std::sync::Arc;
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use pintle_proto::node::node_session_client::NodeSessionClient;
@@ -7,6 +9,8 @@ use pintle_proto::node::{OpenStream, request};
 use pintle_view::{ControlPlane, RequestError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::transport::Channel;
+
+use super::election_key::{ElectionKey, Key};
 
 /// A request on its way, and who waits for the answer.
 pub(super) type Pending = (
@@ -20,6 +24,7 @@ pub struct SessionHandle {
     pub(super) requests: mpsc::UnboundedSender<Pending>,
     pub(super) channel: watch::Receiver<Option<Channel>>,
     pub(super) refusal: watch::Receiver<Option<String>>,
+    pub(super) election_key: Arc<ElectionKey>,
 }
 
 impl SessionHandle {
@@ -31,6 +36,11 @@ impl SessionHandle {
     /// Why a server has refused this machine since its last session, if one has.
     pub fn refusal(&self) -> Option<String> {
         self.refusal.borrow().clone()
+    }
+
+    /// Follows the key of the address elections.
+    pub(crate) fn election_key(&self) -> watch::Receiver<Key> {
+        self.election_key.watch()
     }
 
     /// A client for further streams, while there is a session.

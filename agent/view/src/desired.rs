@@ -121,14 +121,12 @@ impl ClusterState {
 
     /// The Services of a namespace.
     pub fn services(&self, namespace: &str) -> Vec<Arc<Service>> {
-        let prefix = format!("{namespace}/");
-        let inner = self.0.lock();
-        inner
-            .services
-            .range(prefix.clone()..)
-            .take_while(|(key, _)| key.starts_with(&prefix))
-            .map(|(_, service)| service.clone())
-            .collect()
+        in_namespace(&self.0.lock().services, namespace)
+    }
+
+    /// The EndpointSlices of a namespace.
+    pub fn endpoint_slices(&self, namespace: &str) -> Vec<Arc<EndpointSlice>> {
+        in_namespace(&self.0.lock().slices, namespace)
     }
 
     /// Waits until no EndpointSlice has the pod as a ready endpoint, and the data path has applied that. Returns whether
@@ -338,6 +336,15 @@ impl ClusterState {
             changes,
         }
     }
+}
+
+fn in_namespace<T>(objects: &BTreeMap<String, Arc<T>>, namespace: &str) -> Vec<Arc<T>> {
+    let prefix = format!("{namespace}/");
+    objects
+        .range(prefix.clone()..)
+        .take_while(|(key, _)| key.starts_with(&prefix))
+        .map(|(_, object)| object.clone())
+        .collect()
 }
 
 /// A subscriber that went away is dropped at the next change.

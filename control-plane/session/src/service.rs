@@ -77,6 +77,8 @@ pub struct SessionConfig {
     pub settings: ClusterSettings,
     /// Sent in the Welcome.
     pub server_version: String,
+    /// Sent in the Welcome.
+    pub election_key: [u8; 16],
     /// Ends every session.
     pub shutdown: CancellationToken,
     /// Every session's tasks.
@@ -197,6 +199,7 @@ impl NodeSession for SessionServer {
             resumed: resumed.is_some(),
             servers: Some(Servers { addresses }),
             resources: resources.names(),
+            election_key: config.election_key.to_vec().into(),
         }));
         if outbound.send(welcome).await.is_err() {
             return Err(Status::cancelled("the agent disconnected"));

@@ -17,7 +17,7 @@
 //! agent read the same objects as `k8s-openapi` types.
 
 /// Annotation of a Service of type LoadBalancer: the node that answers for its address. The
-/// control plane writes it, and the nodes follow it.
+/// control plane writes it, as [`announce`] describes.
 pub const ANNOUNCED_BY: &str = "pintle.io/announced-by";
 
 // Layer: values and names
@@ -40,6 +40,7 @@ pub mod selector;
 pub mod status;
 
 // Layer: rules that components share
+pub mod announce;
 pub mod balancing;
 pub mod cluster_config;
 pub mod cluster_dns;

@@ -191,6 +191,10 @@ pub struct Welcome {
     /// Those of Hello.resources that this server sends.
     #[prost(string, repeated, tag = "5")]
     pub resources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Authenticates the elections of announced addresses: 16 bytes, the same on all nodes. Empty
+    /// from a server that predates them.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub election_key: ::prost::bytes::Bytes,
 }
 /// A batch of changes, applied together. The first of a session brings the node up to date; it comes
 /// also when there is nothing to change.

@@ -1,22 +1,16 @@
 //! Tells a link that an address has moved here (gratuitous ARP, RFC 5227 section 3).
 
-use std::io;
 use std::net::Ipv4Addr;
 
 use crate::netlink::Mac;
-use crate::sys::packet;
 
 const EVERYBODY: Mac = [0xff; 6];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 /// Ethernet, IPv4, addresses of 6 and 4 bytes, a request.
 const HEAD: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
 
-/// Announces `address` as that of `hardware`, out of an interface that has it.
-pub(super) fn announce(ifindex: u32, hardware: Mac, address: Ipv4Addr) -> io::Result<()> {
-    packet::send_frame(ifindex, &frame(hardware, address))
-}
-
-fn frame(hardware: Mac, address: Ipv4Addr) -> Vec<u8> {
+/// The frame that announces `address` as that of `hardware`.
+pub(super) fn frame(hardware: Mac, address: Ipv4Addr) -> Vec<u8> {
     let address = address.octets();
     let parts: [&[u8]; 8] = [
         &EVERYBODY,

@@ -1,11 +1,9 @@
 //! Tells a link that an IPv6 address has moved here (unsolicited neighbour advertisement, RFC 4861
 //! section 7.2.6).
 
-use std::io;
 use std::net::Ipv6Addr;
 
 use crate::netlink::Mac;
-use crate::sys::packet;
 
 /// All machines of the link: the group ff02::1, and its hardware address.
 const EVERYBODY: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
@@ -19,12 +17,8 @@ const OVERRIDE: u8 = 0x20;
 /// The option that has the sender's hardware address, and its length in units of 8 bytes.
 const TARGET_ADDRESS: [u8; 2] = [2, 1];
 
-/// Announces `address` as that of `hardware`, out of an interface that has it.
-pub(super) fn announce(ifindex: u32, hardware: Mac, address: Ipv6Addr) -> io::Result<()> {
-    packet::send_frame(ifindex, &frame(hardware, address))
-}
-
-fn frame(hardware: Mac, address: Ipv6Addr) -> Vec<u8> {
+/// The frame that announces `address` as that of `hardware`.
+pub(super) fn frame(hardware: Mac, address: Ipv6Addr) -> Vec<u8> {
     let (own, everybody) = (address.octets(), EVERYBODY.octets());
     let advertisement = |sum: [u8; 2]| {
         let head = [136, 0, sum[0], sum[1], OVERRIDE, 0, 0, 0];

@@ -266,6 +266,11 @@ impl ClusterServices {
     }
 }
 
+/// Whether a slice supplies backends to the Service with this key.
+pub(super) fn supplies(slice: &EndpointSlice, key: &str) -> bool {
+    !has_label(&slice.metadata, HEADLESS) && service_of(slice).as_deref() == Some(key)
+}
+
 /// Whether the Service is for this data path and not for another proxy.
 pub(crate) fn is_proxied(service: &Service) -> bool {
     !has_label(&service.metadata, PROXY_NAME)

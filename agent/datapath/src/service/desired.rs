@@ -136,6 +136,8 @@ pub(super) struct Site {
     pub(super) addresses: Vec<IpAddr>,
     /// What addresses are in the maps.
     pub(super) aliases: AliasBook,
+    /// On a server, the frontend at the API's address.
+    pub(super) api: Option<super::ApiFrontend>,
 }
 
 impl Site {
@@ -469,13 +471,13 @@ fn port_number(slice: &EndpointSlice, port: &ServicePort, protocol: u8) -> Optio
     })
 }
 
-enum Usability {
+pub(super) enum Usability {
     Ready,
     Draining,
     No,
 }
 
-fn usability(endpoint: &Endpoint) -> Usability {
+pub(super) fn usability(endpoint: &Endpoint) -> Usability {
     let Some(conditions) = &endpoint.conditions else {
         return Usability::Ready;
     };
@@ -523,7 +525,7 @@ mod tests {
         Site {
             node: NODE.to_owned(),
             addresses: vec![[192, 0, 2, 7].into()],
-            aliases: AliasBook::default(),
+            ..Site::default()
         }
     }
 

@@ -100,64 +100,6 @@ pub(super) fn both(endpoints: &[Ipv4Addr], endpoints_6: &[Ipv6Addr]) -> Vec<Clus
     all
 }
 
-#[test]
-fn the_link_is_told_where_a_load_balancers_address_is() {
-    if !is_root() {
-        return;
-    }
-    let balanced = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0xf1);
-    let state = tempfile::tempdir().unwrap();
-    let (host, outside) = (Namespace::new(), Namespace::new());
-    link(&host, &outside);
-    let connect = || {
-        host.run(|| connect_outside(&mut Netlink::open().unwrap(), "uplink", NEAR_6, FAR_6));
-    };
-    connect();
-    outside.run(|| connect_outside(&mut Netlink::open().unwrap(), "eth0", FAR_6, NEAR_6));
-    let node = build(&host, state.path(), None);
-    let uplink = || host.run(|| Uplink::of(NEAR.into()).unwrap());
-    let on_uplink = |addresses: &BTreeSet<IpAddr>| {
-        let (node, addresses, uplink) = (node.clone(), addresses.clone(), uplink());
-        host.run(move || {
-            node.announce(&addresses, Some(&uplink)).unwrap();
-            assert!(node.answers(&addresses, Some(&uplink)).unwrap());
-        });
-    };
-    // The machine outside knows another one by this address.
-    ip(&outside, "-6 route add 2001:db8::f1 dev eth0");
-    ip(
-        &outside,
-        "-6 neigh replace 2001:db8::f1 lladdr 02:00:00:00:00:99 dev eth0 nud reachable",
-    );
-    let addresses = BTreeSet::from([IpAddr::V6(balanced)]);
-    on_uplink(&addresses);
-    let refused = || {
-        let error = outside.ask_6(balanced, 80).unwrap_err();
-        assert_eq!(
-            error.kind(),
-            ErrorKind::ConnectionRefused,
-            "the node answers"
-        );
-    };
-    refused();
-    let known = uplink();
-    assert_eq!(known.address_6, Some(NEAR_6), "it is not the node's own");
-    assert!(!known.addresses.contains(&balanced.into()));
-
-    // The kernel forgets it with the link.
-    ip(&host, "link set uplink down");
-    ip(&host, "link set uplink up");
-    let (forgetful, gone) = (node.clone(), addresses.clone());
-    assert!(!host.run(move || forgetful.answers(&gone, Some(&known)).unwrap()));
-    connect();
-    on_uplink(&addresses);
-    refused();
-
-    on_uplink(&BTreeSet::new());
-    let left = host.run(|| Netlink::open().unwrap().balanced_addresses().unwrap());
-    assert_eq!(left, []);
-}
-
 fn check(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPathError>) {
     if !is_root() {
         return;

@@ -249,37 +249,6 @@ fn node_ports_are_at_all_addresses_of_the_node() {
     assert_eq!(answer, NEAR.to_string());
 }
 
-#[test]
-fn an_announcement_says_when_the_link_did_not_hear_it() {
-    if !is_root() {
-        return;
-    }
-    let state = tempfile::tempdir().unwrap();
-    let (host, outside) = (Namespace::new(), Namespace::new());
-    link(&host, &outside);
-    let node = build(&host, state.path(), None);
-    let announce = || {
-        let node = node.clone();
-        host.run(move || {
-            let uplink = Uplink::of(NEAR.into());
-            assert!(uplink.is_some());
-            node.announce(&BTreeSet::from([BALANCED.into()]), uplink.as_ref())
-        })
-    };
-    ip(&host, "link set uplink down");
-    let error = announce().unwrap_err();
-    assert!(matches!(error, NetworkError::Announce { .. }), "{error}");
-    ip(&host, "link set uplink up");
-    ip(&host, "route add 192.0.2.2 dev uplink");
-    announce().unwrap();
-    // Whoever asks the link for the address from now on is told the node's.
-    ip(&outside, "route add 198.51.100.1 dev eth0");
-    assert_eq!(
-        outside.ask((BALANCED, 80)).unwrap_err().kind(),
-        ErrorKind::ConnectionRefused
-    );
-}
-
 /// The node does not have the address: what it does not refuse itself it sends on.
 #[test]
 fn an_external_address_refuses_whom_no_endpoint_takes() {
