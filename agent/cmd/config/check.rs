@@ -114,7 +114,13 @@ fn addresses(settings: &Settings) -> Result<(), ConfigError> {
         }
     }
     for upstream in &settings.dns_upstreams {
-        if upstream.port() == 0 || !is_unicast(upstream.ip()) {
+        if upstream.lacks_zone() {
+            let reason = format!(
+                "invalid address {upstream}: expected an interface, as in [fe80::1%eth0]:53"
+            );
+            return invalid("dns.upstreams", reason);
+        }
+        if upstream.address().port() == 0 || !is_unicast(upstream.address().ip()) {
             let reason = format!(
                 "invalid address {upstream}: expected a unicast address and a port, such as 192.0.2.53:53"
             );
@@ -144,7 +150,8 @@ fn cluster(settings: &Settings) -> Result<(), ConfigError> {
         }
     }
     let dns = settings.control_plane().cluster_dns();
-    if settings.dns_upstreams.contains(&(dns, 53).into()) {
+    let mut upstreams = settings.dns_upstreams.iter();
+    if upstreams.any(|it| it.address() == (dns, 53).into()) {
         let reason =
             format!("invalid address {dns}:53: it is the cluster DNS, so queries would loop");
         return invalid("dns.upstreams", reason);

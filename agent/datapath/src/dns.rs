@@ -5,19 +5,27 @@
 //! answers. Who reacts next: the programs in pods, and on the host when asked for by address. What
 //! they ask while no agent runs waits for the next one ([`keeper`]).
 //!
+//! The sockets are bound to an ephemeral port, and the data path steers port 53 to them, so that port stays free
+//! for the host.
+//!
 //! ```text
 //! query ──▶ handler ──▶ zone (pure)             <domain>, in-addr.arpa of the cluster
 //!              └──────▶ forward ──▶ upstreams   everything else
 //! ```
 
+mod exchange;
 mod forward;
 mod handler;
+mod health;
 mod keeper;
+mod nameserver;
 mod resolv;
+mod udp;
 mod zone;
 
 use std::io;
 use std::net::{self, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,13 +39,16 @@ use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::service::{DataPath, DataPathError};
 use forward::Forwarder;
 use handler::Handler;
 use keeper::Keeper;
 use resolv::Upstreams;
+use udp::Udp;
 use zone::Zone;
 
 pub use keeper::{KeeperConfig, release};
+pub use nameserver::{InvalidNameserver, Nameserver};
 
 /// Changes taken at once.
 const BATCH: usize = 1_024;
@@ -45,6 +56,8 @@ const BATCH: usize = 1_024;
 const TCP_IDLE: Duration = Duration::from_secs(10);
 /// Answers that wait for one slow TCP client.
 const TCP_BACKLOG: usize = 32;
+/// How long sockets at the wrong port, such as those of 0.2.0, are served for their queued queries.
+const RETIRE_AFTER: Duration = Duration::from_secs(5);
 
 /// What the DNS server of one node is built from.
 #[derive(Clone, Debug)]
@@ -54,12 +67,14 @@ pub struct DnsConfig {
     /// Address and port to answer at, usually the tenth address of the Service range, port 53.
     /// The address need not exist yet.
     pub listen: SocketAddr,
+    /// Steers port 53 of an IPv4 address to the sockets; `None`: they are bound to `listen`.
+    pub steering: Option<DataPath>,
     /// Addresses of all Services, for reverse look-ups.
     pub service_ranges: Vec<IpNet>,
     /// Addresses of all pods, for reverse look-ups and pod names; none: every address may be one.
     pub pod_ranges: Vec<IpNet>,
     /// Servers to forward to; `None`: those in /etc/resolv.conf.
-    pub upstreams: Option<Vec<SocketAddr>>,
+    pub upstreams: Option<Vec<Nameserver>>,
     /// How the sockets outlive this agent; `None`: they do not.
     pub keeper: Option<KeeperConfig>,
 }
@@ -71,13 +86,16 @@ pub enum DnsError {
     #[error("invalid domain name `{0}`")]
     Domain(String),
     /// The address cannot be listened at.
-    #[error("failed to listen for DNS on {address}; hint: another program may be using that port")]
+    #[error("failed to listen for DNS on {address}")]
     Bind {
         /// The address.
         address: SocketAddr,
         /// What the kernel said.
         source: io::Error,
     },
+    /// Queries cannot be steered to the sockets.
+    #[error("failed to steer DNS queries to the server")]
+    Steer(#[from] DataPathError),
     /// The server stopped by itself.
     #[error("the DNS server stopped")]
     Stopped(#[source] Box<NetError>),
@@ -86,21 +104,28 @@ pub enum DnsError {
 /// The room as a whole; [`run`](Self::run) it.
 #[derive(Debug)]
 pub struct Dns {
-    udp: UdpSocket,
-    tcp: TcpListener,
+    sockets: Sockets,
+    /// Those of the previous agent, if they are at the wrong port.
+    retiring: Option<Sockets>,
     address: SocketAddr,
     /// As long as it is open, whoever keeps the sockets knows that there is an agent.
     kept: Option<io::PipeWriter>,
     zone: Arc<RwLock<Zone>>,
-    upstreams: Upstreams,
     handle: DnsHandle,
     changes: mpsc::UnboundedReceiver<ClusterChange>,
+}
+
+#[derive(Debug)]
+struct Sockets {
+    udp: Udp,
+    tcp: TcpListener,
 }
 
 /// Feeds the server. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct DnsHandle {
     changes: mpsc::UnboundedSender<ClusterChange>,
+    upstreams: Arc<Upstreams>,
 }
 
 impl Dns {
@@ -116,21 +141,47 @@ impl Dns {
             address: config.listen,
             source,
         };
-        let (udp, tcp, kept) = sockets(&config).map_err(bind_error)?;
-        let address = udp.local_addr().map_err(bind_error)?;
+        let steering = match config.listen {
+            SocketAddr::V4(address) => config.steering.map(|data_path| (data_path, address)),
+            SocketAddr::V6(_) => None,
+        };
+        let earlier = config.keeper.as_ref().and_then(|it| Keeper::find(&it.file));
+        let ((udp, tcp), retiring) =
+            open(config.listen, steering.is_some(), earlier.as_ref()).map_err(bind_error)?;
+        if let Some((data_path, _)) = &steering {
+            data_path.steer_dns(udp.as_fd(), tcp.as_fd())?;
+        }
+        let kept = config
+            .keeper
+            .map(|keeper| keeper.start(&udp, &tcp))
+            .transpose()
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "DNS queries will not be queued while the agent is down");
+                None
+            });
+        earlier.into_iter().for_each(Keeper::end);
+        let (address, udp) = match steering {
+            Some((_, source)) => (
+                config.listen,
+                Udp::steered(udp, source).map_err(bind_error)?,
+            ),
+            None => (udp.local_addr().map_err(bind_error)?, Udp::direct(udp)),
+        };
         let upstreams = match config.upstreams {
             Some(servers) => Upstreams::fixed(servers),
             None => Upstreams::from_host(address),
         };
         let (sender, changes) = mpsc::unbounded_channel();
         Ok(Self {
-            udp,
-            tcp,
+            sockets: Sockets { udp, tcp },
+            retiring,
             address,
             kept,
             zone: Arc::new(RwLock::new(zone)),
-            upstreams,
-            handle: DnsHandle { changes: sender },
+            handle: DnsHandle {
+                changes: sender,
+                upstreams: Arc::new(upstreams),
+            },
             changes,
         })
     }
@@ -152,19 +203,25 @@ impl Dns {
         let handler = Handler::new(
             self.zone.clone(),
             synced.subscribe(),
-            Forwarder::new(self.upstreams),
+            Forwarder::new(self.handle.upstreams.clone()),
         );
-        let mut server = Server::new(handler);
-        server.register_socket(self.udp);
-        server.register_listener(self.tcp, TCP_IDLE, TCP_BACKLOG);
+        if let Some(sockets) = self.retiring {
+            let stop = shutdown.child_token();
+            let serving = sockets.serve(handler.clone(), stop.clone());
+            let retire = async move {
+                tokio::time::sleep(RETIRE_AFTER).await;
+                stop.cancel();
+            };
+            tokio::spawn(futures_util::future::join(serving, retire));
+        }
+        let mut serving = Box::pin(self.sockets.serve(handler, shutdown));
         let mut batch = Vec::new();
         let result = loop {
             batch.clear();
             tokio::select! {
-                () = shutdown.cancelled() => break server.shutdown_gracefully().await,
-                ended = server.block_until_done() => break ended,
+                ended = &mut serving => break ended,
                 taken = self.changes.recv_many(&mut batch, BATCH) => if taken == 0 {
-                    break server.shutdown_gracefully().await;
+                    break Ok(());
                 },
             }
             let is_synced = batch
@@ -184,7 +241,24 @@ impl Dns {
     }
 }
 
+impl Sockets {
+    async fn serve(self, handler: Handler, shutdown: CancellationToken) -> Result<(), NetError> {
+        let mut server = Server::new(handler.clone());
+        server.register_listener(self.tcp, TCP_IDLE, TCP_BACKLOG);
+        tokio::select! {
+            () = self.udp.serve(handler, &shutdown) => server.shutdown_gracefully().await,
+            ended = server.block_until_done() => ended,
+        }
+    }
+}
+
 impl DnsHandle {
+    /// The upstream nameservers that are down, each with the reason.
+    pub fn upstream_problems(&self) -> Vec<String> {
+        let servers = self.upstreams.servers();
+        servers.iter().filter_map(|it| it.problem()).collect()
+    }
+
     /// Takes one change; never blocks.
     pub fn apply(&self, change: ClusterChange) {
         if self.changes.send(change).is_err() {
@@ -193,30 +267,24 @@ impl DnsHandle {
     }
 }
 
-/// The server's sockets, and what tells their keeper that they are in use.
-fn sockets(config: &DnsConfig) -> io::Result<(UdpSocket, TcpListener, Option<io::PipeWriter>)> {
-    let Some(keeper) = &config.keeper else {
-        let (udp, tcp) = bind(config.listen)?;
-        return Ok((udp, tcp, None));
-    };
-    let mut earlier = Keeper::find(&keeper.file);
-    let taken = earlier.as_ref().and_then(|it| it.sockets(config.listen));
-    let (udp, tcp) = if let Some((udp, tcp)) = taken {
-        (adopt_udp(udp)?, adopt_tcp(tcp)?)
-    } else {
-        // What it keeps is for another address.
-        earlier.take().into_iter().for_each(Keeper::end);
-        bind(config.listen)?
-    };
-    let kept = match keeper.start(&udp, &tcp) {
-        Ok(kept) => Some(kept),
-        Err(error) => {
-            tracing::warn!(%error, "DNS queries will not be queued while the agent is down");
-            None
+/// The sockets to serve, and those of an `earlier` agent if they are at the wrong port.
+fn open(
+    listen: SocketAddr,
+    is_steered: bool,
+    earlier: Option<&Keeper>,
+) -> io::Result<((UdpSocket, TcpListener), Option<Sockets>)> {
+    let mut retiring = None;
+    if let Some((udp, tcp)) = earlier.and_then(|it| it.sockets(listen.ip())) {
+        let (udp, tcp) = (adopt_udp(udp)?, adopt_tcp(tcp)?);
+        let needs_steering = udp.local_addr()? != listen;
+        if needs_steering == is_steered {
+            return Ok(((udp, tcp), None));
         }
-    };
-    earlier.into_iter().for_each(Keeper::end);
-    Ok((udp, tcp, kept))
+        let udp = Udp::direct(udp);
+        retiring = Some(Sockets { udp, tcp });
+    }
+    let port = if is_steered { 0 } else { listen.port() };
+    Ok((bind(SocketAddr::new(listen.ip(), port))?, retiring))
 }
 
 fn adopt_udp(socket: net::UdpSocket) -> io::Result<UdpSocket> {

@@ -36,6 +36,7 @@ async fn keeps_what_is_asked_for_the_next_agent() {
         Dns::build(DnsConfig {
             cluster_domain: "cluster.local".to_owned(),
             listen,
+            steering: None,
             service_ranges: Vec::new(),
             pod_ranges: Vec::new(),
             upstreams: Some(Vec::new()),

@@ -3,43 +3,46 @@
 //! Owns the cache. Watches the servers' answers; changes nothing else.
 
 use std::collections::HashMap;
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
+use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{LowerName, RData, RecordType};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{Instant, timeout};
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
+use super::exchange::is_final;
 use super::resolv::Upstreams;
 
-/// How long one server may take.
-const PATIENCE: Duration = Duration::from_secs(2);
 /// Each server is asked so often before the client is told.
 const ROUNDS: usize = 2;
-/// Largest answer asked for by UDP; passes every path without fragments.
-const PAYLOAD: u16 = 1_232;
+/// Distinct queries in flight, each of which holds a socket. kubeadm gives CoreDNS the same limit.
+const MAX_IN_FLIGHT: usize = 1_000;
 /// Nothing is remembered longer.
 const LONGEST: u32 = 30;
 /// Answers remembered at most.
 const CACHE_SIZE: usize = 10_000;
 
 /// Why a name could not be resolved.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum ForwardError {
     #[error("no upstream nameservers configured")]
     NoServers,
     #[error("no upstream nameserver responded")]
-    NoAnswer(#[source] io::Error),
+    NoAnswer,
+    #[error("too many upstream queries in flight")]
+    Overloaded,
 }
+
+type Outcome = Arc<OnceCell<Result<Message, ForwardError>>>;
 
 /// Asks the host's servers.
 #[derive(Debug)]
 pub(super) struct Forwarder {
-    upstreams: Upstreams,
+    upstreams: Arc<Upstreams>,
+    /// Equal queries share one exchange. That also ends a loop through a resolver that forwards to this server.
+    in_flight: Mutex<HashMap<Key, Outcome>>,
     cache: Mutex<HashMap<Key, Entry>>,
 }
 
@@ -58,9 +61,10 @@ struct Entry {
 }
 
 impl Forwarder {
-    pub(super) fn new(upstreams: Upstreams) -> Self {
+    pub(super) fn new(upstreams: Arc<Upstreams>) -> Self {
         Self {
             upstreams,
+            in_flight: Mutex::default(),
             cache: Mutex::new(HashMap::new()),
         }
     }
@@ -79,9 +83,23 @@ impl Forwarder {
         if let Some(message) = self.cached(&key) {
             return Ok(message);
         }
-        let message = self.ask(query, dnssec).await?;
-        self.remember(key, &message);
-        Ok(message)
+        let outcome = {
+            let mut in_flight = self.in_flight.lock();
+            if in_flight.len() >= MAX_IN_FLIGHT && !in_flight.contains_key(&key) {
+                return Err(ForwardError::Overloaded);
+            }
+            in_flight.entry(key.clone()).or_default().clone()
+        };
+        let exchange = || async {
+            let result = self.ask(query, dnssec).await;
+            if let Ok(message) = &result {
+                self.remember(key.clone(), message);
+            }
+            self.in_flight.lock().remove(&key);
+            result
+        };
+        // Boxed, so that queries for cluster names do not carry this future.
+        Box::pin(outcome.get_or_init(exchange)).await.clone()
     }
 
     fn cached(&self, key: &Key) -> Option<Message> {
@@ -131,17 +149,18 @@ impl Forwarder {
         if servers.is_empty() {
             return Err(ForwardError::NoServers);
         }
-        let mut last = io::Error::from(io::ErrorKind::TimedOut);
         let mut refusal = None;
-        for _ in 0..ROUNDS {
-            for server in servers.iter() {
-                match ask_server(*server, query, dnssec).await {
+        for round in 1..=ROUNDS {
+            let (down, mut order): (Vec<_>, Vec<_>) =
+                servers.iter().partition(|server| server.skips(query));
+            if round == ROUNDS {
+                order.extend(down);
+            }
+            for server in order {
+                match server.query(query, dnssec).await {
                     Ok(message) if is_final(message.metadata.response_code) => return Ok(message),
                     Ok(message) => refusal = Some(message),
-                    Err(error) => {
-                        tracing::debug!(%server, %error, name = %query.name(), "upstream DNS query failed");
-                        last = error;
-                    }
+                    Err(_logged) => {}
                 }
             }
             // A server that answers with a failure will do so again.
@@ -149,13 +168,8 @@ impl Forwarder {
                 return Ok(message);
             }
         }
-        Err(ForwardError::NoAnswer(last))
+        Err(ForwardError::NoAnswer)
     }
-}
-
-/// Whether another server need not be asked.
-fn is_final(code: ResponseCode) -> bool {
-    matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
 }
 
 /// Seconds for which an answer may be remembered.
@@ -178,76 +192,11 @@ fn lifetime(message: &Message) -> Option<u32> {
     (seconds > 0).then_some(seconds.min(LONGEST))
 }
 
-async fn ask_server(server: SocketAddr, query: &Query, dnssec: bool) -> io::Result<Message> {
-    let mut request = Message::query();
-    request.metadata.op_code = OpCode::Query;
-    request.metadata.recursion_desired = true;
-    request.add_query(query.clone());
-    let mut edns = Edns::new();
-    edns.set_max_payload(PAYLOAD).set_version(0);
-    edns.set_dnssec_ok(dnssec);
-    request.set_edns(edns);
-    let bytes = request.to_vec().map_err(io::Error::other)?;
-    let answer = timeout(PATIENCE, ask_udp(server, &request, &bytes)).await??;
-    if !answer.metadata.truncation {
-        return Ok(answer);
-    }
-    timeout(PATIENCE, ask_tcp(server, &request, &bytes)).await?
-}
-
-async fn ask_udp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Message> {
-    // A port of its own for each question is what makes forged answers hard.
-    let local: SocketAddr = if server.is_ipv4() {
-        (Ipv4Addr::UNSPECIFIED, 0).into()
-    } else {
-        (Ipv6Addr::UNSPECIFIED, 0).into()
-    };
-    let socket = UdpSocket::bind(local).await?;
-    socket.connect(server).await?;
-    socket.send(bytes).await?;
-    let mut buffer = vec![0; usize::from(u16::MAX)];
-    loop {
-        let length = socket.recv(&mut buffer).await?;
-        match Message::from_vec(&buffer[..length]) {
-            Ok(answer) if is_answer(request, &answer) => return Ok(answer),
-            Ok(_) => tracing::debug!(%server, "DNS response does not match the query"),
-            Err(error) => tracing::debug!(%server, %error, "failed to decode DNS response"),
-        }
-    }
-}
-
-async fn ask_tcp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Message> {
-    let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
-    let mut framed = length.to_be_bytes().to_vec();
-    framed.extend(bytes);
-    stream.write_all(&framed).await?;
-    let length = stream.read_u16().await?;
-    let mut answer = vec![0; length.into()];
-    stream.read_exact(&mut answer).await?;
-    let answer = Message::from_vec(&answer).map_err(io::Error::other)?;
-    if is_answer(request, &answer) {
-        Ok(answer)
-    } else {
-        Err(io::ErrorKind::InvalidData.into())
-    }
-}
-
-fn is_answer(request: &Message, answer: &Message) -> bool {
-    let same_question = match (&request.queries[..], &answer.queries[..]) {
-        ([asked], [answered]) => {
-            asked.name().eq_ignore_root(answered.name())
-                && asked.query_type() == answered.query_type()
-        }
-        // Some servers leave the question out of a refusal.
-        (_, []) => !is_final(answer.metadata.response_code),
-        _ => false,
-    };
-    request.metadata.id == answer.metadata.id && same_question
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
+    use hickory_proto::op::{OpCode, ResponseCode};
     use hickory_proto::rr::rdata::{A, SOA};
     use hickory_proto::rr::{Name, Record};
 
@@ -277,7 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn without_servers_there_is_an_error_at_once() {
-        let forwarder = Forwarder::new(Upstreams::fixed(Vec::new()));
+        let forwarder = Forwarder::new(Upstreams::fixed(Vec::new()).into());
         let query = Query::query(name("example.com."), RecordType::A);
         let error = forwarder.resolve(&query, false).await.unwrap_err();
         assert!(matches!(error, ForwardError::NoServers));

@@ -27,11 +27,11 @@ const PLAIN_PAYLOAD: u16 = 512;
 const MAX_ALIASES: usize = 8;
 
 /// Answers requests.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Handler {
     zone: Arc<RwLock<Zone>>,
     synced: watch::Receiver<bool>,
-    forwarder: Forwarder,
+    forwarder: Arc<Forwarder>,
 }
 
 /// A reply, and whether this server is the authority for it.
@@ -49,7 +49,7 @@ impl Handler {
         Self {
             zone,
             synced,
-            forwarder,
+            forwarder: Arc::new(forwarder),
         }
     }
 

@@ -5,7 +5,7 @@
 //! Watches nothing. Changes that process and the file that names it.
 
 use std::ffi::OsString;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -43,13 +43,13 @@ impl Keeper {
         is_ours.then_some(Self(process))
     }
 
-    /// What it keeps, if that is at this address.
-    pub(super) fn sockets(&self, at: SocketAddr) -> Option<(UdpSocket, TcpListener)> {
+    /// What it keeps, if that is at a port of this address.
+    pub(super) fn sockets(&self, at: IpAddr) -> Option<(UdpSocket, TcpListener)> {
         let take = |descriptor| pidfd_getfd(&self.0, descriptor, PidfdGetfdFlags::empty());
         let (udp, tcp) = (take(0).ok()?, take(1).ok()?);
         let (udp, tcp) = (UdpSocket::from(udp), TcpListener::from(tcp));
         let addresses = [udp.local_addr().ok()?, tcp.local_addr().ok()?];
-        (addresses == [at; 2]).then_some((udp, tcp))
+        (addresses.map(|address| address.ip()) == [at; 2]).then_some((udp, tcp))
     }
 
     pub(super) fn end(self) {

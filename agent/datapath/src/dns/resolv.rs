@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nix::net::if_::if_nametoindex;
 use parking_lot::Mutex;
 use pintle_host::resolv;
 
-const PORT: u16 = 53;
+use super::health::Upstream;
+use super::nameserver::Nameserver;
 
 /// The servers to forward to.
 #[derive(Debug)]
@@ -29,17 +29,17 @@ struct Source {
 
 #[derive(Debug, Default)]
 struct Current {
-    servers: Arc<[SocketAddr]>,
+    servers: Arc<[Arc<Upstream>]>,
     modified: Option<SystemTime>,
 }
 
 impl Upstreams {
     /// Always the same servers.
-    pub(super) fn fixed(servers: Vec<SocketAddr>) -> Self {
+    pub(super) fn fixed(servers: Vec<Nameserver>) -> Self {
         Self {
             source: None,
             current: Mutex::new(Current {
-                servers: servers.into(),
+                servers: servers.into_iter().map(Upstream::new).collect(),
                 modified: None,
             }),
         }
@@ -58,7 +58,7 @@ impl Upstreams {
     }
 
     /// The servers as of now, best first.
-    pub(super) fn servers(&self) -> Arc<[SocketAddr]> {
+    pub(super) fn servers(&self) -> Arc<[Arc<Upstream>]> {
         let mut current = self.current.lock();
         if let Some(source) = &self.source {
             let modified = std::fs::metadata(&source.path)
@@ -66,23 +66,23 @@ impl Upstreams {
                 .ok();
             if modified.is_none() || modified != current.modified {
                 let listed = resolv::read(&source.path).servers;
-                let servers = listed.iter().filter_map(|text| socket_address(text));
-                current.servers = servers.filter(|server| *server != source.own).collect();
+                let servers = listed
+                    .iter()
+                    .filter_map(|text| Nameserver::from_resolv_conf(text));
+                // A DHCP client rewrites the file at each renewal; servers that stay keep their health.
+                let keep = |server| {
+                    let known = current.servers.iter().find(|it| it.server == server);
+                    known.cloned().unwrap_or_else(|| Upstream::new(server))
+                };
+                current.servers = servers
+                    .filter(|server| server.address() != source.own)
+                    .map(keep)
+                    .collect();
                 current.modified = modified;
             }
         }
         current.servers.clone()
     }
-}
-
-/// Parses `ADDRESS[%ZONE]`. A link-local server is reachable only with its zone, an interface's name or index.
-fn socket_address(text: &str) -> Option<SocketAddr> {
-    let (address, zone) = text.split_once('%').unwrap_or((text, "0"));
-    let mut server = SocketAddr::new(address.parse().ok()?, PORT);
-    if let SocketAddr::V6(server) = &mut server {
-        server.set_scope_id(zone.parse().or_else(|_| if_nametoindex(zone)).unwrap_or(0));
-    }
-    Some(server)
 }
 
 #[cfg(test)]
@@ -97,13 +97,13 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, text).unwrap();
         let servers = Upstreams::from_file(file.path().to_owned(), own).servers();
-        let texts: Vec<_> = servers.iter().map(ToString::to_string).collect();
+        let texts: Vec<_> = servers.iter().map(|it| it.server.to_string()).collect();
         assert_eq!(
             texts,
             [
                 "192.0.2.1:53",
                 "[2001:db8::1]:53",
-                "[fe80::1%1]:53",
+                "[fe80::1%lo]:53",
                 "[fe80::2%7]:53"
             ]
         );
@@ -117,7 +117,8 @@ mod tests {
         let upstreams = Upstreams::from_file(path.clone(), own);
         assert_eq!(upstreams.servers().len(), 0, "no file, no servers");
         std::fs::write(&path, "nameserver 192.0.2.1\n").unwrap();
-        assert_eq!(upstreams.servers().len(), 1);
+        let before = upstreams.servers();
+        assert_eq!(before.len(), 1);
         std::fs::write(&path, "nameserver 192.0.2.1\nnameserver 192.0.2.2\n").unwrap();
         let later = SystemTime::now() + std::time::Duration::from_mins(1);
         std::fs::File::options()
@@ -127,5 +128,6 @@ mod tests {
             .set_modified(later)
             .unwrap();
         assert_eq!(upstreams.servers().len(), 2);
+        assert!(Arc::ptr_eq(&before[0], &upstreams.servers()[0]));
     }
 }

@@ -1,4 +1,7 @@
 //! The server as clients meet it, with a server of the host's behind it.
+
+mod upstreams;
+
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -93,7 +96,13 @@ async fn start(upstreams: Vec<SocketAddr>) -> Running {
             "10.244.0.0/16".parse().unwrap(),
             "fd00:244::/48".parse().unwrap(),
         ],
-        upstreams: Some(upstreams),
+        steering: None,
+        upstreams: Some(
+            upstreams
+                .into_iter()
+                .map(|it| it.to_string().parse().unwrap())
+                .collect(),
+        ),
         keeper: None,
     })
     .await
@@ -207,8 +216,10 @@ async fn large_answers_are_truncated_by_udp_and_whole_by_tcp() {
 #[tokio::test]
 async fn other_names_are_forwarded_and_remembered() {
     let upstream = upstream();
-    // The first server does not answer: nothing listens at port 9 of this address.
-    let running = start(vec!["127.0.0.1:9".parse().unwrap(), upstream.address]).await;
+    // The first server refuses: its socket is connected to another peer.
+    let closed = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    closed.connect(upstream.address).await.unwrap();
+    let running = start(vec![closed.local_addr().unwrap(), upstream.address]).await;
     let example = question("example.com.", RecordType::A, None);
     for _ in 0..3 {
         let answer = ask_udp(running.address, &example).await;
@@ -263,6 +274,26 @@ async fn what_is_no_query_is_refused_politely() {
 }
 
 #[tokio::test]
+async fn a_malformed_query_gets_formerr_and_a_response_gets_nothing() {
+    let running = start(Vec::new()).await;
+    let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let query = question("example.com.", RecordType::A, None)
+        .to_vec()
+        .unwrap();
+    let response = upstream_answer(&query).to_vec().unwrap();
+    for datagram in [&query[..0], &query[..5], &response[..], &query[..14]] {
+        client.send_to(datagram, running.address).await.unwrap();
+    }
+    let mut buffer = [0; 512];
+    let length = timeout(WAIT, client.recv(&mut buffer))
+        .await
+        .unwrap()
+        .unwrap();
+    let first = Message::from_vec(&buffer[..length]).unwrap();
+    assert_eq!(first.metadata.response_code, ResponseCode::FormErr);
+}
+
+#[tokio::test]
 async fn an_address_in_use_is_named() {
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let listen = taken.local_addr().unwrap();
@@ -271,6 +302,7 @@ async fn an_address_in_use_is_named() {
         listen,
         service_ranges: Vec::new(),
         pod_ranges: Vec::new(),
+        steering: None,
         upstreams: None,
         keeper: None,
     })

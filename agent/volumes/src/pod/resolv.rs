@@ -58,6 +58,11 @@ fn conf(pod: &Pod, host: &Conf, cluster_domain: &str, cluster_dns: IpAddr) -> Co
         .unwrap_or("ClusterFirst");
     let mut conf = match policy {
         "None" => Conf::default(),
+        // Cluster DNS forwards from the host's network namespace.
+        "Default" if !is_host_network(pod) && is_host_only(host) => Conf {
+            servers: vec![cluster_dns.to_string()],
+            ..host.clone()
+        },
         "Default" => host.clone(),
         // On the node's network a pod resolves as the node does.
         "ClusterFirst" if is_host_network(pod) => host.clone(),
@@ -94,6 +99,16 @@ fn conf(pod: &Pod, host: &Conf, cluster_domain: &str, cluster_dns: IpAddr) -> Co
     deduplicate(&mut conf.options, |it| it.split(':').next().unwrap_or(it));
     conf.options.reverse();
     conf
+}
+
+/// Whether all nameservers are on loopback or IPv6 link-local, where a pod cannot reach them.
+fn is_host_only(conf: &Conf) -> bool {
+    let is_local = |server: &String| match server.split('%').next().map(str::parse::<IpAddr>) {
+        Some(Ok(IpAddr::V6(address))) if address.is_unicast_link_local() => true,
+        Some(Ok(address)) => address.is_loopback(),
+        _ => false,
+    };
+    !conf.servers.is_empty() && conf.servers.iter().all(is_local)
 }
 
 /// As the kubelet's `formDNSConfigFitsLimits`, with its messages.
@@ -192,6 +207,17 @@ mod tests {
         ] {
             assert_eq!(of(&spec, host), (expected.to_owned(), vec![]), "{spec}");
         }
+    }
+
+    #[test]
+    fn cluster_dns_replaces_nameservers_that_only_the_host_reaches() {
+        let host = "search lan\nnameserver 127.0.0.1\nnameserver fe80::1%eth0\n";
+        let mut spec = json!({"dnsPolicy": "Default"});
+        assert_eq!(of(&spec, host).0, "search lan\nnameserver 10.96.0.10\n");
+        let mixed = format!("{host}nameserver 192.0.2.1\n");
+        assert_eq!(of(&spec, &mixed).0, mixed);
+        spec["hostNetwork"] = true.into();
+        assert_eq!(of(&spec, host).0, host);
     }
 
     #[test]

@@ -17,6 +17,7 @@ fn zone(changes: Vec<ClusterChange>) -> Zone {
             "10.244.0.0/16".parse().unwrap(),
             "fd00:244::/48".parse().unwrap(),
         ],
+        steering: None,
         upstreams: None,
         keeper: None,
     })
@@ -217,6 +218,7 @@ fn a_domain_must_be_one() {
         listen: "10.96.0.10:53".parse().unwrap(),
         service_ranges: Vec::new(),
         pod_ranges: Vec::new(),
+        steering: None,
         upstreams: None,
         keeper: None,
     };

@@ -1,0 +1,92 @@
+//! One query to one upstream nameserver: over UDP, and over TCP if the response is truncated.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+/// How long one server may take.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Largest response requested over UDP; passes every path without fragments.
+const PAYLOAD: u16 = 1_232;
+
+/// Whether another server need not be asked.
+pub(super) fn is_final(code: ResponseCode) -> bool {
+    matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
+}
+
+pub(super) async fn ask_server(
+    server: SocketAddr,
+    query: &Query,
+    dnssec: bool,
+) -> io::Result<Message> {
+    let mut request = Message::query();
+    request.metadata.op_code = OpCode::Query;
+    request.metadata.recursion_desired = true;
+    request.add_query(query.clone());
+    let mut edns = Edns::new();
+    edns.set_max_payload(PAYLOAD).set_version(0);
+    edns.set_dnssec_ok(dnssec);
+    request.set_edns(edns);
+    let bytes = request.to_vec().map_err(io::Error::other)?;
+    let answer = timeout(TIMEOUT, ask_udp(server, &request, &bytes)).await??;
+    if !answer.metadata.truncation {
+        return Ok(answer);
+    }
+    timeout(TIMEOUT, ask_tcp(server, &request, &bytes)).await?
+}
+
+async fn ask_udp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Message> {
+    // A port of its own for each question is what makes forged answers hard.
+    let local: SocketAddr = if server.is_ipv4() {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
+    };
+    let socket = UdpSocket::bind(local).await?;
+    socket.connect(server).await?;
+    socket.send(bytes).await?;
+    let mut buffer = vec![0; usize::from(u16::MAX)];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        match Message::from_vec(&buffer[..length]) {
+            Ok(answer) if is_answer(request, &answer) => return Ok(answer),
+            Ok(_) => tracing::debug!(%server, "DNS response does not match the query"),
+            Err(error) => tracing::debug!(%server, %error, "failed to decode DNS response"),
+        }
+    }
+}
+
+async fn ask_tcp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Result<Message> {
+    let mut stream = TcpStream::connect(server).await?;
+    let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
+    let mut framed = length.to_be_bytes().to_vec();
+    framed.extend(bytes);
+    stream.write_all(&framed).await?;
+    let length = stream.read_u16().await?;
+    let mut answer = vec![0; length.into()];
+    stream.read_exact(&mut answer).await?;
+    let answer = Message::from_vec(&answer).map_err(io::Error::other)?;
+    if is_answer(request, &answer) {
+        Ok(answer)
+    } else {
+        Err(io::ErrorKind::InvalidData.into())
+    }
+}
+
+fn is_answer(request: &Message, answer: &Message) -> bool {
+    let same_question = match (&request.queries[..], &answer.queries[..]) {
+        ([asked], [answered]) => {
+            asked.name().eq_ignore_root(answered.name())
+                && asked.query_type() == answered.query_type()
+        }
+        // Some servers leave the question out of a refusal.
+        (_, []) => !is_final(answer.metadata.response_code),
+        _ => false,
+    };
+    request.metadata.id == answer.metadata.id && same_question
+}
