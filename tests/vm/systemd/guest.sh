@@ -55,6 +55,11 @@ prints() { # EXPECTED COMMAND...
     return 1
 }
 
+test_passes() { # TEST_BINARY ARGUMENTS..., which select one test
+    CARGO_MANIFEST_DIR=/vm CARGO_TARGET_DIR=/vm timeout 600 "$@" --nocapture --test-threads=1 2>&1 | tee /run/test.out &&
+        grep -q 'ok. 1 passed' /run/test.out && ! grep -q skipped: /run/test.out
+}
+
 # Each takes NAME COMMAND...
 verify() { within 0 "$@"; }                # must succeed at the first attempt
 check() { verify "$@" || abort; }          # the same, and a failure ends the test

@@ -18,14 +18,9 @@ boot_1() {
     check package-installs dpkg --install pintle_*.deb
     # The test of devices opens /dev/fuse.
     check fuse-loads modprobe fuse
+    export PINTLE_TEST_INSTALLED=1 PINTLE_TEST_KUBECTL=/vm/trixie/usr/bin/kubectl
     local test
     for test in "${TESTS[@]}"; do
-        verify "$test" passes "$test"
+        verify "$test" test_passes ./privileged "$test"
     done
-}
-
-passes() { # FILTER
-    PINTLE_TEST_INSTALLED=1 PINTLE_TEST_KUBECTL=/vm/trixie/usr/bin/kubectl CARGO_MANIFEST_DIR=/vm CARGO_TARGET_DIR=/vm \
-        timeout 600 ./privileged --nocapture --test-threads=1 "$1" 2>&1 | tee /run/test.out &&
-        grep -q 'ok. 1 passed' /run/test.out && ! grep -q skipped: /run/test.out
 }

@@ -4,6 +4,7 @@ use crate::vm;
 
 const PROGRAMS: &str = "test(/^(operators|ui|metrics|local_volumes)::|::differential::/)";
 const UPGRADE: &str = "test(/^upgrade::/)";
+const NETWORKS: &str = "test(/^topologies::/)";
 
 /// A part of `--full`.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -16,6 +17,8 @@ pub(crate) enum Part {
     Programs,
     /// Upgrades from the last and the first release
     Upgrade,
+    /// The traffic matrix over all topologies, some of them in a VM
+    Networks,
     /// A short seed of `cargo xtask chaos`
     Chaos,
     /// The data path, isolation and limits on both kernels
@@ -37,9 +40,10 @@ impl Part {
         };
         match self {
             Self::Default => Some(Vec::new()),
-            Self::Long => ignored(&format!("not ({PROGRAMS} | {UPGRADE})")),
+            Self::Long => ignored(&format!("not ({PROGRAMS} | {UPGRADE} | {NETWORKS})")),
             Self::Programs => ignored(PROGRAMS),
             Self::Upgrade => ignored(UPGRADE),
+            Self::Networks => ignored(NETWORKS),
             Self::Chaos | Self::Kernels | Self::Systemd | Self::Package => None,
         }
     }
@@ -47,6 +51,7 @@ impl Part {
     /// The part that runs a script of the VM with systemd.
     pub(super) fn of(script: vm::Part) -> Self {
         match script {
+            vm::Part::Networks => Self::Networks,
             vm::Part::Cgroups | vm::Part::Workloads | vm::Part::Upgrade => Self::Systemd,
             vm::Part::Pods | vm::Part::Memory | vm::Part::Package => Self::Package,
         }

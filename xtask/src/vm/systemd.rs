@@ -43,6 +43,8 @@ pub(crate) enum Part {
     Memory,
     /// Installation, shutdown, removal and volume quotas
     Package,
+    /// The traffic matrix over netkit, bonds, VLANs and WireGuard, on the backports kernel
+    Networks,
 }
 
 /// Packages `pintle` and runs these parts, or all if none is named. Fails unless every check passed.
@@ -55,7 +57,6 @@ pub(crate) fn run_systemd(workspace: &Path, pintle: &Path, parts: &[Part]) -> Re
     setup::require(&[("mke2fs", "e2fsprogs"), ("depmod", "kmod")])?;
     let dir = crate::target_dir(workspace).join("vm");
     fs::create_dir_all(&dir)?;
-    let (image, modules) = Kernel::Stable.unpacked(workspace, &dir)?;
 
     let staging = tempfile::tempdir_in(&dir)?;
     let root = staging.path().join("root");
@@ -68,17 +69,17 @@ pub(crate) fn run_systemd(workspace: &Path, pintle: &Path, parts: &[Part]) -> Re
             .arg("-C")
             .arg(&root),
     )?;
-    let release = modules.file_name().context("invalid modules directory")?;
-    copy(
-        &modules,
-        &["."],
-        &root.join("usr/lib/modules").join(release),
-    )?;
-    quiet(Command::new("depmod").arg("-b").arg(&root).arg(release))?;
     add_inputs(workspace, pintle, parts, &root)?;
 
     let mut failures = Vec::new();
-    for part in parts.iter().filter_map(Part::to_possible_value) {
+    for part in parts {
+        let kernel = match part {
+            Part::Networks => Kernel::Backports,
+            _ => Kernel::Stable,
+        };
+        let (image, modules) = kernel.unpacked(workspace, &dir)?;
+        add_modules(&modules, &root)?;
+        let part = part.to_possible_value().context("unnamed part")?;
         let name = part.get_name();
         fs::write(root.join("vm/part"), name)?;
         let mut machine = qemu::machine(workspace, &image, KERNEL_PARAMETERS)?;
@@ -98,6 +99,16 @@ pub(crate) fn run_systemd(workspace: &Path, pintle: &Path, parts: &[Part]) -> Re
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
+}
+
+fn add_modules(modules: &Path, root: &Path) -> Result<()> {
+    let release = modules.file_name().context("invalid modules directory")?;
+    let installed = root.join("usr/lib/modules").join(release);
+    if installed.exists() {
+        return Ok(());
+    }
+    copy(modules, &["."], &installed)?;
+    quiet(Command::new("depmod").arg("-b").arg(root).arg(release))
 }
 
 fn add_inputs(workspace: &Path, pintle: &Path, parts: &[Part], root: &Path) -> Result<()> {
@@ -124,6 +135,13 @@ fn add_inputs(workspace: &Path, pintle: &Path, parts: &[Part], root: &Path) -> R
         apt.push("-oDir::State::status=/dev/null".to_owned());
         let kubectl = setup::download_by(&apt, &debs, "kubectl")?;
         setup::unpack(&kubectl, &inputs.join("trixie"))?;
+    }
+    if parts.contains(&Part::Networks) {
+        let tests = test::executable(workspace, "cluster")?;
+        dist::strip(&tests, &inputs.join("cluster"))?;
+        let debs = crate::target_dir(workspace).join("debs");
+        let wireguard = setup::download(&debs, "wireguard-tools")?;
+        setup::unpack(&wireguard, &inputs.join("wireguard"))?;
     }
     let mut archives = images::run(workspace)?;
     if parts.contains(&Part::Package) {
