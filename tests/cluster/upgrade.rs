@@ -5,6 +5,7 @@
 //! compares them. Checks that hold at every stage go in [`Cluster::assert_undisturbed`], and those
 //! that change the cluster in [`Cluster::assert_manageable`].
 
+mod addresses;
 mod inventory;
 
 use std::fs;

@@ -1,0 +1,141 @@
+//! A rolling upgrade keeps every address, and loses no request to a load balancer or to cluster DNS.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, TcpListener, UdpSocket};
+
+use nix::sys::signal::Signal;
+use pintle_lab::{Machine, Nic};
+use serde_json::json;
+
+use super::{NODES, Release};
+use crate::harness::dns::{self, API_IP, API_NAME, CLUSTER_DNS};
+use crate::harness::http;
+use crate::harness::node::{Node, lan};
+use crate::network_policy::apply;
+use crate::node_failure::join;
+use crate::services::place_of;
+use crate::traffic::{STREAMS, Traffic, pages, stream};
+
+const CONFIG: &str = "bind: 198.18.0.1
+podCidr: 10.244.0.0/16,fd00:244::/48
+serviceCidr: 10.96.0.0/16,fd00:96::/108
+loadBalancerRanges: [198.18.0.240/29, '2001:db8::f0/125']";
+const BALANCERS: &str = "{.items[*].status.loadBalancer.ingress[*].ip}";
+
+/// A pod on the node, and a Service for each traffic policy. `Local` makes that node an announcer.
+fn deploy(server: &Node, node: &str) {
+    let script = "mkdir /www; hostname >/www/index.html; exec httpd -f -p 80 -h /www";
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"name": node, "labels": {"app": node}},
+        "spec": {
+            "nodeName": node,
+            "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sh", "-c", script]}],
+        },
+    });
+    apply(server, &pod.to_string());
+    for policy in ["Cluster", "Local"] {
+        let service = json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": format!("{node}-{policy}").to_lowercase()},
+            "spec": {
+                "type": "LoadBalancer", "ipFamilyPolicy": "RequireDualStack", "externalTrafficPolicy": policy,
+                "selector": {"app": node},
+                "ports": [{"name": "http", "port": 80}, {"name": "echo", "port": STREAMS}],
+            },
+        });
+        apply(server, &service.to_string());
+    }
+}
+
+fn addresses(server: &Node) -> [String; 4] {
+    server.enter();
+    [
+        ("services", BALANCERS),
+        ("services", "{.items[*].spec.clusterIPs}"),
+        ("pods", "{.items[*].status.podIPs}"),
+        ("nodes", "{.items[*].status.addresses}"),
+    ]
+    .map(|(kind, path)| server.kubectl(&format!("get {kind} -o jsonpath={path}")))
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn load_balancers_and_dns_serve_throughout() {
+    let Some(lan) = lan() else { return };
+    let machine = |name, host| Machine::on(&lan, name, [Nic::dual_stack(0, host)]).unwrap();
+    let client = machine("client", 9);
+    let mut server = Node::on(machine(NODES[0], 1), CONFIG);
+    server.install_from(&Release::Last.binary());
+    server.up();
+    server.import_busybox();
+    let mut agent = Node::on(machine(NODES[1], 2), "");
+    agent.install_from(&Release::Last.binary());
+    let agent = join(&server, agent);
+    server.enter();
+    for node in NODES {
+        deploy(&server, node);
+    }
+    server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    let mut balancers = BTreeSet::<IpAddr>::new();
+    server.wait("eight addresses to respond", |server| {
+        let ips = server.fields("services", BALANCERS);
+        balancers = ips.iter().map(|ip| ip.parse().unwrap()).collect();
+        let responds = |ip: &IpAddr| client.netns().run(|| http::get((*ip, 80).into()).is_ok());
+        balancers.len() == 8 && balancers.iter().all(responds)
+    });
+    let before = addresses(&server);
+
+    let mut nodes = [server, agent];
+    let pods = nodes
+        .each_ref()
+        .map(|node| place_of(&nodes[0], node.name(), node));
+    let mut traffic = Traffic::default();
+    for pod in &pods {
+        traffic.serve(pod);
+    }
+    for ip in &balancers {
+        traffic.add("requests", client.netns(), pages, (*ip, 80).into());
+        if ip.is_ipv4() {
+            traffic.add("a stream", client.netns(), stream, (*ip, STREAMS).into());
+        }
+    }
+    // A cached MAC address would hide that no node answers ARP or NDP.
+    let mut keeps_flowing = || {
+        client.netns().ip("neighbour flush all").unwrap();
+        traffic.goes_on();
+    };
+    keeps_flowing();
+
+    for (index, pod) in pods.iter().enumerate() {
+        let node = &mut nodes[index];
+        node.install();
+        node.signal(Signal::SIGTERM);
+        keeps_flowing();
+        let response = pod.run(|| dns::send(CLUSTER_DNS, API_NAME)).unwrap();
+        let command = if index == 0 {
+            node.up_command()
+        } else {
+            node.agent_command(&[])
+        };
+        node.start_command(command);
+        assert_eq!(response().unwrap(), API_IP, "the queued query");
+        node.enter();
+        node.wait("port 53 to be free", |_| {
+            keeps_flowing();
+            UdpSocket::bind("0.0.0.0:53").is_ok() && TcpListener::bind("0.0.0.0:53").is_ok()
+        });
+        pod.run(dns::serves_cluster_names).unwrap();
+        assert_eq!(addresses(&nodes[0]), before);
+    }
+    for node in &nodes {
+        node.wait("the addresses to leave the interfaces", |node| {
+            keeps_flowing();
+            let own = node.machine().netns().ip("-oneline address").unwrap();
+            !balancers.iter().any(|ip| own.contains(&format!(" {ip}/")))
+        });
+    }
+    keeps_flowing();
+    traffic.end();
+    assert_eq!(addresses(&nodes[0]), before);
+}
