@@ -64,7 +64,9 @@ impl Agent {
         });
         let services = inner.net.services.status().borrow().clone();
         let failure = services.unattached.map(|why| (Health::Degraded, why));
-        let served = services.outside.map(|how| (Health::Ok, format!("served {how}")));
+        let served = services
+            .outside
+            .map(|how| (Health::Ok, format!("served {how}")));
         if let Some((health, detail)) = failure.or(served) {
             checks.push(check("data path", "clients outside", health, detail, ""));
         }
@@ -117,7 +119,13 @@ impl Agent {
     }
 }
 
-pub(super) fn check(component: &str, name: &str, health: Health, detail: String, hint: &str) -> Check {
+pub(super) fn check(
+    component: &str,
+    name: &str,
+    health: Health,
+    detail: String,
+    hint: &str,
+) -> Check {
     Check {
         component: component.to_owned(),
         name: name.to_owned(),
