@@ -115,15 +115,15 @@ impl Link {
                     machine.leases.insert(address, lease);
                 }
                 Action::Update(address, lease) => {
-                    _ = machine.leases.entry(address).and_modify(|it| *it = lease)
+                    _ = machine.leases.entry(address).and_modify(|it| *it = lease);
                 }
                 Action::Release(address) => _ = machine.leases.remove(&address),
                 Action::Announce(address) if machine.segment == 0 => {
-                    _ = self.cache.insert(address, node)
+                    _ = self.cache.insert(address, node);
                 }
                 Action::Announce(_) => {}
                 Action::Send { to, message, .. } => {
-                    self.wire.push_back((machine.segment, to, message))
+                    self.wire.push_back((machine.segment, to, message));
                 }
             }
         }
@@ -150,7 +150,7 @@ impl Link {
                             self.wire.push_back((segment, message.sender, reply));
                         }
                         (REVOKE, Some(lease)) if lease.tenure == message.tenure => {
-                            _ = machine.leases.remove(&message.address())
+                            _ = machine.leases.remove(&message.address());
                         }
                         (REPLY | NOTICE, _) => machine.inbox.push(message),
                         _ => {}
