@@ -43,9 +43,7 @@ use super::pod::{
     Connected, INSIDE, Inside, PodPlan, host_mac, host_route, pod_mac, remove_link, set_ipv6,
 };
 use super::reserved::ReservedPorts;
-use super::{
-    Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, nft,
-};
+use super::{Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, nft};
 use crate::cidr::Address;
 use crate::link_names::{link_alias, link_name, link_prefix};
 use crate::netlink::{GsoSize, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
