@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use pintle_agent::node::NodeAddress;
 use pintle_agent::session::identity::IdentityStore;
 use pintle_agent::session::join::{JoinConfig, join};
 use pintle_agent::session::membership::Membership;
@@ -89,7 +88,7 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
     };
     let settings = Settings::of_member(&instance, &args, file, &membership)?;
     let config = agent_config(&settings, &membership, host.cgroup_root)?;
-    let address = NodeAddress::of(config.node_ip, config.towards).known();
+    let address = config.node_address().known();
     if let Err(error) = ranges::check(&settings, address, is_new(&config)) {
         run_dir.undo();
         return Err(error.into());

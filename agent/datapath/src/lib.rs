@@ -12,6 +12,9 @@ mod sys;
 pub mod cni;
 pub mod netlink;
 
+// Layer: the host's links and addresses
+pub mod links;
+
 // Layer: BPF programs and Services
 pub mod service;
 
