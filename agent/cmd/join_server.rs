@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use pintle_agent::session::identity::IdentityStore;
-use pintle_agent::session::join::connect;
+use pintle_agent::session::join::{connect, through_elections};
 use pintle_agent::session::pin;
 use pintle_control_plane::ControlPlaneConfig;
 use pintle_control_plane::joined::{Joined, JoinedError};
@@ -118,8 +118,12 @@ pub(crate) async fn request(
         node_key_hash: key.into_iter().flatten().collect(),
         node_ip: node_ip.to_string(),
     };
-    let mut client = ServerJoinClient::new(channel);
-    let answer = tokio::time::timeout(PATIENCE, client.join_server(request))
+    let call = || async {
+        ServerJoinClient::new(channel.clone())
+            .join_server(request.clone())
+            .await
+    };
+    let answer = tokio::time::timeout(PATIENCE, through_elections(call))
         .await
         .map_err(|_elapsed| JoinError::Slow(server.to_owned()))?
         .map_err(|status| JoinError::Refused(status.message().to_owned()))?

@@ -97,17 +97,22 @@ impl BuildError {
             Self::Store { source, .. }
             | Self::Datastore(DatastoreError::Store { source, .. })
             | Self::Secrets(SecretsError::Store(source))
-            | Self::Api(ApiError::Store(source)) => matches!(
-                source,
-                StoreError::NotLeader { .. }
-                    | StoreError::OutcomeUnknown { .. }
-                    | StoreError::Unavailable { .. }
-            ),
+            | Self::Api(ApiError::Store(source)) => is_transient(source),
             Self::Api(ApiError::Bootstrap(status)) => status.code >= 500,
             Self::Datastore(DatastoreError::Open(OpenError::Unreachable { .. })) => true,
             _ => false,
         }
     }
+}
+
+/// Whether the request may succeed once there is a leader.
+pub(crate) fn is_transient(error: &StoreError) -> bool {
+    matches!(
+        error,
+        StoreError::NotLeader { .. }
+            | StoreError::OutcomeUnknown { .. }
+            | StoreError::Unavailable { .. }
+    )
 }
 
 /// Why one of several servers may not change its address.

@@ -23,7 +23,9 @@ use crate::api_servers;
 use crate::cidr::ClusterCidr;
 use crate::config::is_dns_subdomain;
 use crate::encryption::{self, Encryption};
+use crate::error::is_transient;
 use crate::join::{refused_name, refused_token};
+use crate::peers::PeerError;
 use crate::state::State;
 use crate::token::{JoinTokens, Role};
 
@@ -81,11 +83,16 @@ impl ServerJoin for ServerJoiner {
                 .await
                 .map_err(refused_name)?;
         }
-        let joins = self
-            .state
-            .add_member(&address.to_string())
-            .await
-            .map_err(|error| Status::failed_precondition(chain(&error)))?;
+        let joins =
+            self.state
+                .add_member(&address.to_string())
+                .await
+                .map_err(|error| match &error {
+                    PeerError::Store(source) if is_transient(source) => {
+                        Status::unavailable(chain(&error))
+                    }
+                    _ => Status::failed_precondition(chain(&error)),
+                })?;
         tracing::info!(
             token,
             node = request.node_name,

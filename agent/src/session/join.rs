@@ -16,7 +16,8 @@ use pintle_proto::node::JoinRequest;
 use pintle_proto::node::join_client::JoinClient;
 use pintle_proto::token::JoinToken;
 use pintle_util::error::chain;
-use tonic::Code;
+use tokio::time::Instant;
+use tonic::{Code, Status};
 
 use super::channel::{self, ChannelError};
 use super::identity::{self, Identity, IdentityError, IdentityStore, UnsignedKey};
@@ -120,8 +121,8 @@ pub async fn join(config: &JoinConfig, agent_dir: &Path) -> Result<Membership, J
     let unsigned = is_new
         .then(|| UnsignedKey::keep(&identity_dir, &key_pem))
         .transpose()?;
-    let mut client = JoinClient::new(channel);
-    let response = tokio::time::timeout(PATIENCE, client.join(request))
+    let call = || async { JoinClient::new(channel.clone()).join(request.clone()).await };
+    let response = tokio::time::timeout(PATIENCE, through_elections(call))
         .await
         .map_err(|_elapsed| JoinError::Slow(config.server.clone()))?;
     let response = match response {
@@ -163,6 +164,23 @@ pub async fn join(config: &JoinConfig, agent_dir: &Path) -> Result<Membership, J
     // Last, for it says that all is there.
     membership.save(agent_dir)?;
     Ok(membership)
+}
+
+/// Repeats a join request while the cluster is unavailable, for longer than an election takes.
+pub async fn through_elections<T, F>(call: impl Fn() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    let deadline = Instant::now() + PATIENCE / 2;
+    loop {
+        match call().await {
+            Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
+                tracing::warn!(error = status.message(), "failed to join; retrying");
+            }
+            result => return result,
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Whether a server has looked at the request and said no. After any other error the cluster may know the key.
@@ -233,4 +251,26 @@ fn pem(certificate: &[u8]) -> String {
     }
     text.push_str("-----END CERTIFICATE-----\n");
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_join_outlasts_an_election_but_not_a_refusal_or_an_outage() {
+        for (code, fails_for, outcome, seconds) in [
+            (Code::Unavailable, 3, Ok(()), 3),
+            (Code::Unavailable, 99, Err(Code::Unavailable), 15),
+            (Code::Unauthenticated, 3, Err(Code::Unauthenticated), 0),
+        ] {
+            let start = Instant::now();
+            let call = || {
+                let is_over = start.elapsed().as_secs() >= fails_for;
+                std::future::ready(is_over.then_some(()).ok_or(Status::new(code, "")))
+            };
+            let result = through_elections(call).await.map_err(|it| it.code());
+            assert_eq!((result, start.elapsed().as_secs()), (outcome, seconds));
+        }
+    }
 }
