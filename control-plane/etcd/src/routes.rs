@@ -1,6 +1,7 @@
 //! Routes requests to the gRPC services, and answers HTTP probes.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
@@ -59,7 +60,7 @@ impl Etcd {
     pub fn http(&self) -> Router {
         let etcd = self.clone();
         Router::new()
-            .route("/health", get(async move || etcd.health()))
+            .route("/health", get(async move || etcd.health().await))
             .route(
                 "/version",
                 get(async || {
@@ -71,12 +72,15 @@ impl Etcd {
             )
     }
 
-    pub(super) fn health(&self) -> (http::StatusCode, axum::Json<serde_json::Value>) {
+    pub(super) async fn health(&self) -> (http::StatusCode, axum::Json<serde_json::Value>) {
+        let read = tokio::time::timeout(Duration::from_secs(2), self.store().linearizable());
+        let is_current = matches!(read.await, Ok(Ok(_)));
         let health = self.store().condition();
         let reason = match (&health.failure, health.leader) {
             (Some(failure), _) => failure.clone(),
             (None, None) => "no leader".to_owned(),
             (None, Some(_)) if health.full.is_some() => "ALARM NOSPACE".to_owned(),
+            (None, Some(_)) if !is_current => "a linearizable read failed".to_owned(),
             (None, Some(_)) => String::new(),
         };
         let code = if reason.is_empty() {

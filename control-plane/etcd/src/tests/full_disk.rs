@@ -59,7 +59,7 @@ async fn the_alarm_stands_and_puts_are_refused_while_the_disk_is_full() {
     assert_eq!(alarm(AlarmAction::Get).await.unwrap(), [nospace]);
     let disarmed = refused(alarm(AlarmAction::Deactivate).await);
     assert_eq!(disarmed.0, Code::FailedPrecondition);
-    assert_eq!(server.etcd.health().1["reason"], "ALARM NOSPACE");
+    assert_eq!(server.etcd.health().await.1["reason"], "ALARM NOSPACE");
     // It reads, and deletes.
     assert_eq!(server.range(get("a")).await.count, 1);
     let delete = pb::DeleteRangeRequest {
