@@ -33,6 +33,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status};
 
 use crate::containers::Containers;
+use crate::disk::DiskProbe;
 use crate::instance::{Report, Running};
 
 /// Name of the socket in the run directory.
@@ -98,6 +99,7 @@ pub(crate) fn refused(status: Status) -> anyhow::Error {
 /// Answers until `shutdown`; the socket is there before this returns its future's first await.
 pub(crate) async fn serve(
     running: Running,
+    disk: DiskProbe,
     run_dir: &Path,
     shutdown: CancellationToken,
 ) -> Result<()> {
@@ -117,7 +119,7 @@ pub(crate) async fn serve(
     let containers = Containers::new(running.network());
     Server::builder()
         .add_service(ContainerNetworkServer::new(containers))
-        .add_service(AdminServer::new(AdminService { running }))
+        .add_service(AdminServer::new(AdminService { running, disk }))
         .serve_with_incoming_shutdown(
             UnixListenerStream::new(listener),
             shutdown.cancelled_owned(),
@@ -140,6 +142,7 @@ fn file_of(request: &Request<SaveSnapshotRequest>) -> Result<File> {
 
 struct AdminService {
     running: Running,
+    disk: DiskProbe,
 }
 
 type ProgressStream<T> = Pin<Box<ReceiverStream<Result<T, Status>>>>;
@@ -157,12 +160,20 @@ impl Admin for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        let members = match self.running.members() {
-            Ok(members) if request.get_ref().members => members.checks().await,
-            _ => Vec::new(),
+        // Only `pintle status` asks for the checks that take time.
+        let is_thorough = request.get_ref().members;
+        let members = async {
+            match self.running.members() {
+                Ok(members) if is_thorough => members.checks().await,
+                _ => Vec::new(),
+            }
         };
+        let disk = async { Some(is_thorough.then(|| self.disk.check())?.await) };
+        let (members, disk) = tokio::join!(members, disk);
         let mut status = self.running.status();
         let checks = &mut status.checks;
+        checks.extend(disk);
+        checks.extend(crate::telemetry::check());
         let store = checks.iter().position(|check| check.name == "store");
         let at = store.map_or(checks.len(), |store| store + 1);
         checks.splice(at..at, members);

@@ -21,6 +21,7 @@ mod ranges;
 // Layer: the running instance
 mod admin;
 mod containers;
+mod disk;
 mod instance;
 mod join_server;
 mod node;
@@ -108,7 +109,7 @@ fn run(cli: Cli) -> Result<()> {
                 let settings = config::Settings::resolve(&cli.instance, &up, None, &stored)?;
                 return notify::detach(&settings.data_dir.join("pintle.log"));
             }
-            telemetry::install();
+            let _log = telemetry::install();
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(up::run(cli.instance, *up, ready)))
         }
@@ -121,7 +122,7 @@ fn run(cli: Cli) -> Result<()> {
                 let data_dir = std::path::absolute(&cli.instance.data_dir)?;
                 return notify::detach(&data_dir.join("pintle.log"));
             }
-            telemetry::install();
+            let _log = telemetry::install();
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(agent::run(cli.instance, *agent, ready)))
         }
@@ -134,7 +135,7 @@ fn run(cli: Cli) -> Result<()> {
                 let settings = config::Settings::of_cri(&cli.instance, &cri)?;
                 return notify::detach(&settings.data_dir.join("pintle.log"));
             }
-            telemetry::install();
+            let _log = telemetry::install();
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(cri::run(cli.instance, cri, ready)))
         }

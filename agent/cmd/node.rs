@@ -17,6 +17,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Role, Settings};
+use crate::disk::DiskProbe;
 use crate::instance::Running;
 use crate::server::Launch;
 use crate::{admin, erase, notify};
@@ -130,6 +131,33 @@ pub(crate) async fn serve(
     ready: notify::Ready,
 ) -> Result<()> {
     erase::finish(&settings.data_dir)?;
+    // A stalled disk blocks the agent's threads. The control plane and the admin socket must then report it.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("pintle-agent")
+        .build()
+        .context("failed to start the agent's async runtime")?;
+    let outcome = supervise(
+        settings,
+        control_plane,
+        agent,
+        runtime.handle(),
+        started_at,
+        ready,
+    )
+    .await;
+    tokio::task::spawn_blocking(move || drop(runtime)).await?;
+    outcome
+}
+
+async fn supervise(
+    settings: Settings,
+    control_plane: Option<Launch>,
+    agent: Agent,
+    agent_runtime: &tokio::runtime::Handle,
+    started_at: SystemTime,
+    ready: notify::Ready,
+) -> Result<()> {
     let shutdown = CancellationToken::new();
     let server = control_plane.as_ref().map(|it| it.server.clone());
     let running = Running::new(
@@ -155,13 +183,15 @@ pub(crate) async fn serve(
         }
         node_ready.wait_for(|is_ready| *is_ready).await.map(drop)
     });
-    node.spawn({
+    let run_agent = {
         let (agent, stop) = (agent.clone(), shutdown.clone());
         async move { agent.run(stop).await.context("the agent exited") }
-    });
+    };
+    node.spawn_on(run_agent, agent_runtime);
     node.spawn({
         let (run_dir, stop) = (settings.run_dir.clone(), shutdown.clone());
-        async move { admin::serve(running, &run_dir, stop).await }
+        let disk = DiskProbe::new(&settings.data_dir);
+        async move { admin::serve(running, disk, &run_dir, stop).await }
     });
 
     let mut announced = false;

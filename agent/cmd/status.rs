@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::Result;
 use pintle_proto::admin::{Check, Health, StatusRequest, StatusResponse};
@@ -9,6 +10,8 @@ use pintle_proto::admin::{Check, Health, StatusRequest, StatusResponse};
 use crate::config::{Role, Settings};
 use crate::flags::{Instance, Output};
 use crate::{addresses, admin, net, node, table};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Prints the status of the instance; an error (and so a non-zero exit) when it
 /// does not run or something in it has failed.
@@ -47,9 +50,17 @@ async fn fetch(instance: &Instance) -> Result<StatusResponse> {
             ..StatusResponse::default()
         });
     }
-    let mut client = admin::connect_running(&instance.run_dir).await?;
-    let status = client.status(StatusRequest { members: true }).await;
-    let mut status = status.map_err(admin::refused)?.into_inner();
+    let request = async {
+        let mut client = admin::connect_running(&instance.run_dir).await?;
+        let status = client.status(StatusRequest { members: true }).await;
+        status.map_err(admin::refused)
+    };
+    let Ok(status) = tokio::time::timeout(TIMEOUT, request).await else {
+        anyhow::bail!(
+            "the instance did not respond within {TIMEOUT:?}; its process is stopped, starved or blocked"
+        );
+    };
+    let mut status = status?.into_inner();
     status.checks.extend(firewall_check(instance));
     Ok(status)
 }

@@ -6,13 +6,20 @@
 mod raft;
 
 use std::io::IsTerminal;
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use pintle_proto::admin::{Check, Health};
+use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 const DEFAULT: &str = "warn,pintle=info";
+
+/// A thread writes the log, which may be on a stalled disk. Lines beyond this backlog are dropped.
+const BACKLOG_LINES: usize = 4096;
+static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 
 /// Targets of release 0.2.0 with their current names. A filter that covers the first also covers the second.
 const ALIASES: &[(&str, &str)] = &[
@@ -27,8 +34,13 @@ const ALIASES: &[(&str, &str)] = &[
     ("pintle_control_plane::session", "pintle_session"),
 ];
 
-/// Installs the process's log output. Called once, by commands that run a node.
-pub(crate) fn install() {
+/// Installs the process's log output. Called once, by commands that run a node. Dropping the result flushes it.
+pub(crate) fn install() -> WorkerGuard {
+    let (writer, guard) = NonBlockingBuilder::default()
+        .buffered_lines_limit(BACKLOG_LINES)
+        .thread_name("pintle-log")
+        .finish(std::io::stderr());
+    DROPPED.get_or_init(|| writer.error_counter());
     let given = std::env::var("PINTLE_LOG").unwrap_or_else(|_unset| DEFAULT.to_owned());
     let filter = EnvFilter::try_new(with_aliases(&given)).unwrap_or_else(|error| {
         eprintln!("pintle: invalid PINTLE_LOG {given:?}: {error}; using {DEFAULT:?}");
@@ -38,7 +50,7 @@ pub(crate) fn install() {
         (!given.contains(raft::TARGET)).then(|| raft::Throttle::new(Duration::from_mins(1)));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal());
     let installed = if std::env::var_os("PINTLE_LOG_FORMAT").is_some_and(|form| form == "json") {
         builder.json().finish().with(throttle).try_init()
@@ -48,6 +60,19 @@ pub(crate) fn install() {
     if let Err(error) = installed {
         eprintln!("pintle: failed to set up logging: {error}");
     }
+    guard
+}
+
+/// A line of `pintle status`, if the log is incomplete.
+pub(crate) fn check() -> Option<Check> {
+    let dropped = DROPPED.get()?.dropped_lines();
+    (dropped > 0).then(|| Check {
+        component: "node".to_owned(),
+        name: "log".to_owned(),
+        health: Health::Degraded.into(),
+        detail: format!("{dropped} lines dropped while standard error was blocked"),
+        hint: String::new(),
+    })
 }
 
 /// Adds directives for [`ALIASES`] to a filter. Of two directives for one target the later wins.

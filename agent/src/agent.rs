@@ -290,6 +290,7 @@ impl Agent {
                     address,
                     slot: NetworkSlot::default(),
                     services: service.handle(),
+                    dns_runtime: tokio::runtime::Handle::current(),
                 },
                 observer: Observer {
                     bpffs_dir: config.bpffs_dir.clone(),
@@ -329,6 +330,9 @@ impl Agent {
     }
 
     /// Runs until `shutdown`, then returns with all pods left running.
+    ///
+    /// Its tasks write small files without yielding, so a stalled disk blocks the calling runtime. DNS stays on the
+    /// runtime that built the agent.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<(), AgentError> {
         let inner = &self.inner;
         let parts = inner.parts.lock().take().ok_or(AgentError::Running)?;

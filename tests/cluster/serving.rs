@@ -8,6 +8,7 @@ use pintle_lab::Lan;
 use crate::drama::all_vote;
 use crate::harness::node::{Node, lan, text};
 use crate::joining::token;
+use crate::restarts::reports;
 use crate::servers::{add, api, endpoints, prepare};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -164,4 +165,51 @@ fn the_only_server_counts_none_of_its_faults_against_a_node() {
     assert!(has_worker(server));
     disk.free().unwrap();
     recovers();
+}
+
+#[test]
+#[ignore = "full: waits for the detection of a stalled disk"]
+fn a_disk_that_stalls_under_restarting_pods_leaves_status_readyz_and_dns_responsive() {
+    let Some(lan) = lan() else { return };
+    let Some((servers, _worker)) = cluster(&lan, 1, "") else {
+        return;
+    };
+    let (server, out) = (&servers[0], servers[0].path("out"));
+    server.enter();
+    server.import_busybox();
+    let resolve = "while sleep 1; do nslookup -type=a kubernetes.default.svc.cluster.local >/dev/null 2>&1 && touch /out/resolved; done";
+    // Each exit makes the agent write, so there is one for each of its threads.
+    let threads = std::thread::available_parallelism().unwrap().get();
+    let exits = vec!["until [ -e /out/exit ]; do sleep 1; done"; threads.min(16)];
+    for script in exits.into_iter().chain([resolve]) {
+        let pod = serde_json::json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": "pod-"},
+            "spec": {
+                "nodeName": "server1",
+                "volumes": [{"name": "out", "hostPath": {"path": out, "type": "DirectoryOrCreate"}}],
+                "containers": [{
+                    "name": "main", "image": "busybox:1.36", "command": ["sh", "-c", script],
+                    "volumeMounts": [{"name": "out", "mountPath": "/out"}],
+                }],
+            },
+        });
+        let created = server.kubectl_stdin("create -f -", &pod.to_string());
+        assert!(created.status.success(), "{created:?}");
+    }
+    server.kubectl("wait --for=condition=Ready pods --all");
+    let resolves = || {
+        server.wait("a DNS response", |_| {
+            std::fs::remove_file(out.join("resolved")).is_ok()
+        })
+    };
+
+    server.machine().disk().stall(true).unwrap();
+    std::fs::write(out.join("exit"), "").unwrap();
+    wait_ready(server, false);
+    reports(server, "a write to the data directory takes more than");
+    // The first response may be older than the stall.
+    resolves();
+    resolves();
+    server.machine().disk().stall(false).unwrap();
+    wait_ready(server, true);
 }

@@ -48,6 +48,8 @@ pub(super) struct Networking {
     pub(super) address: NodeAddress,
     pub(super) slot: NetworkSlot,
     pub(super) services: ServiceHandle,
+    /// Serves DNS also while a stalled disk blocks the agent's other tasks.
+    pub(super) dns_runtime: tokio::runtime::Handle,
 }
 
 impl Networking {
@@ -427,8 +429,15 @@ async fn start_dns(
     };
     let mut wait = RETRY.first;
     loop {
-        match Dns::build(config.clone()).await {
+        // Sockets and tasks belong to the runtime in whose context they are created.
+        let mut build = Box::pin(Dns::build(config.clone()));
+        let build = std::future::poll_fn(|context| {
+            let _entered = net.dns_runtime.enter();
+            build.as_mut().poll(context)
+        });
+        match build.await {
             Ok(dns) => {
+                let _entered = net.dns_runtime.enter();
                 let handle = dns.handle();
                 let health = net.view.health.clone();
                 health.set("dns", String::new());

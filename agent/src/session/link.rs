@@ -23,7 +23,6 @@ use pintle_util::error::chain;
 use pintle_view::checkpoint::{Checkpoint, CheckpointError};
 use pintle_view::desired::RESOURCES;
 use pintle_view::{Clock, ClusterState, RequestError};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -42,15 +41,6 @@ use super::watchdog::{RENEWAL_TIMEOUT, Watchdog};
 const BACKOFF: Backoff = Backoff::from_millis(50, 5_000);
 /// From connecting to the Welcome. The server may wait for a leader, and probe the previous agent.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Runs a write that follows a failover. If a stalled disk caused that, the write must not take a runtime thread
-/// from the server in this process.
-fn blocking<T>(write: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(write),
-        _ => write(),
-    }
-}
 
 /// Why the session broke or did not come about.
 #[derive(Debug, thiserror::Error)]
@@ -320,13 +310,7 @@ impl Link {
         if !self.state.apply(delta) {
             return;
         }
-        let mut append = || self.checkpoint.append(delta, &self.state);
-        let written = if delta.snapshot {
-            blocking(append)
-        } else {
-            append()
-        };
-        if let Err(error) = written {
+        if let Err(error) = self.checkpoint.append(delta, &self.state) {
             tracing::warn!(%error, source = ?std::error::Error::source(&error), "failed to write the cluster state checkpoint");
         }
     }
@@ -453,7 +437,7 @@ impl Link {
             let is_stored = std::fs::read_to_string(&path).is_ok_and(|it| it == lines);
             if !is_stored
                 && let Err(error) =
-                    blocking(|| atomic::write(&path, lines.as_bytes(), 0o600, Durability::Unsynced))
+                    atomic::write(&path, lines.as_bytes(), 0o600, Durability::Unsynced)
             {
                 tracing::warn!(%error, "failed to store the list of servers");
             }

@@ -37,8 +37,8 @@ fn should_pass(active: &Active, machine: usize) -> Option<bool> {
         // Which of the two loses the leader depends on the elections.
         Kind::PartialPartition if is_victim || machine == active.peer => None,
         Kind::Pause | Kind::PowerLoss | Kind::ClockJump if is_victim => None,
-        // A worker may have nothing to write.
-        Kind::FullDisk | Kind::StalledDisk if is_victim && !is_server => None,
+        // Evictions may free some space on a worker at any time.
+        Kind::FullDisk if is_victim && !is_server => None,
         _ => Some(!is_victim && active.victims.len() == 1),
     }
 }
