@@ -81,3 +81,35 @@ fn deletions_complete_on_a_full_disk_also_after_a_restart() {
         it.try_kubectl("create configmap new").status.success()
     });
 }
+
+#[test]
+#[ignore = "full: fills a disk and waits for compaction"]
+fn a_disk_that_objects_filled_is_freed_by_deleting_them() {
+    let Some(lan) = lan() else { return };
+    let Some(mut server) = prepare(&lan, 1, "") else {
+        return;
+    };
+    server.machine().disk().use_ext4(150).unwrap();
+    server.up();
+    server.kubectl("create namespace doomed");
+    let large = serde_json::json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"generateName": "large-"}, "data": {"x": "x".repeat(600_000)},
+    });
+    // The first refusals end once the log is purged.
+    for _ in 0..4 {
+        let create =
+            || server.kubectl_stdin("-n doomed create --validate=false -f -", &large.to_string());
+        while create().status.success() {}
+        std::thread::sleep(Duration::from_secs(2));
+    }
+    assert!(
+        server
+            .kubectl_fails("create configmap new")
+            .contains("no space left")
+    );
+    server.kubectl("delete namespace doomed --timeout=60s");
+    server.wait_up_to(Duration::from_mins(2), "writes resume", |it| {
+        it.try_kubectl("create configmap new").status.success()
+    });
+}

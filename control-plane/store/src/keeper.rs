@@ -25,6 +25,8 @@ use crate::space::{PROBE, Priority};
 
 /// The end of a lease is proposed again when it was not applied by then.
 const LEASE_RETRY: Duration = Duration::from_secs(2);
+/// The longest retention of history on a full disk: only compaction frees the space of deleted keys.
+const RETENTION_WHEN_FULL: Duration = Duration::from_secs(15);
 /// Leases ended per turn.
 const LEASES_AT_ONCE: usize = 256;
 
@@ -65,6 +67,8 @@ pub(crate) struct Keeper {
     /// When, and up to where, history is forgotten.
     compaction: Option<(Instant, Revision)>,
     compacted: Revision,
+    /// The compacted revision of the database at the last attempt to shrink it.
+    shrunk: Option<Revision>,
     /// When to look whether the disk is still full.
     probe_due: Option<Instant>,
     /// Whether it is waiting for the disk. Only one can write to the database at a time.
@@ -97,6 +101,7 @@ impl Keeper {
             bookmarked,
             compaction: None,
             compacted,
+            shrunk: None,
             probe_due: None,
             is_writing: false,
             leads: false,
@@ -253,7 +258,8 @@ impl Keeper {
     fn write(&mut self, now: Instant) -> Option<impl Future<Output = ()> + use<>> {
         let takes_checkpoint = self.wants_checkpoint(now);
         let scrubs = self.has_to_scrub() && !self.is_writing;
-        if !takes_checkpoint && !scrubs {
+        let shrinks = !takes_checkpoint && !scrubs && self.wants_to_shrink();
+        if !takes_checkpoint && !scrubs && !shrinks {
             return None;
         }
         self.is_writing = true;
@@ -265,13 +271,23 @@ impl Keeper {
                 // The engine has stopped, and would say so again at once.
                 sleep(rest).await;
             }
-            if scrubs
+            if (scrubs || shrinks)
                 && engine.failure().text().is_none()
-                && let Err(error) = scrub(&engine).await
+                && let Err(error) = scrub(&engine, shrinks).await
             {
                 engine.failure().report(&error);
             }
         })
+    }
+
+    /// True once after each compaction that reaches the database of a full disk.
+    fn wants_to_shrink(&mut self) -> bool {
+        let machine = self.engine.machine();
+        if self.is_writing || !machine.space().is_full() {
+            return false;
+        }
+        let compacted = machine.base().ok().map(|base| base.state().compacted);
+        std::mem::replace(&mut self.shrunk, compacted) != compacted
     }
 
     /// Whether a checkpoint is to begin now. One that is only wanted gets its time.
@@ -334,6 +350,11 @@ impl Keeper {
 
     fn compact(&mut self, now: Instant) -> Option<Request> {
         let retention = self.retention?;
+        if let Some((due, _)) = &mut self.compaction
+            && self.engine.machine().space().is_full()
+        {
+            *due = (now + RETENTION_WHEN_FULL).min(*due);
+        }
         let revision = self.engine.machine().revision();
         let request = match self.compaction {
             Some((due, target)) if due <= now => {
@@ -350,11 +371,17 @@ impl Keeper {
     }
 }
 
-/// Removes some of what cannot be read any more. Between two steps writes get their turn.
-async fn scrub(engine: &Engine) -> Result<(), StoreError> {
+/// Removes some of what cannot be read any more. Between two steps writes get their turn. The last step `shrinks` the file.
+async fn scrub(engine: &Engine, shrinks: bool) -> Result<(), StoreError> {
     let machine = Arc::clone(engine.machine());
     let _writer = engine.machine().writer().lock().await;
-    let scrub = move || machine.scrub().map(drop);
+    let scrub = move || {
+        if shrinks {
+            machine.shrink()
+        } else {
+            machine.scrub().map(drop)
+        }
+    };
     engine.group().off_thread("compact", scrub).await
 }
 

@@ -29,6 +29,7 @@ pub(crate) mod flush;
 pub(crate) mod history;
 pub(crate) mod read;
 mod recent;
+mod shrink;
 pub(crate) mod tables;
 #[cfg(test)]
 mod tests;
@@ -56,7 +57,7 @@ use crate::space::{Patient, Space};
 use crate::wal::frame::Position;
 use crate::wal::sync_directory;
 use crate::watch::hub::Hub;
-use base::Base;
+use base::{Base, Retired};
 use bindings::Bindings;
 use file::StateFile;
 use read::{Layers, View};
@@ -118,6 +119,9 @@ pub(crate) struct Machine {
     database: RwLock<Option<Database>>,
     /// What a snapshot took the place of, until the next flush: somebody may still read it.
     replaced: Mutex<Option<Database>>,
+    retired: Mutex<Retired>,
+    /// MiB in memory alone at the last [`Machine::check_room`].
+    room_checked: AtomicU64,
     disk: Arc<dyn Disk>,
     space: Arc<Space>,
     /// What readers see; `None` once closed.
@@ -184,6 +188,7 @@ impl Machine {
         hub: Arc<Hub>,
     ) -> Result<Self, StoreError> {
         discard(&*disk, &incoming(path))?;
+        discard(&*disk, &shrink::copy_path(path))?;
         if !disk.exists(path) {
             create_database(&*disk, &space, path, settings)?;
         }
@@ -198,6 +203,8 @@ impl Machine {
         let machine = Self {
             database: RwLock::new(Some(database)),
             replaced: Mutex::default(),
+            retired: Mutex::default(),
+            room_checked: AtomicU64::new(0),
             disk,
             space,
             current: RwLock::default(),
@@ -279,6 +286,11 @@ impl Machine {
     /// Whether a member was removed from the group.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
         self.removed.lock().contains(&id)
+    }
+
+    /// The number of members that were ever removed.
+    pub(crate) fn removed_count(&self) -> usize {
+        self.removed.lock().len()
     }
 
     /// Where a snapshot is received.
@@ -471,7 +483,8 @@ impl Machine {
 
     fn open_base(&self) -> Result<Base, StoreError> {
         let database = self.database.read();
-        Base::open(database.as_ref().ok_or(StoreError::Closed)?)
+        let retired = Arc::clone(&self.retired.lock());
+        Base::open(database.as_ref().ok_or(StoreError::Closed)?, retired)
     }
 
     fn begin_write(&self, durability: Durability) -> Result<WriteTransaction, StoreError> {

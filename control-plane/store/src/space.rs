@@ -88,6 +88,8 @@ pub(crate) struct Space {
     /// The log waits although the reserve is given up.
     stuck: watch::Sender<bool>,
     patience: Mutex<Patience>,
+    /// Locked while the reserve must not take its space back.
+    loan: Mutex<()>,
 }
 
 impl Space {
@@ -101,6 +103,7 @@ impl Space {
             full: watch::Sender::new(None),
             stuck: watch::Sender::new(false),
             patience: Mutex::new(Patience::Opening),
+            loan: Mutex::default(),
         };
         let was_full = (1..FILES).contains(&space.reserve.held());
         let refilled = if was_full {
@@ -118,12 +121,33 @@ impl Space {
 
     /// Refills the reserve; fails unless as much again stays free.
     fn recover(&self) -> io::Result<()> {
-        let free = self.disk.free(&self.root)?;
+        let free = self.free()?;
         if free >= self.reserve.missing_bytes() + self.bytes + MARGIN {
             return self.reserve.refill(FILES);
         }
         self.reserve.top_up(free)?;
         Err(io::ErrorKind::StorageFull.into())
+    }
+
+    /// The free bytes of the file system.
+    pub(crate) fn free(&self) -> io::Result<u64> {
+        self.disk.free(&self.root)
+    }
+
+    /// The most that [`Space::lend`] can provide.
+    pub(crate) fn spare(&self) -> u64 {
+        let files = self.reserve.held().saturating_sub(CLEANUP_FILES);
+        self.free().unwrap_or(0) + files * (self.bytes / FILES)
+    }
+
+    /// Runs `work` with `bytes` free, from the reserve if necessary.
+    pub(crate) fn lend<T>(&self, bytes: u64, work: impl FnOnce() -> T) -> T {
+        let _loan = self.loan.lock();
+        while self.is_full()
+            && self.free().is_ok_and(|free| free < bytes)
+            && self.reserve.release(CLEANUP_FILES)
+        {}
+        work()
     }
 
     /// Sets who waits from now on. Who waits already looks at it too.
@@ -191,7 +215,9 @@ impl Space {
         if !self.is_full() || *self.stuck.borrow() {
             return;
         }
-        if self.recover().is_ok() {
+        if let Some(_no_loan) = self.loan.try_lock()
+            && self.recover().is_ok()
+        {
             self.full.send_replace(None);
             tracing::info!(path = %self.root.display(), "disk space is available again");
         }

@@ -328,6 +328,11 @@ impl Store {
         self.inner.engine.members()
     }
 
+    /// The number of members that were removed, or replaced by a restore or recovery.
+    pub fn former_members(&self) -> usize {
+        self.inner.engine.machine().removed_count()
+    }
+
     /// Waits until the addresses of the [members](Self::members) differ from `known`. Cancel safe.
     pub async fn addresses_changed(&self, known: &[Member]) {
         self.inner.engine.addresses_changed(known).await;

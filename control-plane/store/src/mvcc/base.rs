@@ -3,8 +3,10 @@
 //! Watches and changes nothing. One [`Base`] serves all readers until [`super::flush`] has
 //! written more and opened the next one.
 
+use parking_lot::Mutex;
 use redb::{AccessGuard, Range, ReadOnlyTable, ReadTransaction, ReadableDatabase};
 use redb::{Database, ReadableTable as _};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::StoredMembership;
@@ -18,6 +20,9 @@ use bytes::Bytes;
 
 type Bytestring = &'static [u8];
 
+/// Takes the database once a smaller copy has replaced it, and closes it after its last view.
+pub(super) type Retired = Arc<Mutex<Option<Database>>>;
+
 /// A consistent view of the database.
 pub(crate) struct Base {
     txn: ReadTransaction,
@@ -25,11 +30,12 @@ pub(crate) struct Base {
     history: ReadOnlyTable<(u64, Bytestring, u64), (u32, u64)>,
     versions: ReadOnlyTable<(u64, u32), Bytestring>,
     state: StateRow,
+    _retired: Retired,
 }
 
 impl Base {
     /// The database as it is now.
-    pub(super) fn open(database: &Database) -> Result<Self, StoreError> {
+    pub(super) fn open(database: &Database, retired: Retired) -> Result<Self, StoreError> {
         let open = || -> Result<Self, redb::Error> {
             let txn = database.begin_read()?;
             Ok(Self {
@@ -38,6 +44,7 @@ impl Base {
                 versions: txn.open_table(VERSIONS)?,
                 state: StateRow::load(&txn.open_table(META)?)?,
                 txn,
+                _retired: retired,
             })
         };
         open().map_err(failed)

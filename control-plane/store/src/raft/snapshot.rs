@@ -239,6 +239,13 @@ impl Sink {
         Ok(self.path)
     }
 
+    /// Syncs and closes an exact copy.
+    pub(crate) fn sync(self) -> Result<(), StoreError> {
+        let txn = self.begin(Durability::Immediate)?;
+        txn.commit()
+            .map_err(|error| StoreError::database("sync a copy of the state", error))
+    }
+
     /// Finishes the copy of a state as one whose log begins after it, and puts it on disk.
     pub(crate) fn finish_copy(self) -> Result<(), StoreError> {
         let txn = self.begin(Durability::Immediate)?;

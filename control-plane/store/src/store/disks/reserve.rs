@@ -98,3 +98,37 @@ async fn full_followers_that_the_quorum_needs_keep_their_reserve() {
     assert!(refused.contains("member 3: disk-full"), "{refused}");
     three.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_disk_that_the_store_filled_is_freed_by_deletions() {
+    let Some(root) = std::env::var_os(SMALL) else {
+        return on_a_small_disk("reserve::a_disk_that_the_store_filled_is_freed_by_deletions");
+    };
+    let config = StoreConfig {
+        segment_bytes: 512 << 10,
+        checkpoint_bytes: 1 << 20,
+        checkpoint_delay: Duration::from_millis(100),
+        history_retention: Some(Duration::from_millis(100)),
+        ..config(&Path::new(&root).join("data"), 6 << 20)
+    };
+    let store = Store::open(config.clone()).await.unwrap();
+    put(&store, "kept", "1").await.unwrap();
+    let (large, mut count) = ("y".repeat(70_000), 0);
+    while put(&store, &format!("k{count}"), &large).await.is_ok() {
+        count += 1;
+    }
+    assert!(store.health().full.is_some());
+    let delete = Txn {
+        success: (0..=count).map(|at| Op::delete(format!("k{at}"))).collect(),
+        ..Txn::default()
+    };
+    store.txn(delete).await.unwrap();
+    put_again(&store, "again").await;
+    let state = std::fs::metadata(config.data_dir.join("state.redb")).unwrap();
+    assert!(state.len() < 3 << 20, "{state:?}");
+    store.shutdown().await;
+    let store = Store::open(config).await.unwrap();
+    let found = ["kept", "k0", "again"].map(|key| local(&store, key).is_some());
+    assert_eq!(found, [true, false, true]);
+    store.shutdown().await;
+}
