@@ -65,6 +65,14 @@ impl Group {
         );
         if config.joins.is_some() || store.members().len() != 1 {
             Box::pin(start::rejoin(config, tls, &store, &peers)).await?;
+        } else if store.former_members() > 1 && !config.is_loopback_only() {
+            // After a restore, the former members may still be a quorum. They stop once this one rejects them.
+            if let Err(error) = peers.open().await {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "former members cannot learn of their removal"
+                );
+            }
         }
         Ok(Self { store, peers })
     }
@@ -131,7 +139,10 @@ impl Group {
         check(
             "control plane",
             "store",
-            health.failure.is_none() && health.full.is_none() && health.leader.is_some(),
+            health.failure.is_none()
+                && health.full.is_none()
+                && health.refused.is_none()
+                && health.leader.is_some(),
             detail(&health),
             if health.full.is_some() {
                 "free disk space, which `kubectl delete` can still do: writes resume automatically"
@@ -140,7 +151,7 @@ impl Group {
             } else if health.refused.is_some() {
                 "see `pintle member rejoin --help`"
             } else {
-                "start the other servers to restore quorum; if they are permanently lost, see `pintle member recover --help`"
+                start::NO_QUORUM
             },
         )
     }

@@ -8,6 +8,7 @@ use pintle_lab::Lan;
 
 use crate::harness::node::{Node, lan, run, text};
 use crate::joining::says;
+use crate::restarts::{recovers, reports};
 use crate::servers::{add, id_of, join_command, join_with, members, prepare, refused, vote};
 
 /// Starts a pod `name` on this node, with a claim of the same name at /d that holds the file `mark`.
@@ -160,4 +161,36 @@ fn restore_and_recovery_keep_nodes_pods_and_volumes() {
     let join = join_command(&servers[2], 3, &servers[0]);
     servers[0].start_command(join);
     assert_eq!(intact(&servers), before);
+}
+
+#[test]
+#[ignore = "full: outlasts the fence of former members"]
+fn a_former_quorum_serves_nothing_while_the_restored_server_runs() {
+    let Some(lan) = lan() else { return };
+    let Some(mut servers) = three(&lan) else {
+        return;
+    };
+    let (restored, former) = servers.split_last_mut().unwrap();
+    let file = restored.path("snapshot");
+    restored.enter();
+    run(restored.pintle(&["snapshot", "save"]).arg(&file));
+    restored.signal(Signal::SIGKILL);
+    fs::rename(restored.path("data/control-plane"), restored.path("lost")).unwrap();
+    run(restored.pintle(&["snapshot", "restore"]).arg(&file));
+    restored.up();
+    for pause in [0, 20] {
+        std::thread::sleep(std::time::Duration::from_secs(pause));
+        for server in &*former {
+            server.enter();
+            reports(server, "was removed from cluster");
+            server.kubectl_fails("create configmap split --request-timeout=3s");
+        }
+    }
+    restored.enter();
+    restored.kubectl("create configmap restored");
+
+    // The operator abandons the restore.
+    restored.signal(Signal::SIGKILL);
+    recovers(&former[0]);
+    former[0].kubectl("create configmap split");
 }

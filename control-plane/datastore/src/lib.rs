@@ -175,7 +175,7 @@ impl Datastore {
                         let cause = health.refused.unwrap_or_else(|| "no leader".to_owned());
                         Some(Trouble::Passing(cause))
                     }
-                    (None, Some(_)) => None,
+                    (None, Some(_)) => health.refused.map(Trouble::Passing),
                 }
             }
             Self::Etcd(store) => {

@@ -16,7 +16,7 @@ use crate::probe;
 
 const MOVING: &str = "moving";
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-const NO_QUORUM: &str = "start the other servers to restore quorum; if they are permanently lost, see `pintle member recover --help`";
+pub(super) const NO_QUORUM: &str = "start the other servers to restore quorum; if they are permanently lost, see `pintle member recover --help`; if one was restored or recovered, see `pintle member rejoin --help` instead";
 
 /// Opens the Raft port, and returns once this member has all that a quorum has.
 pub(super) async fn rejoin(

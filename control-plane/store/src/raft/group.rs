@@ -33,6 +33,10 @@ const WAY: Duration = Duration::from_millis(150);
 /// How long a caller waits for a leader, and a leader for a quorum.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
+/// A member that is told of its removal serves nothing for this long, even if a quorum of its group remains: the cluster
+/// was restored or recovered without them. Longer than the interval of its retries.
+const FENCE: Duration = Duration::from_secs(15);
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Group {
@@ -63,8 +67,8 @@ pub(crate) struct Group {
     sent: Mutex<(Weak<Base>, u64)>,
     /// What is left to chance: who stands for election when.
     random: Mutex<StdRng>,
-    /// The sentence of whoever refused this member.
-    refused: Mutex<Option<String>>,
+    /// The sentence of whoever refused this member, and when that last happened.
+    refused: Mutex<Option<(String, Instant)>>,
     /// Members at whose address somebody else answered.
     displaced: Mutex<BTreeSet<u64>>,
     /// When each member last responded, and whether its disk was full.
@@ -228,10 +232,14 @@ impl Group {
             // There is a leader again, whether or not openraft thought otherwise.
             self.turned();
         }
+        self.expire_refusal();
+    }
+
+    /// For a member that is in contact with a quorum. Returns whether it may serve.
+    pub(crate) fn expire_refusal(&self) -> bool {
         let mut refused = self.refused.lock();
-        if refused.is_some() {
-            *refused = None;
-        }
+        refused.take_if(|(_, at)| at.elapsed() > FENCE);
+        refused.is_none()
     }
 
     /// When the leader was last heard.
@@ -299,10 +307,12 @@ impl Group {
 
     /// Another member refused this one.
     pub(crate) fn refuse(&self, cause: &str) {
-        let mut refused = self.refused.lock();
-        if refused.as_deref() != Some(cause) {
+        let before = self
+            .refused
+            .lock()
+            .replace((cause.to_owned(), Instant::now()));
+        if before.is_none() {
             tracing::error!(cause, "the Raft group rejects this member");
-            *refused = Some(cause.to_owned());
         }
     }
 
@@ -319,6 +329,6 @@ impl Group {
 
     /// Why the group refuses this member.
     pub(crate) fn refusal(&self) -> Option<String> {
-        self.refused.lock().clone()
+        self.refused.lock().as_ref().map(|(cause, _)| cause.clone())
     }
 }

@@ -89,6 +89,8 @@ async fn beat(engine: &Engine) {
             looked = now;
             let fresh = engine.is_quorum(&shape)
                 || acknowledged.is_some_and(|at| now.duration_since(at) <= LEASE);
+            // A fenced leader keeps sending heartbeats, so that the rest of its group elects no other.
+            let fresh = fresh && engine.group.expire_refusal();
             engine
                 .group
                 .set_fresh(fresh && !engine.group.is_handing_over());

@@ -144,6 +144,9 @@ impl Engine {
 
     /// As leader: a round of heartbeats, and the index committed before it.
     pub(crate) async fn confirm_leading(&self) -> Result<u64, Unready> {
+        if let Some(cause) = self.group.refusal() {
+            return Err(Unready::Refused(cause));
+        }
         if self.group.is_handing_over() {
             // It would be a heartbeat, and keep the others from electing another.
             return Err(Unready::NoLeader(None));
