@@ -1,5 +1,6 @@
 //! Claims and volumes.
 
+use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{BETA_CLASS, NO_PROVISIONER, SELECTED_NODE};
 
@@ -34,6 +35,8 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
     for (name, is_ephemeral) in claim_names(pod) {
         let link = Link::new(&resource.kind, namespace, &name);
         match inquiry.get(&resource, namespace, &name, Need::Detail).await {
+            // A failed expansion holds up no pod.
+            Lookup::Found(claim) if claim["status"]["phase"] == "Bound" && !claim.is_deleted() => {}
             Lookup::Found(claim) => causes.extend(inquiry.follow(&claim).await),
             Lookup::Missing if is_ephemeral => {
                 let events = inquiry.events(pod, Need::Verdict).await;
@@ -71,7 +74,10 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
 pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Finding {
     let volume = text(&claim["spec"]["volumeName"]);
     match text(&claim["status"]["phase"]) {
-        "Bound" => Finding::new(format!("Bound to volume {volume}"), None),
+        "Bound" => Finding::new(
+            format!("Bound to volume {volume}"),
+            expansion(inquiry, claim).await,
+        ),
         "Lost" => {
             let summary = format!("the claim has lost its volume {volume}");
             let cause = Cause::problem(Code::VolumeFailed, summary)
@@ -81,6 +87,20 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
         }
         _ => Finding::new("Pending", [pending(inquiry, claim).await]),
     }
+}
+
+/// A bound claim that is smaller than it requests, after a failed attempt to expand it.
+async fn expansion(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
+    let wanted = plain(&claim["spec"]["resources"]["requests"]["storage"]);
+    let size = plain(&claim["status"]["capacity"]["storage"]);
+    if wanted.parse::<Quantity>().ok()? <= size.parse().ok()? {
+        return None;
+    }
+    let events = inquiry.events(claim, Need::Detail).await;
+    let failure = events.iter().find(|it| it.reason == "VolumeResizeFailed")?;
+    let summary = format!("the volume has not grown from {size} to {wanted}");
+    let cause = Cause::problem(Code::VolumeFailed, summary).facts([failure.message.clone()]);
+    Some(cause.advise("Make room for the volume, or lower the claim's request"))
 }
 
 async fn pending(inquiry: &mut Inquiry<'_>, claim: &Document) -> Cause {

@@ -36,6 +36,25 @@ fn a_claim_may_wait_for_its_consumer() {
 }
 
 #[test]
+fn a_failed_expansion_is_a_problem_until_the_volume_has_grown() {
+    let claim = |size| {
+        format!(
+            "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: data, uid: c}},
+              spec: {{resources: {{requests: {{storage: 1Gi}}}}}}, status: {{phase: Bound, capacity: {{storage: {size}}}}}}}"
+        )
+    };
+    let fake = cluster(&[&claim("5Mi"), &event("c", "VolumeResizeFailed", "no room")]);
+    problem(
+        &fake,
+        "pvc/data",
+        &[Code::VolumeFailed],
+        &["from 5Mi to 1Gi", "no room"],
+    );
+    fake.apply(&claim("1024Mi"));
+    healthy(&fake, "pvc/data", &[]);
+}
+
+#[test]
 fn a_namespace_leads_to_the_finalizer_of_what_remains() {
     let deleted = format!("deletionTimestamp: '{A_MINUTE_AGO}',");
     let fake = cluster(&[
