@@ -88,7 +88,7 @@ impl Running {
                     "https://{}",
                     std::net::SocketAddr::new(settings.bind, settings.port)
                 ),
-                None => agent.config().servers.join(", "),
+                None => agent.servers().join(", "),
             },
             pid: std::process::id(),
             started_at_unix_ms: i64::try_from(started.as_millis()).unwrap_or(i64::MAX),

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
 use pintle_agent::{Agent, AgentConfig};
-use pintle_proto::admin::StatusRequest;
+use pintle_proto::admin::{Health, StatusRequest};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ use crate::config::{Role, Settings};
 use crate::disk::DiskProbe;
 use crate::instance::Running;
 use crate::server::Launch;
-use crate::{admin, erase, notify};
+use crate::{addresses, admin, erase, notify};
 
 /// How long the parts may take to end after a signal.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -176,6 +176,7 @@ async fn supervise(
         control.spawn(control_plane.run(control_stop.clone()));
     }
     let mut node_ready = agent.ready();
+    let mut delays = std::pin::pin!(report_delays(running.clone(), ready));
     // The node may be Ready through another server first.
     let mut all_ready = std::pin::pin!(async {
         if let Some(server) = &server {
@@ -206,6 +207,7 @@ async fn supervise(
                 announced = true;
                 announce(&settings, ready)?;
             }
+            () = &mut delays, if !announced => {}
             _ = terminate.recv() => {
                 crate::shutdown::on_sigterm(&agent, DRAIN).await;
                 break Ok(());
@@ -228,6 +230,24 @@ async fn supervise(
         tracing::debug!(%error, "failed to remove the admin socket");
     }
     outcome
+}
+
+/// Tells whoever waits for the start why it takes long. Never returns.
+async fn report_delays(running: Running, ready: notify::Ready) {
+    let mut reported = Vec::new();
+    loop {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let mut checks = running.status().checks.into_iter();
+        if let Some(check) = checks.find(|it| it.health() == Health::Failed)
+            && !reported.contains(&check.name)
+        {
+            ready.warn(&format!(
+                "not ready yet: {}; see `pintle status`",
+                check.detail
+            ));
+            reported.push(check.name);
+        }
+    }
 }
 
 /// What the end of a part is to the instance. None ends on its own unless something is wrong, and then the exit code
@@ -347,6 +367,14 @@ async fn lock(run_dir: &Path, patience: Duration) -> Result<Flock<File>> {
             }
         };
         let waited = begun.elapsed();
+        if waited >= HANDOVER
+            && let Some(Holder { pid, .. }) = holder(run_dir)
+            && addresses::awaited(run_dir, pid.as_raw().cast_unsigned()).is_some()
+        {
+            let in_use =
+                anyhow::Error::from(StartError::RunDirInUse(run_dir.display().to_string()));
+            return Err(in_use.context(format!("an earlier start still waits for its address; `kill {pid}` ends it and keeps the pods")));
+        }
         if waited >= patience || (waited >= HANDOVER && answers(run_dir).await) {
             return Err(StartError::RunDirInUse(run_dir.display().to_string()).into());
         }

@@ -7,6 +7,11 @@ use crate::node::LinkAddress;
 use crate::node::heartbeat::REGISTRATION;
 
 impl Agent {
+    /// The current addresses of its servers.
+    pub fn servers(&self) -> Vec<String> {
+        self.inner.session.servers()
+    }
+
     /// What `pintle status` prints about this node.
     pub fn status(&self) -> Vec<Check> {
         let inner = &self.inner;
@@ -127,7 +132,7 @@ impl Agent {
         } else {
             (
                 Health::Failed,
-                format!("no session with {}", inner.config.servers.join(", ")),
+                format!("no session with {}", self.servers().join(", ")),
                 "pods keep running; is the control plane up?",
             )
         };

@@ -139,6 +139,7 @@ pub struct Link {
     /// Another machine with this identity is the node.
     is_standby: bool,
     refusal: watch::Sender<Option<String>>,
+    known: watch::Sender<Vec<String>>,
     /// The servers that the cluster listed last; empty before the first session.
     listed: Vec<String>,
     watchdog: Watchdog,
@@ -174,10 +175,12 @@ impl Link {
         let (streams, opened) = mpsc::unbounded_channel();
         let channel = watch::Sender::new(None);
         let refusal = watch::Sender::new(None);
+        let known = watch::Sender::new(config.servers.clone());
         let handle = SessionHandle {
             requests,
             channel: channel.subscribe(),
             refusal: refusal.subscribe(),
+            servers: known.subscribe(),
         };
         let link = Self {
             config,
@@ -195,6 +198,7 @@ impl Link {
             agent_id: format!("{:032x}", rand::random::<u128>()),
             is_standby: false,
             refusal,
+            known,
             listed: Vec::new(),
             watchdog: Watchdog::default(),
         };
@@ -445,6 +449,7 @@ impl Link {
         self.listed.clone_from(addresses);
         if self.servers.set(addresses.clone()) {
             tracing::info!(servers = ?self.servers.all(), "server list updated");
+            self.known.send_replace(self.servers.all().to_vec());
         }
     }
 

@@ -20,6 +20,7 @@ pub struct SessionHandle {
     pub(super) requests: mpsc::UnboundedSender<Pending>,
     pub(super) channel: watch::Receiver<Option<Channel>>,
     pub(super) refusal: watch::Receiver<Option<String>>,
+    pub(super) servers: watch::Receiver<Vec<String>>,
 }
 
 impl SessionHandle {
@@ -31,6 +32,11 @@ impl SessionHandle {
     /// Why a server has refused this machine since its last session, if one has.
     pub fn refusal(&self) -> Option<String> {
         self.refusal.borrow().clone()
+    }
+
+    /// The addresses that it tries.
+    pub fn servers(&self) -> Vec<String> {
+        self.servers.borrow().clone()
     }
 
     /// A client for further streams, while there is a session.
