@@ -200,7 +200,7 @@ fn a_disk_that_stalls_under_restarting_pods_leaves_status_readyz_and_dns_respons
     let resolves = || {
         server.wait("a DNS response", |_| {
             std::fs::remove_file(out.join("resolved")).is_ok()
-        })
+        });
     };
 
     server.machine().disk().stall(true).unwrap();

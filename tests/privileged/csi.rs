@@ -140,6 +140,9 @@ fn the_limit_is_refreshed_and_a_recreated_node_gets_its_drivers() {
     cluster.driver.state().max_volumes = 5;
     wait_published(&mut cluster, "id-1", 5);
     cluster.delete(NODE);
+    // A deleted Node registers again only after a restart.
+    cluster.node.signal(Signal::SIGKILL);
+    cluster.node.up();
     wait_published(&mut cluster, "id-1", 5);
 }
 
