@@ -196,7 +196,8 @@ impl Keeper {
         } else {
             None
         };
-        let compaction = self.compaction.map(|(due, _)| due);
+        // Only a leader acts on this timer. On a former one it would stay due, and starve the other tasks.
+        let compaction = self.compaction.filter(|_| self.leads).map(|(due, _)| due);
         let checkpoint = self.checkpoint_due.filter(|_due| !self.is_writing);
         let all = [
             checkpoint,

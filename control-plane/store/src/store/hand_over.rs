@@ -34,3 +34,19 @@ async fn the_leadership_is_not_sent_to_one_that_is_gone() {
     assert_eq!(cluster.leader().await, 1);
     cluster.shutdown().await;
 }
+
+// In real time, because a task that spins stops the paused clock.
+#[tokio::test]
+async fn a_former_leader_works_after_its_compaction_was_due() {
+    const RETENTION: Duration = Duration::from_secs(3);
+    let cluster = Cluster::start(3, 1, |it| it.history_retention = Some(RETENTION)).await;
+    let former = &cluster.stores[&1];
+    put(former, "a", "1").await.unwrap();
+    former.move_leader(2).await.unwrap();
+    tokio::time::sleep(RETENTION).await;
+    former.move_leader(1).await.unwrap();
+    let mut leads = former.leadership();
+    let led = tokio::time::timeout(Duration::from_secs(20), leads.wait_for(|it| *it));
+    assert!(led.await.is_ok());
+    cluster.shutdown().await;
+}
