@@ -155,8 +155,7 @@ impl DaemonSets {
 
     /// Whether the backoff for a finished pod is over. If not, the set is queued for then.
     fn may_replace(&self, owner: &Owner<'_>, pod: &Pod, node: &str) -> bool {
-        // A new generation may have fixed the cause, so it starts afresh.
-        let slot = format!("{}/{node}", owner.meta.generation.unwrap_or(0));
+        let slot = backoff_slot(owner.meta, node, self.nodes.get(node).as_deref());
         if let Some(wait) = self.backoff.delay(&owner.key, &slot, Instant::now()) {
             self.queue.add_after(owner.key.clone(), wait);
             return false;
@@ -191,6 +190,14 @@ impl Reconcile for DaemonSets {
             _ => Ok(()),
         }
     }
+}
+
+/// A new generation, or the end of the node's pressure, may have fixed the cause of failures, so each has its own backoff.
+fn backoff_slot(set: &ObjectMeta, name: &str, node: Option<&Node>) -> String {
+    let taints = node.and_then(|it| it.spec.as_ref()?.taints.as_deref());
+    let has_pressure = (taints.unwrap_or_default().iter())
+        .any(|it| it.key.starts_with("node.kubernetes.io/") && it.key.ends_with("-pressure"));
+    format!("{}/{name}/{has_pressure}", set.generation.unwrap_or(0))
 }
 
 fn selects(set: &DaemonSet, meta: &ObjectMeta) -> bool {
@@ -270,4 +277,26 @@ fn count_into(status: &mut DaemonSetStatus, slots: &[Slot]) {
     status.updated_number_scheduled = nonzero(count(scheduled().filter(|pod| pod.updated)));
     status.number_available = nonzero(available);
     status.number_unavailable = nonzero(status.desired_number_scheduled - available);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_under_disk_pressure_ends_with_it() {
+        let (backoff, now) = (Backoff::new(MAX_BACKOFF), Instant::now());
+        let waits = |key: &str| {
+            let node =
+                serde_json::json!({"spec": {"taints": [{"key": key, "effect": "NoSchedule"}]}});
+            let node = serde_json::from_value(node).unwrap();
+            let slot = backoff_slot(&ObjectMeta::default(), "n", Some(&node));
+            backoff.delay("set", &slot, now).is_some()
+        };
+        let pressure = "node.kubernetes.io/disk-pressure";
+        assert_eq!(
+            [pressure, pressure, "gpu", "arm"].map(waits),
+            [false, true, false, true]
+        );
+    }
 }
