@@ -213,3 +213,26 @@ fn a_disk_that_stalls_under_restarting_pods_leaves_status_readyz_and_dns_respons
     server.machine().disk().stall(false).unwrap();
     wait_ready(server, true);
 }
+
+#[test]
+#[ignore = "full: outlasts the bound on staleness"]
+fn a_server_that_was_paused_serves_nothing_from_its_old_cache() {
+    const CACHED: &str = "get --raw /api/v1/namespaces?resourceVersion=0";
+    let Some(lan) = lan() else { return };
+    let Some((servers, _worker)) = cluster(&lan, 3, "") else {
+        return;
+    };
+    all_vote(&servers);
+    let paused = &servers[0];
+    paused.enter();
+    kill(paused.pid(), Signal::SIGSTOP).unwrap();
+    // Prolongs the moment between waking up and catching up.
+    lan.partition(&["server1"], &["server2", "server3"])
+        .unwrap();
+    std::thread::sleep(Duration::from_secs(9));
+    kill(paused.pid(), Signal::SIGCONT).unwrap();
+    assert!(paused.kubectl_fails(CACHED).contains("unavailable"));
+    lan.heal().unwrap();
+    wait_ready(paused, true);
+    paused.kubectl(CACHED);
+}

@@ -160,7 +160,8 @@ async fn dispatch(
 ) -> Result<Response<Body>, Status> {
     let core = &frontend.core;
     let (parts, body) = request.into_parts();
-    let requester = match authenticate(core, &parts).await {
+    let is_gated = path.as_ref().is_some_and(gate::applies_to);
+    let requester = match authenticate(core, &parts, is_gated).await {
         // Probes are served whatever their credentials, unless they impersonate.
         Err(_) if is_open(parts.uri.path()) && !impersonate::is_requested(&parts.headers) => {
             Ok(UserInfo::new(USER_ANONYMOUS, &[GROUP_UNAUTHENTICATED]))
@@ -176,10 +177,7 @@ async fn dispatch(
             }
         }
     }
-    let (is_gated, method) = (
-        path.as_ref().is_some_and(gate::applies_to),
-        parts.method.clone(),
-    );
+    let method = parts.method.clone();
     let serving = pin!(admit(frontend, requester?, path, parts, body, class));
     let serving = pin!(audit::scope(record.clone(), serving));
     if is_gated {
@@ -280,8 +278,20 @@ async fn route(
     }
 }
 
+/// After a pause or an outage the caches may lack a revocation, so the server catches up before it decides.
+async fn authenticate(core: &Core, parts: &Parts, is_gated: bool) -> Result<UserInfo, Status> {
+    let is_stale = is_gated && !core.store().is_alone() && core.serving.is_overdue();
+    let user = identify(core, parts).await?;
+    if !is_stale {
+        return Ok(user);
+    }
+    let catch_up = Box::pin(core.storage.catch_up());
+    gate::while_available(&core.serving, Method::GET, catch_up).await?;
+    identify(core, parts).await
+}
+
 /// The cluster's own credentials come first, so they never wait for an OIDC issuer.
-async fn authenticate(core: &Core, parts: &Parts) -> Result<UserInfo, Status> {
+async fn identify(core: &Core, parts: &Parts) -> Result<UserInfo, Status> {
     let own = &core.config.authenticator;
     let peer = parts.extensions.get::<PeerCertificate>();
     let mut result = own.authenticate(parts, peer);

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 pub use pintle_datastore::State;
 use pintle_datastore::{Probe, Trouble};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::storage::persist::Storage;
@@ -20,6 +20,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// Probes may fail for five seconds, several times the length of an election. Counting ticks instead of time leaves
 /// out the time in which this process did not run.
 const GRACE_TICKS: u32 = 20;
+/// The bound on staleness in real time, which also holds for a process that was paused.
+const MAX_AGE: Duration = Duration::from_secs(8);
 
 /// The serving state of one server. Clones share it.
 #[derive(Clone, Debug)]
@@ -27,6 +29,8 @@ pub struct Serving {
     state: watch::Sender<State>,
     /// Cancelled while the state is [`State::Unavailable`], and replaced afterwards.
     watches: Arc<Mutex<CancellationToken>>,
+    /// The caches have all that was committed before this time.
+    confirmed: Arc<Mutex<Instant>>,
     shutdown: CancellationToken,
 }
 
@@ -36,6 +40,7 @@ impl Serving {
         Self {
             state: watch::Sender::new(State::Ready),
             watches: Arc::new(Mutex::new(shutdown.child_token())),
+            confirmed: Arc::new(Mutex::new(Instant::now())),
             shutdown,
         }
     }
@@ -48,6 +53,11 @@ impl Serving {
     /// The state and its changes.
     pub fn subscribe(&self) -> watch::Receiver<State> {
         self.state.subscribe()
+    }
+
+    /// Whether the last successful probe is too old for a request to rely on the caches.
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.confirmed.lock().elapsed() > MAX_AGE
     }
 
     /// Cancelled once the server is unavailable or shuts down.
@@ -69,8 +79,14 @@ impl Serving {
     async fn until_probed(&self, probe: &mut Probe, storage: &Storage) -> State {
         let mut probing = pin!(async {
             loop {
+                let began = Instant::now();
                 match probe.run().await {
-                    Some(state) if !storage.hub().failed() => return state,
+                    Some(state) if !storage.hub().failed() => {
+                        if storage.wait_for(storage.store().revision()).await.is_ok() {
+                            *self.confirmed.lock() = began;
+                        }
+                        return state;
+                    }
                     _ => sleep(TICK).await,
                 }
             }
