@@ -272,7 +272,8 @@ impl Manager {
             }
             let (pod, _) = record::read(&self.handles.dirs.pod(&uid));
             let sandbox = sandboxes.iter().find(|state| state.spec.pod_uid == uid);
-            let pod = Arc::new(pod.unwrap_or_else(|| remains(&uid, sandbox)));
+            let logs = &self.handles.dirs.logs_dir;
+            let pod = Arc::new(pod.unwrap_or_else(|| remains(&uid, sandbox, logs)));
             let key = key(&pod.metadata);
             tracing::info!(pod = key, uid, "cleaning up an orphaned pod");
             self.start(uid.clone(), key, &pod, None, shutdown);
@@ -349,13 +350,18 @@ fn is_file_name(uid: &str) -> bool {
 }
 
 /// A Pod that stands for a sandbox without a record.
-fn remains(uid: &str, sandbox: Option<&SandboxState>) -> Pod {
+fn remains(uid: &str, sandbox: Option<&SandboxState>, logs: &std::path::Path) -> Pod {
     let spec = sandbox.map(|state| &state.spec);
+    // After a power loss only the logs may have the name, without which they would never be removed.
+    let (namespace, name) = spec
+        .map(|spec| (spec.namespace.clone(), spec.name.clone()))
+        .or_else(|| pintle_volumes::logs::pod_name(logs, uid))
+        .unzip();
     Pod {
         metadata: ObjectMeta {
             uid: Some(uid.to_owned()),
-            name: Some(spec.map_or_else(|| uid.to_owned(), |spec| spec.name.clone())),
-            namespace: spec.map(|spec| spec.namespace.clone()),
+            name: Some(name.unwrap_or_else(|| uid.to_owned())),
+            namespace,
             deletion_grace_period_seconds: Some(1),
             ..ObjectMeta::default()
         },
@@ -364,5 +370,18 @@ fn remains(uid: &str, sandbox: Option<&SandboxState>) -> Pod {
             ..k8s_openapi::api::core::v1::PodSpec::default()
         }),
         ..Pod::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_orphan_without_record_or_sandbox_is_named_after_its_logs() {
+        let logs = tempfile::tempdir().unwrap();
+        for record in ["shop_db-0_u1", "shop_web_xu1"] {
+            std::fs::create_dir(logs.path().join(record)).unwrap();
+        }
+        let name = |uid| super::key(&super::remains(uid, None, logs.path()).metadata);
+        assert_eq!(["u1", "u2"].map(name), ["shop/db-0", "/u2"]);
     }
 }

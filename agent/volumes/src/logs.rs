@@ -138,6 +138,18 @@ pub fn link(records: &Path, log: &Path, container_id: &str) {
     }
 }
 
+/// The namespace and name of the pod with this UID, if it has logs.
+pub fn pod_name(records: &Path, uid: &str) -> Option<(String, String)> {
+    entries(records).ok()?.iter().find_map(|entry| {
+        let record = entry.file_name().into_string().ok()?;
+        let (namespace, name) = record
+            .strip_suffix(uid)?
+            .strip_suffix('_')?
+            .split_once('_')?;
+        Some((namespace.to_owned(), name.to_owned()))
+    })
+}
+
 /// Removes one run's log, with its rotated files and its link.
 pub fn remove_run(record: &Path, container: &str, attempt: u32) -> io::Result<()> {
     let name = format!("{attempt}.log");
