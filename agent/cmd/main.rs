@@ -22,6 +22,7 @@ mod ranges;
 // Layer: the running instance
 mod admin;
 mod containers;
+mod disk;
 mod instance;
 mod join_server;
 mod node;
@@ -127,7 +128,7 @@ fn run(cli: Cli) -> Result<()> {
                 let settings = config::Settings::resolve(&cli.instance, &up, None, &stored)?;
                 return notify::detach(&settings.data_dir.join("pintle.log"));
             }
-            telemetry::install();
+            let _log = telemetry::install();
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(up::run(cli.instance, *up, ready)))
         }
@@ -143,7 +144,7 @@ fn run(cli: Cli) -> Result<()> {
                 let data_dir = std::path::absolute(&cli.instance.data_dir)?;
                 return notify::detach(&data_dir.join("pintle.log"));
             }
-            telemetry::install();
+            let _log = telemetry::install();
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(agent::run(cli.instance, *agent, ready)))
         }
@@ -156,7 +157,7 @@ fn run(cli: Cli) -> Result<()> {
                 let settings = config::Settings::of_cri(&cli.instance, &cri)?;
                 return notify::detach(&settings.data_dir.join("pintle.log"));
             }
-            telemetry::install();
+            let _log = telemetry::install();
             let ready = notify::Ready::from_environment();
             node_runtime()?.block_on(Box::pin(cri::run(cli.instance, cri, ready)))
         }

@@ -11,15 +11,16 @@ use anyhow::{Context, Result, bail};
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
 use pintle_agent::{Agent, AgentConfig};
-use pintle_proto::admin::StatusRequest;
+use pintle_proto::admin::{Health, StatusRequest};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Role, Settings};
+use crate::disk::DiskProbe;
 use crate::instance::Running;
 use crate::server::Launch;
-use crate::{admin, erase, notify, start_flags};
+use crate::{addresses, admin, erase, notify, start_flags};
 
 /// How long the parts may take to end after a signal.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -130,6 +131,33 @@ pub(crate) async fn serve(
     ready: notify::Ready,
 ) -> Result<()> {
     erase::finish(&settings.data_dir)?;
+    // A stalled disk blocks the agent's threads. The control plane and the admin socket must then report it.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("pintle-agent")
+        .build()
+        .context("failed to start the agent's async runtime")?;
+    let outcome = supervise(
+        settings,
+        control_plane,
+        agent,
+        runtime.handle(),
+        started_at,
+        ready,
+    )
+    .await;
+    tokio::task::spawn_blocking(move || drop(runtime)).await?;
+    outcome
+}
+
+async fn supervise(
+    settings: Settings,
+    control_plane: Option<Launch>,
+    agent: Agent,
+    agent_runtime: &tokio::runtime::Handle,
+    started_at: SystemTime,
+    ready: notify::Ready,
+) -> Result<()> {
     let shutdown = CancellationToken::new();
     let server = control_plane.as_ref().map(|it| it.server.clone());
     let running = Running::new(
@@ -148,6 +176,7 @@ pub(crate) async fn serve(
         control.spawn(control_plane.run(control_stop.clone()));
     }
     let mut node_ready = agent.ready();
+    let mut delays = std::pin::pin!(report_delays(running.clone(), ready));
     // The node may be Ready through another server first.
     let mut all_ready = std::pin::pin!(async {
         if let Some(server) = &server {
@@ -161,13 +190,15 @@ pub(crate) async fn serve(
         }
         waited
     });
-    node.spawn({
+    let run_agent = {
         let (agent, stop) = (agent.clone(), shutdown.clone());
         async move { agent.run(stop).await.context("the agent exited") }
-    });
+    };
+    node.spawn_on(run_agent, agent_runtime);
     node.spawn({
         let (run_dir, stop) = (settings.run_dir.clone(), shutdown.clone());
-        async move { admin::serve(running, &run_dir, stop).await }
+        let disk = DiskProbe::new(&settings.data_dir);
+        async move { admin::serve(running, disk, &run_dir, stop).await }
     });
 
     let mut announced = false;
@@ -182,6 +213,7 @@ pub(crate) async fn serve(
                 announced = true;
                 announce(&settings, ready)?;
             }
+            () = &mut delays, if !announced => {}
             _ = terminate.recv() => {
                 crate::shutdown::on_sigterm(&agent, DRAIN).await;
                 break Ok(());
@@ -204,6 +236,24 @@ pub(crate) async fn serve(
         tracing::debug!(%error, "failed to remove the admin socket");
     }
     outcome
+}
+
+/// Tells whoever waits for the start why it takes long. Never returns.
+async fn report_delays(running: Running, ready: notify::Ready) {
+    let mut reported = Vec::new();
+    loop {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let mut checks = running.status().checks.into_iter();
+        if let Some(check) = checks.find(|it| it.health() == Health::Failed)
+            && !reported.contains(&check.name)
+        {
+            ready.warn(&format!(
+                "not ready yet: {}; see `pintle status`",
+                check.detail
+            ));
+            reported.push(check.name);
+        }
+    }
 }
 
 /// What the end of a part is to the instance. None ends on its own unless something is wrong, and then the exit code
@@ -326,6 +376,14 @@ async fn lock(run_dir: &Path, patience: Duration) -> Result<Flock<File>> {
             }
         };
         let waited = begun.elapsed();
+        if waited >= HANDOVER
+            && let Some(Holder { pid, .. }) = holder(run_dir)
+            && addresses::awaited(run_dir, pid.as_raw().cast_unsigned()).is_some()
+        {
+            let in_use =
+                anyhow::Error::from(StartError::RunDirInUse(run_dir.display().to_string()));
+            return Err(in_use.context(format!("an earlier start still waits for its address; `kill {pid}` ends it and keeps the pods")));
+        }
         if waited >= patience || (waited >= HANDOVER && answers(run_dir).await) {
             return Err(StartError::RunDirInUse(run_dir.display().to_string()).into());
         }

@@ -306,6 +306,7 @@ impl Agent {
                     paths,
                     services: service.handle(),
                     dns: Arc::default(),
+                    main_runtime: tokio::runtime::Handle::current(),
                 },
                 announcements: balancers::Announcements::default(),
                 observer: Observer {
@@ -346,6 +347,9 @@ impl Agent {
     }
 
     /// Runs until `shutdown`, then returns with all pods left running.
+    ///
+    /// Its tasks write small files without yielding, so a stalled disk blocks the calling runtime. DNS stays on the
+    /// runtime that built the agent.
     pub async fn run(&self, shutdown: CancellationToken) -> Result<(), AgentError> {
         let inner = &self.inner;
         let parts = inner.parts.lock().take().ok_or(AgentError::Running)?;

@@ -45,6 +45,8 @@ pub(super) fn start(
         .publish(net.view.state.clone(), session.clone());
     supervisor.spawn_cancellable("announcement reports", Kind::Essential, publish);
     let shutdown = supervisor.shutdown();
+    let runtime = net.main_runtime.clone();
+    let _entered = runtime.enter();
     supervisor.spawn("announcements", Kind::Essential, async move {
         // Until the data path is in sync, the leases of an earlier agent age as if none were running.
         let mut status = net.services.status();

@@ -6,6 +6,11 @@ use super::{Agent, certificate, dns, interfaces, shims};
 use crate::node::heartbeat::REGISTRATION;
 
 impl Agent {
+    /// The current addresses of its servers.
+    pub fn servers(&self) -> Vec<String> {
+        self.inner.session.servers()
+    }
+
     /// What `pintle status` prints about this node.
     pub fn status(&self) -> Vec<Check> {
         let inner = &self.inner;
@@ -111,7 +116,7 @@ impl Agent {
         } else {
             (
                 Health::Failed,
-                format!("no session with {}", inner.config.servers.join(", ")),
+                format!("no session with {}", self.servers().join(", ")),
                 "pods keep running; is the control plane up?",
             )
         };

@@ -50,6 +50,8 @@ pub(super) struct Networking {
     pub(super) services: ServiceHandle,
     pub(super) paths: PathReport,
     pub(super) dns: Arc<OnceLock<DnsHandle>>,
+    /// Serves DNS and announcements also while a stalled disk blocks the agent's other tasks.
+    pub(super) main_runtime: tokio::runtime::Handle,
 }
 
 impl Networking {
@@ -87,6 +89,7 @@ impl Networking {
         reserved::start(self.clone(), supervisor);
         if !self.config.is_standalone() {
             let dns = dns::run(self.clone(), service.data_path(), supervisor.clone());
+            let _entered = self.main_runtime.enter();
             supervisor.spawn_cancellable("dns changes", Kind::Essential, dns);
         }
         let service = service.with_events(self.view.events.clone());

@@ -25,6 +25,7 @@ pub struct SessionHandle {
     pub(super) channel: watch::Receiver<Option<Channel>>,
     pub(super) refusal: watch::Receiver<Option<String>>,
     pub(super) election_key: Arc<ElectionKey>,
+    pub(super) servers: watch::Receiver<Vec<String>>,
 }
 
 impl SessionHandle {
@@ -41,6 +42,11 @@ impl SessionHandle {
     /// Follows the key of the address elections.
     pub(crate) fn election_key(&self) -> watch::Receiver<Key> {
         self.election_key.watch()
+    }
+
+    /// The addresses that it tries.
+    pub fn servers(&self) -> Vec<String> {
+        self.servers.borrow().clone()
     }
 
     /// A client for further streams, while there is a session.
