@@ -124,6 +124,14 @@ impl Bench {
         assert_eq!(problem, None);
     }
 
+    /// Sorted, because an update reorders the entries of a hash bucket.
+    fn isolations(&self) -> Vec<String> {
+        let all = self.data_path.isolations().unwrap();
+        let mut all: Vec<_> = all.iter().map(|it| format!("{it:?}")).collect();
+        all.sort();
+        all
+    }
+
     /// As a new agent process, which is told everything again.
     fn restart(&mut self, last: PolicyChange) {
         let (config, open) = (self.test.config(), self.open);
@@ -279,9 +287,9 @@ fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPa
     assert!(datagram(&outside, (a_ip, 81)).is_ok());
 
     // It is enforced without an agent, and adopted by the next one.
-    let rules = bench.data_path.isolations().unwrap();
+    let rules = bench.isolations();
     bench.restart(policy(allow));
-    assert_eq!(bench.data_path.isolations().unwrap(), rules);
+    assert_eq!(bench.isolations(), rules);
     assert!(to_a.answers(WAIT) && from_a.answers(WAIT));
     bench.check_dropped(&c, (a_ip, 80), a_ip);
 
