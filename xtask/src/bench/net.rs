@@ -13,11 +13,13 @@ mod lab;
 mod load;
 mod objects;
 mod plan;
+mod release;
 mod site;
 mod table;
 mod trial;
 
 use std::fs;
+use std::iter::once;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -26,6 +28,7 @@ use clap::ValueEnum;
 use serde_json::json;
 
 use crate::cluster::need_root;
+use crate::released;
 use lab::{Lab, Tools};
 pub(crate) use load::Load;
 use table::Table;
@@ -37,6 +40,9 @@ pub(crate) struct Options {
     /// A binary built before, instead of a fresh release build
     #[arg(long, value_name = "FILE")]
     pintle: Option<PathBuf>,
+    /// Compare with the last release instead of kube-proxy
+    #[arg(long, conflicts_with_all = ["services", "load_timeout"])]
+    last_release: bool,
     /// At most 200 Services and 100 policies, and few rounds
     #[arg(long)]
     quick: bool,
@@ -106,6 +112,10 @@ impl Options {
 pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     need_root()?;
     let tools = Tools::install(workspace)?;
+    let baseline = options
+        .last_release
+        .then(|| released::binary(workspace, &released::LAST));
+    let baseline = baseline.transpose()?;
     let results = crate::target_dir(workspace).join("bench");
     let dir = results.join("net");
     let Some(lab) = Lab::entered(&dir, tools)? else {
@@ -118,7 +128,10 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
         options.load_timeout
     );
     println!("bench net: {setting}");
-    let mut tables = plan::build(&lab, options)?;
+    let mut tables = match &baseline {
+        Some(baseline) => vec![release::build(&lab, options, baseline)?],
+        None => plan::build(&lab, options)?,
+    };
     lab.keep_awake()?;
     for work in Work::ALL {
         measure(&lab, &mut tables, work, options.rounds(work))?;
@@ -131,10 +144,10 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
     }
     let samples: Vec<_> = tables.iter().map(Table::to_json).collect();
     let samples = json!({"setting": setting, "tables": samples});
-    for (name, text) in [
-        ("net.json", format!("{samples:#}\n")),
-        ("net.svg", chart::draw(&tables)),
-    ] {
+    let chart = baseline
+        .is_none()
+        .then(|| ("net.svg", chart::draw(&tables)));
+    for (name, text) in once(("net.json", format!("{samples:#}\n"))).chain(chart) {
         let path = results.join(name);
         fs::write(&path, text).with_context(|| format!("failed to write {}", path.display()))?;
         println!("bench net: wrote {}", path.display());

@@ -34,15 +34,26 @@ pub(super) struct Cluster<'a> {
     /// How many numbered Services it has.
     pub(super) services: u16,
     lab: &'a Lab,
+    binary: &'a Path,
     agent: Child,
 }
 
 impl<'a> Cluster<'a> {
     /// Starts both nodes and their pods.
     pub(super) fn start(lab: &'a Lab, name: &str, underlay: Underlay) -> Result<Self> {
+        Self::of_binary(lab, &lab.pintle, name, underlay)
+    }
+
+    /// Like [`Self::start`], with any build of Pintle.
+    pub(super) fn of_binary(
+        lab: &'a Lab,
+        binary: &'a Path,
+        name: &str,
+        underlay: Underlay,
+    ) -> Result<Self> {
         let machines = Machines::new(lab, name, underlay)?;
         let (near, far) = (&machines.near, &machines.far);
-        let (server, worker) = (instance(lab, far), instance(lab, near));
+        let (server, worker) = (instance(lab, binary, far), instance(lab, binary, near));
         let config = config("far", FAR_IP) + &format!("bind: 0.0.0.0\npodCidr: {POD_CIDR}");
         server.start(server.daemon(&["up"], &config)?)?;
         let api = Api::log_in(lab, far, &server.kubeconfig())?;
@@ -76,6 +87,7 @@ impl<'a> Cluster<'a> {
             api,
             services: 0,
             lab,
+            binary,
             agent,
         })
     }
@@ -87,7 +99,7 @@ impl<'a> Cluster<'a> {
         let backends = [Role::Server, Role::Standby, Role::Remote].map(|role| self.backend(role));
         self.api.write(&objects::services(count, backends))?;
         self.services = count;
-        let worker = instance(self.lab, &self.site.machines.near);
+        let worker = instance(self.lab, self.binary, &self.site.machines.near);
         let command = agent(&worker)?;
         let start = || worker.spawn(command);
         let (agent, took) = self.time_load(&self.site, timeout, start)?;
@@ -169,8 +181,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-fn instance(lab: &Lab, node: &Host) -> Instance {
-    let mut instance = Instance::new(&lab.pintle, &lab.dir.join(&node.name), Some(node.context()));
+fn instance(lab: &Lab, binary: &Path, node: &Host) -> Instance {
+    let mut instance = Instance::new(binary, &lab.dir.join(&node.name), Some(node.context()));
     instance.run_dir = Path::new("/run").join(&node.name);
     instance
 }

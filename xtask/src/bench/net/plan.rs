@@ -26,10 +26,10 @@ pub(super) const POD_TO_POD: &str = "pod to pod";
 pub(super) const ENDPOINT_CHANGE: &str = "endpoint change (ms)";
 
 /// The Services of every cluster that is not about their number.
-const SMALL: u16 = 10;
+pub(super) const SMALL: u16 = 10;
 /// Above this size, endpoint changes and wrk are left out: they would take minutes.
 const DETAILED: u16 = 10_000;
-const POD_WORKS: [(Work, u16); 3] = [
+pub(super) const POD_WORKS: [(Work, u16); 3] = [
     (Work::Throughput, IPERF_PORT),
     (Work::RoundTrip, ECHO_PORT),
     (Work::Connections, ANSWER_PORT),
@@ -332,12 +332,16 @@ fn policies(lab: &Lab, without: &Cluster<'_>, count: u16) -> Result<Table> {
     Ok(table)
 }
 
-fn dns(lab: &Lab, cluster: &Cluster<'_>) -> Result<Table> {
+pub(super) fn write_queries(lab: &Lab, cluster: &Cluster<'_>) -> Result<()> {
     let names = (0..cluster.services).map(objects::numbered_name);
     let queries: Vec<_> = names
         .map(|name| name + ".default.svc.cluster.local A\n")
         .collect();
-    lab.write(QUERIES, &queries.concat())?;
+    lab.write(QUERIES, &queries.concat()).map(drop)
+}
+
+fn dns(lab: &Lab, cluster: &Cluster<'_>) -> Result<Table> {
+    write_queries(lab, cluster)?;
     let bridge = Bridge::new(lab, cluster, "dns", Mode::Iptables)?;
     bridge.start_coredns()?;
     let trials = [(&cluster.site, DNS_IP), (&bridge.site, NEAR_IP)]
@@ -350,12 +354,18 @@ fn dns(lab: &Lab, cluster: &Cluster<'_>) -> Result<Table> {
 }
 
 /// Trials from each site's client to one of its pods.
-fn pod_row(work: Work, case: &str, sites: &[Option<&Site>], role: Role, port: u16) -> Row {
+pub(super) fn pod_row(
+    work: Work,
+    case: &str,
+    sites: &[Option<&Site>],
+    role: Role,
+    port: u16,
+) -> Row {
     let to_pod = |site: &Site| trial(work, site, SocketAddrV4::new(site.pod(role).ip, port));
     Row::of_trials(work, case, sites.iter().map(|site| site.map(to_pod)))
 }
 
-fn trial(work: Work, site: &Site, target: SocketAddrV4) -> Trial {
+pub(super) fn trial(work: Work, site: &Site, target: SocketAddrV4) -> Trial {
     let client = site.client().clone();
     Trial {
         work,

@@ -29,7 +29,7 @@ pub(super) struct Row {
 
 type Pick = fn(f64, f64) -> f64;
 
-/// A bound on the table's first `ratios`: an upper bound if it is below one.
+/// A bound on the table's first `ratios`: an upper bound for round trips, and otherwise a lower one.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     pub(super) bound: f64,
@@ -110,7 +110,7 @@ impl Table {
                 let Some(ratio) = row.ratio(pair) else {
                     continue;
                 };
-                let met = if bound < 1.0 {
+                let met = if row.figure == Work::RoundTrip.figure() {
                     ratio <= bound
                 } else {
                     ratio >= bound
@@ -226,8 +226,11 @@ mod tests {
         let cells: [&[f64]; 3] = [&[10.0, 20.0, 30.0], &[10.0, 20.0, 5.0], &[]];
         let missed = "missed: rate via X, small: Pintle / a is 1.00×, the target 1.5×";
         assert_eq!(table(1.5, cells).verdicts(), [missed]);
-        assert!(table(0.65, cells).verdicts()[0].starts_with("missed"));
-        assert!(table(0.65, [&[6.0], &[10.0], &[]]).verdicts()[0].starts_with("met"));
+        for (cells, verdict) in [(cells, "missed"), ([&[6.0], &[10.0], &[]], "met")] {
+            let mut latency = table(0.65, cells);
+            latency.rows[0].figure = Work::RoundTrip.figure();
+            assert!(latency.verdicts()[0].starts_with(verdict));
+        }
         assert!(table(1.5, [&[16.0], &[10.0], &[]]).verdicts()[0].starts_with("met"));
     }
 
