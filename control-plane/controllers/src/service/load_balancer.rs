@@ -309,8 +309,10 @@ impl LoadBalancers {
             .map(|address| json!({"ip": address, "ipMode": "VIP"}))
             .collect();
         let ingress = Some(ingress).filter(|ingress| !ingress.is_empty());
+        let mut annotations = announcer.annotations();
+        annotations[request::ALLOCATED_FOR] = request::record(service, addresses).into();
         let patch = json!({
-            "metadata": {"resourceVersion": service.metadata.resource_version, "annotations": announcer.annotations()},
+            "metadata": {"resourceVersion": service.metadata.resource_version, "annotations": annotations},
             "status": {"loadBalancer": {"ingress": ingress}},
         });
         let meta = &service.metadata;
@@ -412,7 +414,9 @@ impl Reconcile for LoadBalancers {
         };
         let node = given.first().and_then(|it| self.announcer(&service, *it));
         let chosen = Announcer::choose(&given, node, self.nodes.list().iter().map(AsRef::as_ref));
-        if current != given || announcer != chosen {
+        let is_recorded =
+            request::recorded(&service) == request::record(&service, &given).as_deref();
+        if current != given || announcer != chosen || !is_recorded {
             revision = self.write(&service, &given, &chosen).await?;
         }
         self.commit(key, revision, &given);

@@ -33,6 +33,10 @@ pub(super) enum Refused {
         "the address-pool annotation is ignored: `loadBalancerRanges` has no named pools; request an address with metallb.io/loadBalancerIPs"
     )]
     NamedPool,
+    #[error(
+        "the Service keeps {0}, which was allocated without regard to its annotation; to move it to {1}, remove the annotation and add it again"
+    )]
+    Kept(IpAddr, IpAddr),
 }
 
 #[derive(Debug)]
@@ -198,6 +202,9 @@ impl AddressPool {
         let mut fixed = Vec::from_iter(request.fixed.clone().map_err(Refused::Invalid)?);
         fixed.retain(|it| Family::of(*it) == family);
         for address in fixed.iter().filter(|it| !kept.contains(it)) {
+            if let Some(own) = kept.first().filter(|_| !request.may_move) {
+                return Err(Refused::Kept(*own, *address));
+            }
             self.check(key, request, *address)?;
         }
         if !fixed.is_empty() {

@@ -32,6 +32,9 @@ const CILIUM_NAMESPACES: [&str; 2] = [
     "lbipam.cilium.io/sharing-cross-namespace",
     "io.cilium/lb-ipam-sharing-cross-namespace",
 ];
+/// Annotation: the request that the Service's addresses stand for. Only a different request moves them. 0.2.0 neither
+/// writes this nor reads the annotations above, and an upgrade must not move what it allocated.
+pub(super) const ALLOCATED_FOR: &str = "pintle.io/allocated-for";
 /// A quota counts Services, so one Service must not be able to take every address.
 const MAX_ADDRESSES: usize = 4;
 
@@ -100,6 +103,8 @@ pub(super) struct Request {
     /// `PreferDualStack`: a family without a range is no error.
     pub(super) is_preference: bool,
     pub(super) fixed: Result<BTreeSet<IpAddr>, Invalid>,
+    /// Whether `fixed` replaces an address that the Service has.
+    pub(super) may_move: bool,
     pub(super) names_pool: bool,
     pub(super) sharing_key: Option<String>,
     namespace: String,
@@ -159,6 +164,28 @@ pub(super) fn fixed(service: &Service) -> Result<BTreeSet<IpAddr>, Invalid> {
     Ok(all)
 }
 
+/// The stored value of [`ALLOCATED_FOR`].
+pub(super) fn recorded(service: &Service) -> Option<&str> {
+    Some(service.metadata.annotations.as_ref()?.get(ALLOCATED_FOR)?)
+}
+
+/// The value of [`ALLOCATED_FOR`] to store with these addresses. A request that they do not meet stays new.
+pub(super) fn record(service: &Service, given: &[IpAddr]) -> Option<String> {
+    let is_met = fixed(service).is_ok_and(|all| all.iter().all(|it| given.contains(it)));
+    let earlier = recorded(service).filter(|_| !is_met);
+    (!given.is_empty()).then(|| earlier.map_or_else(|| summary(service), str::to_owned))
+}
+
+fn summary(service: &Service) -> String {
+    let fixed = fixed(service).into_iter().flatten();
+    let list: Vec<_> = fixed.map(|it| it.to_string()).collect();
+    if list.is_empty() {
+        "any".to_owned()
+    } else {
+        list.join(",")
+    }
+}
+
 impl Request {
     pub(super) fn of(service: &Service) -> Self {
         let spec = service.spec.clone().unwrap_or_default();
@@ -178,6 +205,8 @@ impl Request {
                 .collect(),
             is_preference: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
             fixed: fixed(service),
+            may_move: spec.load_balancer_ip.is_some_and(|it| !it.is_empty())
+                || recorded(service).is_some_and(|it| it != summary(service)),
             names_pool: value(METALLB_POOL).is_some(),
             sharing_key: key.map(str::to_owned),
             namespace: objects::namespace(&service.metadata).to_owned(),

@@ -130,3 +130,32 @@ async fn a_node_inside_a_range_keeps_its_address() {
     until_event(&cluster, "AllocationFailed", "192.0.2.41 is unusable").await;
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn an_annotation_moves_an_address_only_when_it_changes() {
+    let cluster = start(json!({})).await;
+    let request = |address| json!({"metallb.io/loadBalancerIPs": address});
+    // As 0.2.0 leaves it, which ignores the annotation.
+    cluster
+        .create::<Service>(service("old", 80, &request("192.0.2.42")))
+        .await;
+    let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.40"}]}}});
+    merge::<Service>(&cluster, "old", status).await;
+    set(&cluster, json!({"loadBalancerRanges": ["192.0.2.40/30"]})).await;
+    until_event(&cluster, "AllocationFailed", "keeps 192.0.2.40").await;
+    let record = || {
+        cluster
+            .get::<Service>("default/old")?
+            .metadata
+            .annotations
+            .clone()?
+            .remove("pintle.io/allocated-for")
+    };
+    cluster.until("the record", || record().is_some()).await;
+    until_address(&cluster, "old", "192.0.2.40").await;
+
+    let edit = json!({"metadata": {"annotations": request("192.0.2.43")}});
+    merge::<Service>(&cluster, "old", edit).await;
+    until_address(&cluster, "old", "192.0.2.43").await;
+    cluster.stop().await;
+}
