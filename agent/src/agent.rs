@@ -161,6 +161,7 @@ struct Inner {
     storage: Storage,
     devices: Devices,
     table: PodTable,
+    status: StatusPublisher,
     pages: Pages,
     ready: watch::Sender<bool>,
     host: HostInfo,
@@ -186,7 +187,6 @@ struct Parts {
     link: Link,
     service: ServiceProxy,
     events: Events,
-    status: StatusPublisher,
     streams: StreamRequests,
     flows: FlowReader,
     traffic: Collector,
@@ -309,6 +309,7 @@ impl Agent {
                     main_runtime: tokio::runtime::Handle::current(),
                 },
                 announcements: balancers::Announcements::default(),
+                status,
                 observer: Observer {
                     bpffs_dir: config.bpffs_dir.clone(),
                     view: view.clone(),
@@ -332,7 +333,6 @@ impl Agent {
                     link,
                     service,
                     events,
-                    status,
                     streams,
                     flows: flow_reader,
                     traffic: collector,
@@ -408,13 +408,13 @@ impl Agent {
         let mirrors = Mirrors::new(
             view.state.clone(),
             inner.session.clone(),
-            parts.status.clone(),
+            inner.status.clone(),
         );
         inner
             .static_pods
             .start(config, view, mirrors, supervisor)
             .await;
-        let resyncs = parts
+        let resyncs = inner
             .status
             .clone()
             .follow_resyncs(inner.view.state.clone());
@@ -428,13 +428,13 @@ impl Agent {
         supervisor.spawn(
             "status",
             Kind::Essential,
-            parts
+            inner
                 .status
                 .clone()
                 .run(control_plane.clone(), shutdown.clone()),
         );
         let (broadcast, news) = mpsc::unbounded_channel();
-        self.start_resources(&parts.status, &broadcast, supervisor)?;
+        self.start_resources(&inner.status, &broadcast, supervisor)?;
         devices::start_plugins(
             &inner.config,
             inner.storage.csi.clone(),
@@ -450,7 +450,7 @@ impl Agent {
         let (session, announcements) = (inner.session.clone(), inner.announcements.clone());
         balancers::start(net.clone(), session, announcements, supervisor);
         supervisor.spawn_cancellable("flow counts", Kind::Work, parts.traffic.run());
-        let handles = Arc::new(self.worker_handles(&parts.status, control_plane.clone(), &clock));
+        let handles = Arc::new(self.worker_handles(&inner.status, control_plane.clone(), &clock));
         let runtime = inner.runtime.clone();
         let inputs = Inputs {
             changes: inner.view.state.subscribe_pods(),

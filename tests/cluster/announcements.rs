@@ -41,6 +41,20 @@ fn at(address: &str, port: u16) -> SocketAddr {
     SocketAddr::new(address.parse().unwrap(), port)
 }
 
+fn add_backend(server: &Node, node: &str) {
+    server.enter();
+    let command = [
+        "sh",
+        "-c",
+        "echo web >/tmp/index.html; exec httpd -f -h /tmp",
+    ];
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": node, "labels": {"app": "web"}},
+        "spec": {"nodeName": node, "containers": [{"name": "main", "image": "busybox:1.36", "command": command}]},
+    });
+    apply(server, &pod.to_string());
+}
+
 /// A server that runs the only backend and is excluded from load balancers, and a client.
 struct Site {
     server: Node,
@@ -60,16 +74,7 @@ impl Site {
         server.up();
         server.import_busybox();
         server.kubectl(&format!("label node server1 {EXCLUDED}="));
-        let command = [
-            "sh",
-            "-c",
-            "echo web >/tmp/index.html; exec httpd -f -h /tmp",
-        ];
-        let pod = json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "labels": {"app": "web"}},
-            "spec": {"nodeName": "server1", "containers": [{"name": "main", "image": "busybox:1.36", "command": command}]},
-        });
-        apply(&server, &pod.to_string());
+        add_backend(&server, "server1");
         apply(&server, &format!("---\n{SERVICE}"));
         Some(Self {
             server,
@@ -172,6 +177,8 @@ fn a_restart_a_drain_and_a_planned_stop_lose_no_request() {
         assert!(response.ends_with("web\n"), "{response}");
     }
 
+    add_backend(&site.server, "node3");
+    site.kubectl("wait --for=condition=Ready pod/node3 --timeout=60s");
     second.enter();
     assert!(second.down().status.success());
     assert_eq!(second.machine().netns().ip("neigh show proxy").unwrap(), "");
@@ -224,4 +231,22 @@ fn a_node_that_loses_the_servers_but_not_the_link_gives_way() {
     site.served_by(&second);
     site.names(&second);
     first.wait("the address to be given up", |it| !holds(it, ADDRESSES[0]));
+}
+
+#[test]
+#[ignore = "full: waits for elections"]
+fn addresses_return_with_their_link() {
+    let Some(site) = Site::new() else { return };
+    let node = site.agent(2);
+    site.served_by(&node);
+    site.lan.plug("node2", false).unwrap();
+    node.wait("the address to be released", |it| !holds(it, ADDRESSES[0]));
+    site.lan.plug("node2", true).unwrap();
+    site.served_by(&node);
+
+    // The kernel forgets routes and multicast groups, perhaps before the agent sees the link down.
+    let flap =
+        "link set dev up0 down\nlink set dev up0 up\naddress replace 2001:db8::2/64 dev up0 nodad";
+    node.machine().netns().ip(flap).unwrap();
+    site.served_by(&node);
 }

@@ -6,6 +6,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use pintle_datapath::{dns, network, service};
 use pintle_util::error::chain;
 use pintle_view::formats;
@@ -26,6 +29,11 @@ const GRACE: Duration = Duration::from_secs(10);
 /// How long `pintle down` waits for the plugins before it unmounts without them.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The servers may have no quorum.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
+/// For EndpointSlices to reach the other nodes, and for requests in flight.
+const ENDPOINT_DRAIN: Duration = Duration::from_secs(2);
+
 /// Told each step.
 pub(super) type Progress<'a> = &'a (dyn Fn(String) + Send + Sync);
 
@@ -34,7 +42,10 @@ impl Agent {
     /// `progress` is told each step.
     pub async fn teardown(&self, progress: Progress<'_>) -> Result<(), AgentError> {
         let inner = &self.inner;
-        inner.announcements.hand_over(&inner.view.state).await;
+        tokio::join!(
+            inner.announcements.hand_over(&inner.view.state),
+            self.withdraw_endpoints(progress)
+        );
         self.release_volumes(progress).await;
         // The rooms stop first, or they would start again what is being removed.
         inner.stop.cancel();
@@ -43,6 +54,27 @@ impl Agent {
             tracing::debug!("the agent has stopped");
         }
         remove(&inner.config, &inner.runtime, progress).await
+    }
+
+    /// Makes the other nodes stop sending requests to this node's pods, which still run.
+    async fn withdraw_endpoints(&self, progress: Progress<'_>) {
+        let inner = &self.inner;
+        if inner.view.state.peers().is_empty() || inner.session.watch().borrow().is_none() {
+            return;
+        }
+        let pods = inner.status.withdraw(Time(Timestamp::now()));
+        if pods.is_empty() {
+            return;
+        }
+        progress(format!("marking {} pods as not ready", pods.len()));
+        let stored = join_all(pods.iter().map(|uid| inner.status.flushed(uid)));
+        if tokio::time::timeout(WITHDRAW_TIMEOUT, stored)
+            .await
+            .is_err()
+        {
+            return tracing::warn!("timed out marking the pods as not ready");
+        }
+        tokio::time::sleep(ENDPOINT_DRAIN).await;
     }
 
     /// Stops the pods that have volumes and releases those, while the drivers' pods and the session

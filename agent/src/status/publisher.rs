@@ -5,10 +5,11 @@
 //! [`StatusPublisher::flushed`].
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PodStatus;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 use pintle_view::{ClusterState, ControlPlane, RequestError};
 use tokio::sync::{Notify, watch};
@@ -31,6 +32,8 @@ pub struct StatusPublisher(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     entries: Mutex<HashMap<String, Entry>>,
+    /// See [`StatusPublisher::withdraw`].
+    withdrawn_at: OnceLock<Time>,
     wake: Notify,
     /// Counts finished writes, for those who wait.
     progress: watch::Sender<u64>,
@@ -68,6 +71,15 @@ fn is_ready(status: &PodStatus) -> bool {
         .any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
+fn mark_not_ready(status: &mut PodStatus, since: &Time) {
+    let conditions = status.conditions.iter_mut().flatten();
+    for ready in conditions.filter(|it| it.type_ == "Ready" && it.status == "True") {
+        "False".clone_into(&mut ready.status);
+        ready.message = Some("the node was stopped by `pintle down`".to_owned());
+        ready.last_transition_time = Some(since.clone());
+    }
+}
+
 fn resize_conditions(status: &PodStatus) -> usize {
     let all = status.conditions.iter().flatten();
     all.filter(|it| pintle_kube_types::resize::is_condition(&it.type_))
@@ -85,14 +97,18 @@ impl StatusPublisher {
     pub fn new() -> Self {
         Self(Arc::new(Inner {
             entries: Mutex::new(HashMap::new()),
+            withdrawn_at: OnceLock::new(),
             wake: Notify::new(),
             progress: watch::Sender::new(0),
         }))
     }
 
     /// Hands in the newest status of a pod.
-    pub fn publish(&self, namespace: &str, name: &str, uid: &str, status: PodStatus) {
+    pub fn publish(&self, namespace: &str, name: &str, uid: &str, mut status: PodStatus) {
         let mut entries = self.0.entries.lock();
+        if let Some(since) = self.0.withdrawn_at.get() {
+            mark_not_ready(&mut status, since);
+        }
         let status = Arc::new(status);
         if let Some(entry) = entries.get_mut(uid) {
             entry.latest = status;
@@ -110,6 +126,20 @@ impl StatusPublisher {
         }
         drop(entries);
         self.0.wake.notify_one();
+    }
+
+    /// Reports every pod as not ready from now on, which takes it out of its Services. Returns the UIDs of those that
+    /// were ready.
+    pub fn withdraw(&self, now: Time) -> Vec<String> {
+        let mut entries = self.0.entries.lock();
+        let since = self.0.withdrawn_at.get_or_init(|| now);
+        let mut uids = Vec::new();
+        for (uid, entry) in entries.iter_mut().filter(|(_, it)| is_ready(&it.latest)) {
+            mark_not_ready(Arc::make_mut(&mut entry.latest), since);
+            uids.push(uid.clone());
+        }
+        self.0.wake.notify_one();
+        uids
     }
 
     /// Notes what the control plane has, so that it is not sent again after a restart.
