@@ -52,7 +52,7 @@ mod zero;
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
-use pintle_ebpf_abi::link::{CLOSED, KERNEL};
+use pintle_ebpf_abi::link::{CLOSED, KERNEL, KERNEL_6};
 use pintle_ebpf_abi::{INSIDE, OF_POD, OUTSIDE};
 
 use packet::{ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
@@ -242,6 +242,9 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
         return TC_ACT_UNSPEC;
     }
     let scope = if packet.is(TO_CLUSTER_IP) {
+        if packet.is_ipv6() && packet.link & KERNEL_6 != 0 {
+            return TC_ACT_UNSPEC;
+        }
         INSIDE
     } else {
         if remote::comes_from_pod(packet) {

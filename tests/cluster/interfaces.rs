@@ -101,6 +101,15 @@ fn node_ports_are_served_on_every_link_that_is_not_excluded() {
     let pod = server.field("pod/web", "{.status.podIP}");
     wait_served(&server, &client, CLUSTER_IP, 80);
     wait_served(&server, &client, &pod, 80);
+    let cluster_ip_6 = server.field("service/web", "{.spec.clusterIPs[1]}");
+    client
+        .netns()
+        .ip("route add fd00:96::/108 via 2001:db8:1::1")
+        .unwrap();
+    wait_closed(&server, &client, &cluster_ip_6, 80);
+    ip(&server, "address add 2001:db8::1/64 dev up0 nodad");
+    wait_served(&server, &client, &cluster_ip_6, 80);
+    ip(&server, "address delete 2001:db8::1/64 dev up0");
 
     restart(
         &mut server,

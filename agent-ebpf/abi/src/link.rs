@@ -22,13 +22,15 @@ pub const KERNEL: u32 = 1 << 5;
 pub const CLOSED: u32 = 1 << 6;
 /// Flag: other nodes and their pods are exempt from [`CLOSED`].
 pub const HAS_NODES: u32 = 1 << 7;
+/// Flag: [`KERNEL`], but only for IPv6 ClusterIPs.
+pub const KERNEL_6: u32 = 1 << 8;
 /// The flags of an Ethernet link without restrictions.
 pub const PLAIN: u32 = ETHERNET;
 
 entry! {
     /// A link that has the TC programs.
     Link, 12 {
-        /// [`ETHERNET`], [`EXCLUDED`], [`KERNEL`], [`CLOSED`] and [`HAS_NODES`].
+        /// [`ETHERNET`], [`EXCLUDED`], [`KERNEL`], [`CLOSED`], [`HAS_NODES`] and [`KERNEL_6`].
         flags: u32,
         /// The SNAT source for backends outside the cluster that are routed over this link; 0: the node's address.
         address: u32,

@@ -7,10 +7,11 @@ use aya::Ebpf;
 use aya::maps::{Array, HashMap, MapData};
 use pintle_ebpf_abi::Entry;
 use pintle_ebpf_abi::link::{
-    CLOSED, ETHERNET, EXCLUDED, HAS_NODES, KERNEL, Link, MAP, PLAIN, PLAIN_MAP, SLOTS,
+    CLOSED, ETHERNET, EXCLUDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP, PLAIN, PLAIN_MAP, SLOTS,
 };
 
 use super::{DataPath, DataPathError, collect, map_error, take, take_array};
+use crate::links::HostLink;
 use crate::service::uplink::{ClusterAccess, ServedLink, Uplink};
 
 /// By interface index.
@@ -65,6 +66,10 @@ impl DataPath {
     /// The entries of the served links and the overlay.
     pub(super) fn link_entries(&self, uplink: &Uplink) -> Links {
         let node_6 = uplink.address_6.filter(|_| self.inner.dual_stack);
+        // If only other links have IPv6, it probably comes from the Internet.
+        let mut own = uplink.node_link().into_iter().flat_map(HostLink::usable);
+        let is_elsewhere = node_6.is_some() && !own.any(|it| it.ip.is_ipv6());
+        let restriction = if is_elsewhere { KERNEL_6 } else { 0 };
         let entry = |served: &ServedLink| {
             let nodes = [Some(uplink.address.into()), node_6.map(Into::into)];
             let [address, address_6] = nodes.map(|node: Option<IpAddr>| {
@@ -74,7 +79,7 @@ impl DataPath {
                 Some(self.inner.aliases.wire(own.min_by_key(|it| it.state)?.ip))
             });
             Link {
-                flags: flags(served),
+                flags: flags(served) | restriction,
                 address: address.unwrap_or(0),
                 address_6: address_6.unwrap_or(0),
             }
