@@ -27,6 +27,8 @@ const LEASE_JITTER: f64 = 0.04;
 /// A status is sent by this part earlier or later, at most.
 const STATUS_JITTER: f64 = 0.5;
 const RETRY: Duration = Duration::from_millis(500);
+/// How long a restarted agent may take to become ready before it reports that it is not.
+const RESTART_GRACE: Duration = Duration::from_secs(5);
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the heartbeat is told once.
@@ -134,6 +136,7 @@ impl Heartbeat {
         let (registered, (results, mut renewals)) = (Notify::new(), mpsc::channel(1));
         let renew = || control_plane.renew_lease(LEASE_DURATION_SECONDS);
         let reporting = async {
+            self.finish_restart().await;
             let mut warned: Option<Instant> = None;
             loop {
                 control_plane.connected().await;
@@ -154,6 +157,17 @@ impl Heartbeat {
             () = shutdown.cancelled() => {}
             () = renew_leases(renew, periods, &registered, results) => {}
             () = reporting => {}
+        }
+    }
+
+    /// Keeps a Ready node from turning NotReady for an instant, which would move the load-balancer addresses that the
+    /// control plane has assigned to it.
+    async fn finish_restart(&self) {
+        let stored = self.state.node().and_then(|node| node.status.clone());
+        if stored.is_some_and(|status| is_true(&status, "Ready")) {
+            let mut health = self.health.watch();
+            let ready = health.wait_for(|it| it.problems().is_empty());
+            drop(tokio::time::timeout(RESTART_GRACE, ready).await);
         }
     }
 

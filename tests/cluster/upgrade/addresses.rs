@@ -119,6 +119,9 @@ fn load_balancers_and_dns_serve_throughout() {
             node.agent_command(&[])
         };
         node.start_command(command);
+        let log = node.log();
+        let mut changes = log.lines().filter(|it| it.contains("readiness changed"));
+        assert!(changes.all(|it| it.contains("ready=true")), "{log}");
         assert_eq!(response().unwrap(), API_IP, "the queued query");
         node.enter();
         node.wait("port 53 to be free", |_| {
