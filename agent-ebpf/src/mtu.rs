@@ -6,6 +6,7 @@
 
 mod error;
 mod fragment;
+mod reassembled;
 
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK};
 

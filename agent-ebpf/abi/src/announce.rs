@@ -28,6 +28,7 @@ pub const REPLY: u16 = 2;
 /// Deletes the lease with this tenure. Tenures are random, so a replay has no effect.
 pub const REVOKE: u16 = 3;
 /// The sender's lease has changed. It can be replayed, so receivers only check with a [`QUERY`].
+/// With a tenure, it instead confirms that provisional lease to its holder.
 pub const NOTICE: u16 = 4;
 
 /// The bytes of an IPv6 or IPv4-mapped address.
@@ -48,7 +49,7 @@ entry! {
         drain_until: u64,
         /// The only interface that answers.
         ifindex: u64,
-        /// Higher than that of every earlier holder known to this node.
+        /// Higher than that of every earlier holder known to this node, or 0 while the lease is provisional.
         term: u32,
         /// A node with a higher one takes the address over.
         priority: u16,

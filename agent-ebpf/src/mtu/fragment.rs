@@ -1,27 +1,31 @@
 //! Translates an IPv4 packet and transmits it in fragments (RFC 791). The packet may itself be a fragment.
+//! An IPv6 packet is fragmented only if it was [`reassembled`].
 //!
 //! The payload is saved first. The packet then becomes each fragment in turn, and all but the last leave as clones.
 
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT};
-use aya_ebpf::helpers::generated::{bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_store_bytes};
+use aya_ebpf::helpers::generated::{
+    bpf_get_prandom_u32, bpf_skb_change_tail, bpf_skb_load_bytes, bpf_skb_store_bytes,
+};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::link::ETHERNET;
 use pintle_ebpf_abi::{Reason, THROUGH, UNTOUCHED};
 
+use super::reassembled;
 use crate::drops::shot_unseen;
 use crate::exit::{Exit, hop};
 use crate::ip::{DONT_FRAGMENT, Header, MORE, PLAIN, amend, difference, fold};
 use crate::maps::{self, OF_OTHERS};
 use crate::packet::{FRAGMENT, Packet, gso_size};
-use crate::{link, nat};
+use crate::{ip6, link, nat};
 
 const HEADER: u32 = size_of::<Header>() as u32;
 /// The offset of the payload, once the packet has an Ethernet header.
 const START: u32 = ETHERNET + HEADER;
 /// The largest payload of a packet, and of a fragment. Powers of two, so that masks show the bounds to the verifier.
-const MAX_PAYLOAD: u32 = 1 << 14;
+pub(super) const MAX_PAYLOAD: u32 = 1 << 14;
 const MAX_STEP: u32 = 1 << 11;
 const MAX_FRAGMENTS: u32 = 32;
 
@@ -43,8 +47,13 @@ pub(super) extern "C" fn send_fragments(
         return TC_ACT_SHOT;
     };
     let ctx = &TcContext::new(skb);
-    let step = mtu.saturating_sub(HEADER).min(MAX_STEP) & !7;
-    if packet.is_ipv6() || !can_fragment(ctx, packet, step) {
+    let (step, is_possible) = if packet.is_ipv6() {
+        (reassembled::STEP, reassembled::is_reassembled(ctx, packet))
+    } else {
+        let step = mtu.saturating_sub(HEADER).min(MAX_STEP) & !7;
+        (step, can_fragment(ctx, packet, step))
+    };
+    if !is_possible {
         return TC_ACT_OK;
     }
     let Some(key) = nat::key(ctx, packet) else {
@@ -104,14 +113,22 @@ extern "C" fn split_packet(skb: *mut __sk_buff, source: u32, destination: u32, s
 fn split(ctx: &TcContext, source: u32, destination: u32, step: u32) -> Option<i32> {
     let skb = ctx.skb.skb;
     let exit = Exit::slot(source, destination)?;
-    let header: Header = ctx.load(ETHERNET as usize).ok()?;
-    let total = bounded(payload(&header), MAX_PAYLOAD);
+    let (first, total, field) = if reassembled::is_ipv6(ctx) {
+        let total = ctx.load(reassembled::LENGTH).map(u16::from_be).ok()?;
+        // SAFETY: the helper has no arguments.
+        (ETHERNET + ip6::HEADER as u32, total.into(), unsafe {
+            bpf_get_prandom_u32()
+        })
+    } else {
+        let header: Header = ctx.load(ETHERNET as usize).ok()?;
+        (START, payload(&header), u32::from(header.fragment))
+    };
+    let total = bounded(total, MAX_PAYLOAD);
     let saved = PAYLOAD.get_ptr_mut(0)?;
     // SAFETY: the buffer has at least `total` bytes, and no other program uses this CPU's while this one runs.
-    if unsafe { bpf_skb_load_bytes(skb.cast(), START, saved.cast(), total) } != 0 {
+    if unsafe { bpf_skb_load_bytes(skb.cast(), first, saved.cast(), total) } != 0 {
         return None;
     }
-    let field = u32::from(header.fragment);
     let mut start = 0;
     for _ in 0..MAX_FRAGMENTS {
         start = cut_fragment(skb, start, step, total, field);
@@ -127,7 +144,7 @@ fn split(ctx: &TcContext, source: u32, destination: u32, step: u32) -> Option<i3
 }
 
 /// Makes the packet the fragment from `start` on, and returns its end, or 0 after a failure. `total` and `field` are
-/// the length of the original's payload, and its flags and fragment offset.
+/// the length of the original's payload, and its flags and fragment offset, or for IPv6 the identification.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn cut_fragment(
@@ -139,23 +156,32 @@ extern "C" fn cut_fragment(
 ) -> u32 {
     let ctx = TcContext::new(skb);
     let size = bounded(step.min(total.wrapping_sub(start)), MAX_STEP);
+    let first = if reassembled::is_ipv6(&ctx) {
+        reassembled::START
+    } else {
+        START
+    };
     let Some(saved) = PAYLOAD.get_ptr(0) else {
         return 0;
     };
     // SAFETY: the context is valid for the whole program, which holds no pointer into the packet.
-    if unsafe { bpf_skb_change_tail(skb, START + size, 0) } != 0 {
+    if unsafe { bpf_skb_change_tail(skb, first + size, 0) } != 0 {
         return 0;
     }
     let offset = (start & (MAX_PAYLOAD - 1)) as usize;
     let part = saved.cast::<u8>().wrapping_add(offset);
     // SAFETY: the buffer has at least `MAX_STEP` bytes from there on.
-    if unsafe { bpf_skb_store_bytes(skb, START, part.cast(), size, 0) } != 0 {
+    if unsafe { bpf_skb_store_bytes(skb, first, part.cast(), size, 0) } != 0 {
         return 0;
+    }
+    let end = start + size;
+    if first != START {
+        return reassembled::write_headers(&ctx, start | u32::from(end < total), size, field)
+            .map_or(0, |()| end);
     }
     let Ok(mut header) = ctx.load::<Header>(ETHERNET as usize) else {
         return 0;
     };
-    let end = start + size;
     let more = if end < total { MORE } else { 0 };
     let fragment = (u16::from_be(field as u16) + (start / 8) as u16).to_be() | more;
     let length = ((HEADER + size) as u16).to_be();
