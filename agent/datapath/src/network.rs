@@ -53,6 +53,7 @@ pub(crate) use pod_cidrs::internal_ips;
 pub(crate) use policy::isolating;
 pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};
+pub(crate) use way::next_hops;
 pub use way::{Way, way_to};
 
 pub use node::gateway_name;

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
-use super::node::{destination_of, gateway_of};
+use super::node::{destination_of, gateway_of, is_own_route};
 use crate::cidr::Address;
 use crate::netlink::{Netlink, NetlinkError};
 
@@ -65,6 +65,15 @@ fn way<A: Address>(
             .then(|| interface(route))
             .flatten(),
     }))
+}
+
+/// The next hop and interface of each of this instance's routes to another node's pods.
+pub(crate) fn next_hops<A: Address>(instance: &str) -> Result<Vec<(IpAddr, String)>, NetlinkError> {
+    let routes = Netlink::open()?.routes_of::<A>()?;
+    let own = routes.iter().filter(|it| is_own_route(it, instance));
+    Ok(own
+        .filter_map(|it| Some((gateway_of::<A>(it)?.into(), interface(it)?)))
+        .collect())
 }
 
 fn metric(route: &RouteMessage) -> u32 {

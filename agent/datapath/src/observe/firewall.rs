@@ -19,7 +19,7 @@ use pintle_proto::admin::{Check, Health};
 
 use super::names::protocol_name;
 use crate::link_names::link_name;
-use crate::network::{gateway_name, way_to};
+use crate::network::{gateway_name, next_hops, way_to};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -39,11 +39,11 @@ pub struct Firewall {
     errors: Vec<String>,
 }
 
-/// A connection that a pod of this node opens.
+/// A connection that a pod of this node opens, or another node opens to it.
 #[derive(Clone, Debug)]
 pub(super) struct Connection {
     pub(super) source: IpAddr,
-    /// The host side of the pod's interface.
+    /// The interface by which it arrives.
     pub(super) input: String,
     /// `None`: an address on the Internet that no rule names.
     pub(super) destination: Option<IpAddr>,
@@ -121,6 +121,17 @@ impl Packet<'_> {
             (None, _) => Hook::Output,
             _ => Hook::Forward,
         }
+    }
+
+    /// The sender and its interface, if this packet opens a connection to a pod.
+    fn inbound(&self, pods: IpNet) -> Option<(IpAddr, &str)> {
+        let from = self.from.address.zip(self.from.interface);
+        from.filter(|_| !self.is_reply && !self.from.is_in(pods))
+    }
+
+    /// Whether this packet answers a connection that a pod opened.
+    fn is_reply_to(&self, pods: IpNet) -> bool {
+        self.is_reply && self.to.is_in(pods)
     }
 
     /// Its conntrack state.
@@ -279,7 +290,10 @@ impl Firewall {
 
     /// Every base chain that drops the connection's first packet or its reply.
     pub(super) fn blocks(&self, connection: &Connection) -> Vec<Block> {
-        let Some(pods) = self.range_of(connection.source) else {
+        let Some(pods) = self
+            .range_of(connection.source)
+            .or_else(|| self.range_of(connection.destination?))
+        else {
             return Vec::new();
         };
         let client = End {
@@ -314,7 +328,7 @@ impl Firewall {
         blocks
     }
 
-    /// The `firewall` check of `pintle status`: DNS, egress and, on a server, the API.
+    /// The `firewall` check of `pintle status`: DNS, egress, ingress from other nodes and, on a server, the API.
     ///
     /// `None` if this network namespace has no pod gateway: CNI plugins connect the pods, or the caller is elsewhere.
     pub fn check(&self, instance_id: &str, dns: IpAddr, api: Option<SocketAddr>) -> Option<Check> {
@@ -349,6 +363,27 @@ impl Firewall {
             }
             if let Some(api) = api.filter(|api| api.is_ipv4() == source.is_ipv4()) {
                 probes.push(("API access", to(Some(api.ip()), None, TCP, api.port())));
+            }
+            // Over VXLAN a node sends from its pod gateway, which bypasses netfilter.
+            let hops = if source.is_ipv4() {
+                next_hops::<Ipv4Addr>(instance_id)
+            } else {
+                next_hops::<Ipv6Addr>(instance_id)
+            };
+            for (node, input) in hops
+                .into_iter()
+                .flatten()
+                .filter(|(it, _)| !self.is_pod(*it))
+            {
+                let to_pod = to(Some(source), Some(link_name(instance_id, "")), TCP, 80);
+                probes.push((
+                    "ingress from other nodes",
+                    Connection {
+                        source: node,
+                        input,
+                        ..to_pod
+                    },
+                ));
             }
             let route = way_to(anywhere, None).ok().flatten();
             if let Some(uplink) = route.and_then(|route| route.interface) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 
-use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command};
+use super::{Block, Chains, End, Hook, Packet, Rule, Verdict, any, both, firewalld_command, quote};
 use crate::cidr;
 
 /// One of the iptables programs. Each has rules of its own.
@@ -114,16 +114,24 @@ impl Ruleset {
         let is_ufw = (has("ufw-user-input") || has("ufw6-user-input"))
             && (dropped.by_policy || dropped.chain.starts_with("ufw"));
         let (tool, protocol, port) = (self.tool.name, packet.protocol_name(), packet.to.port);
-        let command = match packet.hook() {
-            _ if packet.is_reply => format!(
+        let command = match (packet.hook(), packet.inbound(pods)) {
+            _ if packet.is_reply_to(pods) => format!(
                 "{tool} -I {base} -d {pods} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
             ),
-            _ if has("INPUT_ZONES") => firewalld_command(pods),
-            Hook::Input if is_ufw => {
+            (_, node) if has("INPUT_ZONES") => {
+                firewalld_command(node.map_or(pods, |(node, _)| node.into()))
+            }
+            (_, Some((_, link))) if is_ufw => {
+                format!("ufw route prepend allow in on {} to {pods}", quote(link))
+            }
+            (_, Some((_, link))) => {
+                format!("{tool} -I {base} -i {} -d {pods} -j ACCEPT", quote(link))
+            }
+            (Hook::Input, _) if is_ufw => {
                 format!("ufw prepend allow from {pods} to any port {port} proto {protocol}")
             }
             _ if is_ufw => format!("ufw route prepend allow from {pods}"),
-            Hook::Input => {
+            (Hook::Input, _) => {
                 format!("{tool} -I {base} -s {pods} -p {protocol} --dport {port} -j ACCEPT")
             }
             _ => format!("{tool} -I {base} -s {pods} -j ACCEPT"),

@@ -85,10 +85,13 @@ impl Ruleset {
                 let table = format!("{family} {}", quote(name));
                 let insert = format!("nft insert rule {table} {} {ip}", quote(base));
                 let (protocol, port) = (packet.protocol_name(), packet.to.port);
-                let command = if packet.is_reply {
+                let inbound = packet.inbound(pods);
+                let command = if packet.is_reply_to(pods) {
                     format!("{insert} daddr {pods} ct state established,related accept")
                 } else if name == "firewalld" {
-                    firewalld_command(pods)
+                    firewalld_command(inbound.map_or(pods, |(node, _)| node.into()))
+                } else if let Some((_, link)) = inbound {
+                    format!("{insert} daddr {pods} iifname {} accept", quote(link))
                 } else if packet.hook() == Hook::Input {
                     format!("{insert} saddr {pods} {protocol} dport {port} accept")
                 } else {

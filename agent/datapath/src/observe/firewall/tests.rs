@@ -108,6 +108,31 @@ END"#;
 }
 
 #[test]
+fn a_chain_that_lets_pods_out_but_no_node_in_is_named() {
+    let protocol = u8::from(crate::netlink::ROUTE_PROTOCOL);
+    let peer = format!(
+        "ip route add 10.244.1.0/24 via 192.0.2.2 dev eth0 onlink proto {protocol} metric 0xfe571a9e"
+    );
+    for (rules, chain) in [
+        (
+            "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -i pt+ -j ACCEPT
+            iptables-nft -A FORWARD -m state --state ESTABLISHED -j ACCEPT",
+            "iptables-nft chain FORWARD",
+        ),
+        (
+            "nft 'table inet t { chain f { type filter hook forward priority 0; policy drop
+            ct state established accept; ip saddr 10.244.0.0/16 accept; }; }'",
+            "nftables chain inet t f",
+        ),
+    ] {
+        assert_opened_by_hint(
+            &format!("{peer}; {rules}"),
+            &format!("pod ingress from other nodes is dropped by {chain} (policy)"),
+        );
+    }
+}
+
+#[test]
 fn rules_that_let_pods_pass_or_cannot_be_evaluated_raise_no_alarm() {
     with_rules("true", assert_open);
     with_rules(
