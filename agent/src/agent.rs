@@ -447,6 +447,9 @@ impl Agent {
         net.start_network(&parts.service, inner.runtime.clone(), supervisor, broadcast)?;
         net.start_services(parts.service, supervisor);
         inner.observer.start(&net.services, parts.flows, supervisor);
+        let reconnects =
+            interfaces::reconnect_on_change(net.address.clone(), inner.session.clone());
+        supervisor.spawn_cancellable("reconnects", Kind::Essential, reconnects);
         let (session, announcements) = (inner.session.clone(), inner.announcements.clone());
         balancers::start(net.clone(), session, announcements, supervisor);
         supervisor.spawn_cancellable("flow counts", Kind::Work, parts.traffic.run());

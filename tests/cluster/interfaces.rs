@@ -9,6 +9,7 @@ use pintle_lab::{Lan, Machine, Nic, Tunnel};
 use crate::harness::node::{Node, lan, text};
 use crate::joining::{page, says};
 use crate::network_policy::apply;
+use crate::node_failure::join;
 use crate::servers::refused;
 
 const DUAL_STACK: &str =
@@ -181,4 +182,37 @@ fn added_ipv6_cidrs_are_reported_until_the_node_registers_again() {
     serve(&server, false);
     wait_served(&server, &client, "2001:db8:1::1", 30080);
     assert!(!status(&server).contains(MISSING));
+}
+
+#[test]
+fn a_routing_rule_that_hides_the_pods_is_reported_with_its_remedy() {
+    const REMEDY: &str = "rule add to 10.244.0.0/16 lookup main";
+    let Some(lan) = lan() else { return };
+    let (mut server, _client) = machines(&lan, "");
+    server.up();
+    assert!(!status(&server).contains("policy routing"));
+    ip(
+        &server,
+        "route add default dev up0 table 7\nrule add from 198.18.0.1 table 7",
+    );
+    says(&status(&server), REMEDY);
+    ip(&server, REMEDY);
+    assert!(!status(&server).contains("policy routing"));
+}
+
+#[test]
+#[ignore = "full: starts two nodes"]
+fn a_worker_reports_a_new_lease_before_its_session_times_out() {
+    let Some(lan) = lan() else { return };
+    let (mut server, machine) = machines(&lan, "bind: 198.18.0.1");
+    server.up();
+    let worker = join(&server, Node::on(machine, ""));
+    ip(
+        &worker,
+        "address flush dev up0\naddress add 198.18.0.77/24 dev up0",
+    );
+    server.enter();
+    server.wait_up_to(Duration::from_secs(15), "the new address", |it| {
+        it.field("node/client", "{.status.addresses[0].address}") == "198.18.0.77"
+    });
 }

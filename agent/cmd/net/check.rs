@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use pintle_datapath::observe::check::{Finding, Kind, Report, Verdict, check_external};
-use pintle_explain::{Api, ApiPath, Resource, text};
+use pintle_explain::{Api, ApiError, ApiPath, Resource, text};
 use pintle_proto::admin::CheckNetworkRequest;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -165,6 +165,11 @@ async fn one_node(api: &dyn Api, node: String, page: &ApiPath) -> Report {
             node,
             Verdict::Skipped,
             "the node runs an older release, or was deleted".to_owned(),
+        ),
+        Err(ApiError::Unreachable { reason, .. }) => Report::untested(
+            node,
+            Verdict::Failed,
+            format!("its report did not arrive: {reason}; run `pintle net check --local` there"),
         ),
         Err(error) => Report::untested(node, Verdict::Failed, error.to_string()),
     }

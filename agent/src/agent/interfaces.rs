@@ -6,17 +6,19 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
-use pintle_datapath::links::HostLinks;
+use pintle_datapath::links::{HostLink, HostLinks, InterfaceSettings, LinkKind};
 use pintle_datapath::netlink::NetlinkError;
-use pintle_datapath::network::{LinkMonitor, PeerRoute, overlay_name};
+use pintle_datapath::network::{LinkMonitor, PeerRoute, overlay_name, way_to};
 use pintle_datapath::service::Uplink;
+use pintle_kube_types::cidr::nth;
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
 
 use super::Networking;
 use super::checks::check;
 use super::network::{pod_cidrs, ranges};
-use crate::node::LinkAddress;
+use crate::node::{LinkAddress, NodeAddress};
+use crate::session::SessionHandle;
 
 const INTERFACES: &str = "interfaces";
 const RETRY: Duration = Duration::from_secs(2);
@@ -76,6 +78,16 @@ async fn follow_until_error(net: &Networking) -> io::Result<Infallible> {
     }
 }
 
+/// A connection from an address that is gone would end only by its timeout.
+pub(super) async fn reconnect_on_change(address: NodeAddress, session: SessionHandle) {
+    let (mut changes, mut known) = (address.watch(), address.known());
+    while changes.changed().await.is_ok() {
+        if std::mem::replace(&mut known, address.known()) != known {
+            session.address_changed();
+        }
+    }
+}
+
 fn degraded(name: &str, detail: String, hint: &str) -> Check {
     check("node", name, Health::Degraded, detail, hint)
 }
@@ -92,10 +104,68 @@ pub(super) fn checks(net: &Networking) -> Vec<Check> {
     let all = [
         node_ip(net, &links),
         overlap(net, &links),
-        settings,
+        settings.or_else(|| restrictions(net, &links)),
+        routing_rules(net),
         families(net),
     ];
     all.into_iter().flatten().collect()
+}
+
+/// The links that the settings match.
+fn restrictions(net: &Networking, links: &HostLinks) -> Option<Check> {
+    let list = |verb, matches: fn(&InterfaceSettings, &HostLink) -> bool| {
+        let matched = links
+            .iter()
+            .filter(|it| it.kind != LinkKind::Loopback && matches(&net.config.interfaces, it));
+        let names: Vec<_> = matched.map(|it| it.name.as_str()).collect();
+        (!names.is_empty()).then(|| format!("{verb} matches {}", names.join(", ")))
+    };
+    let lists = [
+        list("closeInterfaces", InterfaceSettings::closes),
+        list("excludeInterfaces", InterfaceSettings::excludes),
+    ];
+    let lists: Vec<_> = lists.into_iter().flatten().collect();
+    (!lists.is_empty()).then(|| check("node", INTERFACES, Health::Ok, lists.join("; "), ""))
+}
+
+/// The routes to pods are in the main table, so a rule for the node's address can hide them.
+fn routing_rules(net: &Networking) -> Option<Check> {
+    net.slot
+        .get()
+        .filter(|_| net.config.pod_plugins.is_none())?;
+    let own = net
+        .view
+        .state
+        .node()?
+        .spec
+        .as_ref()?
+        .pod_cidrs
+        .as_ref()?
+        .join(",");
+    let (own, cluster) = (ranges(&own), ranges(&net.config.cluster_cidr));
+    let diverted = |source: IpAddr| {
+        let pod = nth(
+            *own.iter()
+                .find(|it| it.addr().is_ipv4() == source.is_ipv4())?,
+            2,
+        )?;
+        let pods = cluster.iter().find(|it| it.contains(&pod))?;
+        let route = way_to(pod, Some((source, None))).ok()??;
+        let family = if source.is_ipv4() { 4 } else { 6 };
+        (!pods.contains(&route.range)).then(|| {
+            (
+                format!(
+                    "a routing rule sends packets from {source} to pods by the route to {}",
+                    route.range
+                ),
+                format!("ip -{family} rule add to {pods} lookup main"),
+            )
+        })
+    };
+    let (found, commands): (Vec<_>, Vec<_>) =
+        net.address.all().into_iter().filter_map(diverted).unzip();
+    (!found.is_empty())
+        .then(|| degraded("policy routing", found.join("; "), &commands.join(" && ")))
 }
 
 fn node_ip(net: &Networking, links: &HostLinks) -> Option<Check> {

@@ -24,7 +24,7 @@ use pintle_util::error::chain;
 use pintle_view::checkpoint::{Checkpoint, CheckpointError};
 use pintle_view::desired::RESOURCES;
 use pintle_view::{Clock, ClusterState, RequestError};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -84,6 +84,9 @@ pub enum LinkError {
     /// The server stores no heartbeats, and there is another one.
     #[error("the server did not renew the node's Lease within {RENEWAL_TIMEOUT:?}")]
     Stalled,
+    /// The connection may use an address that is gone.
+    #[error("the node IP has changed")]
+    AddressChanged,
 }
 
 /// Why the link cannot be built.
@@ -146,6 +149,7 @@ pub struct Link {
     /// The servers that the cluster listed last; empty before the first session.
     listed: Vec<String>,
     watchdog: Watchdog,
+    address_changed: Arc<Notify>,
 }
 
 impl Link {
@@ -185,6 +189,7 @@ impl Link {
             channel: channel.subscribe(),
             refusal: refusal.subscribe(),
             election_key: election_key.clone(),
+            address_changed: Arc::default(),
             servers: known.subscribe(),
         };
         let link = Self {
@@ -207,6 +212,7 @@ impl Link {
             known,
             listed: Vec::new(),
             watchdog: Watchdog::default(),
+            address_changed: handle.address_changed.clone(),
         };
         Ok((link, handle, opened))
     }
@@ -339,12 +345,14 @@ impl Link {
         self.channel.send_replace(Some(channel.clone()));
         let mut renewed = Box::pin(self.renewal(validity, &channel));
         let mut waiting = HashMap::new();
+        let mut address_changed = Box::pin(self.address_changed.clone().notified_owned());
         loop {
             let deadline = self.watchdog.deadline().filter(|_| self.listed.len() > 1);
             tokio::select! {
                 () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     return Err(LinkError::Stalled);
                 }
+                () = &mut address_changed => return Err(LinkError::AddressChanged),
                 message = incoming.next() => match message? {
                     Some(message) => self.received(message, &mut waiting),
                     None => return Err(LinkError::Closed),

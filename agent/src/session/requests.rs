@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::{OpenStream, request};
 use pintle_view::{ControlPlane, RequestError};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::transport::Channel;
 
 use super::election_key::{ElectionKey, Key};
@@ -25,6 +25,7 @@ pub struct SessionHandle {
     pub(super) channel: watch::Receiver<Option<Channel>>,
     pub(super) refusal: watch::Receiver<Option<String>>,
     pub(super) election_key: Arc<ElectionKey>,
+    pub(super) address_changed: Arc<Notify>,
     pub(super) servers: watch::Receiver<Vec<String>>,
 }
 
@@ -37,6 +38,11 @@ impl SessionHandle {
     /// Why a server has refused this machine since its last session, if one has.
     pub fn refusal(&self) -> Option<String> {
         self.refusal.borrow().clone()
+    }
+
+    /// Ends the session, so that the next one uses the node's new address.
+    pub(crate) fn address_changed(&self) {
+        self.address_changed.notify_waiters();
     }
 
     /// Follows the key of the address elections.

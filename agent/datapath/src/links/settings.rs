@@ -72,8 +72,8 @@ impl InterfaceSettings {
             for pattern in patterns {
                 let matched: Vec<_> = links.iter().filter(|it| pattern.matches(it)).collect();
                 let cause = match matched[..] {
-                    // A prefix is for interfaces that come and go.
-                    [] if pattern.0.ends_with('*') => continue,
+                    // A prefix is for interfaces that come and go, but a typo must not leave one open in silence.
+                    [] if pattern.0.ends_with('*') && setting == "excludeInterfaces" => continue,
                     [] => "no interface has this name",
                     [link] if link.kind == LinkKind::Loopback => "it is the loopback interface",
                     _ if matched.iter().all(|it| it.is_port) => {

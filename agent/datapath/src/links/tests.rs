@@ -108,10 +108,11 @@ fn an_entry_without_effect_is_refused_or_reported() {
     let links = host("lo; port0; port1; br0 10.0.0.1/24; ib0 10.1.0.1/24");
     assert_eq!(settings("ib0 tun*", "br*").problems(&links), [""; 0]);
     assert_eq!(
-        settings("eht0", "port* ib0").problems(&links),
+        settings("eht0", "port* ib0 eht*").problems(&links),
         [
             "excludeInterfaces: eht0 has no effect: no interface has this name",
             "closeInterfaces: port* has no effect: name the bond or bridge instead of its ports",
+            "closeInterfaces: eht* has no effect: no interface has this name",
             "ib0 is not closed: its link type is not supported",
         ]
     );
