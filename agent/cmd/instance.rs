@@ -20,8 +20,8 @@ use pintle_control_plane::members::Members;
 use pintle_control_plane::token::Role;
 use pintle_datapath::observe::FlowStream;
 use pintle_proto::admin::{
-    CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop, Image, SecretsResponse,
-    SnapshotProgress, SnapshotSummary, StatusResponse, Token,
+    Check, CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop, Image,
+    SecretsResponse, SnapshotProgress, SnapshotSummary, StatusResponse, Token,
 };
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -77,7 +77,13 @@ impl Running {
         } = &*self.inner;
         let mut checks = server.as_ref().map(Server::status).unwrap_or_default();
         checks.extend(crate::addresses::lost(settings));
-        checks.extend(agent.status());
+        let of_node = agent.status();
+        // The node knows better whether other machines reach it.
+        let is_api_address = |it: &Check| it.name == "api address";
+        if of_node.iter().any(is_api_address) {
+            checks.retain(|it| !is_api_address(it));
+        }
+        checks.extend(of_node);
         let started = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -39,7 +39,7 @@ pub(crate) const ANSWER: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(
-        "--run-dir {0}: in use by another instance; stop it with `pintle down`, or use a separate --run-dir and --data-dir"
+        "--run-dir {0}: in use by another instance; stop it with SIGTERM, which keeps its pods, or with `pintle down`, or use a separate --run-dir and --data-dir"
     )]
     RunDirInUse(String),
     #[error("--{option} {path}: cannot be used")]

@@ -250,3 +250,21 @@ fn addresses_return_with_their_link() {
     node.machine().netns().ip(flap).unwrap();
     site.served_by(&node);
 }
+
+#[test]
+#[ignore = "full: waits for ARP probes"]
+fn an_address_that_another_machine_has_is_reported() {
+    let Some(site) = Site::new() else { return };
+    let (server, ip) = (&site.server, |line| site.client.netns().ip(line).unwrap());
+    ip("address add 198.18.0.240/24 dev up0\naddress add 198.18.0.100/24 dev up0");
+    site.kubectl(&format!("label node server1 {EXCLUDED}-"));
+    site.kubectl(
+        r#"patch clusterconfig cluster --type=merge -p {"spec":{"apiAddress":"198.18.0.100"}}"#,
+    );
+    server.wait("both conflicts", |it| {
+        status(it).matches("is also in use by").count() == 2
+    });
+    assert_eq!(status(server).matches("api address").count(), 1);
+    ip("address delete 198.18.0.240/24 dev up0\naddress delete 198.18.0.100/24 dev up0");
+    server.wait("their end", |it| !status(it).contains("also in use"));
+}

@@ -66,7 +66,7 @@ pub(super) fn start(
         while !shutdown.is_cancelled() {
             if let Err(error) = task.run(&shutdown).await {
                 tracing::error!(error = chain(&error), "failed to announce addresses");
-                task.shared.set(None, vec![chain(&error)]);
+                task.shared.set(None, vec![(None, chain(&error))], None);
                 shutdown
                     .run_until_cancelled(tokio::time::sleep(RETRY))
                     .await;
@@ -163,6 +163,7 @@ impl Task {
             self.shared.set(
                 (has_settled && key.is_some()).then(|| speaker.report()),
                 speaker.problems(),
+                self.api_address.map(|it| it.ip()),
             );
             let mut is_stale = true;
             tokio::select! {

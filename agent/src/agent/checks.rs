@@ -77,6 +77,7 @@ impl Agent {
         }
         checks.extend(interfaces::checks(&inner.net));
         checks.extend(inner.announcements.check());
+        checks.extend(inner.announcements.api_check());
         checks.extend(inner.net.paths.check());
         checks.extend(shims::check(&inner.runtime.list_all()));
         checks.extend(inner.storage.orphan_checks());

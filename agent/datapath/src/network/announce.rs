@@ -3,6 +3,7 @@
 //! A [`Plan`] says which elections the node takes part in, and [`Speaker`] drives them. The BPF responder answers ARP
 //! and NDP for the leases that it wins; no address is added to an interface.
 
+mod conflicts;
 mod election;
 mod plan;
 mod responder;
@@ -21,6 +22,7 @@ use super::node::route_metric;
 use crate::cidr::Address as _;
 use crate::netlink::Netlink;
 use crate::sys::clock::monotonic_nanoseconds;
+use conflicts::Conflicts;
 use election::Election;
 use responder::{Responder, decode, encode};
 
@@ -37,6 +39,7 @@ const MAX_MESSAGES: u32 = BALLOT_BYTES / 64;
 pub struct Speaker {
     responder: Responder,
     election: Election,
+    conflicts: Conflicts,
     plan: Plan,
     mark: u32,
     last_round: Instant,
@@ -62,6 +65,7 @@ impl Speaker {
         let mut speaker = Self {
             election: Election::new(seed, responder.leases()?),
             responder,
+            conflicts: Conflicts::default(),
             plan: Plan::default(),
             mark: route_metric(instance),
             last_round: Instant::now(),
@@ -122,7 +126,10 @@ impl Speaker {
         }
         let now = monotonic_nanoseconds()?;
         self.election.tick(now);
-        Ok(self.responder.heartbeat(now, self.election.round())?)
+        self.responder.heartbeat(now, self.election.round())?;
+        Ok(self
+            .conflicts
+            .step(self.election.leases(), &self.responder)?)
     }
 
     fn act(&mut self) {
@@ -216,19 +223,22 @@ impl Speaker {
         }
     }
 
-    /// Why addresses may be unreachable.
-    pub fn problems(&self) -> Vec<String> {
+    /// Why an address may be unreachable, or without one, why any may be.
+    pub fn problems(&self) -> Vec<(Option<IpAddr>, String)> {
         let vacant = self
             .plan
             .expected
             .iter()
             .filter(|it| !self.has_holder(**it));
-        let vacant = vacant.map(|address| format!("no node announces {address}"));
-        self.error
-            .iter()
-            .chain(&self.plan.problems)
-            .cloned()
-            .chain(vacant)
+        let vacant = vacant.map(|address| (*address, format!("no node announces {address}")));
+        let each = self
+            .conflicts
+            .problems()
+            .chain(self.plan.problems.clone())
+            .chain(vacant);
+        let general = self.error.iter().map(|error| (None, error.clone()));
+        general
+            .chain(each.map(|(address, text)| (Some(address), text)))
             .collect()
     }
 }

@@ -11,6 +11,11 @@ const HEAD: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
 
 /// The frame that announces `address` as that of `hardware`.
 pub(super) fn frame(hardware: Mac, address: Ipv4Addr) -> Vec<u8> {
+    request(hardware, address, address)
+}
+
+/// A broadcast request for `address`.
+pub(super) fn request(hardware: Mac, sender: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
     let address = address.octets();
     let parts: [&[u8]; 8] = [
         &EVERYBODY,
@@ -18,7 +23,7 @@ pub(super) fn frame(hardware: Mac, address: Ipv4Addr) -> Vec<u8> {
         &ETHERTYPE_ARP,
         &HEAD,
         &hardware,
-        &address,
+        &sender.octets(),
         // Unknown, as in any request; that it asks for its own address is the announcement.
         &[0; 6],
         &address,

@@ -1,5 +1,6 @@
 //! The addresses that this node holds: in `pintle status`, in the Node's annotation, and for a planned stop.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
@@ -10,6 +11,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::agent::checks::check;
 use crate::session::SessionHandle;
 
 /// Limits the rate of writes to the Node.
@@ -26,6 +28,7 @@ const SHOWN: usize = 5;
 pub(in crate::agent) struct Announcements {
     report: watch::Sender<Option<Report>>,
     problems: watch::Sender<Vec<String>>,
+    api_problem: watch::Sender<Option<String>>,
     pub(super) leaving: CancellationToken,
 }
 
@@ -43,10 +46,21 @@ fn summary(items: &[String], separator: &str) -> String {
 }
 
 impl Announcements {
-    pub(super) fn set(&self, report: Option<Report>, problems: Vec<String>) {
+    pub(super) fn set(
+        &self,
+        report: Option<Report>,
+        problems: Vec<(Option<IpAddr>, String)>,
+        api: Option<IpAddr>,
+    ) {
         self.report
             .send_if_modified(|known| std::mem::replace(known, report) != *known);
-        self.problems.send_replace(problems);
+        let (mut of_api, others): (Vec<_>, Vec<_>) = problems
+            .into_iter()
+            .partition(|(address, _)| api.is_some() && *address == api);
+        self.api_problem
+            .send_replace(of_api.pop().map(|(_, text)| text));
+        self.problems
+            .send_replace(others.into_iter().map(|(_, text)| text).collect());
     }
 
     /// Gives all addresses to other nodes, for good.
@@ -69,6 +83,19 @@ impl Announcements {
         }
     }
 
+    /// Why other machines may not reach the API's address. A server reaches it even then.
+    pub(in crate::agent) fn api_check(&self) -> Option<Check> {
+        let detail = self.api_problem.borrow().clone()?;
+        let hint = "it must be an unused address on the subnet of a running server; see `kubectl get clusterconfig cluster -o yaml`";
+        Some(check(
+            "data path",
+            "api address",
+            Health::Degraded,
+            detail,
+            hint,
+        ))
+    }
+
     /// `None` if the node holds nothing and knows of no problem.
     pub(in crate::agent) fn check(&self) -> Option<Check> {
         let problems = self.problems.borrow().clone();
@@ -81,17 +108,11 @@ impl Announcements {
             let held: Vec<_> = report.held.keys().map(ToString::to_string).collect();
             (Health::Ok, format!("holds {}", summary(&held, ", ")), "")
         } else {
-            let hint = "an address needs a node in its subnet that is not excluded from load balancers, \
+            let hint = "an address must be unused, and needs a node in its subnet that is not excluded from load balancers, \
                 and with externalTrafficPolicy: Local has an endpoint";
             (Health::Degraded, summary(&problems, "; "), hint)
         };
-        Some(Check {
-            component: "data path".to_owned(),
-            name: "announcements".to_owned(),
-            health: health.into(),
-            detail,
-            hint: hint.to_owned(),
-        })
+        Some(check("data path", "announcements", health, detail, hint))
     }
 
     /// Keeps the Node's annotation current.

@@ -75,8 +75,8 @@ impl fmt::Display for Family {
 /// A request that no pool can satisfy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Invalid {
-    #[error("invalid {0}: expected at most {MAX_ADDRESSES} comma-separated IP addresses")]
-    Syntax(&'static str),
+    #[error("invalid {0} {1:?}: expected at most {MAX_ADDRESSES} comma-separated IP addresses")]
+    Syntax(&'static str, String),
     #[error("invalid {0}: {1} is not of the Service's ipFamilies")]
     Family(&'static str, IpAddr),
     #[error("{0} and {1} name different addresses; remove one of them")]
@@ -147,7 +147,7 @@ pub(super) fn fixed(service: &Service) -> Result<BTreeSet<IpAddr>, Invalid> {
             list.split(',').map(|it| it.trim().parse().ok()).collect();
         let parsed = parsed
             .filter(|it| it.len() <= MAX_ADDRESSES)
-            .ok_or(Invalid::Syntax(name))?;
+            .ok_or_else(|| Invalid::Syntax(name, list.chars().take(200).collect()))?;
         let families = families(service);
         if let Some(other) = parsed
             .iter()

@@ -4,6 +4,9 @@
 //! lower priority. Holders query the link for duplicates, and the higher [`Rank`] revokes the lower. There is no
 //! quorum: each side of a partition serves its own clients.
 //!
+//! A silent holder may have failed, or the follower may be cut off. Where a third node can tell, the claim is therefore
+//! [`PROVISIONAL`] until one confirms it.
+//!
 //! Timeouts count unanswered queries, not time, so a pause of this process accuses no other node. Only a reply to a
 //! recent query changes who holds an address, so a replayed frame does not.
 
@@ -45,6 +48,11 @@ const SAMPLE: usize = 2;
 /// Queries in one round, whose replies must fit the ring buffer.
 const MAX_QUERIES: usize = 256;
 
+/// The term of a claim that loses to every other of its priority.
+const PROVISIONAL: u32 = 0;
+/// Rounds after which it counts without a witness. A node that is cut off has a lower priority by then.
+const PROBATION: u64 = 100;
+
 /// This node's standing for one address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Candidacy {
@@ -57,6 +65,8 @@ pub(super) struct Candidacy {
     pub(super) may_claim: bool,
     /// No other node is a candidate, so one unanswered query is enough.
     pub(super) is_sole: bool,
+    /// The link has at least two other nodes.
+    pub(super) has_witness: bool,
     /// See [`Lease::grace`].
     pub(super) grace: u64,
     /// Nanoseconds for which a predecessor keeps its connections.
@@ -113,7 +123,7 @@ impl Contest {
         let [address_0, address_1] = self.address;
         let tenure = self
             .rival
-            .filter(|_| kind == REVOKE)
+            .filter(|_| kind != QUERY && to != BROADCAST)
             .map_or(0, |it| it.tenure);
         let message = Message {
             address_0,
@@ -181,6 +191,7 @@ impl Contest {
     fn claim(&mut self, round: u64, now: u64, actions: &mut Vec<Action>) {
         let predecessor = self.rival.filter(|_| self.misses < MISSES);
         self.term = self.term.saturating_add(1);
+        let is_provisional = self.own.has_witness && predecessor.is_none();
         let lease = Lease {
             // Rounds start at random and never repeat.
             tenure: round,
@@ -189,13 +200,25 @@ impl Contest {
             predecessor: predecessor.map_or(0, |it| it.sender),
             drain_until: predecessor.map_or(0, |_| now + self.own.drain),
             ifindex: self.own.ifindex.into(),
-            term: self.term,
+            term: if is_provisional {
+                PROVISIONAL
+            } else {
+                self.term
+            },
             priority: self.own.priority,
             padding: 0,
         };
         (self.lease, self.claimed, self.misses, self.doubts) = (Some(lease), round, 0, 0);
         actions.push(Action::Claim(self.address, lease));
         actions.extend(self.rival.map(|it| self.send(REVOKE, it.sender, 0)));
+    }
+
+    fn confirm(&mut self, actions: &mut Vec<Action>) {
+        if let Some(lease) = self.lease.as_mut().filter(|it| it.term == PROVISIONAL) {
+            self.term = self.term.max(PROVISIONAL + 1);
+            lease.term = self.term;
+            actions.push(Action::Update(self.address, *lease));
+        }
     }
 
     fn follow(&mut self) {
@@ -387,6 +410,11 @@ impl Election {
     /// Starts a round at this monotonic time. All messages so far must have been received.
     pub(super) fn tick(&mut self, now: u64) {
         self.round += 1;
+        for contest in self.contests.values_mut() {
+            if self.round - contest.claimed > PROBATION {
+                contest.confirm(&mut self.actions);
+            }
+        }
         let has_duplicate = take(&mut self.has_duplicate);
         let is_suspect = |it: &&Contest| {
             it.lease.is_none() && (it.misses == 1 || it.doubts == 0 && it.outranks_holder())
@@ -424,6 +452,9 @@ impl Election {
             return;
         };
         if message.kind == NOTICE {
+            if contest.lease.is_some_and(|it| it.tenure == message.tenure) {
+                return contest.confirm(&mut self.actions);
+            }
             contest.is_due = true;
             if std::mem::replace(&mut contest.noticed, self.round) != self.round {
                 self.actions
@@ -441,12 +472,22 @@ impl Election {
             contest.contend(lease, message, &mut self.actions);
             return;
         }
+        let knows_better = u64::from(contest.misses) <= REPLY_WINDOW
+            && contest
+                .rival
+                .is_some_and(|it| it.sender != message.sender && rank(&it) > rank(message));
+        if message.term == PROVISIONAL && knows_better {
+            return;
+        }
         contest.misses = contest.misses.min(age.to_le_bytes()[0]);
         if contest
             .rival
             .is_none_or(|it| (message.round, rank(message)) > (it.round, rank(&it)))
         {
             contest.rival = Some(*message);
+            if message.term == PROVISIONAL {
+                self.actions.push(contest.send(NOTICE, message.sender, 0));
+            }
         }
     }
 }

@@ -88,7 +88,7 @@ pub struct Plan {
     /// The addresses on its links that should have a holder.
     pub(super) expected: BTreeSet<IpAddr>,
     /// Why addresses may be unreachable.
-    pub(super) problems: BTreeSet<String>,
+    pub(super) problems: BTreeMap<IpAddr, String>,
     /// For the node's report.
     pub(super) links: BTreeSet<IpNet>,
 }
@@ -124,9 +124,10 @@ impl Situation<'_> {
                 if self.reserved.may_announce(address) && !self.reserved.is_node(address) {
                     self.add_service(&mut plan, (key, service), &announcer, address);
                 } else {
-                    plan.problems.insert(format!(
-                        "{address} of Service {key} is reserved for the cluster"
-                    ));
+                    plan.problems.insert(
+                        address,
+                        format!("{address} of Service {key} is reserved for the cluster"),
+                    );
                 }
             }
         }
@@ -155,6 +156,8 @@ impl Situation<'_> {
     }
 
     fn candidacy(&self, link: &HostLink, fitness: Fitness, health_bit: u16) -> Candidacy {
+        let peers = self.uplink.iter().flat_map(|it| &it.peers);
+        let mut neighbours = peers.filter(|it| it.is_ipv4() && link.is_on_link(**it));
         let mut candidacy = Candidacy {
             ifindex: link.index,
             mac: mac_word(link.mac.unwrap_or_default()),
@@ -162,17 +165,28 @@ impl Situation<'_> {
             unsure: 0,
             may_claim: fitness.can_serve,
             is_sole: !self.has_peers,
+            has_witness: neighbours.nth(1).is_some(),
             grace: SERVICE_GRACE,
             drain: SERVICE_DRAIN,
         };
         fitness.health.apply(health_bit, &mut candidacy);
+        // It reaches neither the servers nor other nodes' pods, which its session notices only later.
+        if self
+            .uplink
+            .and_then(Uplink::node_link)
+            .is_some_and(|it| !it.is_up)
+        {
+            candidacy.priority &= !health_bit;
+        }
         candidacy
     }
 
     fn add_api(&self, plan: &mut Plan, address: IpAddr, fitness: Fitness) {
         if self.reserved.is_node(address) {
-            plan.problems
-                .insert(format!("the API address {address} belongs to a node"));
+            plan.problems.insert(
+                address,
+                format!("the API address {address} belongs to a node"),
+            );
         } else if let Some(link) = self.link_of(address).filter(|_| self.has_key) {
             let candidacy = Candidacy {
                 grace: API_GRACE,
@@ -182,9 +196,10 @@ impl Situation<'_> {
             plan.candidacies.insert(encode(address), candidacy);
             plan.expected.insert(address);
         } else if fitness.can_serve {
-            plan.problems.insert(format!(
-                "the API address {address} is on no link of this server"
-            ));
+            plan.problems.insert(
+                address,
+                format!("the API address {address} is on no link of this server"),
+            );
         }
     }
 
@@ -208,7 +223,7 @@ impl Situation<'_> {
             // A router may treat it as on-link all the same.
             let own = self.uplink.and_then(Uplink::node_link);
             link = self.links().find(|it| it.is_up && Some(*it) == own);
-            plan.problems.insert(format!(
+            plan.problems.insert(address, format!(
                 "{address} of Service {key} is in no node's subnet, so clients need a route to it"
             ));
         }

@@ -1,7 +1,7 @@
 //! The agent's side of the BPF responder: its pinned maps, and the frames that the agent sends itself.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
@@ -153,6 +153,13 @@ impl Responder {
             Err(_) if self.lease(address).is_none() => Ok(()),
             written => Ok(written?),
         }
+    }
+
+    /// Asks whether another machine has the address.
+    pub(super) fn probe(&self, address: Ipv4Addr, lease: &Lease) -> io::Result<()> {
+        let frame = arp::request(mac_bytes(lease.mac), Ipv4Addr::UNSPECIFIED, address);
+        self.socket
+            .send(lease.ifindex.try_into().map_err(io::Error::other)?, &frame)
     }
 
     fn announce(&self, address: Address) -> io::Result<()> {

@@ -289,7 +289,6 @@ impl Node {
         let Some(link) = found.links.get(&gateway_name(&self.config.instance_id)) else {
             return make_gateway(netlink, &self.config, gateways);
         };
-        // `make_gateway` would remove the addresses of load balancers.
         if !link.is_up {
             netlink.set_up(link.index)?;
         }

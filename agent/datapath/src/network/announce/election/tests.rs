@@ -53,6 +53,7 @@ impl Link {
                 mac,
                 priority: BEST,
                 may_claim: true,
+                has_witness: machines > 2,
                 grace: GRACE,
                 drain: 1,
                 ..Candidacy::default()
@@ -309,13 +310,35 @@ fn a_node_without_an_agent_holds_an_address_until_there_is_a_rival() {
 
 #[test]
 fn a_returning_node_gives_up_an_address_that_has_moved() {
-    let mut link = Link::new(4, 2, 1);
-    let first = link.holder();
-    link.machines[first].segment = 1;
-    link.run(40);
-    link.machines[first].segment = 0;
-    link.run(2);
-    assert_eq!(link.holder(), 1 - first);
+    // With three nodes, one of which is off, no witness confirms the claim.
+    for (machines, running, rounds) in [(2, 2, 40), (3, 3, 20), (3, 2, PROBATION + 20)] {
+        let mut link = Link::new(4, machines, 1);
+        let first = link.holder();
+        if running < machines {
+            link.power_off((first + 1) % machines);
+        }
+        link.machines[first].segment = 1;
+        link.run(rounds);
+        link.machines[first].segment = 0;
+        link.run(2);
+        assert_ne!(link.holder(), first);
+    }
+}
+
+#[test]
+fn a_node_that_was_cut_off_takes_no_address_from_the_others() {
+    for rounds in 15..45 {
+        let mut link = Link::new(rounds, 3, 12);
+        link.machines[0].segment = 1;
+        link.run(rounds);
+        assert_eq!(link.machines[0].leases.len(), 12);
+        link.machines[0].segment = 0;
+        link.run(20);
+        assert_eq!(link.machines[0].leases.len(), 0, "after {rounds} rounds");
+        for address in &link.addresses {
+            assert_eq!(link.holders(*address), [link.cache[address]]);
+        }
+    }
 }
 
 #[test]

@@ -35,7 +35,10 @@ fn standing(
         link(2, "198.51.100.1/24", true),
         link(3, "198.18.0.1/24", false),
     ];
-    let own = ([192, 0, 2, 1].into(), None);
+    let own = node["status"]["addresses"][0]["address"]
+        .as_str()
+        .unwrap_or("192.0.2.1");
+    let own = (own.parse().unwrap(), None);
     let uplink = Uplink::plan(
         &links.into_iter().collect(),
         own,
@@ -120,6 +123,12 @@ fn the_priority_follows_the_node_and_its_endpoints() {
             BEST & !SCHEDULABLE,
         ),
         (json!({"metadata": {"labels": {EXCLUDED: ""}}}), None, 0),
+        // The link of its InternalIP is down.
+        (
+            json!({"status": {"addresses": [{"type": "InternalIP", "address": "198.18.0.1"}]}}),
+            None,
+            BEST & !CURRENT,
+        ),
         (json!({}), endpoint("a", true), BEST),
         (json!({}), endpoint("a", false), ELIGIBLE),
         (json!({}), endpoint("b", true), 0),

@@ -38,7 +38,7 @@ async fn claim(bpffs_dir: &Path, address: IpAddr) {
     while !speaker.is_settled() {
         speaker.step().await;
     }
-    assert_eq!(speaker.problems(), [""; 0]);
+    assert_eq!(speaker.problems(), []);
 }
 
 /// Whether a client without a neighbour entry learns a MAC address within this time.
