@@ -264,7 +264,7 @@ fn an_address_that_another_machine_has_is_reported() {
     server.wait("both conflicts", |it| {
         status(it).matches("is also in use by").count() == 2
     });
-    assert_eq!(status(server).matches("api address").count(), 1);
+    assert!(!status(server).contains("responds to this server"));
     ip("address delete 198.18.0.240/24 dev up0\naddress delete 198.18.0.100/24 dev up0");
     server.wait("their end", |it| !status(it).contains("also in use"));
 }

@@ -52,7 +52,7 @@ pub(crate) struct Options {
     /// Cluster sizes for the part `services`, besides 10 [default: 1000,10000,30000]
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(11..=32_000))]
     services: Vec<u16>,
-    /// Rounds of every trial [default: 5 to 15, by the trial's length]
+    /// Rounds of every trial [default: 5 to 15, by the trial's length; 15 to 101 with --last-release]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     rounds: Option<u16>,
     /// Seconds in which a proxy must load all Services
@@ -102,7 +102,11 @@ impl Options {
     }
 
     fn rounds(&self, work: Work) -> u16 {
-        let full = work.rounds();
+        let full = if self.last_release {
+            release::rounds(work)
+        } else {
+            work.rounds()
+        };
         self.rounds
             .unwrap_or(if self.quick { full.div_ceil(8) } else { full })
     }

@@ -22,6 +22,15 @@ const TOLERANCE: f64 = 0.05;
 /// This build and the last release.
 type Pair<'a> = [Cluster<'a>; 2];
 
+/// Connection rates vary between rounds by twice the tolerance, so their median needs many.
+pub(super) fn rounds(work: Work) -> u16 {
+    match work {
+        Work::Connections => 101,
+        Work::RoundTrip | Work::Datagrams => 31,
+        _ => 15,
+    }
+}
+
 pub(super) fn build(lab: &Lab, options: &Options, baseline: &Path) -> Result<Table> {
     let pair = |name: &str, routed| {
         let underlay = Underlay {
