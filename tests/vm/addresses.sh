@@ -14,4 +14,4 @@ k run thief --image=busybox:1.36 --overrides='{"spec": {"containers": [{"name": 
 # kubectl itself connects to that port.
 host_port_withheld() { k get events --field-selector=reason=AddressReserved | grep pod/thief; }
 check host-port-leaves-the-api-alone host_port_withheld
-k delete pod thief --wait=false --grace-period=1
+k delete pod thief --grace-period=1
