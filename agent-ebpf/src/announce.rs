@@ -220,7 +220,7 @@ fn election(ctx: &TcContext) -> Option<i32> {
             return send(ctx, querier, lease);
         }
         if message.kind == REVOKE && message.tenure == lease.tenure {
-            _ = ANNOUNCED.remove(&address);
+            _ = ANNOUNCED.remove(address);
         }
     }
     Some(TC_ACT_SHOT)
