@@ -23,6 +23,7 @@ mod containers;
 mod id_ranges;
 mod output;
 mod sandbox;
+mod spawner;
 pub mod stats;
 
 use std::collections::BTreeMap;
@@ -34,10 +35,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pintle_shim::SealedProgram;
 use pintle_shim::protocol::{Answer, Call, Event, FdRole, Message};
 use tokio::net::unix::pipe;
-use tokio::sync::{OnceCell, broadcast, oneshot};
+use tokio::sync::{broadcast, oneshot};
 use tokio::task::JoinSet;
 
 use crate::cgroup::{CgroupError, CgroupTree, Level};
@@ -71,8 +71,7 @@ const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct Inner {
     config: RuntimeConfig,
-    /// Opened for the first sandbox.
-    shim_program: OnceCell<SealedProgram>,
+    spawner: spawner::Spawner,
     events: broadcast::Sender<RuntimeEvent>,
     sandboxes: Mutex<BTreeMap<String, Arc<Handle>>>,
     /// One reader per shim; they end with their shim, or with this.
@@ -101,7 +100,7 @@ impl Runtime {
         Ok(Self {
             inner: Arc::new(Inner {
                 config,
-                shim_program: OnceCell::new(),
+                spawner: spawner::Spawner::default(),
                 events,
                 sandboxes: Mutex::new(BTreeMap::new()),
                 readers: Mutex::new(JoinSet::new()),
@@ -220,7 +219,10 @@ impl Runtime {
             .and_then(|()| cgroups.limit_huge_pages(&cgroup, &spec.huge_pages))
             .and_then(|()| cgroups.create_shim(&pod_uid, &spec.cgroup.resources))
             .map_err(cgroup_error(&pod_uid))?;
-        sandbox::spawn(&self.inner.config, &self.inner.shim_program, &dir, &pod_uid).await?;
+        let Inner {
+            spawner, config, ..
+        } = &*self.inner;
+        spawner.spawn(config, &dir, &pod_uid).await?;
         let link = sandbox::connect(&dir, &pod_uid).await?;
         let orders = sandbox::Orders {
             spec,

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -12,15 +11,12 @@ use pintle_shim::protocol::{
     Sandbox as SandboxFile, SandboxState as ShimState,
 };
 use pintle_shim::spec::{Owner, SandboxSpec};
-use pintle_shim::{SMALL_HEAP, SealedProgram};
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::oneshot;
 
 use super::files::{directory, read_json, write_json};
 use super::link::{Link, Reply};
 use super::record::Record;
-use super::types::{
-    ContainerState, ContainerStatus, RuntimeConfig, RuntimeError, Sandbox, SandboxState,
-};
+use super::types::{ContainerState, ContainerStatus, RuntimeError, Sandbox, SandboxState};
 
 /// A sandbox with or without a living shim.
 #[derive(Debug)]
@@ -312,49 +308,6 @@ pub(super) fn write_orders(
     fs::write(&file, text).map_err(directory("write", &file))
 }
 
-/// Runs the shim's program; returns when the shim serves.
-pub(super) async fn spawn(
-    config: &RuntimeConfig,
-    sealed: &OnceCell<SealedProgram>,
-    dir: &Path,
-    pod_uid: &str,
-) -> Result<(), RuntimeError> {
-    let failed = |source| RuntimeError::SpawnShim {
-        pod_uid: pod_uid.to_owned(),
-        source,
-    };
-    let (program, args) = config
-        .shim_command
-        .split_first()
-        .ok_or_else(|| failed(io::ErrorKind::InvalidInput.into()))?;
-    let sealed =
-        sealed.get_or_try_init(|| std::future::ready(SealedProgram::open(Path::new(program))));
-    let output = tokio::process::Command::new(sealed.await.map_err(failed)?.path())
-        .arg0(program)
-        .args(args)
-        .arg(dir)
-        .env_clear()
-        .env(SMALL_HEAP.0, SMALL_HEAP.1)
-        .current_dir("/")
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .output()
-        .await
-        .map_err(failed)?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    match said.trim() {
-        "ok" if output.status.success() => Ok(()),
-        message => Err(RuntimeError::ShimFailed {
-            pod_uid: pod_uid.to_owned(),
-            message: if message.is_empty() {
-                output.status.to_string()
-            } else {
-                message.to_owned()
-            },
-        }),
-    }
-}
-
 /// Connects to a shim that serves. The caller runs the link's reader, and only
 /// then subscribes.
 pub(super) async fn connect(dir: &Path, pod_uid: &str) -> Result<Arc<Link>, RuntimeError> {
@@ -389,10 +342,13 @@ pub(super) fn read_state(dir: &Path) -> Result<ShimState, RuntimeError> {
     read_json(&dir.join(STATE_FILE))
 }
 
+/// The longest ID of a sandbox or container.
+pub(super) const MAX_NAME: usize = 128;
+
 /// Refuses what cannot be one component of a path.
 pub(super) fn check_name(what: &'static str, value: &str) -> Result<(), RuntimeError> {
     let fine = !value.is_empty()
-        && value.len() <= 128
+        && value.len() <= MAX_NAME
         && !value.starts_with('.')
         && value
             .bytes()

@@ -4,7 +4,8 @@
 //! disks. It is a BPF program on the container's cgroup (kernel 4.15).
 
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::OnceLock;
 
 use rustix::fs::{FileType, Mode};
 
@@ -43,8 +44,23 @@ pub(crate) fn make(dev: BorrowedFd<'_>, name: &str, major: u32, minor: u32) -> i
     )?)
 }
 
+/// The loaded filter of all containers without extra devices. It has no state.
+static DEFAULT: OnceLock<Option<OwnedFd>> = OnceLock::new();
+
+/// Loads the default filter for this process and its forks. After a failure, [`restrict`] retries and reports it.
+pub(crate) fn preload() {
+    DEFAULT.get_or_init(|| load(&[]).ok());
+}
+
 /// Restricts a cgroup to the default devices and `extra`.
 pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()> {
+    match (DEFAULT.get(), extra) {
+        (Some(Some(default)), []) => sys::attach_device_program(cgroup, default),
+        _ => sys::attach_device_program(cgroup, &load(extra)?),
+    }
+}
+
+fn load(extra: &[Rule]) -> io::Result<OwnedFd> {
     let mut rules: Vec<Rule> = NODES
         .iter()
         .map(|(_, major, minor)| Rule {
@@ -64,7 +80,7 @@ pub(crate) fn restrict(cgroup: BorrowedFd<'_>, extra: &[Rule]) -> io::Result<()>
         });
     }
     rules.extend_from_slice(extra);
-    sys::attach_device_program(cgroup, &program(&rules))
+    sys::load_device_program(&program(&rules))
 }
 
 const TYPE_BLOCK: u32 = 1;

@@ -36,7 +36,7 @@ pub(crate) fn step<E: Into<io::Error>>(what: impl Display) -> impl FnOnce(E) -> 
 /// Why a shim did not start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    #[error("usage: shim SANDBOX-DIRECTORY")]
+    #[error("this command is internal: only the agent starts shims")]
     Usage,
     #[error("failed to read {path}: {source}")]
     Read { path: PathBuf, source: io::Error },

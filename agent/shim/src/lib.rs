@@ -52,28 +52,33 @@ mod userns;
 // Layer: the processes
 mod child;
 mod server;
+pub mod spawner;
 mod start;
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 pub use keeper::keep;
 pub use sealed::SealedProgram;
 pub use user::{IdOutOfRange, numeric_id};
 
-/// Entry point of `pintle shim SANDBOX-DIRECTORY`; `args` are those after
+/// Entry point of `pintle shim`, which starts as the [`spawner`]; `args` are those after
 /// `shim`. Call it before any thread exists.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter();
     let result = match (args.next(), args.next()) {
-        (Some(dir), None) => start::start(&PathBuf::from(dir)),
+        (Some(word), None) if word.to_string_lossy().trim_end() == spawner::ARGUMENT => {
+            spawner::run(&word)
+        }
         _ => Err(error::StartError::Usage),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            #[expect(clippy::print_stdout, reason = "the agent reads the outcome there")]
+            #[expect(
+                clippy::print_stdout,
+                reason = "for a user who runs this command by hand"
+            )]
             {
                 println!("{error}");
             }
@@ -83,8 +88,9 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 /// Environment of small processes that this program becomes: they allocate little and have one
-/// thread, so one arena and no caches.
+/// thread, so one arena, and free pages are returned at once. Without the tiny cache, each temporary allocation
+/// would cost an `madvise` and a page fault.
 pub const SMALL_HEAP: (&str, &str) = (
     "_RJEM_MALLOC_CONF",
-    "narenas:1,tcache:false,dirty_decay_ms:0,muzzy_decay_ms:0",
+    "narenas:1,tcache_nslots_small_max:8,tcache_nslots_large:2,dirty_decay_ms:0,muzzy_decay_ms:0",
 );

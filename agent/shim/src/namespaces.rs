@@ -56,6 +56,7 @@ pub(crate) struct Namespaces {
     node_ipc: OwnedFd,
     node_net: OwnedFd,
     node_uts: OwnedFd,
+    empty: EmptyMounts,
     shm_size: u64,
     /// Mount namespace whose root is the pod's /dev/shm.
     shm: Option<OwnedFd>,
@@ -65,13 +66,14 @@ pub(crate) struct Namespaces {
 
 impl Namespaces {
     /// Call it before the shim leaves the node's namespaces.
-    pub(crate) fn open(sandbox: &SandboxSpec) -> io::Result<Self> {
+    pub(crate) fn open(sandbox: &SandboxSpec, empty: EmptyMounts) -> io::Result<Self> {
         Ok(Self {
             node_mount: open("/proc/self/ns/mnt")?,
             node_pid: open("/proc/self/ns/pid")?,
             node_ipc: open("/proc/self/ns/ipc")?,
             node_net: open("/proc/self/ns/net")?,
             node_uts: open("/proc/self/ns/uts")?,
+            empty,
             shm_size: sandbox.shm_size.unwrap_or(limits::SHM_DEFAULT_BYTES),
             shm: None,
             init: None,
@@ -82,7 +84,10 @@ impl Namespaces {
     pub(crate) fn prepare(&mut self, modes: &[NamespaceMode; 2]) -> Result<(), SetupError> {
         let [pid, _] = modes;
         if modes.contains(&NamespaceMode::Pod) && self.shm.is_none() {
-            self.shm = Some(make_shm(self.shm_size).map_err(step("create /dev/shm"))?);
+            let shm = mount_namespace(&self.empty.0, &self.node_mount, || {
+                rootfs::shm_over_root(self.shm_size)
+            });
+            self.shm = Some(shm.map_err(step("create /dev/shm"))?);
         }
         if let (NamespaceMode::Pod, None, Some(shm)) = (pid, &self.init, &self.shm) {
             self.init = Some(start_init(shm.as_fd()).map_err(step("start the pod's init"))?);
@@ -202,38 +207,42 @@ fn start_init(shm: BorrowedFd<'_>) -> io::Result<(i32, OwnedFd)> {
     }
 }
 
-/// What the process that makes the pod's /dev/shm says when it has.
-const SHM_READY: &str = "\0";
+/// A mount namespace with nothing but an empty, read-only root. Unlike the node's, it is copied in constant time,
+/// and a copy needs no unmount, which waits for an RCU grace period.
+pub(crate) struct EmptyMounts(OwnedFd);
 
-/// Makes the pod's /dev/shm in a mount namespace of its own.
-fn make_shm(size: u64) -> io::Result<OwnedFd> {
-    let (ours, theirs) = crate::channel::pair()?;
-    match sys::clone3(libc::CLONE_NEWNS, None)? {
-        sys::Fork::Child => {
-            drop(ours);
-            // A message of one NUL says that the namespace is complete, any other why it is
-            // not; the shim closes its end when it has opened it.
-            let reason = rootfs::shm_namespace(size).err();
-            let words = reason
-                .as_ref()
-                .map_or_else(|| SHM_READY.to_owned(), ToString::to_string);
-            let _shim_gone = rustix::io::write(&theirs, words.as_bytes());
-            let _closed = rustix::io::read(&theirs, &mut [0; 1]);
-            sys::exit_now(i32::from(reason.is_some()))
-        }
-        sys::Fork::Parent { pid, .. } => {
-            drop(theirs);
-            let mut words = [0; 512];
-            let read = rustix::io::read(&ours, &mut words);
-            let opened = open(&format!("/proc/{pid}/ns/mnt"));
-            drop(ours);
-            match String::from_utf8_lossy(&words[..read?]).as_ref() {
-                SHM_READY => opened,
-                "" => Err(io::ErrorKind::UnexpectedEof.into()),
-                reason => Err(io::Error::other(reason)),
-            }
-        }
+impl EmptyMounts {
+    pub(crate) fn create() -> io::Result<Self> {
+        let node = open("/proc/self/ns/mnt")?;
+        mount_namespace(&node, &node, rootfs::pivot_to_empty).map(Self)
     }
+}
+
+/// Copies the mount namespace `origin`, runs `change` in the copy and returns that. This process ends up in the
+/// root directory of `node`.
+fn mount_namespace(
+    origin: &OwnedFd,
+    node: &OwnedFd,
+    change: impl FnOnce() -> Result<(), SetupError>,
+) -> io::Result<OwnedFd> {
+    let own = open("/proc/self/ns")?;
+    setns(origin, CloneFlags::CLONE_NEWNS)?;
+    let copy = unshare(CloneFlags::CLONE_NEWNS)
+        .map_err(io::Error::from)
+        .and_then(|()| {
+            change().map_err(io::Error::other)?;
+            let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+            Ok(rustix::fs::openat(own, "mnt", flags, Mode::empty())?)
+        });
+    if let Err(error) = setns(node, CloneFlags::CLONE_NEWNS) {
+        // Otherwise the node's paths would resolve in a file system that the pod writes.
+        let _unlogged = writeln!(
+            io::stderr(),
+            "failed to rejoin the node's mount namespace: {error}"
+        );
+        sys::exit_now(1)
+    }
+    copy
 }
 
 fn open(path: &str) -> io::Result<OwnedFd> {

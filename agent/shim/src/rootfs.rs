@@ -518,17 +518,23 @@ fn cover_root(root: &OwnedFd) -> Result<(), SetupError> {
     std::env::set_current_dir("/").map_err(step("enter the root file system"))
 }
 
-/// Makes a mount namespace that holds nothing but the pod's /dev/shm, mounted
-/// as its root. Runs in a process of its own; the shim keeps the namespace by
-/// its descriptor and containers clone the mount from it.
-pub(crate) fn shm_namespace(size: u64) -> Result<(), SetupError> {
+/// Replaces all mounts of a new namespace with an empty, read-only root.
+pub(crate) fn pivot_to_empty() -> Result<(), SetupError> {
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", private).map_err(step("make / private"))?;
-    let shm = new_shm(size)?;
+    let empty = file_system("tmpfs", &[("ro", "")], NOSUID_NODEV_NOEXEC)?;
     let place = rustix::fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
         .map_err(step("open /proc"))?;
-    attach(shm.as_fd(), place.as_fd()).map_err(step("mount /dev/shm"))?;
-    pivot(&shm)
+    attach(empty.as_fd(), place.as_fd()).map_err(step("mount an empty root"))?;
+    pivot(&empty)
+}
+
+/// Mounts a pod's /dev/shm over such a root. It is then the root of each process that joins the namespace.
+pub(crate) fn shm_over_root(size: u64) -> Result<(), SetupError> {
+    let shm = new_shm(size)?;
+    open_directory(Path::new("/"))
+        .and_then(|root| attach(shm.as_fd(), root.as_fd()))
+        .map_err(step("mount /dev/shm"))
 }
 
 /// Creates a detached file system for /dev/shm.

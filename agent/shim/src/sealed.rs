@@ -1,7 +1,7 @@
 //! A descriptor of the shim's program through which nothing can write to it (CVE-2019-5736).
 //!
 //! A container's process is a fork of the shim until it executes, so the command `/proc/self/exe` gives the container
-//! the file that the shim was started from. The agent therefore starts every shim from this descriptor.
+//! the file that the shim was started from. The agent therefore starts the shims' spawner from this descriptor.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,6 +1,7 @@
 //! System call filters: the runtime's default allow-list and profile files.
 //!
-//! Compiled in the container's process, so the shim keeps only the text of a profile in memory.
+//! Compiled in the container's process, so the shim keeps only the text of a profile in memory. The
+//! spawner compiles the two most common filters for all pods.
 
 mod abi;
 mod default;
@@ -9,8 +10,9 @@ mod profile;
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
-use self::filter::{Instruction, Policy};
+use self::filter::Instruction;
 use self::profile::{Profile, ProfileError};
 use crate::caps::Caps;
 use crate::spec::Seccomp;
@@ -51,6 +53,21 @@ pub(crate) fn load(seccomp: &Seccomp) -> Result<Seccomp, SeccompError> {
     }
 }
 
+static PRECOMPILED: OnceLock<Vec<(default::Grants, Vec<Instruction>)>> = OnceLock::new();
+
+/// Compiles `RuntimeDefault` for the default capabilities and for `drop: [ALL]`, for this process and its forks.
+pub(crate) fn precompile() {
+    let sets = Caps::of(false, &[], &[]).into_iter().chain([Caps(0)]);
+    let compile = |caps| (default::grants(caps), default::policy(caps).compile());
+    PRECOMPILED.get_or_init(|| sets.map(compile).collect());
+}
+
+fn precompiled(caps: Caps) -> Option<&'static [Instruction]> {
+    let grants = default::grants(caps);
+    let (_, code) = PRECOMPILED.get()?.iter().find(|it| it.0 == grants)?;
+    Some(code)
+}
+
 /// A compiled filter.
 pub(crate) struct Filter {
     program: Vec<libc::sock_filter>,
@@ -62,10 +79,18 @@ impl Filter {
     pub(crate) fn compile(seccomp: &Seccomp, caps: Caps) -> Result<Option<Self>, SeccompError> {
         match seccomp {
             Seccomp::Unconfined => Ok(None),
-            Seccomp::RuntimeDefault => Ok(Some(Self::new(&default::policy(caps), 0))),
+            Seccomp::RuntimeDefault => Ok(Some(match precompiled(caps) {
+                Some(code) => Self::new(code, 0),
+                None => Self::new(&default::policy(caps).compile(), 0),
+            })),
             Seccomp::Localhost(_) => Self::compile(&load(seccomp)?, caps),
             Seccomp::Loaded { path, text } => Profile::parse(text)
-                .and_then(|profile| Ok(Some(Self::new(&profile.policy(caps)?, profile.flags()?))))
+                .and_then(|profile| {
+                    Ok(Some(Self::new(
+                        &profile.policy(caps)?.compile(),
+                        profile.flags()?,
+                    )))
+                })
                 .map_err(|source| SeccompError::Invalid {
                     path: path.clone(),
                     source,
@@ -73,14 +98,32 @@ impl Filter {
         }
     }
 
-    fn new(policy: &Policy<'_>, flags: libc::c_ulong) -> Self {
+    fn new(code: &[Instruction], flags: libc::c_ulong) -> Self {
         let raw = |Instruction(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k };
-        let program = policy.compile().into_iter().map(raw).collect();
+        let program = code.iter().copied().map(raw).collect();
         Self { program, flags }
     }
 
     /// Installs it on this thread, for good.
     pub(crate) fn install(&self) -> io::Result<()> {
         sys::install_seccomp(&self.program, self.flags)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_precompiled_filter_equals_a_new_one() {
+        precompile();
+        for base in [Caps::of(false, &[], &[]).unwrap(), Caps(0)] {
+            assert!(precompiled(base).is_some());
+            for caps in (0..Caps::ALL.0.count_ones()).map(|bit| Caps(base.0 ^ (1 << bit))) {
+                if let Some(code) = precompiled(caps) {
+                    assert_eq!(code, default::policy(caps).compile(), "{caps:?}");
+                }
+            }
+        }
     }
 }

@@ -1,11 +1,9 @@
-//! Turns the process the agent started into a sandbox's shim.
+//! Turns a fork of the spawner into a sandbox's shim.
 //!
-//! Leaves the agent's session and cgroup, makes the pod's namespaces, says on
-//! standard output whether that worked, and serves. Changes only this process,
+//! Leaves the agent's session and makes the pod's namespaces. Changes only this process,
 //! its namespaces and its directory.
 
 use std::fs;
-use std::io::{self, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
@@ -13,18 +11,13 @@ use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{Mode, OFlags};
 
 use crate::error::{StartError, start_step};
-use crate::namespaces::Namespaces;
+use crate::namespaces::{EmptyMounts, Namespaces};
 use crate::protocol::{SANDBOX_FILE, SOCKET, Sandbox};
 use crate::server::Server;
 use crate::spec::SandboxSpec;
 use crate::{sys, userns};
 
-/// Starts the shim for the sandbox in `dir`. In the process that the agent
-/// started this returns at once; the shim proper is its child, and returns
-/// when the sandbox has been removed.
-pub(crate) fn start(dir: &Path) -> Result<(), StartError> {
-    // Whatever the agent forgot to close would end up in containers.
-    sys::close_files_from(3);
+fn read_sandbox(dir: &Path) -> Result<Sandbox, StartError> {
     let file = dir.join(SANDBOX_FILE);
     let text = fs::read(&file).map_err(|source| StartError::Read {
         path: file.clone(),
@@ -35,49 +28,23 @@ pub(crate) fn start(dir: &Path) -> Result<(), StartError> {
             path: file.clone(),
             source,
         })?;
-    drop(text);
     // Only the agent reads these, and they can be large.
     sandbox.spec.annotations.clear();
     sandbox.spec.metadata = String::new();
-    // Born in its cgroup: moving there afterwards waits for an RCU grace
-    // period, which is most of the time a sandbox would take to start.
-    let cgroup = &sandbox.shim_cgroup;
-    let cgroup = open(cgroup, OFlags::PATH | OFlags::DIRECTORY)
-        .map_err(start_step(&format!("open cgroup {}", cgroup.display())))?;
-    if let sys::Fork::Parent { .. } =
-        sys::clone3(0, Some(cgroup.as_fd())).map_err(start_step("fork into the shim's cgroup"))?
-    {
-        return Ok(());
-    }
-    drop(cgroup);
-    // From here on errors go to the agent on standard output.
-    match prepare(dir, sandbox) {
-        Ok(server) => {
-            announce("ok");
-            server.run();
-        }
-        Err(error) => announce(&error.to_string()),
-    }
-    sys::exit_now(0)
-}
-
-/// One line to the agent, whose pipe this closes. The agent may be gone.
-fn announce(line: &str) {
-    let mut out = io::stdout();
-    let _agent_gone = writeln!(out, "{line}").and_then(|()| out.flush());
-    if let Ok(null) = open("/dev/null", OFlags::RDWR) {
-        let _kept = nix::unistd::dup2_stdout(&null);
-    }
+    Ok(sandbox)
 }
 
 fn open(path: impl rustix::path::Arg, flags: OFlags) -> rustix::io::Result<OwnedFd> {
     rustix::fs::open(path, flags | OFlags::CLOEXEC, Mode::empty())
 }
 
-fn prepare(dir: &Path, sandbox: Sandbox) -> Result<Server, StartError> {
+/// Sets up the shim of the sandbox in `dir`.
+pub(crate) fn prepare(dir: &Path, empty: EmptyMounts) -> Result<Server, StartError> {
     leave_agent(dir)?;
+    let sandbox = read_sandbox(dir)?;
     let spec = &sandbox.spec;
-    let namespaces = Namespaces::open(spec).map_err(start_step("open the node's namespaces"))?;
+    let namespaces =
+        Namespaces::open(spec, empty).map_err(start_step("open the node's namespaces"))?;
     match spec.user_namespace {
         Some(ids) => userns::create(ids, || make_namespaces(spec))?,
         None => make_namespaces(spec)?,
@@ -95,6 +62,7 @@ fn leave_agent(dir: &Path) -> Result<(), StartError> {
     sys::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).map_err(start_step("become subreaper"))?;
     // The last to be killed for memory; hosts may refuse.
     let _refused = fs::write("/proc/self/oom_score_adj", "-998");
+    // Until now standard input is the spawner's socket.
     let null = open("/dev/null", OFlags::RDWR).map_err(start_step("open /dev/null"))?;
     nix::unistd::dup2_stdin(&null).map_err(start_step("close standard input"))?;
     let log = fs::OpenOptions::new()

@@ -329,9 +329,8 @@ pub(crate) fn reset_signals() -> io::Result<()> {
     Ok(())
 }
 
-/// Loads a cgroup device program and attaches it to a cgroup, where it stays
-/// until the cgroup is removed.
-pub(crate) fn attach_device_program(cgroup: BorrowedFd<'_>, program: &[u64]) -> io::Result<()> {
+/// Loads a cgroup device program. Its descriptor is close-on-exec.
+pub(crate) fn load_device_program(program: &[u64]) -> io::Result<OwnedFd> {
     #[repr(C)]
     struct Load {
         prog_type: u32,
@@ -344,17 +343,8 @@ pub(crate) fn attach_device_program(cgroup: BorrowedFd<'_>, program: &[u64]) -> 
         kern_version: u32,
         prog_flags: u32,
     }
-    #[repr(C)]
-    struct Attach {
-        target: u32,
-        program: u32,
-        hook: u32,
-        flags: u32,
-    }
     const BPF_PROG_LOAD: libc::c_int = 5;
-    const BPF_PROG_ATTACH: libc::c_int = 8;
     const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
-    const BPF_CGROUP_DEVICE: u32 = 6;
     let load = Load {
         prog_type: BPF_PROG_TYPE_CGROUP_DEVICE,
         insn_cnt: u32::try_from(program.len())
@@ -380,7 +370,20 @@ pub(crate) fn attach_device_program(cgroup: BorrowedFd<'_>, program: &[u64]) -> 
     let loaded =
         RawFd::try_from(loaded).map_err(|_overflow| io::Error::from_raw_os_error(libc::EBADF))?;
     // SAFETY: the call succeeded, so it is an open descriptor of ours.
-    let loaded = unsafe { OwnedFd::from_raw_fd(loaded) };
+    Ok(unsafe { OwnedFd::from_raw_fd(loaded) })
+}
+
+/// Attaches a device program to a cgroup, where it stays until the cgroup is removed.
+pub(crate) fn attach_device_program(cgroup: BorrowedFd<'_>, loaded: &OwnedFd) -> io::Result<()> {
+    #[repr(C)]
+    struct Attach {
+        target: u32,
+        program: u32,
+        hook: u32,
+        flags: u32,
+    }
+    const BPF_PROG_ATTACH: libc::c_int = 8;
+    const BPF_CGROUP_DEVICE: u32 = 6;
     let attach = Attach {
         target: cgroup.as_raw_fd().cast_unsigned(),
         program: loaded.as_fd().as_raw_fd().cast_unsigned(),
@@ -421,11 +424,16 @@ pub(crate) fn close_files_except(kept: [BorrowedFd<'_>; 2]) {
     close_files_from(high + 1);
 }
 
+/// Sets whether the kernel reaps children without a wait (sigaction(2), POSIX.1-2001). Forks inherit this.
+pub(crate) fn reap_automatically(on: bool) {
+    let disposition = if on { libc::SIG_IGN } else { libc::SIG_DFL };
+    // SAFETY: neither disposition installs a handler.
+    unsafe { libc::signal(libc::SIGCHLD, disposition) };
+}
+
 /// Waits for ever while the kernel reaps children by itself.
 pub(crate) fn reap_for_ever() -> ! {
-    // SAFETY: ignoring SIGCHLD installs no handler; children are then reaped
-    // without a wait (sigaction(2), POSIX.1-2001).
-    unsafe { libc::signal(libc::SIGCHLD, libc::SIG_IGN) };
+    reap_automatically(true);
     loop {
         nix::unistd::pause();
     }

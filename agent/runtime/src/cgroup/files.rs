@@ -12,7 +12,10 @@ use tokio::time::Instant;
 
 use super::CgroupError;
 
-fn failed(operation: impl Into<String>, path: &Path) -> impl FnOnce(io::Error) -> CgroupError {
+pub(super) fn failed(
+    operation: impl Into<String>,
+    path: &Path,
+) -> impl FnOnce(io::Error) -> CgroupError {
     let (operation, path) = (operation.into(), path.to_owned());
     move |source| CgroupError::Io {
         operation,

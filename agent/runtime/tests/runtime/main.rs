@@ -1,7 +1,7 @@
 //! The runtime against real shims: start, exit, logs, exec, adoption, removal.
 //!
 //! Needs root and /bin/busybox (a static one). The binary is its own shim:
-//! `runtime shim DIR`. `runtime NAME` runs the cases whose name contains NAME.
+//! `runtime shim`. `runtime NAME` runs the cases whose name contains NAME.
 #![expect(
     clippy::unwrap_used,
     clippy::print_stdout,
@@ -12,6 +12,7 @@ mod cgroups;
 mod hooks;
 mod isolation;
 mod options;
+mod spawner;
 mod steps;
 mod support;
 
@@ -45,6 +46,10 @@ use options::{
 };
 use pintle_runtime::{
     ContainerStatus, ExecSpec, Mount, Propagation, RuntimeError, RuntimeEvent, Seccomp,
+};
+use spawner::{
+    shims_of_one_spawner_share_nothing_of_their_pods, the_pods_init_sees_only_its_shared_memory,
+    the_spawner_is_replaced_and_exits_with_the_agent,
 };
 use steps::{
     a_failed_start_leaves_an_exited_container, a_stopped_sandbox_stays_until_removed,
@@ -107,6 +112,7 @@ const CASES: &[Case] = cases![
     shims_run_outside_their_pods_cgroup
     runs_hooks_at_every_stage
     a_failing_hook_fails_the_start
+    the_spawner_is_replaced_and_exits_with_the_agent
     start_is_fast
 ];
 
@@ -123,6 +129,8 @@ const ISOLATION: &[Case] = cases![
     the_shims_descriptors_are_out_of_reach
     a_starting_process_is_hidden_from_the_container
     node_binary_is_read_only
+    shims_of_one_spawner_share_nothing_of_their_pods
+    the_pods_init_sees_only_its_shared_memory
     non_root_checks_the_resolved_uid
     exec_keeps_the_ids_of_the_first_process
     primary_group_is_a_supplementary_group

@@ -88,6 +88,13 @@ const WITH_CAPABILITY: [(&str, &str); 14] = [
     ("SYS_TTY_CONFIG", "vhangup"),
 ];
 
+/// All that [`policy`] reads of a set of capabilities.
+pub(super) type Grants = [bool; WITH_CAPABILITY.len()];
+
+pub(super) fn grants(caps: Caps) -> Grants {
+    WITH_CAPABILITY.map(|(capability, _)| caps.contains(capability))
+}
+
 /// Everything not listed fails with EPERM. clone3 fails with ENOSYS, so that C
 /// libraries fall back to clone, whose flags a filter can see.
 pub(super) fn policy(caps: Caps) -> Policy<'static> {

@@ -1,6 +1,6 @@
 //! Compiles rules on system calls into one classic BPF program. Pure.
 //!
-//! The program has a section per ABI. A section tests the call's number against ascending ranges
+//! The program has a section per ABI. A section searches for the call's number among the ranges
 //! that have the same rules. See seccomp(2).
 
 use std::collections::BTreeMap;
@@ -90,6 +90,19 @@ fn guard(code: &mut Code, opcode: u16, operand: u32, wanted: bool, body: Code) {
         code.extend([test(1, 0), statement(JUMP, length)]);
     }
     code.extend(body);
+}
+
+/// A binary search of ascending ranges, each given by its last number. Installing a filter makes the kernel
+/// interpret it for every call, so the depth adds to each container's start.
+fn search(ranges: &[(u32, Code)]) -> Code {
+    let (lower, upper) = ranges.split_at(ranges.len() / 2);
+    let Some((last, _)) = lower.last() else {
+        return upper.first().map(|only| only.1.clone()).unwrap_or_default();
+    };
+    let mut code = Vec::new();
+    guard(&mut code, JUMP_GREATER, *last, false, search(lower));
+    code.extend(search(upper));
+    code
 }
 
 impl<'a> Rule<'a> {
@@ -190,12 +203,8 @@ impl Policy<'_> {
             _ => absent,
         };
         add(X32 - 1, vec![statement(RETURN, newer)]);
-        let mut code = vec![statement(LOAD, NUMBER)];
-        for (last, body) in ranges {
-            guard(&mut code, JUMP_GREATER, last, false, body);
-        }
-        code.push(statement(RETURN, absent));
-        code
+        add(u32::MAX, vec![statement(RETURN, absent)]);
+        [vec![statement(LOAD, NUMBER)], search(&ranges)].concat()
     }
 
     /// Applies the rules to `socketcall` and `ipc` too, unless these have rules of their own. Their
@@ -254,6 +263,24 @@ pub(super) mod tests {
                 JUMP_AT_LEAST => at += branch(register >= operand),
                 RETURN => return operand,
                 other => panic!("unexpected opcode {other:#x}"),
+            }
+        }
+    }
+
+    #[test]
+    fn the_search_finds_the_same_range_as_a_scan() {
+        // The larger ones need long jumps.
+        for count in [1, 2, 3, 7, 255, 256, 257, 600] {
+            let lasts = (1..count).map(|it| it * 3 / 2).chain([u32::MAX]);
+            let ranges: Vec<_> = lasts.map(|it| (it, vec![statement(RETURN, it)])).collect();
+            let code = [vec![statement(LOAD, NUMBER)], search(&ranges)].concat();
+            for number in (0..1000).chain([X32, u32::MAX]) {
+                let scanned = ranges.iter().find(|it| number <= it.0).unwrap().0;
+                assert_eq!(
+                    run(&code, 0, number, [0; 6]),
+                    scanned,
+                    "{number} of {count}"
+                );
             }
         }
     }
