@@ -183,6 +183,12 @@ enum Bench {
         /// A binary built before, instead of a fresh release build
         #[arg(long, value_name = "FILE")]
         pintle: Option<PathBuf>,
+        /// A load generator built before, likewise
+        #[arg(long, value_name = "FILE")]
+        load: Option<PathBuf>,
+        /// Rounds per runtime
+        #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
+        rounds: u8,
     },
     /// A new claim until its pod runs; CPU per bound claim at 100 and 1 000 claims
     Storage {
@@ -221,6 +227,8 @@ enum Bench {
         #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=5000))]
         nodes: u32,
     },
+    /// 5 000 hollow nodes and 150 000 pods on three servers, with the leader's death and the deletion of 1 000 nodes
+    Scale(bench::scale::Options),
     /// Services, pod traffic, NetworkPolicy and DNS beside kube-proxy on the bridge plugin, with up to 30 000 Services
     Net(bench::net::Options),
     /// The clients and servers that `bench net` runs in pods
@@ -327,8 +335,13 @@ fn run(task: Task) -> Result<()> {
             bench: Bench::Scheduler(options),
         } => bench::api::scheduler::run(&workspace, options),
         Task::Bench {
-            bench: Bench::Runtime { pintle },
-        } => bench::runtime::run(&workspace, &binary(&workspace, pintle)?),
+            bench:
+                Bench::Runtime {
+                    pintle,
+                    load,
+                    rounds,
+                },
+        } => bench::runtime::run(&workspace, &binary(&workspace, pintle)?, load, rounds),
         Task::Bench {
             bench: Bench::Storage { pintle },
         } => bench::api::storage::run(&workspace, &binary(&workspace, pintle)?),
@@ -352,6 +365,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Net(options),
         } => bench::net::run(&workspace, &options),
+        Task::Bench {
+            bench: Bench::Scale(options),
+        } => bench::scale::run(&workspace, options),
         Task::Bench {
             bench: Bench::NetLoad(load),
         } => load.run(),

@@ -18,7 +18,6 @@ use super::{Figure, report};
 use crate::command::output;
 use crate::{build, peers, setup, target_dir};
 
-const ROUNDS: usize = 3;
 const MIRROR: &str = "http://127.0.0.1:5000";
 
 /// PID 1. Arguments: the load, its socket, images and log directory, then the daemon's command line.
@@ -161,7 +160,12 @@ options = {{ BinaryName = '{oci}' }}
 }
 
 /// Measures and reports. A missed target is not an error.
-pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
+pub(crate) fn run(
+    workspace: &Path,
+    pintle: &Path,
+    load: Option<PathBuf>,
+    rounds: u8,
+) -> Result<()> {
     setup::run_setup(workspace)?;
     let target = target_dir(workspace);
     fs::create_dir_all(target.join("bench"))?;
@@ -171,7 +175,10 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
         pintle: std::path::absolute(pintle)?,
         containerd: peers::containerd(workspace)?,
         plugins: target.join("tools/containernetworking-plugins/usr/lib/cni"),
-        load: build::example(workspace, "pintle-cri", "runtime")?,
+        load: match load {
+            Some(load) => std::path::absolute(load)?,
+            None => build::example(workspace, "pintle-cri", "runtime")?,
+        },
         images: layouts.path().to_owned(),
     };
     let runtimes = [
@@ -180,10 +187,10 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
     ];
     let kubectl = setup::debian_kubectl(workspace)?;
     let mut results = [Samples::new(), Samples::new()];
-    for round in 1..=ROUNDS {
+    for round in 1..=usize::from(rounds) {
         for at in turns(round) {
             let ((name, runtime), all) = (&runtimes[at], &mut results[at]);
-            println!("bench runtime: round {round} of {ROUNDS}, {name}");
+            println!("bench runtime: round {round} of {rounds}, {name}");
             let place = Place::make(workspace, "runtime", &bench.pintle, &kubectl)?;
             let samples = bench.measure(&place, runtime);
             place.clear()?;
@@ -204,6 +211,6 @@ pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
         compared[0].aim = row.targets[0];
         figures.extend(compared);
     }
-    figures.extend(super::api::pods::measure(workspace, &bench.pintle)?);
+    figures.extend(super::api::pods::measure(workspace, &bench.pintle, rounds)?);
     report(workspace, "runtime", &figures)
 }

@@ -15,7 +15,6 @@ use crate::bench::figure::in_rounds;
 use crate::bench::http::Request;
 
 const BURST: usize = 110;
-const ROUNDS: u8 = 3;
 
 /// Milliseconds until all of `count` pods run, and CPU milliseconds per pod.
 pub(super) fn burst(server: &Server<'_>, name: &str, count: usize) -> Result<[f64; 2]> {
@@ -44,14 +43,18 @@ pub(super) fn burst(server: &Server<'_>, name: &str, count: usize) -> Result<[f6
 }
 
 /// One pod at a time, and a full node at once.
-pub(in crate::bench) fn measure(workspace: &Path, pintle: &Path) -> Result<Vec<Figure>> {
+pub(in crate::bench) fn measure(
+    workspace: &Path,
+    pintle: &Path,
+    rounds: u8,
+) -> Result<Vec<Figure>> {
     crate::setup::require(&[("openssl", "openssl")])?;
-    let mut figures = in_rounds(ROUNDS, |_| {
+    let mut figures = in_rounds(rounds, |_| {
         on_new_server(workspace, pintle, |place, server| {
             import_busybox(workspace, place)?;
             let [millis, cpu] = burst(server, "burst", BURST)?;
             Ok(vec![
-                figure("through the API: 110 pods", "ms", millis, Some(1500.0)),
+                figure("through the API: 110 pods", "ms", millis, Some(1000.0)),
                 figure("through the API: CPU per pod", "ms", cpu, None),
             ])
         })
@@ -60,6 +63,8 @@ pub(in crate::bench) fn measure(workspace: &Path, pintle: &Path) -> Result<Vec<F
         import_busybox(workspace, place)?;
         starts(server, false)
     })?;
-    figures.push(Figure::new("through the API: one pod", "ms", single));
+    let mut single = Figure::new("through the API: one pod", "ms", single);
+    single.aim = Some(12.0);
+    figures.push(single);
     Ok(figures)
 }
