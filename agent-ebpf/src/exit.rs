@@ -12,7 +12,7 @@ use aya_ebpf::bindings::{
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_redirect, bpf_redirect_neigh};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
-use aya_ebpf::programs::TcContext;
+use aya_ebpf::programs::{TcContext, XdpContext};
 use pintle_ebpf_abi::link::ETHERNET;
 
 use crate::alias::NOBODY;
@@ -32,6 +32,10 @@ pub(crate) const SHORT: u16 = 552;
 /// Results of [`Exit::find`], besides a [`TOO_BIG`] verdict.
 pub(crate) const FOUND: i32 = 0;
 const NO_ROUTE: i32 = 1;
+
+/// In `skb->cb[1]`, followed by the interface: [`Exit::take`] sent the packet. The IP stack keeps other data there,
+/// such as the length of the options, which is never this large.
+const TAG: u32 = 0xf0e9_eef4;
 
 /// By a hash of the addresses.
 #[map]
@@ -55,7 +59,7 @@ pub(crate) struct Exit {
     pub(crate) link: u32,
     neighbour: Neighbour,
     /// The destination and source of the Ethernet header, if `is_resolved`.
-    addresses: [[u16; 3]; 2],
+    pub(crate) addresses: [[u16; 3]; 2],
     /// The longest packet that is known to fit.
     length: u16,
     is_resolved: bool,
@@ -72,7 +76,7 @@ extern "C" fn find_exit(skb: *mut __sk_buff, source: u32, destination: u32, leng
         return NO_ROUTE;
     };
     exit.refresh(
-        ctx,
+        link::index(ctx),
         (source, destination),
         length as u16,
         #[inline(always)]
@@ -110,7 +114,7 @@ impl Exit {
         let (source, destination) = (packet.key.source, packet.key.destination);
         let exit = Self::slot(source, destination)?;
         let found = exit.refresh(
-            ctx,
+            link::index(ctx),
             (source, destination),
             packet.length,
             #[inline(always)]
@@ -119,15 +123,32 @@ impl Exit {
         (found == FOUND && exit.is_resolved).then_some(exit)
     }
 
+    /// The same under XDP, for a packet of `length` bytes that NAT gives these addresses.
+    #[inline(always)]
+    pub(crate) fn in_driver(
+        ctx: &XdpContext,
+        (source, destination): (u32, u32),
+        length: u16,
+    ) -> Option<&'static Self> {
+        let exit = Self::slot(source, destination)?;
+        let found = exit.refresh(
+            ctx.ingress_ifindex() as u32,
+            (source, destination),
+            length,
+            #[inline(always)]
+            |route| route::find(ctx, route, source, destination),
+        );
+        (found == FOUND && exit.is_resolved).then_some(exit)
+    }
+
     #[inline(always)]
     fn refresh(
         &mut self,
-        ctx: &TcContext,
+        ingress: u32,
         (source, destination): (u32, u32),
         length: u16,
         look_up: impl FnOnce(&mut Route) -> Option<i64>,
     ) -> i32 {
-        let ingress = link::index(ctx);
         // SAFETY: the helper has no preconditions.
         let tick = unsafe { bpf_jiffies64() };
         if self.is_resolved
@@ -193,6 +214,9 @@ impl Exit {
     #[inline(always)]
     pub(crate) fn take(&mut self, ctx: &TcContext) -> i32 {
         if self.is_direct && ctx.store(0, &self.addresses, 0).is_ok() {
+            // SAFETY: the context is valid for the whole program, and `cb` is its scratch space.
+            let scratch = unsafe { &mut (*ctx.skb.skb).cb };
+            (scratch[1], scratch[2]) = (TAG, self.interface);
             // SAFETY: the helper has no preconditions; the kernel drops the packet if the interface is gone.
             return unsafe { bpf_redirect(self.interface, 0) as i32 };
         }
@@ -201,6 +225,19 @@ impl Exit {
         // SAFETY: the structure is as long as is said; the helper drops what it cannot send.
         unsafe { bpf_redirect_neigh(self.interface, &raw mut self.neighbour, length, 0) as i32 }
     }
+}
+
+/// Whether [`Exit::take`] has just redirected the packet to this link, so that it needs no further NAT. Clears the tag.
+#[inline(always)]
+pub(crate) fn take_tag(ctx: &TcContext) -> bool {
+    let interface = link::index(ctx);
+    // SAFETY: the context is valid for the whole program, and `cb` is its scratch space.
+    let scratch = unsafe { &mut (*ctx.skb.skb).cb };
+    if scratch[1] != TAG {
+        return false;
+    }
+    scratch[1] = 0;
+    scratch[2] == interface
 }
 
 /// Decrements the TTL, as a router does. Fails if it has expired.

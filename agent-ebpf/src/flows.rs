@@ -16,9 +16,11 @@
 //! [`cluster_ip`](crate::cluster_ip), which translate.
 
 use aya_ebpf::helpers::generated::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 use pintle_ebpf_abi::{
     Backend, DOUBTED, ELSEWHERE, FIRST_PORT, Flow, FlowKey, Frontend, FrontendKey, LAST, OF_POD,
-    OPENING, Reason,
+    OPENING, Reason, mix,
 };
 
 use crate::ip::{FIN, IPPROTO_TCP, RST, SYN};
@@ -56,6 +58,22 @@ const LINGER: u32 = 1;
 /// whether the other side is there, and no less is due to it (RFC 5382, REQ-5).
 const ABANDONED: u32 = (7_800_000_000_000_u64 >> TICK) as u32;
 
+/// After this many searches in a row without a long-idle port, a backend counts as having none until the next tick.
+const EXHAUSTED: u32 = 4;
+/// Bits of a slot in [`SEARCHES`].
+const SEARCH_BITS: u32 = 6;
+
+/// The recent searches for a source port towards a backend.
+#[repr(C)]
+struct Searches {
+    /// A hash of the source, the backend and the tick.
+    tag: u64,
+    failures: u32,
+}
+
+#[map]
+static SEARCHES: PerCpuArray<Searches> = PerCpuArray::with_max_entries(1 << SEARCH_BITS, 0);
+
 /// Takes note of a packet of a known connection, with these flags of TCP, if it may be the last one, or the first
 /// after those that open the connection: of datagrams each may be the last, and so may what comes after an end, in
 /// which its receiver need not believe. False: they have lost the connection's port to another one after some
@@ -77,10 +95,10 @@ pub(crate) fn goes_on(key: &FlowKey, flow: &Flow, flags: u8) -> bool {
 pub extern "C" fn note_packet(ends: u64, ports: u64, whose: u32, flags: u32) -> u32 {
     let key = key(ends, ports);
     let flags = flags as u8;
-    let Some(flow) = maps::flow(&key, whose) else {
+    let Some(flow) = maps::flow_mut(&key, whose) else {
         return 1;
     };
-    let back = other_way(&flow, key.protocol);
+    let back = other_way(flow, key.protocol);
     // Over TCP nothing comes after the end that would need an answer.
     if (key.protocol != u32::from(IPPROTO_TCP) || flow.flags & DOUBTED != 0)
         && let Some(other) = maps::flow(&back, whose)
@@ -89,10 +107,10 @@ pub extern "C" fn note_packet(ends: u64, ports: u64, whose: u32, flags: u32) -> 
         return 0;
     }
     if flow.flags & (OPENING | DOUBTED) == 0 || flags & (FIN | RST) != 0 {
-        maps::mark_flow(&key, whose, now() << LAST);
+        maps::set_mark(flow, now() << LAST);
     } else if flags & SYN == 0 {
         // Whoever opens a connection is answered. Only what comes after that shows that he is there.
-        maps::mark_flow(&key, whose, 0);
+        maps::set_mark(flow, 0);
     }
     // Nor will the other side say any more.
     if flags & RST != 0 {
@@ -283,85 +301,107 @@ pub(crate) fn remember(
 /// to others: the wanted one, if that is free.
 #[inline(always)]
 fn claim(key: &FlowKey, backend: &Backend, source: u32, wanted: u16, flags: u32) -> Option<u16> {
-    let answer = Flow {
+    let mut reply = FlowKey {
+        source: backend.address,
+        destination: source,
+        source_port: backend.port,
+        destination_port: wanted,
+        protocol: key.protocol,
+    };
+    let flow = Flow {
         source: key.destination,
         destination: key.source,
         source_port: key.destination_port,
         destination_port: key.source_port,
         flags,
     };
-    for attempt in 0..ATTEMPTS {
-        let port = if attempt == 0 && wanted != ANY_PORT {
-            wanted
-        } else {
-            // SAFETY: the helper has no preconditions.
-            let random = unsafe { bpf_get_prandom_u32() };
-            (FIRST_PORT + (random as u16 % PORT_COUNT)).to_be()
-        };
-        let expected = FlowKey {
-            source: backend.address,
-            destination: source,
-            source_port: backend.port,
-            destination_port: port,
-            protocol: key.protocol,
-        };
-        if maps::claim_flow(&expected, &answer) {
-            return Some(port);
-        }
-        let patience = if attempt < ATTEMPTS / 2 {
-            IDLE
-        } else {
-            SHORTAGE
-        };
-        let (back, there) = ([ends(&expected), ports(&expected)], [ends(key), ports(key)]);
-        let wanted = flags & OF_POD | patience << LAST;
-        if is_free(back[0], back[1], there[0], there[1], wanted) != 0
-            && maps::remember_flow(&expected, &answer)
-        {
-            return Some(port);
-        }
-    }
-    None
+    (claim_port(&raw mut reply, &raw const flow) != 0).then_some(reply.destination_port)
 }
 
-/// Whether a way back that is taken may become that of the connection with the way there: it is that already,
-/// as when a client uses its port again, or the one that has it is over. A function of its own for the reason
-/// that `slot_of` of [`choice`] is one, and with no more parameters than there can be: `wanted` is [`OF_POD`] or
-/// not, and above [`LAST`] the ticks of silence.
+/// Tracks a reply direction and returns 1. The key's destination port is replaced if it is taken or [`ANY_PORT`]. A
+/// global function, which the verifier checks once, like the next one.
+///
+/// The first half of the attempts accepts only long-idle ports. A busy backend has none, so it accepts others at once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn is_free(
-    back_ends: u64,
-    back_ports: u64,
-    there_ends: u64,
-    there_ports: u64,
-    wanted: u32,
-) -> u32 {
-    let back = key(back_ends, back_ports);
-    let (whose, patience) = (wanted & OF_POD, wanted >> LAST);
-    let Some(answer) = maps::flow(&back, whose) else {
-        return 1;
+extern "C" fn claim_port(key: *mut FlowKey, flow: *const Flow) -> u32 {
+    // SAFETY: the only caller passes references. The verifier assumes that they may be null.
+    let Some(key) = (unsafe { key.as_mut() }) else {
+        return 0;
     };
-    let there = other_way(&answer, back.protocol);
-    if there == key(there_ends, there_ports) {
+    if key.destination_port != ANY_PORT && take_port(key, flow, IDLE) != 0 {
         return 1;
     }
-    let is_silent = |way: &FlowKey, flow: &Flow| {
+    key.destination_port = ANY_PORT;
+    let tag = mix(mix(ends(key) ^ u64::from(now())) ^ ports(key));
+    let Some(searches) = SEARCHES.get_ptr_mut((tag >> (u64::BITS - SEARCH_BITS)) as u32) else {
+        return 0;
+    };
+    // SAFETY: this CPU's values are not used elsewhere while the program runs.
+    let searches = unsafe { &mut *searches };
+    if searches.tag != tag {
+        (searches.tag, searches.failures) = (tag, 0);
+    }
+    for attempt in 0..ATTEMPTS {
+        // SAFETY: the helper has no preconditions.
+        let random = unsafe { bpf_get_prandom_u32() };
+        key.destination_port = (FIRST_PORT + (random as u16 % PORT_COUNT)).to_be();
+        if attempt < ATTEMPTS / 2 && searches.failures < EXHAUSTED {
+            if take_port(key, flow, IDLE) != 0 {
+                searches.failures = 0;
+                return 1;
+            }
+        } else if take_port(key, flow, SHORTAGE) != 0 {
+            searches.failures += 1;
+            return 1;
+        }
+    }
+    0
+}
+
+/// One attempt of [`claim_port`]. It fails if another connection has the key and is not over after `timeout` ticks.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn take_port(key: *const FlowKey, flow: *const Flow, timeout: u32) -> u32 {
+    // SAFETY: as above.
+    let Some(key) = (unsafe { key.as_ref() }) else {
+        return 0;
+    };
+    // SAFETY: as above.
+    let Some(flow) = (unsafe { flow.as_ref() }) else {
+        return 0;
+    };
+    let flags = flow.flags;
+    let is_own = |holder: &Flow| Flow { flags, ..*holder } == *flow;
+    // The lookup comes first, because even an insertion that fails takes locks and may evict other flows.
+    u32::from(match maps::flow_mut(key, flags) {
+        Some(holder) if is_own(holder) => {
+            holder.flags = flags;
+            true
+        }
+        Some(holder) => is_over(key, holder, timeout) && maps::remember_flow(key, flow),
+        // Another CPU may be tracking the same connection.
+        None => maps::claim_flow(key, flow) || maps::flow_in_place(key, flags).is_some_and(is_own),
+    })
+}
+
+/// Whether the connection with this reply direction has ended.
+#[inline(always)]
+fn is_over(key: &FlowKey, reply: &mut Flow, timeout: u32) -> bool {
+    let is_silent = |flow: &mut Flow| {
         if flow.flags >> LAST == 0 {
-            maps::mark_flow(way, whose, now() << LAST | DOUBTED);
+            maps::set_mark(flow, now() << LAST | DOUBTED);
+            return false;
         }
-        is_silent(flow, back.protocol, patience)
+        is_silent(flow, key.protocol, timeout)
     };
-    let is_over = match maps::flow(&there, whose) {
-        // Both are asked: what goes one way says nothing of the other one.
-        Some(flow) if other_way(&flow, back.protocol) == back => {
-            is_silent(&back, &answer) & is_silent(&there, &flow)
-        }
-        // Its client uses its port for another one.
+    match maps::flow_mut(&other_way(reply, key.protocol), reply.flags) {
+        // Both are checked: one direction says nothing about the other.
+        Some(flow) if other_way(flow, key.protocol) == *key => is_silent(reply) & is_silent(flow),
+        // Its client has reused its port.
         Some(_) => true,
-        None => is_silent(&back, &answer),
-    };
-    u32::from(is_over)
+        None => is_silent(reply),
+    }
 }
 
 /// What comes the other way once packets were translated like that.

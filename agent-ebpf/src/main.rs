@@ -4,7 +4,7 @@
 //! sends to ([`socket`]: a Service's address becomes that of one of its backends, once, so an
 //! established flow costs nothing per packet) and where a pod's packets go ([`pod`]: straight
 //! into the other pod's interface when it is on this node, and past the stack of both nodes when it is on another:
-//! [`remote`]), drop what NetworkPolicies do not allow
+//! [`remote`], [`forwarded`]), drop what NetworkPolicies do not allow
 //! ([`policy`]), and let clients outside reach Services ([`uplink`]), and those in pods whose sockets are not
 //! this node's ([`cluster_ip`]). What does not get through is
 //! counted, and told to the agent ([`drops`]), and so is every connection while somebody follows them ([`events`]).
@@ -34,6 +34,7 @@ mod drops;
 mod events;
 mod exit;
 mod flows;
+mod forwarded;
 mod ip;
 mod ip6;
 mod link;
@@ -152,6 +153,8 @@ pub fn pod_egress(ctx: TcContext) -> i32 {
     let verdict = noted(&ctx, pod_packets(skb, packet) as u32) as i32;
     if verdict == TC_ACT_UNSPEC && packet.is(TO_POD) {
         pod_departures(skb, packet)
+    } else if verdict == TC_ACT_UNSPEC {
+        forwarded::reply(&ctx, packet)
     } else if verdict >= mtu::TOO_BIG {
         mtu::handle(skb, packet, verdict)
     } else {
@@ -238,6 +241,9 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
     if packet.link & CLOSED != 0 && link::closed_link_drops(skb, packet) != 0 {
         return TC_ACT_SHOT;
     }
+    if forwarded::is_request(&ctx, packet) {
+        return pod_arrivals(skb, packet);
+    }
     if packet.link & KERNEL != 0 && packet.is(TO_POD | TO_CLUSTER_IP) {
         return TC_ACT_UNSPEC;
     }
@@ -298,7 +304,7 @@ fn uplink_packets(skb: *mut __sk_buff, packet: &Packet, scope: u32) -> i32 {
 /// What goes out over it.
 #[classifier]
 pub fn uplink_egress(ctx: TcContext) -> i32 {
-    if maps::is_quiet() {
+    if exit::take_tag(&ctx) || maps::is_quiet() {
         return TC_ACT_UNSPEC;
     }
     let packet = &mut Packet::empty();

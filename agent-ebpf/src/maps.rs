@@ -373,6 +373,11 @@ pub(crate) fn peer(key: &PeerKey) -> Option<Peer> {
 /// Remembers the way back. Failure costs only the reverse view of this socket.
 #[inline(always)]
 pub(crate) fn remember_peer(key: &PeerKey, peer: &Peer) {
+    // Each datagram comes here. A lookup keeps the entry alive too, and takes no lock.
+    // SAFETY: as for `peer`.
+    if unsafe { PEERS.get(key) } == Some(peer) {
+        return;
+    }
     // Nothing in a BPF program could do better than go on.
     _ = PEERS.insert(key, peer, 0);
 }
@@ -439,14 +444,23 @@ pub(crate) fn flow_in_place<'a>(key: &FlowKey, whose: u32) -> Option<&'a Flow> {
 /// packet went that way, or 0 where others will follow.
 #[inline(always)]
 pub(crate) fn mark_flow(key: &FlowKey, whose: u32, mark: u32) {
-    if let Some(flow) = flows(whose).get_ptr_mut(key) {
-        // SAFETY: elements of a map stay readable until the program ends; one that is reused costs another
-        // connection at most that its port is free too early.
-        let flags = unsafe { (&raw const (*flow).flags).read() };
-        let flags = flags & !(u32::MAX << LAST | OPENING | DOUBTED) | mark;
-        // SAFETY: as above, for writing.
-        unsafe { (&raw mut (*flow).flags).write(flags) };
+    if let Some(flow) = flow_mut(key, whose) {
+        set_mark(flow, mark);
     }
+}
+
+/// The same for a flow that has been looked up.
+#[inline(always)]
+pub(crate) fn set_mark(flow: &mut Flow, mark: u32) {
+    flow.flags = flow.flags & !(u32::MAX << LAST | OPENING | DOUBTED) | mark;
+}
+
+/// A flow whose flags may be written.
+#[inline(always)]
+pub(crate) fn flow_mut<'a>(key: &FlowKey, whose: u32) -> Option<&'a mut Flow> {
+    // SAFETY: elements of a map stay readable and writable until the program ends; one that is reused costs another
+    // connection at most that its port is free too early.
+    Some(unsafe { &mut *flows(whose).get_ptr_mut(key)? })
 }
 
 /// Remembers the way there.

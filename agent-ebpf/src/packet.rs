@@ -12,7 +12,8 @@ use pintle_ebpf_abi::{FIRST_PORT, FlowKey};
 use crate::alias::{self, NOBODY};
 use crate::cidr::{CLUSTER_IPS, CLUSTER_IPS_6, POD_IPS, POD_IPS_6, contains, contains_6};
 use crate::ip::{
-    self, ETH_P_IP, IPPROTO_ICMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET, ether_type,
+    self, ETH_P_IP, ETHER_TYPE, IPPROTO_ICMP, IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, MORE, OFFSET,
+    ether_type,
 };
 use crate::ip6::{self, ETH_P_IPV6, IPPROTO_ICMPV6};
 use crate::zero::zeroed;
@@ -41,6 +42,8 @@ pub(crate) const LINK_LOCAL: u16 = 1 << 9;
 pub(crate) const FROM_POD: u16 = 1 << 10;
 pub(crate) const TO_POD: u16 = 1 << 11;
 pub(crate) const TO_CLUSTER_IP: u16 = 1 << 12;
+/// [`Packet::parse_common`] has read it, so the frame's own EtherType is IPv4 too.
+pub(crate) const COMMON: u16 = 1 << 13;
 
 const ECHO_REPLY: u8 = 0;
 const ECHO: u8 = 8;
@@ -91,6 +94,9 @@ extern "C" fn parse_packet(skb: *mut __sk_buff, packet: *mut Packet, link: u32) 
         return 0;
     };
     let ctx = TcContext::new(skb);
+    if packet.parse_common(&ctx, link) {
+        return 0;
+    }
     *packet = Packet::empty();
     packet.link = link;
     let protocol = ether_type(&ctx);
@@ -195,17 +201,70 @@ impl Packet {
         }
     }
 
+    /// Parses valid, unfragmented TCP or UDP over IPv4 and Ethernet without a helper call. Returns false for other
+    /// packets, and for those with IP options or with headers outside the linear data.
+    ///
+    /// Writes still use helpers: a program with one direct write makes the kernel copy the head of each cloned packet.
+    #[inline(always)]
+    fn parse_common(&mut self, ctx: &TcContext, link: u32) -> bool {
+        const IP: usize = ETHERNET as usize;
+        const TRANSPORT: usize = IP + size_of::<ip::Header>();
+        let data = ctx.data();
+        if link & ETHERNET == 0
+            || ether_type(ctx) != ETH_P_IP
+            || data + TRANSPORT + size_of::<Tcp>() > ctx.data_end()
+        {
+            return false;
+        }
+        // SAFETY: the bytes are within the linear data, and the verifier refuses a load that the CPU cannot align.
+        let own_type = unsafe { *((data + ETHER_TYPE) as *const u16) };
+        // SAFETY: as above.
+        let header = unsafe { &*((data + IP) as *const ip::Header) };
+        // SAFETY: as above. UDP has its ports at the same offset.
+        let tcp = unsafe { &*((data + TRANSPORT) as *const Tcp) };
+        let (source, destination) = (header.source, header.destination);
+        let length = (ctx.len() as usize).wrapping_sub(IP);
+        if u32::from(own_type) != ETH_P_IP
+            || header.version != ip::PLAIN
+            || header.fragment & (MORE | OFFSET) != 0
+            || usize::from(u16::from_be(header.length)) != length
+            || is_martian(source, destination)
+        {
+            return false;
+        }
+        (self.control, self.length) = match header.protocol {
+            IPPROTO_TCP => (tcp.flags, u16::from(tcp.offset >> 4) * 4),
+            IPPROTO_UDP => (0, UDP_HEADER as u16),
+            _ => return false,
+        };
+        self.key = FlowKey {
+            source,
+            destination,
+            source_port: tcp.ports[0],
+            destination_port: tcp.ports[1],
+            protocol: header.protocol.into(),
+        };
+        (self.id, self.ttl) = (header.id.into(), header.ttl);
+        (self.transport, self.link) = (TRANSPORT as u16, link);
+        let flag = |flag, cidr, address| flag * u16::from(contains(cidr, address));
+        self.flags = (COMMON | IPV4 | HAS_ADDRESSES | HAS_TRANSPORT | VALID_LENGTH)
+            | flag(FROM_POD, &POD_IPS, source)
+            | flag(TO_POD, &POD_IPS, destination)
+            | flag(TO_CLUSTER_IP, &CLUSTER_IPS, destination);
+        if gso_size(ctx) == 0 {
+            self.length = length as u16;
+        } else {
+            self.measure(ctx);
+        }
+        true
+    }
+
     /// Returns the offset of the transport header.
     #[inline(always)]
     fn ipv4(&mut self, ctx: &TcContext) -> Option<usize> {
         self.flags = IPV4;
         let (header, start) = ip::header(ctx, self.ip())?;
-        // No host has such an address, and the maps would take it for an IPv6 one.
-        if alias::is_of_ipv6(header.source) || alias::is_of_ipv6(header.destination) {
-            return None;
-        }
-        // Only the node's own sockets may reach its loopback address, or a NodePort or `hostPort` there.
-        if header.destination.to_ne_bytes()[0] == LOOPBACK_NETWORK {
+        if is_martian(header.source, header.destination) {
             return None;
         }
         self.flags |= HAS_ADDRESSES;
@@ -323,6 +382,15 @@ impl Packet {
         self.set(ICMP_ERROR, is_error(self.control) && !self.is(FRAGMENT));
         Some(())
     }
+}
+
+/// Whether an IPv4 packet has an address that the maps would take for an IPv6 one, or is for loopback. Only the node's
+/// own sockets may reach that, or a NodePort or `hostPort` there.
+#[inline(always)]
+fn is_martian(source: u32, destination: u32) -> bool {
+    alias::is_of_ipv6(source)
+        || alias::is_of_ipv6(destination)
+        || destination.to_ne_bytes()[0] == LOOPBACK_NETWORK
 }
 
 /// The payload of each segment of a GSO packet; 0 for other packets.

@@ -16,7 +16,7 @@ use pintle_ebpf_abi::{FlowKey, LIMITED, OVERLAY_PORT, Reason};
 use crate::deliver::enter;
 use crate::drops::{addresses, shot, shot_unseen};
 use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
-use crate::packet::{HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet};
+use crate::packet::{COMMON, HAS_ADDRESSES, IPV4, LINK_LOCAL, Packet};
 use crate::policy::{Subject, Way, is_isolated, node, permits};
 use crate::{events, maps, uplink};
 
@@ -25,7 +25,7 @@ const ETH_P_ARP: u32 = 0x0806_u16.to_be() as u32;
 #[inline(always)]
 pub(crate) fn egress(ctx: &TcContext, packet: &Packet) -> i32 {
     // With netkit, the protocol is what the sender's socket claims, and a redirected frame keeps its own EtherType.
-    if ctx.load::<u16>(ETHER_TYPE).map(u32::from) != Ok(ether_type(ctx)) {
+    if !packet.is(COMMON) && ctx.load::<u16>(ETHER_TYPE).map(u32::from) != Ok(ether_type(ctx)) {
         return shot_unseen(Reason::Malformed);
     }
     if !packet.is_ip() {

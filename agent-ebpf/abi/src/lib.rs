@@ -227,6 +227,8 @@ pub const LAST: u32 = 8;
 /// client's. Sockets of pods and of the node have the ones below (`net.ipv4.ip_local_port_range`), and so has
 /// what is masqueraded.
 pub const FIRST_PORT: u16 = 61_000;
+/// The default start of `net.ipv4.ip_local_port_range`.
+pub const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 /// Value in [`map::ADDRESSES`]: the node has the address.
 pub const OWN: u32 = 1;

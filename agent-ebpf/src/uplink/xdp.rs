@@ -127,7 +127,7 @@ fn translate<const COUNT: usize>(
         flow.destination_port = key.destination_port;
     }
     let frame = words::<COUNT>(ctx)?;
-    if is_unfinished(frame, key, frame[checksum]) || !is_own(frame, &way) {
+    if is_unfinished(frame, key, frame[checksum]) || !is_own(frame, way) {
         return None;
     }
 
@@ -160,7 +160,7 @@ fn translate<const COUNT: usize>(
     [frame[SOURCE], frame[SOURCE + 1]] = halves(flow.source);
     [frame[DESTINATION], frame[DESTINATION + 1]] = halves(flow.destination);
     [frame[PORTS], frame[PORTS + 1]] = [flow.source_port, flow.destination_port];
-    Some(leave(frame, &way, back))
+    Some(leave(frame, way, back))
 }
 
 /// Addresses the frame to the next machine, and sends it there.

@@ -75,12 +75,12 @@ fn translate<const COUNT: usize>(ctx: &mut XdpContext, checksum: usize, back: Ba
     let destination = route::words(alias::address(flow.destination)?);
 
     let frame = words::<COUNT>(ctx)?;
-    if is_unfinished(frame, &before, protocol, frame[checksum]) || !is_own(frame, &way) {
+    if is_unfinished(frame, &before, protocol, frame[checksum]) || !is_own(frame, way) {
         return None;
     }
     frame[NEXT] = u16::from_ne_bytes([protocol, life - 1]);
     if flow.flags & UNTOUCHED != 0 {
-        return Some(leave(frame, &way, back));
+        return Some(leave(frame, way, back));
     }
     let ([a, b, c, d], [e, f, g, h]) = (source, destination);
     let after = [a, b, c, d, e, f, g, h];
@@ -100,7 +100,7 @@ fn translate<const COUNT: usize>(ctx: &mut XdpContext, checksum: usize, back: Ba
     };
     readdress(frame, &after);
     [frame[PORTS], frame[PORTS + 1]] = [flow.source_port, flow.destination_port];
-    Some(leave(frame, &way, back))
+    Some(leave(frame, way, back))
 }
 
 /// Source and destination.

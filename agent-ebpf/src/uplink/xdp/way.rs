@@ -4,7 +4,6 @@
 //! where each processor keeps what it was told until the kernel's clock ticks again, a few milliseconds at most:
 //! packets come in trains, and to ask for each of them takes longer than all the rest.
 
-use aya_ebpf::bindings::BPF_FIB_LKUP_RET_SUCCESS;
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
@@ -12,9 +11,9 @@ use aya_ebpf::programs::XdpContext;
 use pintle_ebpf_abi::{Flow, FlowKey, THROUGH};
 
 use super::ETHERNET;
+use crate::exit::Exit;
 use crate::flows::goes_on;
-use crate::maps::OF_OTHERS;
-use crate::{maps, route};
+use crate::maps::{self, OF_OTHERS};
 
 /// Bits of a place in [`WAYS`].
 const BITS: u32 = 10;
@@ -44,7 +43,7 @@ pub(super) struct Way {
 
 /// `None`: it does not go on, or not like that. A packet that exceeds the route's MTU is left to TC.
 #[inline(always)]
-pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
+pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<&'static Way> {
     let interface = ctx.ingress_ifindex() as u32;
     // SAFETY: the helper has no preconditions.
     let tick = unsafe { bpf_jiffies64() };
@@ -57,15 +56,16 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
         && known.interface == interface
         && known.key == *key
     {
-        return Some(*known);
+        return Some(known);
     }
     let flow = maps::flow(key, OF_OTHERS).filter(|flow| flow.flags & THROUGH != 0)?;
     if !goes_on(key, &flow, 0) {
         return None;
     }
-    let route = &mut route::request(interface, length as u16);
-    let found = route::find(ctx, route, flow.source, flow.destination)?;
-    if found != i64::from(BPF_FIB_LKUP_RET_SUCCESS) || route.ifindex != interface {
+    // Connections to one backend share its next hop.
+    let exit = Exit::in_driver(ctx, (flow.source, flow.destination), length as u16)?;
+    let [[a, b, c], [d, e, f]] = exit.addresses;
+    if exit.interface != interface {
         return None;
     }
     *known = Way {
@@ -73,11 +73,11 @@ pub(super) fn find(ctx: &XdpContext, key: &FlowKey) -> Option<Way> {
         key: *key,
         flow,
         interface,
-        sender: route::halves(route.smac),
-        receiver: route::halves(route.dmac),
+        sender: [d, e, f],
+        receiver: [a, b, c],
         length,
     };
-    Some(*known)
+    Some(known)
 }
 
 /// Clients differ in address and port, their node ports hardly.

@@ -8,6 +8,7 @@
 //! table ip pintle-<instance> {            and the same in `ip6` where pods have IPv6
 //!   chain postrouting {
 //!     type nat hook postrouting priority srcnat; policy accept;
+//!     ip saddr <pod_cidr> tcp sport < 32768 tcp dport >= 61000 tcp flags & ack != 0 accept
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 \
 //!       th sport >= 1024 masquerade to :1024-60999 fully-random
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 masquerade fully-random
@@ -15,7 +16,8 @@
 //! }
 //! ```
 //! The ports above are those of connections from outside that the BPF programs send on in the node's name:
-//! answers to them never come to the kernel's own translation.
+//! answers to them never come to the kernel's own translation. The first rule is for the backend's node, where such
+//! connections bypass conntrack. If a reply does pass it, it looks like the first packet of a pod's own connection.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -23,7 +25,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
 use nix::sys::time::{TimeVal, TimeValLike};
-use pintle_ebpf_abi::FIRST_PORT;
+use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use crate::cidr::Address;
@@ -62,6 +64,7 @@ const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const EQUAL: u32 = 0;
 const NOT_EQUAL: u32 = 1;
+const BELOW: u32 = 2;
 const AT_LEAST: u32 = 5;
 const PORTS_GIVEN: u32 = 1 << 1;
 const FULLY_RANDOM: u32 = 1 << 4;
@@ -88,6 +91,14 @@ pub(super) fn install<A: Address>(name: &str, pods: A::Net, cluster: A::Net) -> 
             hook.word(2, PRIORITY_SRCNAT);
         });
         chain.string(7, "nat");
+    });
+    batch.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
+        rule.string(1, name);
+        rule.string(2, CHAIN);
+        rule.nested(4, |list| {
+            list.compare(layout.source, EQUAL, pods);
+            list.accept_forwarded_replies();
+        });
     });
     // Who has a port below keeps one there, as NFS servers want it.
     for is_usual in [true, false] {
@@ -127,7 +138,7 @@ pub(super) fn listing<A: Address>(name: &str) -> Option<Vec<u8>> {
     // Only the dump of rules is filtered by it.
     request.string(1, name);
     let mut listing = Vec::new();
-    for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, 1), (GET_RULE, 2)] {
+    for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, 1), (GET_RULE, 3)] {
         let mut objects = raw::dump(NETLINK_NETFILTER, kind, &request.0).ok()?;
         objects.retain(|object| table_of(object) == Some(name));
         if objects.len() != count {
@@ -299,20 +310,64 @@ impl Attributes {
         });
     }
 
+    fn load(&mut self, header: u32, offset: u32, length: u32) {
+        self.expression("payload", |payload| {
+            payload.word(1, REGISTER);
+            payload.word(2, header);
+            payload.word(3, offset);
+            payload.word(4, length);
+        });
+    }
+
+    fn mask(&mut self, length: u32, mask: &[u8]) {
+        self.expression("bitwise", |bitwise| {
+            bitwise.word(1, REGISTER);
+            bitwise.word(2, REGISTER);
+            bitwise.word(3, length);
+            bitwise.data(4, mask);
+            bitwise.data(5, &vec![0; mask.len()]);
+        });
+    }
+
+    /// Ends the rule unless the register compares to `value` like this.
+    fn require(&mut self, operator: u32, value: &[u8]) {
+        self.expression("cmp", |compare| {
+            compare.word(1, REGISTER);
+            compare.word(2, operator);
+            compare.data(3, value);
+        });
+    }
+
+    /// Accepts TCP segments from a server's port to one of the BPF programs' SNAT ports, unless they open a connection.
+    fn accept_forwarded_replies(&mut self) {
+        const META_L4PROTO: u32 = 16;
+        const TCP: u8 = 6;
+        const ACK: u8 = 0x10;
+        const VERDICT_REGISTER: u32 = 0;
+        const ACCEPT: u32 = 1;
+        self.expression("meta", |meta| {
+            meta.word(1, REGISTER);
+            meta.word(2, META_L4PROTO);
+        });
+        self.require(EQUAL, &[TCP]);
+        self.load(TRANSPORT_HEADER, 0, 2);
+        self.require(BELOW, &FIRST_EPHEMERAL_PORT.to_be_bytes());
+        self.load(TRANSPORT_HEADER, 2, 2);
+        self.require(AT_LEAST, &FIRST_PORT.to_be_bytes());
+        self.load(TRANSPORT_HEADER, 13, 1);
+        self.mask(1, &[ACK]);
+        self.require(NOT_EQUAL, &[0]);
+        self.expression("immediate", |immediate| {
+            immediate.word(1, VERDICT_REGISTER);
+            immediate.nested(2, |data| data.nested(2, |verdict| verdict.word(1, ACCEPT)));
+        });
+    }
+
     /// Masquerades with one of [`PORTS`] what comes from such a port, or from one above.
     fn masquerade_usual(&mut self) {
         let [first, _] = PORTS;
-        self.expression("payload", |payload| {
-            payload.word(1, REGISTER);
-            payload.word(2, TRANSPORT_HEADER);
-            payload.word(3, 0);
-            payload.word(4, 2);
-        });
-        self.expression("cmp", |compare| {
-            compare.word(1, REGISTER);
-            compare.word(2, AT_LEAST);
-            compare.data(3, &first.to_be_bytes());
-        });
+        self.load(TRANSPORT_HEADER, 0, 2);
+        self.require(AT_LEAST, &first.to_be_bytes());
         for (register, port) in PORT_REGISTERS.into_iter().zip(PORTS) {
             self.expression("immediate", |immediate| {
                 immediate.word(1, register);
@@ -329,29 +384,13 @@ impl Attributes {
 
     /// Goes on only when the address at `offset` of the IP header is (not) in the range.
     fn compare(&mut self, offset: u32, operator: u32, range: IpNet) {
-        let length = usize::from(range.max_prefix_len() / 8);
         let bytes = |address| match address {
             IpAddr::V4(address) => address.octets().to_vec(),
             IpAddr::V6(address) => address.octets().to_vec(),
         };
-        let words = u32::from(range.max_prefix_len() / 8);
-        self.expression("payload", |payload| {
-            payload.word(1, REGISTER);
-            payload.word(2, NETWORK_HEADER);
-            payload.word(3, offset);
-            payload.word(4, words);
-        });
-        self.expression("bitwise", |bitwise| {
-            bitwise.word(1, REGISTER);
-            bitwise.word(2, REGISTER);
-            bitwise.word(3, words);
-            bitwise.data(4, &bytes(range.netmask()));
-            bitwise.data(5, &vec![0; length]);
-        });
-        self.expression("cmp", |compare| {
-            compare.word(1, REGISTER);
-            compare.word(2, operator);
-            compare.data(3, &bytes(range.network()));
-        });
+        let length = u32::from(range.max_prefix_len() / 8);
+        self.load(NETWORK_HEADER, offset, length);
+        self.mask(length, &bytes(range.netmask()));
+        self.require(operator, &bytes(range.network()));
     }
 }

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use aya::maps::{Map, MapData};
 use pintle_kube_types::balancing::FORWARDING as FORWARDING_MODE;
 use pintle_lab::{Netns, Tunnel};
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
@@ -141,6 +142,7 @@ struct Site {
     host: Netns,
     node: Node,
     services: Synchroniser,
+    pins: PathBuf,
     _state: tempfile::TempDir,
 }
 
@@ -197,6 +199,7 @@ impl Transit {
                 host,
                 node,
                 services,
+                pins: service.bpffs_dir,
                 _state: state,
             }
         });
@@ -375,4 +378,48 @@ fn a_vpn_client_reaches_every_kind_of_backend_but_no_cluster_ip() {
     serve(&transit.client);
     transit.set_backend(CLIENT, "snat");
     check(&transit, FRONT);
+}
+
+#[test]
+fn forwarded_connections_bypass_netfilter_and_survive_the_loss_of_their_entry() {
+    let veth = (Kind::Veth, 1_500);
+    let Some(mut transit) = Transit::new("transit-bypass", veth, veth) else {
+        return;
+    };
+    let pod = transit.start_pod(FAR, "snat", Bandwidth::default());
+    let [near, far] = &transit.sites;
+    let nft = |command| {
+        let out = far.host.command("nft").arg(command).output().unwrap();
+        assert!(out.status.success(), "{out:?}");
+        String::from_utf8(out.stdout).unwrap()
+    };
+    nft("table inet t { chain c { type filter hook forward priority 0; counter; }; }");
+    let is_bypassed = || nft("list table inet t").contains("packets 0 ");
+    assert_eq!(transit.seen(FRONT, NODE_PORT), each(NODES[NEAR]));
+    assert!(is_bypassed());
+
+    let pin = crate::service::pins::of(&far.pins, "FORWARDED");
+    let map = Map::from_map_data(MapData::from_pin(pin).unwrap()).unwrap();
+    let mut map = aya::maps::HashMap::<_, [u32; 3], u32>::try_from(map).unwrap();
+    for front in each(FRONT) {
+        // The pod serves one connection at a time, so it greets the second when the first one ends.
+        let first = pod.run(|| TcpStream::connect("127.0.0.1:80").unwrap());
+        let connect = || TcpStream::connect_timeout(&(front, NODE_PORT).into(), WAIT);
+        let mut stream = transit.client.run(connect).unwrap();
+        for key in map.keys().flatten().collect::<Vec<_>>() {
+            map.remove(&key).unwrap();
+        }
+        drop(first);
+        stream.set_read_timeout(Some(WAIT)).unwrap();
+        stream.read_exact(&mut [0; 40]).unwrap();
+    }
+
+    // A pod's own connection to such a port is masqueraded, also from a low port.
+    pod.sysctl("ipv4/ip_local_port_range", "2000 3000").unwrap();
+    let listener = near.host.run(|| TcpListener::bind("[::]:61616").unwrap());
+    for (to, from) in each(NODES[NEAR]).into_iter().zip(each(NODES[FAR])) {
+        pod.run(|| TcpStream::connect_timeout(&(to, 61_616).into(), WAIT).unwrap());
+        assert_eq!(listener.accept().unwrap().1.ip().to_canonical(), from);
+    }
+    assert!(!is_bypassed());
 }

@@ -6,6 +6,7 @@ mod big_tcp;
 mod damaged;
 mod direct;
 mod fail_closed;
+mod fast_paths;
 mod links;
 mod pods;
 

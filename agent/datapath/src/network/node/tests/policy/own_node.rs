@@ -202,7 +202,7 @@ fn strict_egress_covers_the_node_but_not_its_probes() {
     a.ask((GATEWAY, 53)).unwrap();
 }
 
-/// Release 0.2.0 pinned the same maps, except these two.
+/// Release 0.2.0 pinned the same maps, except these.
 #[test]
 fn maps_without_the_nodes_addresses_are_adopted() {
     let Some(mut bench) = Bench::new("policy-adopted", DataPath::open) else {
@@ -212,7 +212,7 @@ fn maps_without_the_nodes_addresses_are_adopted() {
     let (a, a_ip) = bench.start("a");
     let (_b, b_ip) = bench.start("b");
     let outbound = Echo::open(&a, &bench.host, DNS, 90);
-    for name in [map::LOCAL_ADDRESSES, "ALLOWED_FRAGMENTS"] {
+    for name in [map::LOCAL_ADDRESSES, "ALLOWED_FRAGMENTS", "FORWARDED"] {
         let pin = crate::service::pins::of(&bench.test.config().bpffs_dir, name);
         std::fs::remove_file(pin).unwrap();
     }
