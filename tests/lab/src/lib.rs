@@ -32,7 +32,7 @@ pub use instance::{Instance, SHARED_DISK};
 pub use lan::{Lan, Nic};
 pub use machine::Machine;
 pub use netns::Netns;
-pub use sys::enable_bpf_stats;
+pub use sys::{attach_xdp, enable_bpf_stats, send_file};
 pub use tunnel::Tunnel;
 pub use wait::Wait;
 

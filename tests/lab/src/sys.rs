@@ -3,9 +3,10 @@
 #![allow(unsafe_code, reason = "system calls")]
 
 use std::fs::File;
+use std::net::TcpStream;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use nix::errno::Errno;
 use nix::libc;
 
@@ -38,16 +39,62 @@ pub(crate) fn open_tun(name: &str) -> Result<File> {
 pub fn enable_bpf_stats() -> Result<OwnedFd> {
     const BPF_ENABLE_STATS: libc::c_long = 32;
     const BPF_STATS_RUN_TIME: u32 = 0;
-    // SAFETY: bpf(2) reads the given number of bytes through the pointer, and this command's attributes are one u32.
-    let fd = unsafe {
-        libc::syscall(
-            libc::SYS_bpf,
-            BPF_ENABLE_STATS,
-            &BPF_STATS_RUN_TIME,
-            size_of::<u32>(),
-        )
-    };
+    // SAFETY: these attributes hold no address.
+    unsafe { bpf(BPF_ENABLE_STATS, &[BPF_STATS_RUN_TIME]) }
+}
+
+/// Attaches a program without maps to a link of the thread's network namespace, until the descriptor is closed.
+pub fn attach_xdp(instructions: &[[u8; 8]], ifindex: u32) -> Result<OwnedFd> {
+    const BPF_PROG_LOAD: libc::c_long = 5;
+    const BPF_LINK_CREATE: libc::c_long = 28;
+    const BPF_PROG_TYPE_XDP: u32 = 6;
+    const BPF_XDP: u32 = 37;
+    let attributes = [
+        [BPF_PROG_TYPE_XDP, instructions.len().try_into()?],
+        address(instructions.as_ptr()),
+        address(c"".as_ptr()),
+    ];
+    // SAFETY: the command reads that many instructions, and the license as a C string.
+    let program = unsafe { bpf(BPF_PROG_LOAD, attributes.as_flattened()) }
+        .context("failed to load an XDP program")?;
+    let attributes = [program.as_raw_fd().try_into()?, ifindex, BPF_XDP];
+    // SAFETY: these attributes hold no address.
+    unsafe { bpf(BPF_LINK_CREATE, &attributes) }.context("failed to attach an XDP program")
+}
+
+/// A 64-bit field of `union bpf_attr`.
+fn address<T>(pointer: *const T) -> [u32; 2] {
+    let bytes = (pointer.expose_provenance() as u64).to_ne_bytes();
+    [0, 1].map(|half| u32::from_ne_bytes(bytes.as_chunks().0[half]))
+}
+
+/// # Safety
+///
+/// The command must return a descriptor and only read its attributes, whose addresses must be valid for it.
+unsafe fn bpf(command: libc::c_long, attributes: &[u32]) -> Result<OwnedFd> {
+    let size = size_of_val(attributes);
+    // SAFETY: the size is that of the attributes, and the caller guarantees their contents.
+    let fd = unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size) };
     let fd = RawFd::try_from(Errno::result(fd)?)?;
     // SAFETY: the call has returned a new descriptor, which nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// Sends the first bytes of a file without copying them.
+pub fn send_file(stream: &TcpStream, file: &File, length: usize) -> Result<()> {
+    let mut offset = 0;
+    // SAFETY: sendfile(2) reads and writes one `off_t` through the pointer.
+    let sent = unsafe {
+        libc::sendfile(
+            stream.as_raw_fd(),
+            file.as_raw_fd(),
+            &raw mut offset,
+            length,
+        )
+    };
+    ensure!(
+        usize::try_from(Errno::result(sent)?)? == length,
+        "sent {sent} of {length} bytes"
+    );
+    Ok(())
 }

@@ -5,10 +5,12 @@
 //! loading and changing Services, and lists the trials. Those then run in interleaved rounds, so that a disturbance
 //! hits all contenders, and ratios are taken within a round.
 
+mod batched;
 mod big_tcp;
 mod bridge;
 mod chart;
 mod cluster;
+mod frames;
 mod lab;
 mod load;
 mod meter;
@@ -50,7 +52,7 @@ pub(crate) struct Options {
     /// Cluster sizes for the part `services`, besides 10 [default: 1000,10000,30000]
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(11..=32_000))]
     services: Vec<u16>,
-    /// Rounds of every trial [default: 3 to 15, by the trial's length]
+    /// Rounds of every trial [default: 5 or 10, by the trial's length]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     rounds: Option<u16>,
     /// Seconds in which a proxy must load all Services
@@ -64,6 +66,10 @@ enum Part {
     Services,
     /// An external client's connections via a NodePort
     NodePort,
+    /// ClusterIPs and NodePorts without wake-ups across cores or copies
+    Batched,
+    /// Packets that a NodePort forwards to another node, by XDP
+    Xdp,
     /// Pod to pod, on one node and over a direct route
     Pods,
     /// Pod to pod over VXLAN
@@ -137,12 +143,7 @@ pub(crate) fn run(workspace: &Path, options: &Options) -> Result<()> {
             options.rounds(work.rounds()),
         )?;
     }
-    tables.push(programs::measure(
-        &lab,
-        &mut meter,
-        &tables,
-        options.rounds(3),
-    )?);
+    tables.push(programs::measure(&lab, &mut meter, &tables)?);
     for table in &tables {
         println!("\n{table}");
     }

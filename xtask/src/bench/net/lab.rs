@@ -48,6 +48,7 @@ impl Tools {
     pub(super) fn install(workspace: &Path) -> Result<Self> {
         setup::require(&[
             ("dnsperf", "dnsperf"),
+            ("ethtool", "ethtool"),
             ("ip", "iproute2"),
             ("iperf3", "iperf3"),
             ("iptables", "iptables"),

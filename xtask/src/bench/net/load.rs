@@ -13,14 +13,15 @@ use anyhow::{Context, Result, ensure};
 use super::lab::{Host, Lab, TIMEOUT};
 use super::objects::{ANSWER_PORT, ECHO_PORT, SINK_PORT};
 use super::site::Role;
+use super::{batched, frames};
 
 const WARM_UP: Duration = Duration::from_millis(20);
 const TRIAL: Duration = Duration::from_millis(100);
 /// How long the sink lets datagrams queue: waking up for each would cost the sender more than its delivery.
 const SINK_PAUSE: Duration = Duration::from_micros(50);
-const DATAGRAM: [u8; 64] = [0; 64];
+pub(super) const DATAGRAM: [u8; 64] = [0; 64];
 /// Asks the sink how many datagrams it has received.
-const QUERY: [u8; 1] = [0];
+pub(super) const QUERY: [u8; 1] = [0];
 
 /// A client prints this line before and after the measured work, and waits for a line of input each time.
 pub(super) const CHECKPOINT: &str = "checkpoint";
@@ -38,6 +39,16 @@ pub(crate) enum Load {
     RoundTrip { target: SocketAddr },
     /// Print the rate at which 64-byte datagrams arrive
     Datagrams { target: SocketAddr },
+    /// Serve the batched subcommands
+    ServeBatches,
+    /// Like `connections`, with many open at once
+    BatchedConnections { target: SocketAddr },
+    /// Like `datagrams`, with many per system call
+    BatchedDatagrams { target: SocketAddr },
+    /// Print the Gbit/s of a stream that neither end copies
+    BatchedStream { target: SocketAddr },
+    /// Print only the number of frames that the near node forwards from a NodePort to this backend
+    Frames { backend: Ipv4Addr },
     /// Once standard input ends, wait until every target answers, and print the time in microseconds since 1970
     Probe {
         timeout_ms: u64,
@@ -61,7 +72,7 @@ impl Load {
             Self::Serve { answer } => serve(answer)?,
             Self::Meter { cpus } => super::meter::serve(&cpus)?,
             Self::Connections { target } => {
-                let times = repeat(|| read_answer(TcpStream::connect(target)?).map(drop))?;
+                let times = repeat(|| Ok(read_answer(TcpStream::connect(target)?).map(drop)?))?;
                 let took: Duration = times.iter().sum();
                 println!(
                     "{} {}",
@@ -74,7 +85,7 @@ impl Load {
                 stream.set_nodelay(true)?;
                 let mut times = repeat(|| {
                     stream.write_all(&[0])?;
-                    stream.read_exact(&mut [0])
+                    Ok(stream.read_exact(&mut [0])?)
                 })?;
                 times.sort_unstable();
                 println!(
@@ -87,6 +98,11 @@ impl Load {
                 let (count, took) = send_datagrams(target)?;
                 println!("{} {count}", count as f64 / took.as_secs_f64());
             }
+            Self::ServeBatches => batched::serve()?,
+            Self::BatchedConnections { target } => batched::connections(target)?,
+            Self::BatchedDatagrams { target } => batched::datagrams(target)?,
+            Self::BatchedStream { target } => batched::stream(target)?,
+            Self::Frames { backend } => frames::forward(backend)?,
             Self::Probe {
                 timeout_ms,
                 targets,
@@ -104,7 +120,7 @@ impl Load {
 }
 
 /// The duration of each repetition of `work` after the warm-up; there is at least one.
-fn repeat(mut work: impl FnMut() -> io::Result<()>) -> io::Result<Vec<Duration>> {
+pub(super) fn repeat(mut work: impl FnMut() -> Result<()>) -> Result<Vec<Duration>> {
     let mut times = Vec::with_capacity(1 << 16);
     for length in [WARM_UP, TRIAL] {
         times.clear();
@@ -121,12 +137,12 @@ fn repeat(mut work: impl FnMut() -> io::Result<()>) -> io::Result<Vec<Duration>>
     Ok(times)
 }
 
-fn checkpoint() -> io::Result<()> {
+pub(super) fn checkpoint() -> io::Result<()> {
     println!("{CHECKPOINT}");
     io::stdin().read_line(&mut String::new()).map(drop)
 }
 
-fn read_answer(mut stream: TcpStream) -> io::Result<u8> {
+pub(super) fn read_answer(mut stream: TcpStream) -> io::Result<u8> {
     let mut answer = [0];
     stream.read_exact(&mut answer)?;
     match stream.read(&mut [0])? {

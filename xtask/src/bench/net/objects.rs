@@ -12,6 +12,10 @@ pub(super) const ANSWER_PORT: u16 = 8001;
 pub(super) const ECHO_PORT: u16 = 8002;
 /// Counts UDP datagrams.
 pub(super) const SINK_PORT: u16 = 8003;
+/// The ports of the [batched](super::batched) server.
+pub(super) const BATCH_ANSWER_PORT: u16 = 8004;
+pub(super) const BATCH_SINK_PORT: u16 = 8005;
+pub(super) const DISCARD_PORT: u16 = 8006;
 pub(super) const HTTP_PORT: u16 = 8080;
 pub(super) const IPERF_PORT: u16 = 5201;
 
@@ -24,6 +28,12 @@ pub(super) const FLOWS_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 101);
 pub(super) const CHANGING_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 102);
 pub(super) const LOCAL_NODE_PORT: u16 = 30001;
 pub(super) const REMOTE_NODE_PORT: u16 = 30002;
+pub(super) const BATCH_LOCAL_NODE_PORT: u16 = 30003;
+pub(super) const BATCH_REMOTE_NODE_PORT: u16 = 30004;
+/// Leads to the remote pod's [`SINK_PORT`].
+pub(super) const FORWARDED_NODE_PORT: u16 = 30005;
+/// The Service of the batched server, with two endpoints.
+pub(super) const BATCH_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 100);
 
 pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
@@ -59,7 +69,7 @@ pub(super) fn pod(role: Role) -> Request {
     Request::post(PODS, &pod)
 }
 
-/// Creates `count` numbered Services with two endpoints each, and four for special purposes.
+/// Creates `count` numbered Services with two endpoints each, and eight for special purposes.
 pub(super) fn services(count: u16, [server, standby, remote]: [Backend; 3]) -> Vec<Request> {
     let port = |port: u16, protocol: &str| json!({"name": format!("p{port}"), "port": port, "protocol": protocol});
     let answer = [port(ANSWER_PORT, "TCP")];
@@ -87,14 +97,40 @@ pub(super) fn services(count: u16, [server, standby, remote]: [Backend; 3]) -> V
     add("flows", cluster_ip(FLOWS_IP, &flows), &flows, &[server]);
     let changing = cluster_ip(CHANGING_IP, &answer);
     add("changing", changing, &answer, &[server]);
-    for (name, host, node_port, backend) in [
-        ("local", 103, LOCAL_NODE_PORT, server),
-        ("remote", 104, REMOTE_NODE_PORT, remote),
+    let batched = [
+        port(BATCH_ANSWER_PORT, "TCP"),
+        port(DISCARD_PORT, "TCP"),
+        port(BATCH_SINK_PORT, "UDP"),
+    ];
+    add(
+        "batched",
+        cluster_ip(BATCH_IP, &batched),
+        &batched,
+        &[server, standby],
+    );
+    for (name, host, node_port, ports, backend) in [
+        ("local", 103, LOCAL_NODE_PORT, &answer[..], server),
+        ("remote", 104, REMOTE_NODE_PORT, &answer, remote),
+        (
+            "batched-local",
+            105,
+            BATCH_LOCAL_NODE_PORT,
+            &batched[..1],
+            server,
+        ),
+        (
+            "batched-remote",
+            106,
+            BATCH_REMOTE_NODE_PORT,
+            &batched[..1],
+            remote,
+        ),
+        ("forwarded", 107, FORWARDED_NODE_PORT, &flows[2..], remote),
     ] {
-        let mut spec = cluster_ip(Ipv4Addr::new(10, 96, 0, host), &answer);
+        let mut spec = cluster_ip(Ipv4Addr::new(10, 96, 0, host), ports);
         spec["type"] = json!("NodePort");
         spec["ports"][0]["nodePort"] = json!(node_port);
-        add(name, spec, &answer, &[backend]);
+        add(name, spec, ports, &[backend]);
     }
     for index in 0..count {
         let address = numbered(index);

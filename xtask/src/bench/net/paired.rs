@@ -37,7 +37,7 @@ pub(crate) fn run(workspace: &Path, file: &Path) -> Result<()> {
     let pair = |name: &str, routed| {
         let underlay = Underlay {
             routed,
-            big_tcp: false,
+            ..Underlay::default()
         };
         let start =
             |at: usize| Cluster::of_binary(lab, &binaries[at], &format!("{name}{at}"), underlay);

@@ -2,6 +2,7 @@
 
 use std::iter::once;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -9,13 +10,14 @@ use anyhow::{Result, ensure};
 use super::big_tcp;
 use super::bridge::{Bridge, Mode};
 use super::cluster::Cluster;
-use super::lab::{Lab, TIMEOUT};
+use super::lab::{Host, Lab, TIMEOUT};
 use super::objects::{
-    self, ANSWER_PORT, DNS_IP, ECHO_PORT, FLOWS_IP, HTTP_PORT, IPERF_PORT, LOCAL_NODE_PORT,
-    REMOTE_NODE_PORT, SINK_PORT,
+    self, ANSWER_PORT, BATCH_ANSWER_PORT, BATCH_IP, BATCH_LOCAL_NODE_PORT, BATCH_REMOTE_NODE_PORT,
+    BATCH_SINK_PORT, DISCARD_PORT, DNS_IP, ECHO_PORT, FLOWS_IP, HTTP_PORT, IPERF_PORT,
+    LOCAL_NODE_PORT, REMOTE_NODE_PORT, SINK_PORT,
 };
 use super::site::{self, NEAR_IP, Role, Site, Underlay};
-use super::table::{Cell, Row, Table, Target};
+use super::table::{Bound, Cell, Row, Table, Target};
 use super::trial::{QUERIES, Trial, Work};
 use super::{Options, Part};
 use crate::bench::stats::{Average, grouped};
@@ -35,6 +37,10 @@ pub(super) const POD_WORKS: [(Work, u16); 3] = [
     (Work::RoundTrip, ECHO_PORT),
     (Work::Connections, ANSWER_PORT),
 ];
+
+/// The ratios to kube-proxy's modes, in a table that has them.
+const MODES: Range<usize> = 0..Mode::ALL.len();
+const OF_LOOPBACK: Bound = Bound::PerCpuSecond(0.9);
 
 /// The tables, with the samples of loading and changing Services, and trials for all others.
 pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
@@ -74,8 +80,23 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
             plan.services(&cluster, took)?;
         }
     }
-    if options.wants(Part::NodePort) {
-        plan.node_ports(&small)?;
+    let host = site::loopback(lab)?;
+    if options.wants(Part::NodePort) || options.wants(Part::Batched) {
+        let peers = peers(lab, &small)?;
+        let sites: Vec<_> = once(&small.site).chain(&peers).collect();
+        if options.wants(Part::NodePort) {
+            plan.node_port.rows.extend(node_ports(
+                Work::Connections,
+                &sites,
+                [LOCAL_NODE_PORT, REMOTE_NODE_PORT],
+            ));
+        }
+        if options.wants(Part::Batched) {
+            others.push(batched(&proxies, &sites, &host));
+        }
+    }
+    if options.wants(Part::Xdp) {
+        others.push(xdp(lab, &proxies)?);
     }
     if options.wants(Part::Pods) {
         let cases = [
@@ -87,14 +108,14 @@ pub(super) fn build(lab: &Lab, options: &Options) -> Result<Vec<Table>> {
     if options.wants(Part::Vxlan) {
         let underlay = Underlay {
             routed: true,
-            big_tcp: false,
+            ..Underlay::default()
         };
         let mut routed = Cluster::start(lab, "routed", underlay)?;
         routed.load_services(SMALL, TIMEOUT)?;
         plan.pods(&routed, &[(Role::Remote, "two nodes, VXLAN")])?;
     }
     if options.wants(Part::Loopback) {
-        others.push(loopback(lab, &small)?);
+        others.push(loopback(&host, &small));
     }
     if options.wants(Part::Policies) {
         others.push(policies(lab, &small, options.policies())?);
@@ -226,9 +247,10 @@ impl Plan<'_> {
         }
         let mut add = |work, case: &str, pick: &dyn Fn(&Loaded<'_>) -> Option<Trial>| {
             let trials = proxies.iter().map(|proxy| pick(proxy.as_ref()?));
-            self.cluster_ip
-                .rows
-                .push(Row::of_trials(work, case, trials));
+            let mut row = Row::of_trials(work, case, trials);
+            row.targets
+                .extend(cluster_ip_target(work).filter(|_| size == SMALL));
+            self.cluster_ip.rows.push(row);
         };
         let mut listed = |work, case: &str, port, last| {
             add(work, case, &|proxy| proxy.trial(work, port, last));
@@ -261,37 +283,6 @@ impl Plan<'_> {
         }
     }
 
-    fn node_ports(&mut self, cluster: &Cluster<'_>) -> Result<()> {
-        let mut clients = vec![cluster.site.machines.external.clone()];
-        for mode in Mode::ALL {
-            let name = format!("ports-{}", mode.name());
-            let bridge = Bridge::new(self.lab, cluster, &name, mode)?;
-            bridge.load_both_nodes()?;
-            clients.push(bridge.site.machines.external);
-        }
-        for (port, case) in [
-            (LOCAL_NODE_PORT, "backend on the node"),
-            (REMOTE_NODE_PORT, "backend on another node"),
-        ] {
-            let (work, target) = (Work::Connections, SocketAddrV4::new(NEAR_IP, port));
-            let clients = clients.iter().cloned();
-            let trials = clients.map(|client| {
-                Some(Trial {
-                    work,
-                    client,
-                    target,
-                })
-            });
-            let mut row = Row::of_trials(work, case, trials);
-            row.target = Some(Target {
-                bound: 1.25,
-                ratios: Mode::ALL.len(),
-            });
-            self.node_port.rows.push(row);
-        }
-        Ok(())
-    }
-
     fn pods(&mut self, cluster: &Cluster<'_>, cases: &[(Role, &str)]) -> Result<()> {
         let underlay = Underlay {
             big_tcp: true,
@@ -313,12 +304,14 @@ impl Plan<'_> {
             for &(role, case) in cases {
                 let mut row = pod_row(work, case, &sites, role, port);
                 let bound = match (work, role) {
-                    (Work::Throughput, Role::Server) => Some(1.5),
-                    (Work::Throughput, _) => Some(1.3),
-                    (Work::RoundTrip, Role::Server) => Some(0.65),
+                    (Work::Throughput, Role::Server) => Some(Bound::AtLeast(1.5)),
+                    (Work::Throughput, _) => Some(Bound::AtLeast(1.3)),
+                    (Work::RoundTrip, Role::Server) => Some(Bound::AtMost(0.65)),
                     _ => None,
                 };
-                row.target = bound.map(|bound| Target { bound, ratios: 2 });
+                if let Some(bound) = bound {
+                    row.targets = vec![(bound, 0..1), (bound, 1..2)];
+                }
                 self.pods.rows.push(row);
             }
         }
@@ -339,21 +332,119 @@ pub(super) fn service_works() -> [(Work, SocketAddrV4); 6] {
     ]
 }
 
-fn loopback(lab: &Lab, cluster: &Cluster<'_>) -> Result<Table> {
-    let host = site::loopback(lab)?;
+fn cluster_ip_target(work: Work) -> Option<Target> {
+    let bound = match work {
+        Work::Throughput | Work::BatchedStream => Bound::PerCpuSecond(1.4),
+        Work::Connections | Work::BatchedConnections => Bound::AtLeast(1.6),
+        Work::Datagrams | Work::BatchedDatagrams => Bound::AtLeast(2.0),
+        _ => return None,
+    };
+    Some((bound, MODES))
+}
+
+/// A replica for each of kube-proxy's modes, with its rules on both nodes.
+fn peers(lab: &Lab, cluster: &Cluster<'_>) -> Result<Vec<Site>> {
+    let peer = |mode: Mode| {
+        let bridge = Bridge::new(lab, cluster, &format!("ports-{}", mode.name()), mode)?;
+        bridge.load_both_nodes()?;
+        Ok(bridge.site)
+    };
+    Mode::ALL.into_iter().map(peer).collect()
+}
+
+fn node_ports(work: Work, sites: &[&Site], [local, remote]: [u16; 2]) -> [Row; 2] {
+    let cases = [
+        (local, "backend on the node", 1.35),
+        (remote, "backend on another node", 1.25),
+    ];
+    cases.map(|(port, case, bound)| {
+        let trials = sites.iter().map(|site| Trial {
+            work,
+            client: site.machines.external.clone(),
+            target: SocketAddrV4::new(NEAR_IP, port),
+        });
+        let mut row = Row::of_trials(work, case, trials.map(Some));
+        row.targets.push((Bound::AtLeast(bound), MODES));
+        row
+    })
+}
+
+fn batched(proxies: &[&str], sites: &[&Site], loopback: &Host) -> Table {
+    let mut table = Table::new("batched on one core", &[proxies, &["loopback"]].concat());
+    for (work, port) in [
+        (Work::BatchedStream, DISCARD_PORT),
+        (Work::BatchedDatagrams, BATCH_SINK_PORT),
+        (Work::BatchedConnections, BATCH_ANSWER_PORT),
+    ] {
+        let target = SocketAddrV4::new(BATCH_IP, port);
+        let trials = sites.iter().map(|site| trial(work, site, target));
+        let trials = trials.chain([via_loopback(work, loopback, port)]);
+        let mut row = Row::of_trials(work, CLUSTER_IP, trials.map(Some));
+        row.targets.extend(cluster_ip_target(work));
+        if work == Work::BatchedStream {
+            row.targets
+                .push((OF_LOOPBACK, MODES.end..table.ratios.len()));
+        }
+        table.rows.push(row);
+    }
+    let ports = [BATCH_LOCAL_NODE_PORT, BATCH_REMOTE_NODE_PORT];
+    for mut row in node_ports(Work::BatchedConnections, sites, ports) {
+        row.case = format!("{NODE_PORT}, {}", row.case);
+        row.cells.push(Cell::default());
+        table.rows.push(row);
+    }
+    table
+}
+
+fn xdp(lab: &Lab, proxies: &[&str]) -> Result<Table> {
+    let underlay = Underlay {
+        switched: true,
+        ..Underlay::default()
+    };
+    let mut cluster = Cluster::start(lab, "switched", underlay)?;
+    cluster.load_services(SMALL, TIMEOUT)?;
+    let mut table = Table::new("forwarded by XDP", proxies);
+    let link = cluster.site.machines.near.netns().ip("link show eth0")?;
+    if !link.contains("prog/xdp") {
+        println!("bench net: skipping xdp: the node has no XDP program; a veth needs Linux 6.3");
+        return Ok(table);
+    }
+    let peers = peers(lab, &cluster)?;
+    let trials = once(&cluster.site).chain(&peers).map(|site| {
+        Some(Trial {
+            work: Work::Frames,
+            client: site.machines.switch.clone()?,
+            target: SocketAddrV4::new(site.pod(Role::Remote).ip, SINK_PORT),
+        })
+    });
+    let mut row = Row::of_trials(Work::Frames, NODE_PORT, trials);
+    row.targets.push((Bound::Cost(0.25), MODES));
+    table.rows.push(row);
+    Ok(table)
+}
+
+fn via_loopback(work: Work, host: &Host, port: u16) -> Trial {
+    Trial {
+        work,
+        client: host.clone(),
+        target: SocketAddrV4::new(Ipv4Addr::LOCALHOST, port),
+    }
+}
+
+fn loopback(host: &Host, cluster: &Cluster<'_>) -> Table {
     let mut table = Table::new("beside loopback", &["Pintle", "loopback"]);
     for (work, service) in service_works() {
-        let limit = Trial {
-            work,
-            client: host.clone(),
-            target: SocketAddrV4::new(Ipv4Addr::LOCALHOST, service.port()),
-        };
-        let trials = [trial(work, &cluster.site, service), limit];
-        table
-            .rows
-            .push(Row::of_trials(work, CLUSTER_IP, trials.map(Some)));
+        let trials = [
+            trial(work, &cluster.site, service),
+            via_loopback(work, host, service.port()),
+        ];
+        let mut row = Row::of_trials(work, CLUSTER_IP, trials.map(Some));
+        if work == Work::Throughput {
+            row.targets.push((OF_LOOPBACK, 0..1));
+        }
+        table.rows.push(row);
     }
-    Ok(table)
+    table
 }
 
 fn policies(lab: &Lab, without: &Cluster<'_>, count: u16) -> Result<Table> {

@@ -11,15 +11,11 @@ use anyhow::{Context, Result, ensure};
 use super::lab::{Host, Lab};
 use super::meter::Meter;
 use super::table::{Cell, Row, Table};
+use super::trial::Work;
 use crate::command::output;
 
 /// Repeats the trials of each table's first column, which is Pintle's.
-pub(super) fn measure(
-    lab: &Lab,
-    meter: &mut Meter,
-    tables: &[Table],
-    rounds: u16,
-) -> Result<Table> {
+pub(super) fn measure(lab: &Lab, meter: &mut Meter, tables: &[Table]) -> Result<Table> {
     let _enabled = pintle_lab::enable_bpf_stats().context("failed to enable BPF statistics")?;
     let programs = find()?;
     let mut result = Table::new(
@@ -29,7 +25,9 @@ pub(super) fn measure(
     result.ratios.clear();
     for table in tables {
         for row in &table.rows {
-            let Some(trial) = &row.cells[0].trial else {
+            // Frames pass no IP stack that would count them.
+            let trial = row.cells[0].trial.as_ref();
+            let Some(trial) = trial.filter(|it| it.work != Work::Frames) else {
                 continue;
             };
             let read = || {
@@ -40,7 +38,7 @@ pub(super) fn measure(
                 ])
             };
             let mut cells: [Cell; 3] = Default::default();
-            for _ in 0..rounds {
+            for _ in 0..if trial.work.is_short() { 3 } else { 1 } {
                 let before = read()?;
                 trial.run(lab, meter)?;
                 let after = read()?;

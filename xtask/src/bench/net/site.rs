@@ -1,8 +1,8 @@
 //! The machines and pods of one contender. All contenders of a cluster use the same addresses.
 //!
 //! ```text
-//!   external ── near node ── a link, or a router ── far node
-//!               ├ client                            └ remote
+//!   external ── near node ── a link, switch or router ── far node
+//!               ├ client                                 └ remote
 //!               ├ server
 //!               └ standby
 //! ```
@@ -12,15 +12,18 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::big_tcp;
 use super::lab::{CONGESTION_CONTROL, Host, Lab};
 use super::load::{self, Probe};
 use super::objects::{ANSWER_PORT, HTTP_PORT, IPERF_PORT};
+use super::{batched, big_tcp};
+use crate::command::quiet;
 
 pub(super) const NEAR_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 pub(super) const FAR_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
-/// The nodes' default gateway: the router if there is one.
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
+/// The near node's address on a switch.
+pub(super) const NEAR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
+/// The nodes' default gateway: the router or switch if there is one.
+pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 254);
 const EXTERNAL_IP: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 2);
 /// The near node's address on the link to the external client.
 const EXTERNAL_GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 1);
@@ -30,6 +33,8 @@ const EXTERNAL_GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 1);
 pub(super) struct Underlay {
     /// A router instead of a link, so that pod traffic needs VXLAN.
     pub(super) routed: bool,
+    /// A switch instead of a link, with which the near node can exchange XDP frames.
+    pub(super) switched: bool,
     pub(super) big_tcp: bool,
 }
 
@@ -37,6 +42,7 @@ pub(super) struct Machines {
     pub(super) near: Host,
     pub(super) far: Host,
     pub(super) external: Host,
+    pub(super) switch: Option<Host>,
 }
 
 impl Machines {
@@ -45,11 +51,30 @@ impl Machines {
         let (near, far, external) = (host("near")?, host("far")?, host("external")?);
         let nodes = [(&near, NEAR_IP, "near"), (&far, FAR_IP, "far")];
         let router = underlay.routed.then(|| host("router")).transpose()?;
+        let switch = underlay.switched.then(|| host("switch")).transpose()?;
         if let Some(router) = &router {
             router.netns().sysctl("ipv4/ip_forward", "1")?;
             for (node, ip, port) in nodes {
                 veth(node, "eth0", router, port)?;
                 router.ip(&format!("address add {GATEWAY} peer {ip} dev {port}"))?;
+            }
+        } else if let Some(switch) = &switch {
+            switch.ip(&format!(
+                "link add br0 up type bridge\naddress add {GATEWAY}/24 dev br0"
+            ))?;
+            for (node, _, port) in nodes {
+                veth(node, "eth0", switch, port)?;
+                switch.ip(&format!("link set {port} master br0"))?;
+            }
+            let mac = NEAR_MAC.map(|byte| format!("{byte:02x}")).join(":");
+            near.ip(&format!("link set eth0 address {mac}"))?;
+            // ICMP redirects for a client on the same link would cost only the peers.
+            for link in ["all", "eth0"] {
+                near.netns()
+                    .sysctl(&format!("ipv4/conf/{link}/send_redirects"), "0")?;
+            }
+            for (host, link) in [(&near, "eth0"), (switch, "near")] {
+                quiet(host.command("ethtool").args(["-K", link, "gro", "on"]))?;
             }
         } else {
             veth(&near, "eth0", &far, "eth0")?;
@@ -76,6 +101,7 @@ impl Machines {
             near,
             far,
             external,
+            switch,
         })
     }
 }
@@ -159,6 +185,12 @@ fn start_servers(lab: &Lab, host: &Host, role: Role, nginx: &Path) -> Result<()>
     let pinned = || host.pinned(lab.server_cpu);
     let serve = load::arguments(lab, &format!("serve {}", role as u8));
     lab.spawn(&host.name, pinned().args(serve))?;
+    let mut command = host.pinned(lab.client_cpu);
+    command.args(batched::CHRT);
+    lab.spawn(
+        &host.name,
+        command.args(load::arguments(lab, "serve-batches")),
+    )?;
     let mut command = pinned();
     command.arg(&lab.tools.nginx).args(["-e", "stderr", "-c"]);
     lab.spawn(&host.name, command.arg(nginx))?;

@@ -1,6 +1,7 @@
 //! The results, as Markdown and JSON.
 
 use std::fmt;
+use std::ops::Range;
 
 use serde_json::{Value, json};
 
@@ -23,18 +24,24 @@ pub(super) struct Row {
     pub(super) figure: &'static str,
     pub(super) case: String,
     pub(super) cells: Vec<Cell>,
-    pub(super) target: Option<Target>,
+    pub(super) targets: Vec<Target>,
     /// A second line for the worst sample: its name, and the function that picks it.
     pub(super) worst: Option<(&'static str, Pick)>,
 }
 
 type Pick = fn(f64, f64) -> f64;
 
-/// A bound on the table's first `ratios`: an upper bound for round trips, and otherwise a lower one.
+/// A bound on the least favourable of these ratios of the table, which is that to the fastest baseline.
+pub(super) type Target = (Bound, Range<usize>);
+
 #[derive(Clone, Copy)]
-pub(super) struct Target {
-    pub(super) bound: f64,
-    pub(super) ratios: usize,
+pub(super) enum Bound {
+    AtLeast(f64),
+    AtMost(f64),
+    /// A lower bound on the work per CPU-second.
+    PerCpuSecond(f64),
+    /// An upper bound on the CPU time per unit of work.
+    Cost(f64),
 }
 
 /// Has no samples if its proxy did not load the Services in time, or its pods have no BIG TCP.
@@ -60,7 +67,7 @@ impl Row {
             figure,
             case: case.to_owned(),
             cells,
-            target: None,
+            targets: Vec::new(),
             worst: None,
         }
     }
@@ -111,33 +118,43 @@ impl Table {
         format!("{} / {}", self.columns[column], self.columns[baseline])
     }
 
-    /// One line for each target and ratio.
+    /// One line for each target that was measured.
     pub(super) fn verdicts(&self) -> Vec<String> {
-        let mut lines = Vec::new();
-        for row in &self.rows {
-            let Some(Target { bound, ratios }) = row.target else {
-                continue;
+        let rows = self.rows.iter();
+        rows.flat_map(|row| row.targets.iter().filter_map(|it| self.verdict(row, it)))
+            .collect()
+    }
+
+    fn verdict(&self, row: &Row, (bound, ratios): &Target) -> Option<String> {
+        let (limit, sign, measure) = match *bound {
+            Bound::AtLeast(limit) => (limit, 1.0, ""),
+            Bound::AtMost(limit) => (limit, -1.0, ""),
+            Bound::PerCpuSecond(limit) => (limit, 1.0, " per CPU-second"),
+            Bound::Cost(limit) => (limit, -1.0, " in CPU time"),
+        };
+        let ratios = self.ratios[ratios.clone()].iter().filter_map(|&pair| {
+            let (own, other) = (&row.cells[pair.0].costs, &row.cells[pair.1].costs);
+            let ratio = match bound {
+                Bound::AtLeast(_) | Bound::AtMost(_) => row.ratio(pair),
+                Bound::PerCpuSecond(_) => Ratio::paired(other, own),
+                Bound::Cost(_) => Ratio::paired(own, other),
             };
-            for &pair in &self.ratios[..ratios] {
-                let Some(ratio) = row.ratio(pair) else {
-                    continue;
-                };
-                let met = if row.figure == Work::RoundTrip.figure() {
-                    ratio.value <= bound
-                } else {
-                    ratio.value >= bound
-                };
-                lines.push(format!(
-                    "{}: {} {}, {}: {} is {ratio}, the target {bound}×",
-                    if met { "met" } else { "missed" },
-                    row.figure,
-                    self.title,
-                    row.case,
-                    self.name(pair),
-                ));
-            }
-        }
-        lines
+            Some((pair, ratio?))
+        });
+        let margin = |ratio: &Ratio| sign * (ratio.value - limit);
+        let (pair, ratio) = ratios.min_by(|a, b| margin(&a.1).total_cmp(&margin(&b.1)))?;
+        Some(format!(
+            "{}: {} {}, {}: {}{measure} is {ratio}, the target {limit}×",
+            if margin(&ratio) >= 0.0 {
+                "met"
+            } else {
+                "missed"
+            },
+            row.figure,
+            self.title,
+            row.case,
+            self.name(pair),
+        ))
     }
 
     pub(super) fn to_json(&self) -> Value {
@@ -206,10 +223,7 @@ mod tests {
         });
         let mut row = Row::new("rate", "small", cells.into());
         row.worst = Some(("lowest", f64::min));
-        row.target = Some(Target {
-            bound: target,
-            ratios: 1,
-        });
+        row.targets = vec![(Bound::AtLeast(target), 0..2)];
         let mut table = Table::new("via X", &["Pintle", "a", "b"]);
         table.rows.push(row);
         table
@@ -222,7 +236,7 @@ mod tests {
         assert_eq!(table(1.5, cells).verdicts(), [missed]);
         for (cells, verdict) in [(cells, "missed"), ([&[6.0], &[10.0], &[]], "met")] {
             let mut latency = table(0.65, cells);
-            latency.rows[0].figure = Work::RoundTrip.figure();
+            latency.rows[0].targets[0].0 = Bound::AtMost(0.65);
             assert!(latency.verdicts()[0].starts_with(verdict));
         }
         assert!(table(1.5, [&[16.0], &[10.0], &[]]).verdicts()[0].starts_with("met"));
@@ -245,5 +259,24 @@ mod tests {
             let cells: Vec<_> = text.lines().nth(2).unwrap().split('|').collect();
             [2, 3, 5].map(|at| cells[at].to_owned())
         });
+    }
+
+    #[test]
+    fn a_target_is_judged_against_the_fastest_baseline() {
+        let mut table = table(1.5, [&[20.0], &[10.0], &[16.0]]);
+        let row = &mut table.rows[0];
+        for (cell, cost) in row.cells.iter_mut().zip([1.0, 2.0, 5.0]) {
+            cell.costs = vec![cost];
+        }
+        row.targets
+            .extend([(Bound::PerCpuSecond(1.4), 0..2), (Bound::Cost(0.25), 0..2)]);
+        assert_eq!(
+            table.verdicts(),
+            [
+                "missed: rate via X, small: Pintle / b is 1.25×, the target 1.5×",
+                "met: rate via X, small: Pintle / a per CPU-second is 2.00×, the target 1.4×",
+                "missed: rate via X, small: Pintle / a in CPU time is 0.500×, the target 0.25×",
+            ]
+        );
     }
 }

@@ -10,8 +10,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::lab::{CONGESTION_CONTROL, Host, Lab};
-use super::load;
 use super::meter::Meter;
+use super::{batched, load};
 
 /// The file with dnsperf's queries, in the lab's directory.
 pub(super) const QUERIES: &str = "queries";
@@ -25,10 +25,15 @@ pub(super) enum Work {
     HttpKeepAlive,
     HttpClose,
     Dns,
+    BatchedConnections,
+    BatchedDatagrams,
+    BatchedStream,
+    /// Its target is the backend to which the node must forward.
+    Frames,
 }
 
 impl Work {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::Connections,
         Self::RoundTrip,
         Self::Datagrams,
@@ -36,14 +41,19 @@ impl Work {
         Self::HttpKeepAlive,
         Self::HttpClose,
         Self::Dns,
+        Self::BatchedConnections,
+        Self::BatchedDatagrams,
+        Self::BatchedStream,
+        Self::Frames,
     ];
 
     pub(super) fn figure(self) -> &'static str {
         match self {
-            Self::Connections => "new connections/s",
+            Self::Connections | Self::BatchedConnections => "new connections/s",
             Self::RoundTrip => "round trip (µs)",
-            Self::Datagrams => "UDP packets/s",
-            Self::Throughput => "throughput (Gbit/s)",
+            Self::Datagrams | Self::BatchedDatagrams => "UDP packets/s",
+            Self::Frames => "packets per CPU-second",
+            Self::Throughput | Self::BatchedStream => "throughput (Gbit/s)",
             Self::HttpKeepAlive => "HTTP requests/s with keep-alive",
             Self::HttpClose => "HTTP requests/s without keep-alive",
             Self::Dns => "DNS queries/s",
@@ -52,19 +62,15 @@ impl Work {
 
     /// Longer trials get fewer rounds.
     pub(super) fn rounds(self) -> u16 {
-        match self {
-            Self::Connections | Self::RoundTrip | Self::Datagrams => 15,
-            Self::Throughput => 7,
-            Self::HttpKeepAlive | Self::HttpClose | Self::Dns => 5,
-        }
+        if self.is_short() { 10 } else { 5 }
     }
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Connections => "connections",
+            Self::Connections | Self::BatchedConnections => "connections",
             Self::RoundTrip => "echo",
-            Self::Datagrams => "UDP",
-            Self::Throughput => "TCP stream",
+            Self::Datagrams | Self::BatchedDatagrams | Self::Frames => "UDP",
+            Self::Throughput | Self::BatchedStream => "TCP stream",
             Self::HttpKeepAlive => "HTTP keep-alive",
             Self::HttpClose => "HTTP",
             Self::Dns => "DNS",
@@ -74,10 +80,10 @@ impl Work {
     /// The name of the CPU time per unit of work.
     pub(super) fn cost(self) -> &'static str {
         match self {
-            Self::Connections => "CPU per connection (µs)",
+            Self::Connections | Self::BatchedConnections => "CPU per connection (µs)",
             Self::RoundTrip => "CPU per round trip (µs)",
-            Self::Datagrams => "CPU per packet (µs)",
-            Self::Throughput => "CPU per byte (ns)",
+            Self::Datagrams | Self::BatchedDatagrams | Self::Frames => "CPU per packet (µs)",
+            Self::Throughput | Self::BatchedStream => "CPU per byte (ns)",
             Self::HttpKeepAlive | Self::HttpClose => "CPU per request (µs)",
             Self::Dns => "CPU per query (µs)",
         }
@@ -85,7 +91,14 @@ impl Work {
 
     /// Whether a trial takes a tenth of a second, rather than a second.
     pub(super) fn is_short(self) -> bool {
-        matches!(self, Self::Connections | Self::RoundTrip | Self::Datagrams)
+        matches!(self, Self::Connections | Self::RoundTrip | Self::Datagrams) || self.is_batched()
+    }
+
+    fn is_batched(self) -> bool {
+        matches!(
+            self,
+            Self::BatchedConnections | Self::BatchedDatagrams | Self::BatchedStream
+        )
     }
 
     /// The figure and the units of work in the client's output. A trial with errors has none.
@@ -94,7 +107,13 @@ impl Work {
         let after = |label| number(text.split_once(label)?.1.split_whitespace().next());
         let before = |label| number(text.split_once(label)?.0.split_whitespace().last());
         let result = match self {
-            Self::Connections | Self::RoundTrip | Self::Datagrams => before(" ").zip(after(" ")),
+            Self::Connections
+            | Self::RoundTrip
+            | Self::Datagrams
+            | Self::BatchedConnections
+            | Self::BatchedDatagrams
+            | Self::BatchedStream => before(" ").zip(after(" ")),
+            Self::Frames => number(Some(text.trim())).map(|count| (count, count)),
             Self::Throughput => {
                 let report: Value = serde_json::from_str(text)?;
                 let received = &report["end"]["sum_received"];
@@ -152,10 +171,17 @@ impl Trial {
         let mut command = self.client.pinned(lab.client_cpu);
         command.current_dir(&lab.dir);
         command.args(["timeout", "--foreground", "30"]);
+        if self.work.is_batched() {
+            command.args(batched::CHRT);
+        }
         command.args(match self.work {
             Work::Connections => own("connections"),
             Work::RoundTrip => own("round-trip"),
             Work::Datagrams => own("datagrams"),
+            Work::BatchedConnections => own("batched-connections"),
+            Work::BatchedDatagrams => own("batched-datagrams"),
+            Work::BatchedStream => own("batched-stream"),
+            Work::Frames => load::arguments(lab, &format!("frames {ip}")),
             Work::Throughput => tool(format!(
                 "iperf3 --client {ip} --port {port} --time 1 --json"
             )),
@@ -166,8 +192,12 @@ impl Trial {
             command.args(["--header", "Connection: close"]);
         }
         let (text, seconds) = metered(&mut command, meter)?;
-        let (figure, units) = self.work.parse(&text)?;
-        let scale = if self.work == Work::Throughput {
+        let (mut figure, units) = self.work.parse(&text)?;
+        if self.work == Work::Frames {
+            // Their rate would depend on the share of its core that ksoftirqd gets.
+            figure /= seconds;
+        }
+        let scale = if matches!(self.work, Work::Throughput | Work::BatchedStream) {
             1e9
         } else {
             1e6
