@@ -363,14 +363,14 @@ extern "C" fn claim_port(key: *mut FlowKey, flow: *const Flow) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn take_port(key: *const FlowKey, flow: *const Flow, timeout: u32) -> u32 {
-    // SAFETY: as above.
-    let Some(key) = (unsafe { key.as_ref() }) else {
+    if key.is_null() || flow.is_null() {
         return 0;
-    };
+    }
+    // SAFETY: the caller passes references. Volatile forces copies, since the map helpers of Linux 6.1 accept no
+    // pointer that is an argument of a global function.
+    let key = &unsafe { key.read_volatile() };
     // SAFETY: as above.
-    let Some(flow) = (unsafe { flow.as_ref() }) else {
-        return 0;
-    };
+    let flow = &unsafe { flow.read_volatile() };
     let flags = flow.flags;
     let is_own = |holder: &Flow| Flow { flags, ..*holder } == *flow;
     // The lookup comes first, because even an insertion that fails takes locks and may evict other flows.
