@@ -14,6 +14,7 @@ pub(crate) mod node_failure;
 mod place;
 mod round;
 pub(crate) mod runtime;
+pub(crate) mod scale;
 mod stats;
 pub(crate) mod store;
 pub(crate) mod up;

@@ -1,6 +1,6 @@
 //! One hollow machine: joined, with the agent's session, heartbeat, status and pod rooms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::reporter::Reporter;
 use crate::rooms::{HollowImages, HollowNetworks, HollowSandboxes};
 
 /// What each machine says it has.
@@ -37,7 +38,8 @@ const STATUS_PERIOD: Duration = Duration::from_mins(1);
 
 /// What all machines share.
 pub(crate) struct Fleet {
-    pub(crate) server: String,
+    /// Whether a [`Reporter`] replaces the pod workers.
+    pub(crate) is_light: bool,
     pub(crate) token: JoinToken,
     /// Of nobody's: nodes list their images in their status.
     pub(crate) images: ImageStore,
@@ -46,7 +48,7 @@ pub(crate) struct Fleet {
     pub(crate) shutdown: CancellationToken,
 }
 
-/// One machine, running.
+/// One machine, which runs until it is dropped.
 pub(crate) struct Machine {
     name: String,
     health: Health,
@@ -55,11 +57,16 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Joins the cluster and starts the machine's rooms.
-    pub(crate) async fn join(fleet: &Fleet, name: &str, address: IpAddr) -> Result<Self> {
+    pub(crate) async fn join(
+        fleet: &Fleet,
+        server: &str,
+        name: &str,
+        address: IpAddr,
+    ) -> Result<Self> {
         let dir = fleet.dir.join(name);
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let config = JoinConfig {
-            server: fleet.server.clone(),
+            server: server.to_owned(),
             token: fleet.token.clone(),
             node_name: name.to_owned(),
             version: version.clone(),
@@ -69,7 +76,7 @@ impl Machine {
             .with_context(|| format!("{name} joins"))?;
         let state = ClusterState::new();
         let link = LinkConfig {
-            servers: vec![fleet.server.clone()],
+            servers: vec![server.to_owned()],
             membership_dir: Some(dir.clone()),
             ca_pem: membership.ca_pem.clone(),
             bootstrap_token: None,
@@ -79,8 +86,20 @@ impl Machine {
             checkpoint: dir.join("state.log"),
             checkpoint_key: dir.join("checkpoint.key"),
         };
-        let (link, session, streams) = Link::build(link, state.clone(), fleet.clock.clone())?;
+        let (mut link, session, streams) = Link::build(link, state.clone(), fleet.clock.clone())?;
         let (sink, events) = EventSink::new(name, fleet.clock.clone());
+        let mut periods = Periods::default();
+        if fleet.is_light {
+            link.set_filter(Box::new(Reporter {
+                address,
+                session: session.clone(),
+                state: state.clone(),
+                events: sink.clone(),
+                started: HashSet::new(),
+            }));
+        } else {
+            periods.status = STATUS_PERIOD;
+        }
         let control_plane: Arc<dyn ControlPlane> = Arc::new(session);
         let status = StatusPublisher::new();
         let health = Health::default();
@@ -139,10 +158,7 @@ impl Machine {
             HeartbeatConfig {
                 facts: facts(name, address, &version),
                 address: NodeAddress::fixed(address),
-                periods: Periods {
-                    status: STATUS_PERIOD,
-                    ..Periods::default()
-                },
+                periods,
             },
             health.clone(),
             fleet.images.clone(),
@@ -197,7 +213,7 @@ fn facts(name: &str, address: IpAddr, version: &str) -> NodeFacts {
     NodeFacts {
         name: name.to_owned(),
         kubelet_port: 0,
-        labels: BTreeMap::new(),
+        labels: BTreeMap::from([("hollow".to_owned(), "true".to_owned())]),
         host: HostInfo {
             cpus: CPUS,
             memory: MEMORY,

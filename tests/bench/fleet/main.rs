@@ -1,6 +1,6 @@
-//! A fleet of hollow nodes in one process, for `cargo xtask bench fleet`.
+//! A fleet of hollow nodes in one process, for `cargo xtask bench fleet` and `bench scale`.
 //!
-//! `fleet HOST:PORT TOKEN NODES DIR` joins that many machines to the cluster, each with a key, a
+//! `fleet HOST:PORT,… TOKEN NODES DIR [--light]` joins that many machines to the cluster, each with a key, a
 //! certificate, a session, heartbeats, statuses and pod workers of its own: the agent's code
 //! throughout. Hollow are only the rooms that would touch the machine ([`rooms`]): images,
 //! sandboxes, addresses. The folder has to be in memory, so that the fleet's notes do not wait
@@ -8,11 +8,12 @@
 //!
 //! Prints `joined MILLISECONDS` when every machine has its certificate, `ready MILLISECONDS` when
 //! every node is Ready in the cluster, both counted from the start; ends when its standard input
-//! does.
+//! does. A number on standard input stops the nodes from that one on. With `--light`, a [`reporter`] replaces the pod workers.
 
 #![allow(clippy::print_stdout, reason = "what the bench waits for")]
 
 mod machine;
+mod reporter;
 mod rooms;
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,22 +24,27 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use pintle_agent::image::{ImageConfig, ImageStore};
 use pintle_view::Clock;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use machine::{Fleet, Machine};
 
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Machines that join at the same time.
 const JOINING: usize = 32;
 /// Open files the process wants: a connection and a checkpoint for each machine, and some.
-const FILES_PER_NODE: u64 = 4;
+const FILES_PER_NODE: u64 = 3;
 
 fn main() -> Result<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
+    let mut words: Vec<String> = std::env::args().skip(1).collect();
+    let is_light = words.pop_if(|it| it == "--light").is_some();
     let [server, token, nodes, dir] = &words[..] else {
-        bail!("usage: fleet HOST:PORT TOKEN NODES DIR");
+        bail!("usage: fleet HOST:PORT,… TOKEN NODES DIR [--light]");
     };
     let nodes: u16 = nodes.parse().context("NODES")?;
     ensure!((1..=20_000).contains(&nodes), "1 to 20000 nodes");
@@ -46,10 +52,10 @@ fn main() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(run(server, token, nodes, PathBuf::from(dir)))
+    runtime.block_on(run(server, token, nodes, PathBuf::from(dir), is_light))
 }
 
-async fn run(server: &str, token: &str, nodes: u16, dir: PathBuf) -> Result<()> {
+async fn run(servers: &str, token: &str, nodes: u16, dir: PathBuf, is_light: bool) -> Result<()> {
     let started = Instant::now();
     let images = ImageStore::open(ImageConfig {
         root: dir.join("images"),
@@ -57,7 +63,7 @@ async fn run(server: &str, token: &str, nodes: u16, dir: PathBuf) -> Result<()> 
     })
     .await?;
     let fleet = Arc::new(Fleet {
-        server: server.to_owned(),
+        is_light,
         token: token.parse().context("TOKEN")?,
         images,
         clock: Clock::system(),
@@ -66,32 +72,38 @@ async fn run(server: &str, token: &str, nodes: u16, dir: PathBuf) -> Result<()> 
     });
     let turns = Arc::new(Semaphore::new(JOINING));
     let mut joining = JoinSet::new();
-    for number in 0..nodes {
+    for (number, server) in (0..nodes).zip(servers.split(',').map(str::to_owned).cycle()) {
         let (fleet, turns) = (Arc::clone(&fleet), Arc::clone(&turns));
         joining.spawn(async move {
             let _turn = turns.acquire_owned().await?;
-            Machine::join(&fleet, &format!("hollow-{number:05}"), address(number)).await
+            let name = format!("hollow-{number:05}");
+            anyhow::Ok((
+                number,
+                Machine::join(&fleet, &server, &name, address(number)).await?,
+            ))
         });
     }
     let mut machines = Vec::with_capacity(usize::from(nodes));
     while let Some(joined) = joining.join_next().await {
         machines.push(joined??);
+        if machines.len() % 250 == 0 {
+            println!("progress {} nodes have joined", machines.len());
+        }
     }
     println!("joined {}", started.elapsed().as_millis());
-    let mut tasks = JoinSet::new();
-    for machine in &mut machines {
+    for (_, machine) in &mut machines {
         machine.wait_ready(Duration::from_mins(5)).await?;
     }
     println!("ready {}", started.elapsed().as_millis());
-    for machine in machines {
-        tasks.spawn(machine.end());
+    let mut commands = BufReader::new(tokio::io::stdin()).lines();
+    while let Some(line) = commands.next_line().await? {
+        let first: u16 = line.parse().context("invalid node number")?;
+        machines.retain(|(number, _)| *number < first);
+        println!("stopped {}", started.elapsed().as_millis());
     }
-    // The bench closes it.
-    let mut rest = Vec::new();
-    tokio::io::stdin().read_to_end(&mut rest).await?;
     fleet.shutdown.cancel();
-    while let Some(ended) = tasks.join_next().await {
-        ended?;
+    for (_, machine) in machines {
+        machine.end().await;
     }
     Ok(())
 }

@@ -217,21 +217,21 @@ impl HollowNetworks {
             given: Mutex::default(),
         }
     }
+}
 
-    /// First address of the node's range.
-    fn base(&self) -> Option<u32> {
-        let node = self.state.node()?;
-        let cidr = node.spec.as_ref()?.pod_cidr.clone()?;
-        let (address, _length) = cidr.split_once('/')?;
-        address.parse().ok().map(Ipv4Addr::to_bits)
-    }
+/// First address of the node's range.
+pub(crate) fn first_address(state: &ClusterState) -> Option<u32> {
+    let node = state.node()?;
+    let cidr = node.spec.as_ref()?.pod_cidr.clone()?;
+    let (address, _length) = cidr.split_once('/')?;
+    address.parse().ok().map(Ipv4Addr::to_bits)
 }
 
 #[async_trait]
 impl Networks for HollowNetworks {
     async fn attach(&self, pod: &Pod, _netns: &Path) -> Result<PodNetwork, AttachError> {
         let pod_uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let base = self.base().ok_or(AttachError::NotReady)?;
+        let base = first_address(&self.state).ok_or(AttachError::NotReady)?;
         let mut given = self.given.lock();
         let offset = if let Some(known) = given.by_pod.get(pod_uid) {
             *known

@@ -8,9 +8,9 @@
 //! Nodes of the fleet send a whole status every minute, five times as often as real ones, so that
 //! a minute's measurement has its share of them.
 
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -85,7 +85,10 @@ fn measure(
     place.apply(MANIFEST)?;
 
     let before = cpu_ticks(server)?;
-    let fleet = Fleet::start(place, program, nodes)?;
+    let token = place.pintle(&["token", "create", "--ttl", "1h"])?;
+    let mut command = place.inside(program);
+    command.args([API, token.trim(), &nodes.to_string()]);
+    let fleet = Fleet::start(command, &[], &place.dir)?;
     let joined = fleet.wait("joined")?;
     let ready = fleet.wait("ready")?;
     let joining = seconds(cpu_ticks(server)? - before);
@@ -104,7 +107,7 @@ fn measure(
         "heartbeats and status of the fleet",
         "cores",
         cores,
-        0.1,
+        0.05,
         1.0,
     ));
     let memory = rss_mib(server)?;
@@ -174,11 +177,11 @@ fn cores(pid: u32, time: Duration) -> Result<f64> {
 }
 
 /// USER_HZ is 100 on every Linux that Debian supports (time(7)).
-fn seconds(ticks: u64) -> f64 {
+pub(super) fn seconds(ticks: u64) -> f64 {
     ticks as f64 / 100.0
 }
 
-fn plain(name: &str, unit: &'static str, sample: f64) -> Figure {
+pub(super) fn plain(name: &str, unit: &'static str, sample: f64) -> Figure {
     Figure::new(name, unit, vec![sample])
 }
 
@@ -191,7 +194,7 @@ fn limited(name: &str, unit: &'static str, sample: f64, aim: f64, must: f64) -> 
 }
 
 /// The process of hollow nodes.
-struct Fleet {
+pub(super) struct Fleet {
     child: Child,
     /// Closing it ends the fleet.
     stdin: Option<ChildStdin>,
@@ -201,13 +204,11 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn start(place: &Place, program: &Path, nodes: u32) -> Result<Self> {
-        let token = place.pintle(&["token", "create", "--ttl", "1h"])?;
+    /// Starts `command`, which has the arguments before the directory. The log is written to `logs`.
+    pub(super) fn start(mut command: Command, flags: &[&str], logs: &Path) -> Result<Self> {
         let memory = tempfile::tempdir_in("/dev/shm").context("a folder in memory")?;
-        let log = place.dir.join("fleet.log");
-        let mut command = place.inside(program);
-        command.args([API, token.trim(), &nodes.to_string()]);
-        command.arg(memory.path());
+        let log = logs.join("fleet.log");
+        command.arg(memory.path()).args(flags);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         command.stderr(std::fs::File::create(&log)?);
         let mut child = command.spawn().context("starting the fleet")?;
@@ -216,6 +217,9 @@ impl Fleet {
         let (send, lines) = channel();
         std::thread::spawn(move || {
             for line in out.lines().map_while(Result::ok) {
+                if let Some(progress) = line.strip_prefix("progress ") {
+                    println!("fleet: {progress}");
+                }
                 if send.send(line).is_err() {
                     return;
                 }
@@ -231,12 +235,11 @@ impl Fleet {
     }
 
     /// The number in the line that begins with `word`.
-    fn wait(&self, word: &str) -> Result<f64> {
-        let deadline = Instant::now() + PATIENCE;
+    pub(super) fn wait(&self, word: &str) -> Result<f64> {
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left) {
+            match self.lines.recv_timeout(PATIENCE) {
                 Ok(line) => {
+                    check_line(&line)?;
                     let Some(number) = line.strip_prefix(word) else {
                         continue;
                     };
@@ -250,6 +253,24 @@ impl Fleet {
         }
     }
 
+    pub(super) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Fails if a node has reported a fault.
+    pub(super) fn check(&self) -> Result<()> {
+        self.lines.try_iter().try_for_each(|line| check_line(&line))
+    }
+
+    /// Stops the nodes from number `first` on.
+    pub(super) fn stop_from(&mut self, first: u32) -> Result<()> {
+        writeln!(
+            self.stdin.as_mut().context("the fleet has ended")?,
+            "{first}"
+        )?;
+        self.wait("stopped").map(drop)
+    }
+
     fn end(mut self) -> Result<()> {
         self.stdin = None;
         let status = self.child.wait()?;
@@ -257,6 +278,14 @@ impl Fleet {
             return Ok(());
         }
         bail!("the fleet ended with {status}; see {}", self.log.display())
+    }
+}
+
+fn check_line(line: &str) -> Result<()> {
+    match line.split_once(' ') {
+        Some(("unreachable", node)) => bail!("the running node {node} was marked unreachable"),
+        Some(("refused", error)) => bail!("a node's report was refused: {error}"),
+        _ => Ok(()),
     }
 }
 
