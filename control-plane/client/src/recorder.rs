@@ -3,9 +3,10 @@
 //! Recording never waits: events go through a bounded queue to one task, which counts
 //! repeats of the same event, folds floods of similar ones, limits what one object may
 //! cause, and creates or patches `core/v1` Events. `kubectl describe` shows them.
+//! Repeats that wait together become one write. The Events of one object are created in order.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -14,11 +15,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use pintle_kube_types::Status;
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use super::{Client, Patch};
+use crate::kind::to_object;
 
 /// Events waiting to be written; more are dropped, as client-go does.
 const QUEUE: usize = 1000;
+/// Concurrent writes of a controller's recorder. A node's makes one at a time, since there may be thousands.
+const LANES: u8 = 32;
+const BATCH_PER_LANE: usize = 32;
 /// Distinct events remembered for counting.
 const REMEMBERED: usize = 4096;
 /// From this many similar events within [`SIMILAR_SECONDS`] on, they are folded into one.
@@ -115,16 +121,37 @@ impl EventRecorder {
 
 async fn write(client: Client, source: EventSource, mut drafts: mpsc::Receiver<Box<Draft>>) {
     let mut correlator = Correlator::default();
-    while let Some(draft) = drafts.recv().await {
-        let Some(step) = correlator.correlate(&source, *draft) else {
-            continue;
-        };
-        // Apart, so that a recorder with nothing to write is small.
-        Box::pin(write_one(&client, &mut correlator, step)).await;
+    let lanes = if source.host.is_some() { 1 } else { LANES };
+    loop {
+        let mut batch = Vec::new();
+        if drafts
+            .recv_many(&mut batch, usize::from(lanes) * BATCH_PER_LANE)
+            .await
+            == 0
+        {
+            return;
+        }
+        let mut writes = JoinSet::new();
+        for steps in correlator.plan(&source, batch.into_iter().map(|it| *it), lanes) {
+            let client = client.clone();
+            writes.spawn(async move {
+                let mut created = Vec::new();
+                for step in steps {
+                    created.extend(write_one(&client, step).await);
+                }
+                created
+            });
+        }
+        while let Some(created) = writes.join_next().await {
+            for (key, name) in created.into_iter().flatten() {
+                correlator.named(key, name);
+            }
+        }
     }
 }
 
-async fn write_one(client: &Client, correlator: &mut Correlator, step: Step) {
+/// Returns the key and name of the Event if it was created.
+async fn write_one(client: &Client, step: Step) -> Option<(Key, String)> {
     let name = step.event.metadata.name.clone().unwrap_or_default();
     if !name.is_empty() {
         let namespace = step.event.metadata.namespace.as_deref();
@@ -133,12 +160,12 @@ async fn write_one(client: &Client, correlator: &mut Correlator, step: Step) {
             "lastTimestamp": step.event.last_timestamp,
             "message": step.event.message,
         }));
-        match retried(|| client.patch::<Event>(namespace, &name, &patch, None)).await {
-            Ok(_) => return,
+        match retried(|| client.patch_raw::<Event>(namespace, &name, &patch, None)).await {
+            Ok(_) => return None,
             Err(status) if status.is_not_found() => {}
             Err(status) => {
                 tracing::warn!(%status, "failed to update an Event's count");
-                return;
+                return None;
             }
         }
     }
@@ -146,14 +173,20 @@ async fn write_one(client: &Client, correlator: &mut Correlator, step: Step) {
     let mut event = step.event;
     let time = step.time;
     event.metadata.name = Some(event_name(&event.involved_object, time));
-    if let Err(status) = retried(|| client.create(&event)).await
+    let namespace = event.metadata.namespace.as_deref();
+    let create = || async {
+        client
+            .create_raw::<Event>(namespace, to_object(&event)?)
+            .await
+    };
+    if let Err(status) = retried(create).await
         && !status.is_already_exists()
     {
         // The namespace of a deleted object goes before its last events do.
         tracing::debug!(%status, "failed to write an Event");
-        return;
+        return None;
     }
-    correlator.named(&step.key, event.metadata.name.unwrap_or_default());
+    Some((step.key, event.metadata.name?))
 }
 
 async fn retried<T, F: Future<Output = Result<T, Status>>>(
@@ -177,19 +210,13 @@ fn event_name(regarding: &ObjectReference, time: Timestamp) -> String {
     )
 }
 
-/// What makes two events the same.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Key {
-    object: String,
-    type_: String,
-    reason: String,
-    message: String,
-}
+/// A randomly keyed hash, kept in place of texts: every node's recorder remembers thousands.
+type Key = u64;
 
 #[derive(Debug)]
 struct Step {
     event: Event,
-    key: Arc<Key>,
+    key: Key,
     time: Timestamp,
 }
 
@@ -202,7 +229,7 @@ struct Seen {
 
 #[derive(Debug)]
 struct Similar {
-    messages: Vec<String>,
+    messages: Vec<Key>,
     last: Timestamp,
 }
 
@@ -215,14 +242,42 @@ struct Bucket {
 /// Decides, without I/O, what becomes of each event.
 #[derive(Debug, Default)]
 struct Correlator {
-    seen: HashMap<Arc<Key>, Seen>,
-    similar: HashMap<(String, String, String), Similar>,
-    buckets: HashMap<String, Bucket>,
+    hasher: RandomState,
+    seen: HashMap<Key, Seen>,
+    similar: HashMap<Key, Similar>,
+    buckets: HashMap<Key, Bucket>,
 }
 
 impl Correlator {
-    fn correlate(&mut self, source: &EventSource, draft: Draft) -> Option<Step> {
+    /// The writes for `drafts`, one for each Event, in at most `lanes` sequences that share no object.
+    fn plan(
+        &mut self,
+        source: &EventSource,
+        drafts: impl Iterator<Item = Draft>,
+        lanes: u8,
+    ) -> Vec<Vec<Step>> {
         self.forget();
+        let mut plan = BTreeMap::<u64, Vec<Step>>::new();
+        let mut positions = HashMap::new();
+        for draft in drafts {
+            let Some(step) = self.correlate(source, draft) else {
+                continue;
+            };
+            let object = self.hasher.hash_one(&step.event.involved_object.name);
+            let lane = plan.entry(object % u64::from(lanes)).or_default();
+            let position = *positions.entry(step.key).or_insert(lane.len());
+            if let Some(Step { event, .. }) = lane.get_mut(position) {
+                event.count = step.event.count;
+                event.last_timestamp = step.event.last_timestamp;
+                event.message = step.event.message;
+            } else {
+                lane.push(step);
+            }
+        }
+        plan.into_values().collect()
+    }
+
+    fn correlate(&mut self, source: &EventSource, draft: Draft) -> Option<Step> {
         let Draft {
             regarding,
             type_,
@@ -231,50 +286,39 @@ impl Correlator {
             annotations,
             time,
         } = draft;
-        let object = format!(
-            "{}/{}/{}/{}/{}",
+        let object = self.hasher.hash_one((
             regarding.kind.as_deref().unwrap_or_default(),
             regarding.namespace.as_deref().unwrap_or_default(),
             regarding.name.as_deref().unwrap_or_default(),
             regarding.uid.as_deref().unwrap_or_default(),
             regarding.field_path.as_deref().unwrap_or_default(),
-        );
-        let similar = self
-            .similar
-            .entry((object.clone(), type_.clone(), reason.clone()))
-            .or_insert_with(|| Similar {
-                messages: Vec::new(),
-                last: time,
-            });
+        ));
+        let topic = self.hasher.hash_one((object, &type_, &reason));
+        let exact = self.hasher.hash_one((topic, &message));
+        let similar = self.similar.entry(topic).or_insert_with(|| Similar {
+            messages: Vec::new(),
+            last: time,
+        });
         if time.as_second() - similar.last.as_second() > SIMILAR_SECONDS {
             similar.messages.clear();
         }
         similar.last = time;
-        if !similar.messages.contains(&message) && similar.messages.len() < SIMILAR {
-            similar.messages.push(message.clone());
+        if !similar.messages.contains(&exact) && similar.messages.len() < SIMILAR {
+            similar.messages.push(exact);
         }
         let folded = similar.messages.len() >= SIMILAR;
-        let key = Arc::new(Key {
-            object: object.clone(),
-            type_: type_.clone(),
-            reason: reason.clone(),
-            message: if folded {
-                String::new()
-            } else {
-                message.clone()
-            },
-        });
+        let key = if folded { topic } else { exact };
         if folded {
             message = format!("(combined from similar events): {message}");
         }
-        let seen = self.seen.entry(key.clone()).or_insert_with(|| Seen {
+        let seen = self.seen.entry(key).or_insert_with(|| Seen {
             name: String::new(),
             count: 0,
             first: time,
         });
         seen.count += 1;
         let (count, first, name) = (seen.count, seen.first, seen.name.clone());
-        if !self.allowed(format!("{object}/{type_}"), time) {
+        if !self.allowed(self.hasher.hash_one((object, &type_)), time) {
             return None;
         }
         let namespace = regarding
@@ -307,14 +351,14 @@ impl Correlator {
         })
     }
 
-    fn named(&mut self, key: &Key, name: String) {
-        if let Some(seen) = self.seen.get_mut(key) {
+    fn named(&mut self, key: Key, name: String) {
+        if let Some(seen) = self.seen.get_mut(&key) {
             seen.name = name;
         }
     }
 
     /// A token bucket per object and type, so that Normal events cannot crowd out a Warning.
-    fn allowed(&mut self, object: String, time: Timestamp) -> bool {
+    fn allowed(&mut self, object: Key, time: Timestamp) -> bool {
         let bucket = self.buckets.entry(object).or_insert(Bucket {
             tokens: BURST,
             last: time,
@@ -397,7 +441,7 @@ mod tests {
             .correlate(&kubelet(), draft("a", 1))
             .expect("kept");
         assert_eq!(first.event.count, Some(1));
-        correlator.named(&first.key, "web.1".to_owned());
+        correlator.named(first.key, "web.1".to_owned());
         let second = correlator
             .correlate(&kubelet(), draft("a", 9))
             .expect("kept");
@@ -438,5 +482,33 @@ mod tests {
                 .correlate(&kubelet(), draft("later", 302))
                 .is_some()
         );
+    }
+
+    #[test]
+    fn a_batch_leaves_the_same_events_with_fewer_writes() {
+        let run = |size: usize| {
+            let mut drafts = (0..120).map(|n| {
+                let mut draft = draft(&format!("m{}", n % 20), n);
+                draft.regarding.name = Some(format!("web-{}", n % 3));
+                draft
+            });
+            let (mut correlator, mut writes) = (Correlator::default(), 0);
+            let mut stored = BTreeMap::<_, Vec<Event>>::new();
+            for _ in 0..120 / size {
+                let plan = correlator.plan(&kubelet(), drafts.by_ref().take(size), LANES);
+                for Step { event, .. } in plan.into_iter().flatten() {
+                    let events = stored
+                        .entry(event.involved_object.name.clone())
+                        .or_default();
+                    events.retain(|it| it.first_timestamp != event.first_timestamp);
+                    events.push(event);
+                    writes += 1;
+                }
+            }
+            (stored, writes)
+        };
+        let (single, batched) = (run(1), run(120));
+        assert_eq!(single.0, batched.0);
+        assert_eq!((single.1, batched.1), (75, 30));
     }
 }
