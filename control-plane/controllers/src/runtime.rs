@@ -12,3 +12,4 @@ pub(crate) mod pod_control;
 pub(crate) mod pods;
 pub(crate) mod queue;
 pub(crate) mod replacement;
+pub(crate) mod selection;

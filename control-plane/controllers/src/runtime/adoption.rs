@@ -1,6 +1,5 @@
 //! Finds the dependents of a workload: adopts orphans that it selects and releases those it no longer does.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -119,22 +118,25 @@ pub(crate) async fn claim<K: Kind>(
     let uid = owner.reference.uid.as_str();
     // Orphans first: an adoption that reaches the cache between the two reads is then not missed.
     let mut found = dependents.by_index(ORPHANS, objects::namespace(owner.meta));
-    found.extend(dependents.by_owner(uid));
-    let candidates: BTreeMap<&str, &Arc<K>> = found
-        .iter()
-        .filter(|object| object.metadata().namespace == owner.meta.namespace)
-        .map(|object| (objects::name(object.metadata()), object))
-        .collect();
-    let mut claimed = Vec::new();
+    found.retain(|orphan| selects(orphan) == Some(true));
+    let mut candidates = dependents.by_owner(uid);
+    candidates.retain(|object| object.metadata().namespace == owner.meta.namespace);
+    if !found.is_empty() {
+        // The sort is stable, so the later read of an object wins.
+        candidates.extend(found);
+        candidates.sort_by(|a, b| a.metadata().name.cmp(&b.metadata().name));
+        candidates.dedup_by(|a, b| a.metadata().name == b.metadata().name);
+    }
+    let mut claimed = Vec::with_capacity(candidates.len());
     let mut checked = false;
-    for (name, object) in candidates {
+    for object in candidates {
         let meta = object.metadata();
-        let Some(selected) = selects(object) else {
+        let Some(selected) = selects(&object) else {
             continue;
         };
         let (mut patch, finalizers) = match owner::claim(meta, uid, owner.is_deleting(), selected) {
             Claim::Keep => {
-                claimed.push(Arc::clone(object));
+                claimed.push(object);
                 continue;
             }
             Claim::Ignore => continue,
@@ -158,7 +160,7 @@ pub(crate) async fn claim<K: Kind>(
         }
         let patch = Patch::Strategic(patch);
         match client
-            .patch::<K>(meta.namespace.as_deref(), name, &patch, None)
+            .patch::<K>(meta.namespace.as_deref(), objects::name(meta), &patch, None)
             .await
         {
             Ok(adopted) if selected => claimed.push(Arc::new(adopted)),

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, DeleteParams, EventRecorder, Informer, Kind, object_key};
-use pintle_kube_types::Status;
+use pintle_client::{Client, DeleteParams, EventRecorder, Informer, Kind, object_key, to_object};
+use pintle_kube_types::{Object, Status};
+use serde::Deserialize;
 
 use super::adoption::{self, Owner};
 use super::expectations::{Expectations, Seen};
@@ -14,8 +16,24 @@ use super::harness::{Host, ReconcileError, is_namespace_terminating};
 use super::queue::WorkQueue;
 use super::{objects, pods};
 
-/// The most pods that one sync creates or deletes.
+/// The most pods that one sync creates or deletes, unless a large ReplicaSet grows.
 pub(crate) const BURST: usize = 500;
+/// The creations in flight for one workload: enough to fill the store's batches.
+const MAX_IN_FLIGHT: usize = 128;
+
+/// What is read of a pod that was just created.
+#[derive(Deserialize)]
+struct Created {
+    metadata: Identity,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Identity {
+    name: String,
+    uid: String,
+    resource_version: String,
+}
 
 /// One controller's access to pods.
 pub(crate) struct PodControl {
@@ -90,36 +108,44 @@ impl PodControl {
         adoption::claim(&self.client, &self.pods, owner, selects, finalizer).await
     }
 
-    /// Creates pods in batches of 1, 2, 4 and so on, and stops after a batch with a failure, so that an
-    /// exhausted quota costs one request. A terminating namespace is not an error.
-    pub(crate) async fn create(&self, owner: &Owner<'_>, mut pods: &[Pod]) -> Result<(), Status> {
-        let mut size = 1;
-        while !pods.is_empty() {
-            let (batch, rest) = pods.split_at(pods.len().min(size));
-            let results = join_all(batch.iter().map(|pod| self.create_one(owner, pod))).await;
-            match results.into_iter().find_map(Result::err) {
-                Some(error) if is_namespace_terminating(&error) => break,
-                Some(error) => return Err(error),
-                None => (pods, size) = (rest, size * 2),
-            }
-        }
-        Ok(())
+    /// Creates pods with a [slow start](slow_start).
+    pub(crate) async fn create(&self, owner: &Owner<'_>, pods: &[Pod]) -> Result<(), Status> {
+        slow_start(pods.len(), |index| async move {
+            let pod = &pods[index];
+            self.create_one(owner, objects::name(&pod.metadata), to_object(pod)?)
+                .await
+        })
+        .await
     }
 
-    async fn create_one(&self, owner: &Owner<'_>, pod: &Pod) -> Result<(), Status> {
-        let created = self.client.create(pod).await.inspect_err(|error| {
+    /// The same for `count` copies of a pod with a `generateName`.
+    pub(crate) async fn create_copies(
+        &self,
+        owner: &Owner<'_>,
+        pod: &Pod,
+        count: usize,
+    ) -> Result<(), Status> {
+        let pod = to_object(pod)?;
+        slow_start(count, |_| self.create_one(owner, "", pod.clone())).await
+    }
+
+    async fn create_one(&self, owner: &Owner<'_>, name: &str, pod: Object) -> Result<(), Status> {
+        let created = self
+            .client
+            .create_raw::<Pod>(owner.meta.namespace.as_deref(), pod);
+        let json = created.await.inspect_err(|error| {
             if !is_namespace_terminating(error) {
-                self.record(owner, Verb::Create, pod, Some(error));
+                self.record(owner, Verb::Create, name, Some(error));
             }
         })?;
-        let meta = &created.metadata;
+        let Created { metadata } = serde_json::from_slice(&json).map_err(Status::internal_error)?;
         self.expectations.created(
             &owner.key,
-            object_key(meta),
-            objects::uid(meta).to_owned(),
-            objects::revision(meta),
+            objects::sibling(owner.meta, &metadata.name),
+            metadata.uid,
+            metadata.resource_version.parse().unwrap_or(0),
         );
-        self.record(owner, Verb::Create, &created, None);
+        self.record(owner, Verb::Create, &metadata.name, None);
         Ok(())
     }
 
@@ -140,11 +166,11 @@ impl PodControl {
             .delete::<Pod>(meta.namespace.as_deref(), objects::name(meta), &params)
             .await
         {
-            Ok(()) => self.record(owner, Verb::Delete, pod, None),
+            Ok(()) => self.record(owner, Verb::Delete, objects::name(meta), None),
             // Gone, or replaced by another pod of that name.
             Err(error) if error.is_not_found() || error.is_conflict() => return Ok(()),
             Err(error) => {
-                self.record(owner, Verb::Delete, pod, Some(&error));
+                self.record(owner, Verb::Delete, objects::name(meta), Some(&error));
                 return Err(error);
             }
         }
@@ -153,8 +179,8 @@ impl PodControl {
         Ok(())
     }
 
-    fn record(&self, owner: &Owner<'_>, verb: Verb, pod: &Pod, error: Option<&Status>) {
-        let (name, set) = (objects::name(&pod.metadata), &owner.reference.name);
+    fn record(&self, owner: &Owner<'_>, verb: Verb, name: &str, error: Option<&Status>) {
+        let set = &owner.reference.name;
         let message = match (owner.reference.kind.as_str(), verb, error) {
             ("StatefulSet", _, None) => {
                 format!("{verb:?} Pod {name} in StatefulSet {set} successful")
@@ -175,6 +201,30 @@ impl PodControl {
     }
 }
 
+/// Runs `count` creations in order: one at first, and one more at a time with each success. None starts after a
+/// failure, so an exhausted quota costs one request. A terminating namespace is not an error.
+async fn slow_start<F: Future<Output = Result<(), Status>>>(
+    count: usize,
+    create: impl Fn(usize) -> F,
+) -> Result<(), Status> {
+    let mut running = FuturesUnordered::new();
+    let (mut started, mut window, mut failure) = (0, 1, None);
+    loop {
+        while failure.is_none() && started < count && running.len() < window {
+            running.push(create(started));
+            started += 1;
+        }
+        match running.next().await {
+            Some(Ok(())) => window = MAX_IN_FLIGHT.min(window + 1),
+            Some(Err(error)) => failure = failure.or(Some(error)),
+            None => break,
+        }
+    }
+    failure
+        .filter(|error| !is_namespace_terminating(error))
+        .map_or(Ok(()), Err)
+}
+
 /// A pod of `template` that `owner` controls, with a `generateName`.
 pub(crate) fn new_pod(owner: &Owner<'_>, template: &PodTemplateSpec) -> Pod {
     let meta = template.metadata.clone().unwrap_or_default();
@@ -190,5 +240,34 @@ pub(crate) fn new_pod(owner: &Owner<'_>, template: &PodTemplateSpec) -> Pod {
         },
         spec: template.spec.clone(),
         status: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_start_is_bounded_and_finishes_what_it_began() {
+        for (quota, requests, width) in [(0, 1, 1), (7, 15, 8), (500, 500, MAX_IN_FLIGHT)] {
+            let [started, ended, widest] = &[const { Cell::new(0_usize) }; 3];
+            let create = |index| {
+                assert_eq!(started.replace(index + 1), index);
+                widest.set(widest.get().max(started.get() - ended.get()));
+                async move {
+                    ended.set(ended.get() + 1);
+                    (index < quota)
+                        .then_some(())
+                        .ok_or(Status::bad_request("quota"))
+                }
+            };
+            assert_eq!(slow_start(500, create).await.is_ok(), quota == 500);
+            assert_eq!(
+                [started, ended, widest].map(Cell::get),
+                [requests, requests, width]
+            );
+        }
     }
 }

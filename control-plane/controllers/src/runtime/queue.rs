@@ -20,12 +20,19 @@ use tokio::time::Instant;
 const RETRY: Backoff = Backoff::from_millis(5, 15_000);
 /// Keys that are retried together wait this long for each of them, which bounds the rate of retries.
 const PAUSE_PER_RETRY: Duration = Duration::from_millis(20);
+/// About ten times what a sync spends on each object that it reads.
+const PAUSE_PER_OBJECT: Duration = Duration::from_micros(20);
+/// The resolution of timers.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 struct State<K> {
     ready: VecDeque<K>,
     /// When each key was added.
     dirty: HashMap<K, Instant>,
     processing: HashSet<K>,
+    /// See [`WorkQueue::pace`].
+    pauses: HashMap<K, Duration>,
     failures: HashMap<K, u32>,
     /// Earliest wake-up per waiting key; the heap may hold outdated entries, this map does not.
     waiting: HashMap<K, Instant>,
@@ -111,13 +118,14 @@ impl<K> Clone for WorkQueue<K> {
     }
 }
 
-impl<K: Clone + Eq + Hash> WorkQueue<K> {
+impl<K: Clone + Eq + Hash + Send + 'static> WorkQueue<K> {
     pub(crate) fn new() -> Self {
         Self {
             state: Arc::new(Mutex::new(State {
                 ready: VecDeque::new(),
                 dirty: HashMap::new(),
                 processing: HashSet::new(),
+                pauses: HashMap::new(),
                 failures: HashMap::new(),
                 waiting: HashMap::new(),
                 timers: BinaryHeap::new(),
@@ -227,10 +235,30 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         }
     }
 
+    /// Called during the work on a key: delays its next turn in proportion to the `objects` that this one read.
+    /// Otherwise n pods that change one after another cost n syncs of n pods.
+    pub(crate) fn pace(&self, key: impl Into<K>, objects: usize) {
+        let pause = PAUSE_PER_OBJECT * u32::try_from(objects).unwrap_or(u32::MAX);
+        if pause >= MIN_PAUSE {
+            self.state
+                .lock()
+                .pauses
+                .insert(key.into(), pause.min(MAX_PAUSE));
+        }
+    }
+
     /// Ends the work on a key; if it was added meanwhile it becomes ready again.
     pub(crate) fn done(&self, key: &K) {
         let wake = {
             let mut state = self.state.lock();
+            if let Some((key, pause)) = state.pauses.remove_entry(key) {
+                let queue = self.clone();
+                tokio::spawn(async move {
+                    tokio::time::sleep(pause).await;
+                    queue.done(&key);
+                });
+                return;
+            }
             state.processing.remove(key);
             let again = state.dirty.contains_key(key);
             if again {
@@ -395,5 +423,24 @@ mod tests {
         let mut got = [got.0.unwrap_or(0), got.1.unwrap_or(0), got.2.unwrap_or(0)];
         got.sort_unstable();
         assert_eq!(got, [1, 2, 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paced_key_is_neither_lost_nor_starved_and_delays_no_other() {
+        let queue: WorkQueue<&str> = WorkQueue::new();
+        let mut syncs = HashMap::<_, u32>::new();
+        for _ in 0..100 {
+            queue.add("large");
+            queue.add("small");
+            while queue.len() > 0 {
+                let key = queue.get().await.unwrap();
+                *syncs.entry(key).or_default() += 1;
+                queue.pace(key, if key == "large" { 4750 } else { 10 });
+                queue.done(&key);
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!((syncs["large"], syncs["small"]), (10, 100));
+        assert_eq!(queue.len(), 1);
     }
 }

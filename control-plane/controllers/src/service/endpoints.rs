@@ -32,6 +32,7 @@ pub(crate) struct EndpointsController {
     pods: Informer<Pod>,
     endpoints: Informer<Endpoints>,
     recorder: EventRecorder,
+    queue: WorkQueue,
 }
 
 impl EndpointsController {
@@ -43,6 +44,7 @@ impl EndpointsController {
             services: client.informer(),
             pods: client.informer(),
             endpoints: client.informer(),
+            queue: queue.clone(),
             recorder: host.recorder(NAME, NAME),
             client,
         });
@@ -87,12 +89,8 @@ impl EndpointsController {
         let Some(wanted) = membership::pod_selector(&service) else {
             return Ok(());
         };
-        let members: Vec<Arc<Pod>> = self
-            .pods
-            .list_namespace(objects::namespace(&service.metadata))
-            .into_iter()
-            .filter(|pod| selector::contains_all(wanted, pod.metadata.labels.as_ref()))
-            .collect();
+        let members = membership::members(&self.pods, &service, wanted);
+        self.queue.pace(key, members.len());
         let (subsets, truncated) = truncate(subsets(&service, &members));
         let mut next = current.as_deref().cloned().unwrap_or_else(|| Endpoints {
             metadata: ObjectMeta {

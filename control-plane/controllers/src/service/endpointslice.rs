@@ -194,13 +194,8 @@ impl EndpointSlices {
         if !up_to_date {
             return Err(ReconcileError::Stale);
         }
-        let namespace = objects::namespace(&service.metadata);
-        let members: Vec<Arc<Pod>> = self
-            .pods
-            .list_namespace(namespace)
-            .into_iter()
-            .filter(|pod| selector::contains_all(wanted, pod.metadata.labels.as_ref()))
-            .collect();
+        let members = membership::members(&self.pods, &service, wanted);
+        self.queue.pace(key, members.len());
         let slice_keys: Vec<String> = self
             .index
             .lock()

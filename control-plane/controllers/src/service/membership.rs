@@ -2,12 +2,14 @@
 //! takes part in a Service, and what number a port name stands for. Pure.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_client::{Informer, object_key};
 use pintle_kube_types::selector;
 
+use crate::runtime::selection::{self, Selecting};
 use crate::runtime::{objects, pods};
 
 /// Set on slices and endpoints of a Service without a cluster address.
@@ -42,6 +44,23 @@ pub(crate) fn pod_selector(service: &Service) -> Option<&selector::Labels> {
         .filter(|selector| !selector.is_empty())
 }
 
+impl Selecting for Service {
+    fn required_labels(&self) -> Option<&selector::Labels> {
+        pod_selector(self)
+    }
+}
+
+/// The pods that a Service's selector matches, in the order of names.
+pub(crate) fn members(
+    pods: &Informer<Pod>,
+    service: &Service,
+    wanted: &selector::Labels,
+) -> Vec<Arc<Pod>> {
+    let mut members = selection::pods(pods, objects::namespace(&service.metadata), wanted);
+    members.retain(|pod| selector::contains_all(wanted, pod.metadata.labels.as_ref()));
+    members
+}
+
 /// The keys of the Services that must be looked at again because a pod changed.
 pub(crate) fn concerned(
     services: &Informer<Service>,
@@ -70,15 +89,12 @@ pub(crate) fn concerned(
         }
         _ => false,
     };
-    for service in services.list_namespace(objects::namespace(&pod.metadata)) {
-        let Some(wanted) = pod_selector(&service) else {
-            continue;
-        };
-        let now = selector::contains_all(wanted, pod.metadata.labels.as_ref());
-        let before = relabelled
-            && old.is_some_and(|old| selector::contains_all(wanted, old.metadata.labels.as_ref()));
-        if now || before {
-            keys.insert(object_key(&service.metadata));
+    for pod in old.filter(|_| relabelled).into_iter().chain([pod]) {
+        let labels = pod.metadata.labels.as_ref();
+        for service in selection::selecting(services, &pod.metadata) {
+            if pod_selector(&service).is_some_and(|wanted| selector::contains_all(wanted, labels)) {
+                keys.insert(object_key(&service.metadata));
+            }
         }
     }
     keys

@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pintle_client::{
     Client, EventRecorder, Informer, InformerEvent, from_object, object_key, to_object,
 };
+use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{GroupVersionResource, LabelSelector, Status};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -32,6 +33,7 @@ use self::selectors::Selectors;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::Host;
 use crate::runtime::objects;
+use crate::runtime::selection;
 
 mod behavior;
 mod metrics;
@@ -239,7 +241,14 @@ impl Autoscalers {
     }
 
     fn selected(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<Pod>> {
-        let mut pods = self.pods.list_namespace(namespace);
+        let required = selector
+            .requirements()
+            .iter()
+            .filter_map(|it| match &it.operator {
+                Operator::In(values) if values.len() == 1 => Some((&it.key, values.first()?)),
+                _ => None,
+            });
+        let mut pods = selection::pods(&self.pods, namespace, required);
         pods.retain(|pod| selector.matches_labels(pod.metadata.labels.as_ref()));
         pods
     }

@@ -24,6 +24,7 @@ use serde_json::json;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
+use crate::runtime::selection::{self, Selecting};
 use crate::runtime::{changes, objects, owner, pods};
 
 mod figures;
@@ -64,6 +65,12 @@ enum FiguresError {
     NotScalable { resource: String },
     #[error(transparent)]
     Read(Status),
+}
+
+impl Selecting for PodDisruptionBudget {
+    fn required_labels(&self) -> Option<&BTreeMap<String, String>> {
+        self.spec.as_ref()?.selector.as_ref()?.match_labels.as_ref()
+    }
 }
 
 impl Disruption {
@@ -178,9 +185,7 @@ impl Disruption {
     }
 
     fn budgets_of(&self, pod: &Pod) -> Vec<Arc<PodDisruptionBudget>> {
-        let mut budgets = self
-            .budgets
-            .list_namespace(objects::namespace(&pod.metadata));
+        let mut budgets = selection::selecting(&self.budgets, &pod.metadata);
         budgets.retain(|budget| figures::covers(budget, pod));
         budgets
     }
@@ -189,13 +194,13 @@ impl Disruption {
     /// none.
     async fn scales(&self, covered: &[Arc<Pod>]) -> Result<(i32, Vec<String>), FiguresError> {
         let mut scales: BTreeMap<String, i32> = BTreeMap::new();
-        let mut unmanaged = Vec::new();
+        let (mut unmanaged, mut owners) = (Vec::new(), HashSet::new());
         for pod in covered {
             let Some(owner) = owner::controller_of(&pod.metadata) else {
                 unmanaged.push(objects::name(&pod.metadata).to_owned());
                 continue;
             };
-            if scales.contains_key(&owner.uid) {
+            if scales.contains_key(&owner.uid) || !owners.insert(&owner.uid) {
                 continue;
             }
             let namespace = objects::namespace(&pod.metadata);
@@ -216,9 +221,10 @@ impl Disruption {
         budget: &PodDisruptionBudget,
         now: Timestamp,
     ) -> Result<(Figures, Option<Duration>), FiguresError> {
-        let mut covered = self
-            .pods
-            .list_namespace(objects::namespace(&budget.metadata));
+        let required = budget.required_labels().into_iter().flatten();
+        let mut covered =
+            selection::pods(&self.pods, objects::namespace(&budget.metadata), required);
+        self.queue.pace(object_key(&budget.metadata), covered.len());
         covered.retain(|pod| figures::covers(budget, pod));
         let about = |type_: &str, reason: &str, message: String| {
             // Once per change of the wish, not once per look.

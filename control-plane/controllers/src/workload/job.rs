@@ -11,7 +11,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec};
@@ -21,7 +20,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams};
 use pintle_kube_types::{LabelSelector, Status, selector};
-use tokio::time::Instant;
 
 use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;
@@ -43,8 +41,8 @@ pub(crate) mod ttl;
 use gang_quota::{Decision, GangQuota, Sample};
 
 const NAME: &str = "job-controller";
-/// A sync reads all pods of its Job. Pausing in proportion batches the events of a large Job.
-const PAUSE_PER_POD: Duration = Duration::from_micros(100);
+/// How many objects a pod counts as when syncs are paced.
+const POD_WEIGHT: usize = 5;
 
 /// The controller; see the module documentation.
 pub(crate) struct Jobs {
@@ -65,7 +63,6 @@ struct Progress {
     verified: bool,
     /// The revision of our last change to a pod's finalizer.
     revision: u64,
-    paused_until: Option<Instant>,
     backoff: backoff::Backoff,
     sample: Option<Sample>,
 }
@@ -97,13 +94,6 @@ impl Jobs {
         cached: &Job,
         progress: &mut Progress,
     ) -> Result<(), ReconcileError> {
-        if let Some(pause) = progress
-            .paused_until
-            .and_then(|end| end.checked_duration_since(Instant::now()))
-        {
-            self.queue.add_after(key.to_owned(), pause);
-            return Ok(());
-        }
         if !self.control.satisfied(key) || self.control.pods.resource_version() < progress.revision
         {
             return Err(ReconcileError::Stale);
@@ -127,8 +117,7 @@ impl Jobs {
             .await?;
         let revisions = pods.iter().map(|pod| objects::revision(&pod.metadata));
         progress.revision = revisions.fold(progress.revision, u64::max);
-        let pause = PAUSE_PER_POD * tally::count(pods.iter()).unsigned_abs();
-        progress.paused_until = Some(Instant::now() + pause.min(Duration::from_secs(1)));
+        self.queue.pace(key, POD_WEIGHT * pods.len());
 
         let mut plan = plan::plan(&job, spec, &pods, progress.backoff, self.clock.now());
         gang::join(&job, &pods, &mut plan.create);

@@ -63,24 +63,41 @@ impl<K: Replicated> Replicas<K> {
         let Some(spec) = &rs.spec else {
             return Ok(());
         };
-        let may_act = self.control.satisfied(&owner.key) && !owner.is_deleting();
+        if !self.control.satisfied(&owner.key) {
+            // The counts would be outdated, and a pod event follows.
+            return Ok(());
+        }
         let selects = |pod: &Pod| (!pods::is_terminal(pod)).then(|| object.selects(&pod.metadata));
         let claimed = self.control.claim(&owner, &selects, None).await?;
         let (active, terminating): (Vec<_>, Vec<_>) =
             claimed.into_iter().partition(|pod| pods::is_active(pod));
         let wanted = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or(0);
         let creating = active.len() < wanted;
-        let count = active.len().abs_diff(wanted).min(BURST);
-        let result = if !may_act || count == 0 {
+        // Each sync reads all pods, so a large set grows by a share of its size.
+        let burst = if creating {
+            BURST.max(active.len() / 8)
+        } else {
+            BURST
+        };
+        let count = if owner.is_deleting() {
+            0
+        } else {
+            active.len().abs_diff(wanted).min(burst)
+        };
+        let result = if count == 0 {
             Ok(())
         } else if creating {
-            let new = vec![new_pod(&owner, &spec.template.clone().unwrap_or_default()); count];
-            self.control.create(&owner, &new).await
+            let pod = new_pod(&owner, &spec.template.clone().unwrap_or_default());
+            self.control.create_copies(&owner, &pod, count).await
         } else {
             let related = self.related_pods(owner.meta);
             let victims = ranking::victims(&active, &related, count, self.clock.now());
             self.control.delete(&owner, &victims).await
         };
+        if count < burst || result.is_err() {
+            self.queue
+                .pace(&owner.key, active.len() + terminating.len());
+        }
         let failure = result.as_ref().err().map(|error| Failure {
             creating,
             message: error.to_string(),

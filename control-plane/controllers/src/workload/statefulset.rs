@@ -112,6 +112,7 @@ impl StatefulSets {
             Some(named && selects(set, &pod.metadata))
         };
         let claimed = self.control.claim(&owner, &is_member, None).await?;
+        self.queue.pace(&owner.key, claimed.len());
         let mut status = set.status.clone().unwrap_or_default();
         let revisions = if owner.is_deleting() {
             None

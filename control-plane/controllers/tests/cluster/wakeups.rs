@@ -97,3 +97,36 @@ async fn a_namespace_waits_for_a_finalizer_but_not_for_the_retries_of_a_job() {
     .await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paced_workload_follows_each_change_and_records_its_events() {
+    let cluster = Cluster::start().await;
+    let mut pod = template("db:1");
+    pod["spec"]["schedulerName"] = "other".into();
+    let metadata = json!({"name": "x", "namespace": "default"});
+    let set = json!({"metadata": metadata, "spec": {"replicas": 0, "template": pod}});
+    cluster.create::<ReplicationController>(set).await;
+    for replicas in [80, 60, 61] {
+        let patch = json!({"spec": {"replicas": replicas}});
+        cluster.patch::<ReplicationController>("x", patch).await;
+        let reported = || {
+            Some(
+                cluster
+                    .get::<ReplicationController>("default/x")?
+                    .status
+                    .as_ref()?
+                    .replicas,
+            )
+        };
+        let counted = || i32::try_from(cluster.all::<Pod>().len()).ok();
+        cluster
+            .until("the replicas", || {
+                [reported(), counted()] == [Some(replicas); 2]
+            })
+            .await;
+    }
+    let is_combined = || cluster.all::<Event>().iter().any(|it| it.count == Some(16));
+    cluster.until("the combined Event", is_combined).await;
+    assert_eq!(cluster.messages("SuccessfulCreate").len(), 10);
+    cluster.stop().await;
+}
