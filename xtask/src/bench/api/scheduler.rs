@@ -17,7 +17,7 @@ use super::server::Server;
 use super::{figure, pair};
 use crate::bench::figure::in_rounds;
 use crate::bench::http::{Connection, JSON, Request};
-use crate::bench::memory::peak_rss_mib;
+use crate::bench::memory::{anonymous_mib, peak_rss_mib};
 use crate::bench::place::Place;
 use crate::bench::{Figure, report};
 use crate::command::output;
@@ -26,6 +26,8 @@ use crate::{peers, setup};
 const HOST: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
 const PODS_PER_NODE: usize = 5;
+/// The load of both sides in the comparison with the peer, which binds 25 to 60 pods a second.
+const COMPARED_PODS_PER_NODE: usize = 1;
 const GANG: usize = 100;
 const IDLE_WINDOW: Duration = Duration::from_millis(1500);
 /// A server that uses more cores than this is still working on its new Nodes.
@@ -46,7 +48,7 @@ pub(super) enum Part {
     Templates,
     /// Gangs of 100 against the same Deployments without gangs; Pintle only
     Gangs,
-    /// 5 000 nodes and 50 000 pods of 500 templates; Pintle only
+    /// 5 000 nodes and 50 000 pods of 500 templates; Pintle only, and one round unless it is named
     Large,
 }
 
@@ -86,14 +88,17 @@ pub(super) struct Measured {
 
 impl Load {
     pub(super) fn new(part: Part, nodes: usize) -> Self {
-        let pods = nodes * PODS_PER_NODE;
+        Self::of_pods(part, nodes * PODS_PER_NODE)
+    }
+
+    fn of_pods(part: Part, pods: usize) -> Self {
         let (name, deployments, pods) = match part {
             Part::Plain => ("plain", 1, pods),
             Part::Spread => ("spread", 1, pods),
             Part::AntiAffinity => ("anti-affinity", 10, pods),
             Part::Templates => ("templates", pods / 10, pods),
             Part::Gangs => ("gangs", pods / GANG, pods / GANG * GANG),
-            Part::Large => ("large", nodes / 10, nodes * 10),
+            Part::Large => ("large", pods / 100, pods),
         };
         Self {
             name,
@@ -101,6 +106,10 @@ impl Load {
             deployments,
             replicas: pods / deployments,
         }
+    }
+
+    fn pods(&self) -> usize {
+        self.deployments * self.replicas
     }
 
     fn deployment(&self, index: usize) -> Request {
@@ -164,7 +173,7 @@ impl Load {
     }
 
     pub(super) fn measure(&self, server: &Server<'_>) -> Result<Measured> {
-        let pods = self.deployments * self.replicas;
+        let pods = self.pods();
         let mut connections = connect(server)?;
         let indexes = || 0..self.deployments;
         let first: Vec<_> = indexes().filter_map(|it| self.prerequisite(it)).collect();
@@ -292,46 +301,99 @@ struct Results {
     ours: Vec<Measured>,
     peer: Vec<Measured>,
     peak_mib: f64,
+    /// The growth of Pintle's anonymous memory over all loads.
+    kib_per_pod: f64,
 }
 
 impl Bench<'_> {
-    /// Runs the loads on a new Pintle, and then the first `compared` of them on a new peer.
-    fn run(&self, nodes: usize, loads: &[Load], compared: usize) -> Result<Results> {
+    /// Runs the loads on a new Pintle, and then on a new peer if they are `compared`.
+    fn run(&self, nodes: usize, loads: &[Load], compared: bool) -> Result<Results> {
         let mut place = Place::make(self.workspace, "scheduler", &self.pintle, &self.kubectl)?;
         // The Nodes send no heartbeats.
         place.config += "nodeMonitorGracePeriod: 1h\n";
         let mut process = place.start_server()?;
-        let measure = |mut server: Server<'_>, loads: &[Load]| -> Result<Vec<Measured>> {
-            add_nodes(&server, nodes)?;
-            await_idle(&mut server)?;
+        let prepare = |server: &mut Server<'_>| {
+            add_nodes(server, nodes)?;
+            await_idle(server)
+        };
+        let measure = |server: &Server<'_>| -> Result<Vec<Measured>> {
             let measure = |load: &Load| {
-                let it = load.measure(&server)?;
+                let it = load.measure(server)?;
                 println!(
-                    "{:<8} {:<14} {nodes:>6} {:>8.2} {:>8.0} {:>11.3}",
-                    server.name, load.name, it.seconds, it.pods_per_second, it.cpu_ms
+                    "{:<8} {:<14} {nodes:>6} {:>6} {:>8.2} {:>8.0} {:>11.3}",
+                    server.name,
+                    load.name,
+                    load.pods(),
+                    it.seconds,
+                    it.pods_per_second,
+                    it.cpu_ms
                 );
                 Ok(it)
             };
             loads.iter().map(measure).collect()
         };
         let results = || {
-            let ours = measure(Server::pintle(&place, &self.kubectl)?, loads)?;
+            let mut server = Server::pintle(&place, &self.kubectl)?;
+            prepare(&mut server)?;
+            let before = anonymous_mib(process.id())?;
+            let ours = measure(&server)?;
+            let pods: usize = loads.iter().map(Load::pods).sum();
+            let kib_per_pod = (anonymous_mib(process.id())? - before) * 1024.0 / pods as f64;
             let peak_mib = peak_rss_mib(process.id())?;
             let mut peer = Vec::new();
-            if let Some((etcd, apiserver)) = self.peer.as_ref().filter(|_| compared > 0) {
+            if let Some((etcd, apiserver)) = self.peer.as_ref().filter(|_| compared) {
                 let mut server = Server::peer(&place, &self.kubectl, etcd, apiserver)?;
                 server.start_controllers(apiserver)?;
-                peer = measure(server, &loads[..compared])?;
+                prepare(&mut server)?;
+                peer = measure(&server)?;
             }
             anyhow::Ok(Results {
                 ours,
                 peer,
                 peak_mib,
+                kib_per_pod,
             })
         };
         let results = results();
         let removed = place.remove(&mut process);
         results.and_then(|results| removed.map(|()| results))
+    }
+
+    /// Pintle alone, at `nodes` and at a tenth of them.
+    fn scaling(&self, nodes: usize, parts: &[Part]) -> Result<Vec<Figure>> {
+        let loads = |nodes| -> Vec<_> { parts.iter().map(|it| Load::new(*it, nodes)).collect() };
+        let small = self.run(nodes / 10, &loads(nodes / 10), false)?;
+        let full = self.run(nodes, &loads(nodes), false)?;
+        let mut figures = Vec::new();
+        for ((load, ours), small) in loads(nodes).iter().zip(&full.ours).zip(&small.ours) {
+            let name = format!("{}: CPU per pod", load.name);
+            let cpu = [
+                ("all nodes", vec![ours.cpu_ms]),
+                ("a tenth", vec![small.cpu_ms]),
+            ];
+            figures.push(figure(load.name, "pods/s", ours.pods_per_second, None));
+            figures.extend(Figure::compared(&name, "ms", cpu, [None, Some(MAX_GROWTH)]));
+        }
+        figures.push(figure(
+            "added memory per pod",
+            "KiB",
+            full.kib_per_pod,
+            None,
+        ));
+        Ok(figures)
+    }
+
+    fn against_peer(&self, nodes: usize, parts: &[Part]) -> Result<Vec<Figure>> {
+        let pods = nodes * COMPARED_PODS_PER_NODE;
+        let loads: Vec<_> = parts.iter().map(|it| Load::of_pods(*it, pods)).collect();
+        let results = self.run(nodes, &loads, true)?;
+        let mut figures = Vec::new();
+        for ((load, ours), peer) in loads.iter().zip(&results.ours).zip(&results.peer) {
+            let aim = matches!(load.part, Part::Plain | Part::Templates).then_some(0.1);
+            let name = format!("{}, {} pods", load.name, load.pods());
+            figures.extend(time_and_cpu(&name, [("Pintle", ours), ("peer", peer)], aim));
+        }
+        Ok(figures)
     }
 }
 
@@ -363,38 +425,14 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         bench.peer = Some((etcd, apiserver));
     }
     let nodes = usize::from(options.nodes);
-    let figures = in_rounds(options.rounds, |_| {
-        println!("\nserver   load            nodes  seconds   pods/s  CPU ms/pod");
+    let figures = in_rounds(options.rounds, |round| {
+        println!("\nserver   load            nodes   pods  seconds   pods/s  CPU ms/pod");
         let mut figures = Vec::new();
         if !compared.is_empty() {
-            let loads =
-                |nodes| -> Vec<_> { compared.iter().map(|it| Load::new(*it, nodes)).collect() };
-            let small = bench.run(nodes / 10, &loads(nodes / 10), 0)?;
-            let full = bench.run(nodes, &loads(nodes), compared.len())?;
-            for (at, load) in loads(nodes).iter().enumerate() {
-                let (name, ours) = (load.name, &full.ours[at]);
-                let cpu = [
-                    ("all nodes", vec![ours.cpu_ms]),
-                    ("a tenth", vec![small.ours[at].cpu_ms]),
-                ];
-                figures.push(figure(name, "pods/s", ours.pods_per_second, None));
-                figures.extend(Figure::compared(
-                    &format!("{name}: CPU per pod"),
-                    "ms",
-                    cpu,
-                    [None, Some(MAX_GROWTH)],
-                ));
-                if let Some(peer) = full.peer.get(at) {
-                    let aim = matches!(load.part, Part::Plain | Part::Templates).then_some(0.1);
-                    figures.push(figure(
-                        &format!("{name}, peer"),
-                        "pods/s",
-                        peer.pods_per_second,
-                        None,
-                    ));
-                    figures.extend(time_and_cpu(name, [("Pintle", ours), ("peer", peer)], aim));
-                }
-            }
+            figures.extend(bench.scaling(nodes, &compared)?);
+        }
+        if bench.peer.is_some() {
+            figures.extend(bench.against_peer(nodes, &compared)?);
         }
         if gangs {
             let gangs = Load::new(Part::Gangs, nodes);
@@ -403,20 +441,30 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
                 part: Part::Plain,
                 ..gangs
             };
-            let ours = bench.run(nodes, &[plain, gangs], 0)?.ours;
+            let ours = bench.run(nodes, &[plain, gangs], false)?.ours;
             figures.extend(time_and_cpu(
                 "gangs",
                 [("with", &ours[1]), ("without", &ours[0])],
                 Some(1.25),
             ));
         }
-        if large {
-            let results = bench.run(nodes * 5, &[Load::new(Part::Large, nodes * 5)], 0)?;
+        // Last, because the figures of rounds are matched by position.
+        if large && (round == 0 || !options.parts.is_empty()) {
+            let pods = nodes * 50;
+            let results = bench.run(nodes * 5, &[Load::of_pods(Part::Large, pods)], false)?;
+            let share = results.peak_mib * 1024.0 / pods as f64;
             let (ours, peak) = (&results.ours[0], results.peak_mib);
             figures.extend([
                 figure("large: until all are bound", "s", ours.seconds, Some(60.0)),
                 figure("large: CPU per pod", "ms", ours.cpu_ms, None),
                 figure("large: peak memory (RSS)", "MiB", peak, Some(2048.0)),
+                figure("large: peak RSS per pod", "KiB", share, Some(12.0)),
+                figure(
+                    "large: added memory per pod",
+                    "KiB",
+                    results.kib_per_pod,
+                    None,
+                ),
             ]);
         }
         Ok(figures)
