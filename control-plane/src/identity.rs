@@ -4,7 +4,7 @@
 //! while its key is the node's ([`pintle_session::node_keys`]). Both are read from this server's store, which has no
 //! initial sync to wait for. The API's pipeline then authorizes the user.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,6 +18,7 @@ use pintle_api::auth::authenticate::{
 use pintle_api::storage::encryption::Keyring;
 use pintle_api::storage::key;
 use pintle_api::storage::persist::store_failed;
+use pintle_api::storage::projection::Projection;
 use pintle_api::storage::value::Encoded;
 use pintle_client::from_object;
 use pintle_datastore::Datastore;
@@ -74,6 +75,16 @@ impl BoundTokenVerifier {
         namespace: Option<&str>,
         name: &str,
     ) -> Result<Option<Object>, Status> {
+        let object = self.stored(plural, namespace, name)?.map(|it| it.object());
+        object.transpose().map_err(Status::internal_error)
+    }
+
+    fn stored(
+        &self,
+        plural: &str,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Result<Option<Encoded>, Status> {
         let key = key::object(&key::resource("", plural), namespace, name);
         let mut stored = self.store.get(&key).map_err(store_failed)?;
         if let Some(stored) = &mut stored {
@@ -81,7 +92,7 @@ impl BoundTokenVerifier {
                 .decrypt(stored)
                 .map_err(Status::internal_error)?;
         }
-        let object = stored.map(|stored| Encoded::from_stored(stored.value)?.object());
+        let object = stored.map(|stored| Encoded::from_stored(stored.value));
         object.transpose().map_err(Status::internal_error)
     }
 
@@ -96,7 +107,13 @@ impl BoundTokenVerifier {
     }
 
     fn exists(&self, plural: &str, namespace: Option<&str>, reference: &Reference) -> bool {
-        let Ok(Some(object)) = self.read(plural, namespace, &reference.name) else {
+        static FIELDS: LazyLock<Projection> =
+            LazyLock::new(|| Projection::new(&["metadata.uid", "metadata.deletionTimestamp"]));
+        let stored = self
+            .stored(plural, namespace, &reference.name)
+            .ok()
+            .flatten();
+        let Some(Ok(object)) = stored.map(|it| FIELDS.decode(&it.json_unversioned())) else {
             return false;
         };
         let now = clock::unix_seconds(clock::now()).cast_signed();

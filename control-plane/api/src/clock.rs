@@ -25,10 +25,10 @@ pub type SharedClock = Arc<dyn Clock>;
 
 /// `metav1.Time`: RFC 3339 in UTC with whole seconds.
 pub fn rfc3339(time: Timestamp) -> String {
-    time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    pintle_kube_types::time::format_time(time)
 }
 
 /// `metav1.MicroTime`: RFC 3339 in UTC with microseconds.
 pub fn rfc3339_micro(time: Timestamp) -> String {
-    time.strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
+    pintle_kube_types::time::format_micro_time(time)
 }

@@ -85,6 +85,34 @@ pub(crate) fn canonical(resource: &Resource, object: Object) -> Object {
     object
 }
 
+/// The [`canonical`] forms of an update's objects, and the stored spec if [`restore_unchanged`] needs it.
+pub(crate) fn canonical_pair(
+    resource: &Resource,
+    mut new: Object,
+    old: Object,
+) -> (Object, Object, Option<Value>) {
+    let spec = old.0.get("spec").filter(|_| !resource.is_custom());
+    // Most updates keep the spec, which then needs no second copy and is normalised only once.
+    let Some(kept) = new
+        .0
+        .get_mut("spec")
+        .filter(|new| spec == Some(&**new))
+        .map(Value::take)
+    else {
+        let stored = spec.cloned();
+        return (canonical(resource, new), canonical(resource, old), stored);
+    };
+    let old = canonical(resource, old);
+    if old.0.get("spec") != Some(&kept) {
+        new.0.insert("spec".to_owned(), kept.clone());
+        return (canonical(resource, new), old, Some(kept));
+    }
+    let mut new = normalise(resource, new);
+    new.0.insert("spec".to_owned(), kept);
+    resource.apply_defaults(&mut new);
+    (new, old, None)
+}
+
 /// Gives the unchanged fields of the spec their stored form again. During a rolling upgrade, the
 /// controllers of 0.1.0 would take a normalised template for a new one.
 pub(crate) fn restore_unchanged(new: &mut Object, old: &Object, stored_spec: Option<Value>) {
@@ -118,7 +146,9 @@ pub(crate) fn check_kind(resource: &Resource, object: &mut Object) -> Result<(),
             "the API version in the data ({version}) does not match the expected API version ({expected})"
         )));
     }
-    object.set_gvk(&gvk);
+    if kind.is_empty() || version.is_empty() {
+        object.set_gvk(&gvk);
+    }
     Ok(())
 }
 

@@ -37,6 +37,7 @@ mod versions;
 pub mod write;
 
 pub(crate) use delete::Deletion;
+pub(crate) use patch::PatchBody;
 
 /// One page of a list.
 #[derive(Debug)]
@@ -105,7 +106,9 @@ impl Core {
         field_selector: &str,
     ) -> Result<Option<&'a Action>, Status> {
         // Selecting one name requests that object, which `resourceNames` may allow.
-        let selector = pintle_kube_types::FieldSelector::parse(field_selector).ok();
+        let selector = Some(field_selector)
+            .filter(|it| !it.is_empty())
+            .and_then(|it| pintle_kube_types::FieldSelector::parse(it).ok());
         let selected = selector
             .as_ref()
             .and_then(|fields| fields.required("metadata.name"));

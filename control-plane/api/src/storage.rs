@@ -11,6 +11,7 @@
 
 mod confirm;
 pub mod convert;
+mod decoded;
 pub mod encryption;
 pub mod fence;
 pub mod fields;
@@ -20,6 +21,7 @@ pub mod lister;
 pub mod persist;
 mod priority;
 pub mod projection;
+pub(crate) mod scan;
 pub mod stored;
 pub mod timeline;
 pub mod value;

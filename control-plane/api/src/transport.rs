@@ -8,13 +8,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
-use pintle_client::transport::{Items, Request, Transport};
+use pintle_client::transport::{Edit, Items, Request, Transport};
 use pintle_client::{DeleteParams, ListParams, ObjectEvent, ObjectWatch, Patch, ResourceInfo};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
 use serde_json::json;
 
 use crate::audit::{self, Record};
-use crate::pipeline::{Core, Deletion};
+use crate::pipeline::{Core, Deletion, PatchBody};
 use crate::registry::{Attributes, Verb};
 use crate::request::options::{
     DeleteOptions, ListOptions, PatchKind, VersionMatch, WatchOptions, WriteOptions,
@@ -158,6 +158,15 @@ impl Transport for InProcess {
         Ok(stored.json_unmanaged())
     }
 
+    async fn modify(&self, request: Request<'_>, edit: &Edit<'_>) -> Result<(), Status> {
+        let attributes = self.attributes(&request, Verb::Update).await?;
+        let (options, record) = (options_of(&attributes), self.audit(&attributes, |_| {}));
+        let work = pin!(self.0.modify(&attributes, &options, edit));
+        write(&request, record, work, |stored| Some(stored))
+            .await
+            .map(drop)
+    }
+
     async fn patch(&self, request: Request<'_>, patch: &Patch) -> Result<Bytes, Status> {
         let attributes = self.attributes(&request, Verb::Patch).await?;
         let (kind, body) = match patch {
@@ -166,9 +175,9 @@ impl Transport for InProcess {
             Patch::Strategic(value) => (PatchKind::Strategic, value),
         };
         let record = self.audit(&attributes, |it| it.request_body(|| Some(body.clone())));
-        let body = body.to_string();
+        let body = PatchBody::Value(body);
         let options = options_of(&attributes);
-        let work = pin!(self.0.patch(&attributes, &options, kind, body.as_bytes()));
+        let work = pin!(self.0.patch(&attributes, &options, kind, body));
         let stored = write(&request, record, work, |stored| Some(stored)).await?;
         Ok(stored.json_unmanaged())
     }

@@ -59,6 +59,7 @@ mod networking;
 mod nodes;
 mod oidc;
 mod outbound;
+mod passes;
 mod policies;
 mod protobuf;
 mod protocol;

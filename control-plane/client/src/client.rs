@@ -8,6 +8,7 @@ use std::fmt::Debug;
 use std::future::Future;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use k8s_openapi::api::core::v1::{Binding, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
@@ -18,7 +19,7 @@ use pintle_kube_types::status::Status;
 use crate::informer::{Informer, Informers};
 use crate::kind::{DynamicObject, Kind, to_object};
 use crate::params::{DeleteParams, ListParams, Patch, ResourceInfo};
-use crate::transport::{FencingToken, ObjectWatch, Request, Transport};
+use crate::transport::{Edit, FencingToken, ObjectWatch, Request, Transport};
 use crate::user::UserInfo;
 
 /// The in-process client. Cheap to clone.
@@ -138,8 +139,47 @@ impl Client {
         patch: &Patch,
         subresource: Option<&str>,
     ) -> Result<K, Status> {
+        typed(
+            &self
+                .patch_raw::<K>(namespace, name, patch, subresource)
+                .await?,
+        )
+    }
+
+    /// As [`create`](Self::create), from the dynamic form. Returns the stored JSON without decoding it.
+    pub async fn create_raw<K: Kind>(
+        &self,
+        namespace: Option<&str>,
+        object: Object,
+    ) -> Result<Bytes, Status> {
+        let name = object.name().map(str::to_owned);
+        let request = self.typed::<K>(namespace, name.as_deref(), None);
+        self.transport.create(request, object).await
+    }
+
+    /// As [`patch`](Self::patch). Returns the stored JSON without decoding it.
+    pub async fn patch_raw<K: Kind>(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+        patch: &Patch,
+        subresource: Option<&str>,
+    ) -> Result<Bytes, Status> {
         let request = self.typed::<K>(namespace, Some(name), subresource);
-        typed(&self.transport.patch(request, patch).await?)
+        self.transport.patch(request, patch).await
+    }
+
+    /// Edits a stored object or its `status`, as one update that is repeated after a concurrent write.
+    /// A missing object is never created.
+    pub async fn modify<K: Kind>(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+        subresource: Option<&str>,
+        edit: &Edit<'_>,
+    ) -> Result<(), Status> {
+        let request = self.typed::<K>(namespace, Some(name), subresource);
+        self.transport.modify(request, edit).await
     }
 
     /// Deletes an object.

@@ -47,13 +47,13 @@ pub fn object_key(metadata: &ObjectMeta) -> String {
 
 /// Converts a typed object to the dynamic form.
 pub fn to_object<T: Codec>(typed: &T) -> Result<Object, Status> {
-    let json = typed.to_json().map_err(Status::internal_error)?;
-    Object::from_slice(&json).map_err(Status::internal_error)
+    let value = typed.to_json_value().map_err(Status::internal_error)?;
+    Object::from_value(value).ok_or_else(|| Status::internal_error("expected a JSON object"))
 }
 
 /// Converts a dynamic object to its typed form, or 400.
 pub fn from_object<T: Codec>(object: &Object) -> Result<T, Status> {
-    T::from_json(&object.to_vec()).map_err(|error| Status::bad_request(error.to_string()))
+    T::from_json_map(&object.0).map_err(|error| Status::bad_request(error.to_string()))
 }
 
 /// An object that an informer can hold: any [`Kind`], or a [`DynamicObject`].
@@ -66,7 +66,8 @@ pub trait Cacheable: Sized + Send + Sync + 'static {
 
 impl<K: Kind> Cacheable for K {
     fn decode(json: &[u8]) -> serde_json::Result<Self> {
-        K::from_json(json)
+        // A decoded `Vec` has room for at least four items, and a Container takes 2 KiB. A clone has none to spare.
+        Ok(K::clone(&K::from_json(json)?))
     }
 
     fn meta(&self) -> &ObjectMeta {

@@ -40,6 +40,9 @@ pub struct Request<'a> {
 /// Items that are encoded one at a time, as they are consumed.
 pub type Items<T> = Box<dyn Iterator<Item = T> + Send>;
 
+/// Changes a stored object in place. It may run several times for one request.
+pub type Edit<'a> = dyn Fn(&mut Object) -> Result<(), Status> + Send + Sync + 'a;
+
 /// Carries requests to an API server.
 #[async_trait]
 pub trait Transport: Send + Sync {
@@ -61,6 +64,10 @@ pub trait Transport: Send + Sync {
     async fn create(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status>;
     /// Replaces an object.
     async fn update(&self, request: Request<'_>, object: Object) -> Result<Bytes, Status>;
+    /// Updates an object to an edited copy of its stored state, starting over after a concurrent write.
+    async fn modify(&self, _request: Request<'_>, _edit: &Edit<'_>) -> Result<(), Status> {
+        Err(Status::method_not_allowed())
+    }
     /// Patches an object.
     async fn patch(&self, request: Request<'_>, patch: &Patch) -> Result<Bytes, Status>;
     /// Deletes an object.
@@ -151,7 +158,7 @@ pub trait Feed: Send {
 pub struct Batch {
     /// Whether `changes` holds every object, so that all others are gone.
     pub relist: bool,
-    /// Keys with the object's JSON, or `None` for a deletion.
+    /// Keys with the object's JSON, or `None` for a deletion. In a relist, `None` means unchanged since the last batch.
     pub changes: Items<(Arc<str>, Option<Bytes>)>,
     /// The revision.
     pub revision: u64,

@@ -29,6 +29,25 @@ pub fn of_object(object: &Object) -> usize {
     of_container(object.0.values())
 }
 
+/// As [`of_value`], for valid JSON text.
+pub fn of_text(json: &str) -> usize {
+    let (mut depth, mut deepest, mut is_quoted) = (0_usize, 0, false);
+    let mut bytes = json.bytes();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_quoted = !is_quoted,
+            b'{' | b'[' if !is_quoted => {
+                depth += 1;
+                deepest = deepest.max(depth);
+            }
+            b'}' | b']' if !is_quoted => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    deepest
+}
+
 fn of_container<'a>(children: impl Iterator<Item = &'a Value>) -> usize {
     1 + children.map(of_value).max().unwrap_or(0)
 }

@@ -8,14 +8,33 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
+mod members;
+pub mod passes;
+
+pub use members::Members;
+pub(crate) use members::{write_key, write_string};
+
 /// Parses JSON; of a field given twice the last value counts, and the second answer names it
 /// (`duplicate field "spec.replicas"`).
 pub fn parse(bytes: &[u8]) -> Result<(Value, Vec<String>), serde_json::Error> {
-    let mut state = State::default();
+    passes::decoded();
+    if let Ok(text) = std::str::from_utf8(bytes)
+        && let Ok(Distinct(value)) = serde_json::from_str(text)
+    {
+        return Ok((value, Vec::new()));
+    }
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    let value = Seed(&mut state).deserialize(&mut deserializer)?;
-    deserializer.end()?;
-    Ok((value, state.distinct_reports()))
+    let parsed = read(&mut deserializer)?;
+    deserializer.end().map(|()| parsed)
+}
+
+/// A value without duplicate fields, which is read without tracking paths.
+struct Distinct(Value);
+
+impl<'de> serde::Deserialize<'de> for Distinct {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Seed(None)).map(Self)
+    }
 }
 
 /// Merges the reports of a document's `unknown` fields with those of its duplicates, in the document's order.
@@ -25,7 +44,7 @@ pub fn in_document_order(bytes: &[u8], unknown: Vec<String>) -> Vec<String> {
         unknown: unknown.iter().cloned().collect(),
         ..State::default()
     };
-    drop(Seed(&mut state).deserialize(&mut serde_json::Deserializer::from_slice(bytes)));
+    drop(Seed(Some(&mut state)).deserialize(&mut serde_json::Deserializer::from_slice(bytes)));
     state.reports.extend(unknown);
     state.distinct_reports()
 }
@@ -33,7 +52,7 @@ pub fn in_document_order(bytes: &[u8], unknown: Vec<String>) -> Vec<String> {
 /// Reads the same from another format's deserializer.
 pub fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(Value, Vec<String>), D::Error> {
     let mut state = State::default();
-    let value = Seed(&mut state).deserialize(deserializer)?;
+    let value = Seed(Some(&mut state)).deserialize(deserializer)?;
     Ok((value, state.distinct_reports()))
 }
 
@@ -103,17 +122,21 @@ impl State {
 /// deeply than its text.
 const RECURSION_LIMIT: usize = 128;
 
-struct Seed<'a>(&'a mut State);
+/// Without a state it fails at the first duplicate field.
+struct Seed<'a>(Option<&'a mut State>);
 
 impl<'de> DeserializeSeed<'de> for Seed<'_> {
     type Value = Value;
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
-        if self.0.depth == RECURSION_LIMIT {
+        let Some(state) = self.0 else {
+            return deserializer.deserialize_any(self);
+        };
+        if state.depth == RECURSION_LIMIT {
             return Err(serde::de::Error::custom("recursion limit exceeded"));
         }
-        self.0.depth += 1;
-        let value = deserializer.deserialize_any(Seed(self.0));
-        self.0.depth -= 1;
+        state.depth += 1;
+        let value = deserializer.deserialize_any(Seed(Some(state)));
+        state.depth -= 1;
         value
     }
 }
@@ -163,11 +186,17 @@ impl<'de> Visitor<'de> for Seed<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
-        let length = self.0.path.len();
+        let Some(state) = self.0 else {
+            while let Some(Distinct(item)) = seq.next_element()? {
+                list.push(item);
+            }
+            return Ok(Value::Array(list));
+        };
+        let length = state.path.len();
         loop {
-            push_index(&mut self.0.path, list.len());
-            let next = seq.next_element_seed(Seed(self.0));
-            self.0.path.truncate(length);
+            push_index(&mut state.path, list.len());
+            let next = seq.next_element_seed(Seed(Some(state)));
+            state.path.truncate(length);
             match next? {
                 Some(value) => list.push(value),
                 None => return Ok(Value::Array(list)),
@@ -177,8 +206,16 @@ impl<'de> Visitor<'de> for Seed<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
-        let length = self.0.path.len();
-        while let Some(key) = access.next_key_seed(Seed(self.0))? {
+        let Some(state) = self.0 else {
+            while let Some((name, Distinct(value))) = access.next_entry()? {
+                if map.insert(name, value).is_some() {
+                    return Err(serde::de::Error::custom("duplicate field"));
+                }
+            }
+            return Ok(Value::Object(map));
+        };
+        let length = state.path.len();
+        while let Some(key) = access.next_key_seed(Seed(Some(state)))? {
             // YAML 1.1 reads keys such as `on` and `010` as it reads values, and Kubernetes prints the result.
             let name = match key {
                 Value::String(name) => name,
@@ -186,23 +223,23 @@ impl<'de> Visitor<'de> for Seed<'_> {
                 _ => return Err(serde::de::Error::custom("unsupported map key")),
             };
             if length > 0 {
-                self.0.path.push('.');
+                state.path.push('.');
             }
-            self.0.path.push_str(&name);
-            if let Some(report) = self.0.unknown_here() {
-                if has_room(&self.0.reports) {
-                    self.0.reports.push(report);
+            state.path.push_str(&name);
+            if let Some(report) = state.unknown_here() {
+                if has_room(&state.reports) {
+                    state.reports.push(report);
                 }
-                self.0.path.truncate(length);
+                state.path.truncate(length);
                 access.next_value::<IgnoredAny>()?;
                 continue;
             }
-            if map.contains_key(&name) && has_room(&self.0.reports) {
-                let text = format!("duplicate field {:?}", self.0.path);
-                self.0.reports.push(text);
+            if map.contains_key(&name) && has_room(&state.reports) {
+                let text = format!("duplicate field {:?}", state.path);
+                state.reports.push(text);
             }
-            let value = access.next_value_seed(Seed(self.0));
-            self.0.path.truncate(length);
+            let value = access.next_value_seed(Seed(Some(state)));
+            state.path.truncate(length);
             map.insert(name, value?);
         }
         Ok(Value::Object(map))

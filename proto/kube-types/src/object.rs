@@ -3,6 +3,7 @@
 //! A thin wrapper over a JSON object that knows where metadata lives. It changes nothing by itself;
 //! the API's strategies set the system fields through it.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::gvk::GroupVersionKind;
+use crate::json::passes;
 
 /// An object that could not be read or written as asked.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +55,11 @@ impl Object {
 
     /// Parses JSON.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, ObjectError> {
-        serde_json::from_slice(bytes).map_err(ObjectError::Parse)
+        passes::decoded();
+        // Validating the whole text is much cheaper than validating each string.
+        let text = std::str::from_utf8(bytes).map_err(serde::de::Error::custom);
+        text.and_then(serde_json::from_str)
+            .map_err(ObjectError::Parse)
     }
 
     /// From a JSON value; `None` where it is no object.
@@ -76,6 +82,7 @@ impl Object {
 
     /// As compact JSON.
     pub fn to_vec(&self) -> Vec<u8> {
+        passes::encoded();
         // A map with string keys always serialises.
         serde_json::to_vec(&self.0).unwrap_or_default()
     }
@@ -336,14 +343,19 @@ impl Object {
 
     /// A value by JSON pointer (`/spec/replicas`).
     pub fn pointer(&self, pointer: &str) -> Option<&Value> {
-        let (first, rest) = split_pointer(pointer)?;
-        self.0.get(&first)?.pointer(rest)
+        let mut steps = steps(pointer)?;
+        let first = self.0.get(&*steps.next()?)?;
+        steps.try_fold(first, |value, step| child(value, &step))
     }
 
     /// A value by JSON pointer.
     pub fn pointer_mut(&mut self, pointer: &str) -> Option<&mut Value> {
-        let (first, rest) = split_pointer(pointer)?;
-        self.0.get_mut(&first)?.pointer_mut(rest)
+        let mut steps = steps(pointer)?;
+        let first = self.0.get_mut(&*steps.next()?)?;
+        steps.try_fold(first, |value, step| match value {
+            Value::Array(list) => list.get_mut(position(&step)?),
+            other => other.get_mut(&*step),
+        })
     }
 
     /// A value by field names.
@@ -426,11 +438,38 @@ fn string_map(map: &BTreeMap<String, String>) -> Option<Value> {
     })
 }
 
-fn split_pointer(pointer: &str) -> Option<(String, &str)> {
-    let path = pointer.strip_prefix('/')?;
-    let end = path.find('/').unwrap_or(path.len());
-    let first = path[..end].replace("~1", "/").replace("~0", "~");
-    Some((first, &path[end..]))
+/// As [`Value::pointer`], without its allocations.
+pub fn pointer<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
+    if pointer.is_empty() {
+        return Some(value);
+    }
+    steps(pointer)?.try_fold(value, |value, step| child(value, &step))
+}
+
+fn child<'a>(value: &'a Value, step: &str) -> Option<&'a Value> {
+    match value {
+        Value::Array(list) => list.get(position(step)?),
+        other => other.get(step),
+    }
+}
+
+/// The unescaped steps of a JSON pointer.
+fn steps(pointer: &str) -> Option<impl Iterator<Item = Cow<'_, str>>> {
+    let is_escaped = pointer.contains('~');
+    Some(pointer.strip_prefix('/')?.split('/').map(move |step| {
+        if is_escaped {
+            step.replace("~1", "/").replace("~0", "~").into()
+        } else {
+            step.into()
+        }
+    }))
+}
+
+/// A list index as RFC 6901 writes it.
+fn position(step: &str) -> Option<usize> {
+    step.parse()
+        .ok()
+        .filter(|_| step == "0" || !step.starts_with(['+', '0']))
 }
 
 #[cfg(test)]
@@ -486,5 +525,20 @@ mod tests {
         let back = Object::from_typed(&typed).expect("encodes");
         assert_eq!(back.kind(), "Deployment");
         assert_eq!(back.api_version(), "apps/v1");
+    }
+
+    #[test]
+    fn pointers_resolve_as_in_serde_json() {
+        let value = json!({"a": [{"": 1, "~1": 2, "/": 3}, 4], "0": {"01": 5}, "": 6});
+        let mut object = Object::from_value(value.clone()).unwrap();
+        for pointer in "/ a /a/0/ /a/0/~01 /a/0/~1 /a/1 /a/01 /a/+1 /a/2 /a/1/0 /0/01".split(' ') {
+            let expected = value.pointer(pointer);
+            assert_eq!(object.pointer(pointer), expected, "{pointer}");
+            assert_eq!(
+                object.pointer_mut(pointer).as_deref(),
+                expected,
+                "{pointer}"
+            );
+        }
     }
 }

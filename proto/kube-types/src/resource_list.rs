@@ -26,10 +26,17 @@ pub fn to_value(list: &ResourceList) -> Value {
 
 /// Rounds up to thousandths, as Kubernetes' defaults do.
 pub fn round_up(list: &mut Value) {
-    for (name, amount) in parse(list) {
+    for value in list
+        .as_object_mut()
+        .into_iter()
+        .flat_map(serde_json::Map::values_mut)
+    {
+        let Ok(amount) = Quantity::parse(text(value)) else {
+            continue;
+        };
         let rounded = Quantity::from_milli(amount.milli_value());
         if rounded > amount {
-            list[&name] = rounded.to_string().into();
+            *value = rounded.to_string().into();
         }
     }
 }

@@ -4,7 +4,6 @@
 //! (`schema/keys.rs`), kept without descriptions. The API checks every body against them; patches
 //! read the merge keys.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -15,6 +14,7 @@ mod build;
 mod check;
 mod custom;
 mod definition;
+mod fields;
 mod keys;
 mod kind;
 mod normal;
@@ -25,6 +25,7 @@ mod types;
 pub use custom::Custom;
 pub(crate) use custom::deduced;
 pub use definition::Defined;
+pub use fields::Fields;
 pub use kind::KindSchema;
 pub use presence::Presence;
 
@@ -49,7 +50,7 @@ pub struct Schema {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Shape {
     /// A struct with known fields.
-    Struct(BTreeMap<Box<str>, Field>),
+    Struct(Fields),
     /// A map from strings to values of one type.
     Map(Arc<Schema>),
     /// A list.
@@ -176,7 +177,7 @@ pub fn key_default(key: &str) -> Option<&'static str> {
 
 impl Schema {
     /// The fields, where this is a struct.
-    pub fn fields(&self) -> Option<&BTreeMap<Box<str>, Field>> {
+    pub fn fields(&self) -> Option<&Fields> {
         match &self.shape {
             Shape::Struct(fields) => Some(fields),
             _ => None,
@@ -208,6 +209,8 @@ impl Schema {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use k8s_openapi::api;
     use serde_json::json;
 
@@ -239,7 +242,7 @@ mod tests {
             return;
         }
         match &schema.shape {
-            Shape::Struct(fields) => fields.values().for_each(|f| collect(&f.schema, names)),
+            Shape::Struct(fields) => fields.iter().for_each(|(_, f)| collect(&f.schema, names)),
             Shape::Map(inner) | Shape::List(inner) => collect(inner, names),
             _ => {}
         }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use jiff::fmt::temporal::DateTimePrinter;
 
 /// A duration of Pintle's settings and flags: whole numbers with units, such as `500ms`, `1h30m` or `7d`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
@@ -32,16 +32,16 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 
 /// `2024-05-06T07:08:09Z`: how `metav1.Time` is written.
 pub fn format_time(time: Timestamp) -> String {
-    time.to_zoned(TimeZone::UTC)
-        .strftime("%Y-%m-%dT%H:%M:%SZ")
-        .to_string()
+    DateTimePrinter::new()
+        .precision(Some(0))
+        .timestamp_to_string(&time)
 }
 
 /// `2024-05-06T07:08:09.123456Z`: how `metav1.MicroTime` is written.
 pub fn format_micro_time(time: Timestamp) -> String {
-    time.to_zoned(TimeZone::UTC)
-        .strftime("%Y-%m-%dT%H:%M:%S.%6fZ")
-        .to_string()
+    DateTimePrinter::new()
+        .precision(Some(6))
+        .timestamp_to_string(&time)
 }
 
 /// Parses RFC 3339 as Go does: date, `T`, time, optional fraction, and an offset or `Z`.

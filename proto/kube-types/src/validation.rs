@@ -32,6 +32,9 @@ pub fn invalid_each(
     value: impl Serialize,
     messages: Vec<String>,
 ) {
+    if messages.is_empty() {
+        return;
+    }
     let value = serde_json::to_value(value).unwrap_or_default();
     for message in messages {
         errors.push(FieldError::invalid(path, &value, message));

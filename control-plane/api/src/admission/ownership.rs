@@ -42,10 +42,10 @@ impl<'a> Ownership<'a> {
         &mut self.entries
     }
 
-    /// Attaches the entries to the object that will be stored.
-    pub(crate) fn attach(mut self, object: &mut Object) {
+    /// The entries to store with `object`.
+    pub(crate) fn finish(mut self, object: &Object) -> ManagedFields {
         self.record(object);
-        self.entries.put(object);
+        self.entries
     }
 
     pub(super) fn entries(&self, object: &Object) -> ManagedFields {

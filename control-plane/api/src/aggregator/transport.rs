@@ -13,7 +13,7 @@ use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
-use pintle_client::transport::{Items, Request, Transport};
+use pintle_client::transport::{Edit, Items, Request, Transport};
 use pintle_client::{
     DeleteParams, ListParams, ObjectEvent, ObjectEventKind, ObjectWatch, Patch, PropagationPolicy,
     ResourceInfo,
@@ -155,6 +155,13 @@ impl Transport for Aggregated {
         match self.remote(&request) {
             None => self.local.update(request, object).await,
             Some(remote) => remote.call(Method::PUT, "", JSON, object.to_vec()).await,
+        }
+    }
+
+    async fn modify(&self, request: Request<'_>, edit: &Edit<'_>) -> Result<(), Status> {
+        match self.remote(&request) {
+            None => self.local.modify(request, edit).await,
+            Some(_) => Err(Status::method_not_allowed()),
         }
     }
 

@@ -19,7 +19,7 @@ use crate::audit;
 use crate::auth::UserInfo;
 use crate::conform::{Decoding, Source, check_fields, conform};
 use crate::http::Frontend;
-use crate::pipeline::{Deletion, scale};
+use crate::pipeline::{Deletion, PatchBody, scale};
 use crate::registry::{Action, Attributes, Registry, Resource, Verb};
 use crate::request::options::{DeleteOptions, PatchKind, WriteOptions, check_force, json_type};
 use crate::request::path::{Query, ResourcePath};
@@ -142,7 +142,9 @@ async fn serve_route(
             check_force(&query, kind)?;
             let bytes = body::read(request_body).await?;
             audit::request_body(|| Some(body::decode_configuration(&bytes).ok()?.0));
-            let stored = core.patch(&attributes, &options, kind, &bytes).await?;
+            let stored = core
+                .patch(&attributes, &options, kind, PatchBody::Text(&bytes))
+                .await?;
             one(written(&stored), &stored)
         }
         Verb::Delete => {

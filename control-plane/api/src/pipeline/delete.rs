@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use pintle_client::PropagationPolicy;
+use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path, time};
 
@@ -130,8 +131,15 @@ impl Core {
                     .is_latest(&current.key, current.revision)
                     .await?
                     .then(|| Deletion::Pending(current.stored().with_warnings(warnings))),
-                Step::Mark(marked) => resource
-                    .replace(&self.storage, &current, &marked, effects, options.dry_run)
+                Step::Mark(mut marked) => resource
+                    .replace(
+                        &self.storage,
+                        &current,
+                        &mut marked,
+                        ManagedFields::default(),
+                        effects,
+                        options.dry_run,
+                    )
                     .await?
                     .map(|stored| Deletion::Pending(stored.with_warnings(warnings))),
                 Step::Remove => {

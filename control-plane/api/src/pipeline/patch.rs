@@ -1,13 +1,31 @@
 //! The JSON patch, merge patch or strategic merge patch of a request.
 
+use std::borrow::Cow;
+
 use pintle_kube_types::lookup::{entries, items};
 use pintle_kube_types::patch::{self, PatchError};
 use pintle_kube_types::schema::Schema;
-use pintle_kube_types::{Reason, Status, json};
+use pintle_kube_types::{Object, Reason, Status, json};
 use serde_json::Value;
 
 use crate::conform::{Decoding, Source};
 use crate::request::options::{FieldValidation, PatchKind};
+
+/// A patch as it arrives: over HTTP, or from an in-process client.
+#[derive(Clone, Copy)]
+pub(crate) enum PatchBody<'a> {
+    Text(&'a [u8]),
+    Value(&'a Value),
+}
+
+impl<'a> PatchBody<'a> {
+    pub(super) fn text(self) -> Cow<'a, [u8]> {
+        match self {
+            Self::Text(text) => text.into(),
+            Self::Value(value) => value.to_string().into_bytes().into(),
+        }
+    }
+}
 
 /// A patch that was read, to be applied to one revision after another.
 pub(super) struct ParsedPatch<'a> {
@@ -17,20 +35,24 @@ pub(super) struct ParsedPatch<'a> {
 }
 
 enum Format<'a> {
-    Json(&'a [u8]),
+    Json(Cow<'a, [u8]>),
     Merge(Value),
     Strategic(Value),
 }
 
 impl<'a> ParsedPatch<'a> {
-    pub(super) fn parse(kind: PatchKind, body: &'a [u8]) -> Result<Self, Status> {
-        let (mut value, mut faults) =
-            json::parse(body).map_err(|error| failure(&PatchError::Decode(error)))?;
+    pub(super) fn new(kind: PatchKind, body: PatchBody<'a>) -> Result<Self, Status> {
+        let (mut value, mut faults) = match body {
+            PatchBody::Text(text) => {
+                json::parse(text).map_err(|error| failure(&PatchError::Decode(error)))?
+            }
+            PatchBody::Value(value) => (value.clone(), Vec::new()),
+        };
         let format = match kind {
             PatchKind::Json => {
-                let unknown = unknown_members(&value);
+                let (body, unknown) = (body.text(), unknown_members(&value));
                 if !unknown.is_empty() {
-                    faults = json::in_document_order(body, unknown);
+                    faults = json::in_document_order(&body, unknown);
                 }
                 for fault in &mut faults {
                     fault.insert_str(0, "json patch ");
@@ -60,18 +82,21 @@ impl<'a> ParsedPatch<'a> {
         Decoding::new(source, &self.faults, validation)
     }
 
-    pub(super) fn apply(&self, schema: &Schema, current: &Value) -> Result<Value, Status> {
+    pub(super) fn apply(&self, schema: &Schema, current: Object) -> Result<Value, Status> {
         let patched = match &self.format {
-            Format::Json(patch) => patch::json::apply_json_patch(current, patch),
-            Format::Merge(patch) => patch::merge::merge_patch(current, patch),
-            Format::Strategic(patch) => patch::strategic::strategic_merge(current, patch, schema)
-                .map(|mut new| {
-                    // As in Kubernetes, the URL alone decides the type. Ansible patches a Scale with its parent's kind.
-                    for field in ["apiVersion", "kind"] {
-                        new[field] = current[field].clone();
+            Format::Json(patch) => patch::json::apply_json_patch(&current.into_value(), patch),
+            Format::Merge(patch) => patch::merge::merge_owned(current.into_value(), patch),
+            Format::Strategic(patch) => {
+                // As in Kubernetes, the URL alone decides the type. Ansible patches a Scale with its parent's kind.
+                let kept =
+                    ["apiVersion", "kind"].map(|field| (field, current.0.get(field).cloned()));
+                patch::strategic::merge_owned(current.0, patch, schema).map(|mut new| {
+                    for (field, value) in kept {
+                        new[field] = value.unwrap_or_default();
                     }
                     new
-                }),
+                })
+            }
         };
         patched.map_err(|error| failure(&error))
     }

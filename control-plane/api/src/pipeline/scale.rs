@@ -13,7 +13,7 @@ use pintle_kube_types::{ErrorList, FieldError, GroupKind, LabelSelector, Object,
 use serde_json::{Value, json};
 
 use super::manager::Manager;
-use super::patch::ParsedPatch;
+use super::patch::{ParsedPatch, PatchBody};
 use super::write::Missing;
 use crate::admission::Review;
 use crate::conform::{Decoding, Source, check_fields, check_name};
@@ -153,9 +153,9 @@ impl Core {
                 })
                 .await;
         }
-        let patch = ParsedPatch::parse(kind, body)?;
+        let patch = ParsedPatch::new(kind, PatchBody::Text(body))?;
         self.scale(paths, attributes, &manager, |old| {
-            let value = patch.apply(SCALE.get(), &view(paths, old).into_value())?;
+            let value = patch.apply(SCALE.get(), view(paths, old))?;
             let scale = conform(attributes, value, &patch.decoding(options.field_validation))?;
             if lacks_replicas(attributes, paths, old) && scale.get_path(REPLICAS).is_none() {
                 let path = &paths.spec_replicas;

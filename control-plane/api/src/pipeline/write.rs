@@ -1,17 +1,19 @@
 //! Create, update and patch.
 
+use pintle_client::transport::Edit;
 use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::json;
 
 use super::manager::Manager;
-use super::patch::ParsedPatch;
+use super::patch::{ParsedPatch, PatchBody};
 use crate::access::Access;
 use crate::admission::{Options, Ownership, Review};
+use crate::audit;
 use crate::clock::rfc3339;
 use crate::conform::{
-    canonical, check_kind, check_name, check_namespace, conform, normalise, restore_unchanged,
+    canonical_pair, check_kind, check_name, check_namespace, conform, normalise, restore_unchanged,
 };
 use crate::pipeline::{Core, prepare, scale, versions};
 use crate::registry::strategy::{Change, random_suffix};
@@ -161,17 +163,23 @@ impl Core {
             }
             let mut effects = resource.strategy.allocate(&self.storage, &mut new, None)?;
             effects.extend(review.effects);
-            if tracked {
-                review.ownership.attach(&mut new);
-            }
+            let fields = if tracked {
+                review.ownership.finish(&new)
+            } else {
+                ManagedFields::default()
+            };
             let (storage, dry_run) = (&self.storage, options.dry_run);
             let written = match &existing {
                 Some(default) => {
                     resource
-                        .replace(storage, default, &new, effects, dry_run)
+                        .replace(storage, default, &mut new, fields, effects, dry_run)
                         .await
                 }
-                None => resource.insert(storage, &key, &new, effects, dry_run).await,
+                None => {
+                    resource
+                        .insert(storage, &key, &mut new, fields, effects, dry_run)
+                        .await
+                }
             };
             match written {
                 Ok(Some(stored)) => {
@@ -226,20 +234,42 @@ impl Core {
         .await
     }
 
+    /// An update whose object is an edited copy of the stored one.
+    pub(crate) async fn modify(
+        &self,
+        attributes: &Attributes,
+        options: &WriteOptions,
+        edit: &Edit<'_>,
+    ) -> Result<Stored, Status> {
+        let action = self.authorize(attributes).await?;
+        if !matches!(action, None | Some(Action::Status | Action::Part(_))) {
+            return Err(Status::method_not_allowed());
+        }
+        let manager = self.manager(attributes, options, None)?;
+        self.mutate(attributes, &manager, Missing::NotFound, |old| {
+            let mut new = old.cloned().unwrap_or_default();
+            edit(&mut new)?;
+            audit::request_object(&new);
+            check_kind(&attributes.resource, &mut new)?;
+            check_name(attributes, &mut new)?;
+            Ok((new, Vec::new()))
+        })
+        .await
+    }
+
     /// Patches an object, its status or its scale.
     pub(crate) async fn patch(
         &self,
         attributes: &Attributes,
         options: &WriteOptions,
         kind: PatchKind,
-        body: &[u8],
+        body: PatchBody<'_>,
     ) -> Result<Stored, Status> {
-        let resource = &attributes.resource;
         match self.authorize(attributes).await? {
             None | Some(Action::Status | Action::Part(_)) => {}
             Some(Action::Scale(paths)) => {
                 return self
-                    .patch_scale(paths, attributes, options, kind, body)
+                    .patch_scale(paths, attributes, options, kind, &body.text())
                     .await;
             }
 
@@ -247,13 +277,12 @@ impl Core {
         }
         let manager = self.manager(attributes, options, Some(kind))?;
         if kind == PatchKind::Apply {
-            return self.apply(attributes, &manager, body).await;
+            return self.apply(attributes, &manager, &body.text()).await;
         }
-        let patch = ParsedPatch::parse(kind, body)?;
-
+        let (resource, patch) = (&attributes.resource, ParsedPatch::new(kind, body)?);
         self.mutate(attributes, &manager, Missing::NotFound, |old| {
-            let old = old.map(Object::to_value).unwrap_or_default();
-            let value = patch.apply(resource.schema.get(), &old)?;
+            let old = old.cloned().unwrap_or_default();
+            let value = patch.apply(resource.schema.get(), old)?;
             let (mut new, warnings) =
                 conform(resource, value, &patch.decoding(options.field_validation))?;
             check_name(attributes, &mut new)?;
@@ -319,11 +348,10 @@ impl Core {
                 return Err(Status::not_found(&resource.group_resource(), name));
             };
             let (stored, current) = (current.clone(), resource.served(current).await?);
-            let mut old = current.object()?;
-            let detached = if manager.reads_entries() {
-                None
+            let (mut old, detached) = if manager.reads_entries() {
+                (current.object()?, None)
             } else {
-                ManagedFields::take(&mut old)
+                current.split()?
             };
             let released = versions::release(resource, manager, &old).await?;
             let (mut new, mut warnings) = make(released.as_ref().or(Some(&old)))?;
@@ -336,8 +364,7 @@ impl Core {
                 same_ownership = replacement.same_ownership(&fields);
                 fields = replacement;
             }
-            let stored_spec = old.0.get("spec").filter(|_| !resource.is_custom()).cloned();
-            let (mut new, old) = (canonical(resource, new), canonical(resource, old));
+            let (mut new, old, stored_spec) = canonical_pair(resource, new, old);
             let old_scale = scale_paths.map(|paths| scale::view(paths, &old));
             let record =
                 |fields: &mut ManagedFields, new: &Object| manager.record(fields, Some(&old), new);
@@ -365,7 +392,7 @@ impl Core {
                 effects.extend(resource.strategy.release(&old));
                 let removed = self.storage.remove(&current, effects, options.dry_run);
                 if removed.await?.is_some() {
-                    review.ownership.attach(&mut new);
+                    review.ownership.finish(&new).put(&mut new);
                     return Ok(Stored::of(&new, current.revision).with_warnings(warnings));
                 }
                 continue;
@@ -386,11 +413,20 @@ impl Core {
                 return Ok(current.stored().with_warnings(warnings));
             }
             restore_unchanged(&mut new, &old, stored_spec);
-            if tracked {
-                review.ownership.attach(&mut new);
-            }
+            let fields = if tracked {
+                review.ownership.finish(&new)
+            } else {
+                ManagedFields::default()
+            };
             match resource
-                .replace(&self.storage, &current, &new, effects, options.dry_run)
+                .replace(
+                    &self.storage,
+                    &current,
+                    &mut new,
+                    fields,
+                    effects,
+                    options.dry_run,
+                )
                 .await
             {
                 Ok(Some(stored)) => return Ok(stored.with_warnings(warnings)),

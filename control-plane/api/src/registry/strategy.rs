@@ -187,7 +187,7 @@ impl<T: Codec> Rules<T> {
 
 /// The typed form of an object; a failure is added to `errors`.
 pub fn decode<T: Codec>(object: &Object, errors: &mut ErrorList) -> Option<T> {
-    T::from_json(&object.to_vec())
+    T::from_json_map(&object.0)
         .or_else(|_| T::from_json(&with_transition_times(object, errors).to_vec()))
         .map_err(|error| errors.push(FieldError::internal(&Path::root(), error.to_string())))
         .ok()
@@ -216,6 +216,7 @@ pub fn random_suffix() -> String {
 /// Takes a top-level field from the old object.
 pub fn keep(new: &mut Object, old: &Object, field: &str) {
     match old.0.get(field) {
+        kept if kept == new.0.get(field) => {}
         Some(value) => drop(new.0.insert(field.to_owned(), value.clone())),
         None => drop(new.0.remove(field)),
     }

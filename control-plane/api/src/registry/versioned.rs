@@ -5,12 +5,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::{Object, Status};
 
 use crate::registry::Resource;
 use crate::storage::convert::{Conversion, Converter, Evolution};
 use crate::storage::persist::{Current, Effects, Storage};
 use crate::storage::stored::Stored;
+use crate::storage::value::Draft;
 
 impl Resource {
     /// Serves the objects of `storage`, converted.
@@ -68,12 +70,17 @@ impl Resource {
         &self,
         storage: &Storage,
         key: &Bytes,
-        object: &Object,
+        object: &mut Object,
+        fields: ManagedFields,
         mut effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
+        let managed = self.detached(object, fields);
         let converted = self.converted(object, true, &mut effects).await?;
-        let stored = converted.as_ref().unwrap_or(object);
+        let stored = Draft {
+            managed_fields: managed.as_deref(),
+            ..converted.as_ref().unwrap_or(object).into()
+        };
         let written = storage
             .insert(self.ttl, key, stored, effects, dry_run)
             .await?;
@@ -85,16 +92,34 @@ impl Resource {
         &self,
         storage: &Storage,
         current: &Current,
-        object: &Object,
+        object: &mut Object,
+        fields: ManagedFields,
         mut effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
+        let managed = self.detached(object, fields);
         let converted = self.converted(object, false, &mut effects).await?;
-        let stored = converted.as_ref().unwrap_or(object);
+        let stored = Draft {
+            managed_fields: managed.as_deref(),
+            ..converted.as_ref().unwrap_or(object).into()
+        };
         let written = storage
             .replace(self.ttl, current, stored, effects, dry_run)
             .await?;
         self.response(object, written).await
+    }
+
+    /// The text of the entries. A conversion to another version gets them in the object instead.
+    fn detached(&self, object: &mut Object, fields: ManagedFields) -> Option<String> {
+        if self
+            .converter
+            .as_ref()
+            .is_none_or(|it| it.served == it.stored)
+        {
+            return fields.to_json();
+        }
+        fields.put(object);
+        None
     }
 
     async fn converted(

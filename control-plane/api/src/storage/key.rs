@@ -23,24 +23,24 @@ pub fn fence(component: &str) -> String {
 /// Prefix of a resource's objects.
 pub fn resource(group: &str, plural: &str) -> String {
     if group.is_empty() {
-        format!("{REGISTRY}{plural}/")
+        [REGISTRY, plural, "/"].concat()
     } else {
-        format!("{REGISTRY}{plural}.{group}/")
+        [REGISTRY, plural, ".", group, "/"].concat()
     }
 }
 
 /// Key of an object below its resource's prefix.
 pub fn object(prefix: &str, namespace: Option<&str>, name: &str) -> Bytes {
     match namespace {
-        Some(namespace) => format!("{prefix}{namespace}/{name}").into(),
-        None => format!("{prefix}{name}").into(),
+        Some(namespace) => [prefix, namespace, "/", name].concat().into(),
+        None => [prefix, name].concat().into(),
     }
 }
 
 /// Prefix of the objects of one namespace, or of all of them.
 pub fn scope(prefix: &str, namespace: Option<&str>) -> String {
     match namespace {
-        Some(namespace) => format!("{prefix}{namespace}/"),
+        Some(namespace) => [prefix, namespace, "/"].concat(),
         None => prefix.to_owned(),
     }
 }

@@ -10,6 +10,7 @@ use pintle_kube_types::{GroupVersionResource, Object, Status};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::decoded::Decoded;
 use super::hub::{Change, Cursor};
 use crate::storage::hub::{Entry, Hub, ResourceCache, Snapshot};
 use crate::storage::key;
@@ -20,12 +21,17 @@ use crate::storage::persist::{Current, Storage, store_failed};
 pub struct Lister {
     storage: Arc<Storage>,
     informers: Informers,
+    decoded: Arc<Decoded>,
 }
 
 impl Lister {
     /// Reads from `storage` and from informers over its watch cache.
     pub fn new(storage: Arc<Storage>, informers: Informers) -> Self {
-        Self { storage, informers }
+        Self {
+            storage,
+            informers,
+            decoded: Arc::default(),
+        }
     }
 
     /// An object, from this server's store.
@@ -50,6 +56,22 @@ impl Lister {
     ) -> Result<Option<Current>, Status> {
         self.storage
             .read(&key::object(&key::resource(group, plural), namespace, name))
+    }
+
+    /// As [`get`](Self::get), for a Namespace or ServiceAccount, which is decoded once for many requests.
+    pub fn shared(
+        &self,
+        plural: &str,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Result<Option<Arc<Object>>, Status> {
+        let record = self.record(&key::object(&key::resource("", plural), namespace, name))?;
+        record.map(|record| self.decode(&record)).transpose()
+    }
+
+    /// As [`shared`](Self::shared), from its [`record`](Self::record).
+    pub fn decode(&self, record: &pintle_store::KeyValue) -> Result<Arc<Object>, Status> {
+        self.decoded.get(record)
     }
 
     /// The store's record of a key.
@@ -135,7 +157,8 @@ impl Source for HubSource {
             .cursor();
         Box::new(HubFeed {
             cursor,
-            listed: false,
+            delivered: None,
+            reloads: 0,
         })
     }
 
@@ -147,17 +170,21 @@ impl Source for HubSource {
 
 struct HubFeed {
     cursor: Cursor,
-    listed: bool,
+    /// The revision of the last batch.
+    delivered: Option<u64>,
+    /// [`Cursor::reloads`] before the last relist.
+    reloads: u64,
 }
 
 #[async_trait]
 impl Feed for HubFeed {
     async fn next(&mut self) -> Option<Batch> {
-        if self.listed {
+        if self.delivered.is_some() {
             match self.cursor.next_batch().await {
                 Change::Closed => return None,
                 Change::Lost => {}
                 Change::Events { events, revision } => {
+                    self.delivered = Some(revision);
                     let changes = events.into_iter().map(|event| {
                         let entry = event.entry();
                         (
@@ -173,12 +200,19 @@ impl Feed for HubFeed {
                 }
             }
         }
-        self.listed = true;
+        let reloads = std::mem::replace(&mut self.reloads, self.cursor.reloads());
         let snapshot = self.cursor.snapshot();
-        let changes = snapshot
-            .entries
-            .into_iter()
-            .map(|entry| (entry.object_key().into(), Some(entry.json_unmanaged())));
+        let known = self
+            .delivered
+            .replace(snapshot.revision)
+            .filter(|_| reloads == self.cursor.reloads());
+        let changes = snapshot.entries.into_iter().map(move |entry| {
+            let is_new = known.is_none_or(|known| entry.revision() > known);
+            (
+                entry.object_key().into(),
+                is_new.then(|| entry.json_unmanaged()),
+            )
+        });
         Some(Batch {
             relist: true,
             changes: Box::new(changes),

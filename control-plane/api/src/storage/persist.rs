@@ -12,6 +12,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use pintle_datastore::Datastore;
 use pintle_kube_types::depth::{MAX_DEPTH, TooDeep};
+use pintle_kube_types::patch::apply::ManagedFields;
 use pintle_kube_types::status::{Reason, Status};
 use pintle_kube_types::{Object, depth};
 use pintle_store::{Compare, Op, Priority, Rejection, StoreError, Txn};
@@ -22,7 +23,7 @@ use crate::clock::SharedClock;
 use crate::storage::fence::Fence;
 use crate::storage::hub::Hub;
 use crate::storage::stored::Stored;
-use crate::storage::value::Encoded;
+use crate::storage::value::{Draft, Encoded};
 
 /// Objects with the same TTL written within this many seconds share a lease.
 const LEASE_SHARED_SECONDS: i64 = 60;
@@ -45,6 +46,17 @@ impl Current {
     /// The object, with its resourceVersion.
     pub fn object(&self) -> Result<Object, Status> {
         self.stored().object()
+    }
+
+    /// The object, and its `managedFields` apart from it.
+    pub(crate) fn split(&self) -> Result<(Object, Option<ManagedFields>), Status> {
+        if let Some(Ok(fields)) = self.value.managed_fields().map(ManagedFields::from_json) {
+            let object = Object::from_slice(&self.value.json_unmanaged(self.revision));
+            return Ok((object.map_err(Status::internal_error)?, Some(fields)));
+        }
+        let mut object = self.object()?;
+        let fields = ManagedFields::take(&mut object);
+        Ok((object, fields))
     }
 
     pub(crate) fn stored(&self) -> Stored {
@@ -144,12 +156,12 @@ impl Storage {
         &self,
         ttl: Option<Duration>,
         key: &Bytes,
-        object: &Object,
+        draft: Draft<'_>,
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        check_depth(object, None)?;
-        self.put(ttl, key, object, None, effects, dry_run).await
+        check_depth(draft, None)?;
+        self.put(ttl, key, draft, None, effects, dry_run).await
     }
 
     /// Writes an object's next revision. `None` when somebody else wrote in between.
@@ -157,12 +169,12 @@ impl Storage {
         &self,
         ttl: Option<Duration>,
         current: &Current,
-        object: &Object,
+        draft: Draft<'_>,
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        check_depth(object, Some(current))?;
-        self.put(ttl, &current.key, object, Some(current), effects, dry_run)
+        check_depth(draft, Some(current))?;
+        self.put(ttl, &current.key, draft, Some(current), effects, dry_run)
             .await
     }
 
@@ -170,12 +182,12 @@ impl Storage {
         &self,
         ttl: Option<Duration>,
         key: &Bytes,
-        object: &Object,
+        draft: Draft<'_>,
         current: Option<&Current>,
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        let value = Encoded::encode(object);
+        let value = Encoded::of(draft);
         let revision = current.map_or(0, |current| current.revision);
         if dry_run {
             let is_latest = self.is_latest(key, revision).await?;
@@ -201,7 +213,7 @@ impl Storage {
             lease,
         });
         let priority = current.map_or(Priority::Normal, |current| {
-            super::priority::of_update(&current.value, &value, object)
+            super::priority::of_update(&current.value, &value, draft.object)
         });
         let response = self.commit(compares, success, priority).await;
         if lease != 0
@@ -299,8 +311,9 @@ impl Storage {
 
 /// Refuses an object that nests too deeply to be read again. One that was stored before the limit
 /// existed may keep its depth, so that it can still be updated and finalized.
-fn check_depth(object: &Object, current: Option<&Current>) -> Result<(), Status> {
-    let levels = depth::of_object(object);
+fn check_depth(draft: Draft<'_>, current: Option<&Current>) -> Result<(), Status> {
+    let managed = draft.managed_fields.map_or(0, |it| 2 + depth::of_text(it));
+    let levels = depth::of_object(draft.object).max(managed);
     match current {
         _ if levels <= MAX_DEPTH => Ok(()),
         Some(current) if levels <= depth::of_object(&current.object()?) => Ok(()),

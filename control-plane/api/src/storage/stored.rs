@@ -57,11 +57,9 @@ impl Stored {
 
     /// Appends the object as a `PartialObjectMetadata`, in JSON.
     pub(crate) fn write_partial(&self, api_version: &str, out: &mut Vec<u8>) {
-        out.extend_from_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":""#);
-        out.extend_from_slice(api_version.as_bytes());
-        out.extend_from_slice(br#"","metadata":"#);
-        self.value.write_metadata(self.revision, out);
-        out.push(b'}');
+        let length = self.value.metadata_len();
+        self.value
+            .write_partial(api_version, self.revision, length, out);
     }
 
     pub(crate) fn json(&self) -> Bytes {

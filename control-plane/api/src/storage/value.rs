@@ -13,9 +13,11 @@
 //! `managedFields` comes first in the metadata, so that readers that do not need it can skip it.
 
 use bytes::Bytes;
+use pintle_kube_types::json::passes;
 use pintle_kube_types::object::{Object, ObjectError};
-use serde::de::IgnoredAny;
 use serde_json::Value;
+
+use super::scan::Scanner;
 
 const FORMAT: u8 = 1;
 const HEADER: usize = 5;
@@ -32,6 +34,27 @@ pub enum ValueError {
     Json(#[source] ObjectError),
 }
 
+/// An object to encode. Parts that a write has not decoded come as JSON text, and replace those of `object`.
+#[derive(Debug, Clone, Copy)]
+pub struct Draft<'a> {
+    /// The decoded parts.
+    pub object: &'a Object,
+    /// `metadata.managedFields`.
+    pub managed_fields: Option<&'a str>,
+    /// A `spec` that nests no deeper than the stored one. `object` must have a placeholder for it.
+    pub spec: Option<&'a str>,
+}
+
+impl<'a> From<&'a Object> for Draft<'a> {
+    fn from(object: &'a Object) -> Self {
+        Self {
+            object,
+            managed_fields: None,
+            spec: None,
+        }
+    }
+}
+
 /// An encoded object without its resourceVersion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encoded {
@@ -41,7 +64,14 @@ pub struct Encoded {
 impl Encoded {
     /// Encodes an object; a resourceVersion it carries is left out.
     pub fn encode(object: &Object) -> Self {
-        let mut out = Vec::with_capacity(1024);
+        Self::of(object.into())
+    }
+
+    /// As [`encode`](Self::encode).
+    pub fn of(draft: Draft<'_>) -> Self {
+        passes::encoded();
+        let object = draft.object;
+        let mut out = Vec::with_capacity(4096);
         out.extend_from_slice(&[FORMAT, 0, 0, 0, 0]);
         out.extend_from_slice(b"{\"kind\":");
         write_string(&mut out, object.kind());
@@ -50,8 +80,12 @@ impl Encoded {
         out.extend_from_slice(b",\"metadata\":{");
         let offset = out.len() - HEADER;
         let mut first = true;
+        if let Some(entries) = draft.managed_fields {
+            write_name(&mut out, &mut first, MANAGED_FIELDS);
+            out.extend_from_slice(entries.as_bytes());
+        }
         if let Some(metadata) = object.metadata() {
-            if let Some(entries) = metadata.get(MANAGED_FIELDS) {
+            if let Some(entries) = metadata.get(MANAGED_FIELDS).filter(|_| first) {
                 write_field(&mut out, &mut first, MANAGED_FIELDS, entries);
             }
             for (name, value) in metadata {
@@ -63,7 +97,10 @@ impl Encoded {
         out.push(b'}');
         let mut first = false;
         for (name, value) in &object.0 {
-            if !matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
+            if let ("spec", Some(spec)) = (name.as_str(), draft.spec) {
+                write_name(&mut out, &mut first, name);
+                out.extend_from_slice(spec.as_bytes());
+            } else if !matches!(name.as_str(), "kind" | "apiVersion" | "metadata") {
                 write_field(&mut out, &mut first, name, value);
             }
         }
@@ -71,7 +108,10 @@ impl Encoded {
         // Bodies are limited to 3 MiB, and the offset lies near the start.
         let offset = u32::try_from(offset).unwrap_or_default();
         out[1..HEADER].copy_from_slice(&offset.to_le_bytes());
-        Self { bytes: out.into() }
+        // The watch cache keeps this buffer, so it must have no spare capacity.
+        Self {
+            bytes: Bytes::copy_from_slice(&out),
+        }
     }
 
     /// Takes a value read from the store.
@@ -126,18 +166,41 @@ impl Encoded {
         out.into()
     }
 
-    /// Appends the JSON of the object's metadata, with the given resourceVersion unless that is 0.
-    pub fn write_metadata(&self, revision: u64, out: &mut Vec<u8>) {
-        let json = &self.bytes[HEADER + self.offset().saturating_sub(1)..];
-        let mut values = serde_json::Deserializer::from_slice(json).into_iter::<IgnoredAny>();
-        let metadata = match values.next() {
-            Some(Ok(_)) => &json[..values.byte_offset()],
-            _ => b"{}",
-        };
+    /// The text that [`json_unmanaged`](Self::json_unmanaged) leaves out.
+    pub fn managed_fields(&self) -> Option<&str> {
+        let entries = self.bytes[HEADER + self.offset()..].strip_prefix(b"\"managedFields\":")?;
+        std::str::from_utf8(Scanner::new(entries).skip()?).ok()
+    }
+
+    /// The JSON from the start of the metadata to the end of the object.
+    fn at_metadata(&self) -> &[u8] {
+        &self.bytes[HEADER + self.offset().saturating_sub(1)..]
+    }
+
+    /// The length of the metadata's JSON, found by a scan; 0 if it is corrupt.
+    pub(crate) fn metadata_len(&self) -> usize {
+        Scanner::new(self.at_metadata())
+            .skip()
+            .map_or(0, <[u8]>::len)
+    }
+
+    /// Appends the object as a `PartialObjectMetadata`, with the given resourceVersion unless that is 0.
+    pub(crate) fn write_partial(
+        &self,
+        api_version: &str,
+        revision: u64,
+        metadata_len: usize,
+        out: &mut Vec<u8>,
+    ) {
+        out.extend_from_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":""#);
+        out.extend_from_slice(api_version.as_bytes());
+        out.extend_from_slice(br#"","metadata":{"#);
+        let members = self.at_metadata().get(1..metadata_len).unwrap_or(b"}");
         match revision {
-            0 => out.extend_from_slice(metadata),
-            _ => splice(b"{", revision, &metadata[1..], out),
+            0 => out.extend_from_slice(members),
+            _ => splice(b"", revision, members, out),
         }
+        out.push(b'}');
     }
 
     /// Whether the object has this `apiVersion` and `kind`, neither of which may need escaping.
@@ -167,7 +230,12 @@ impl Encoded {
         self.bytes.slice(HEADER..)
     }
 
-    /// As [`json_unversioned`](Self::json_unversioned), borrowed; `None` if it is not UTF-8.
+    /// As [`json_unversioned`](Self::json_unversioned), borrowed.
+    pub(crate) fn as_json(&self) -> &[u8] {
+        &self.bytes[HEADER..]
+    }
+
+    /// As [`as_json`](Self::as_json); `None` if it is not UTF-8.
     pub(crate) fn text(&self) -> Option<&str> {
         std::str::from_utf8(&self.bytes[HEADER..]).ok()
     }
@@ -189,7 +257,8 @@ fn splice(head: &[u8], revision: u64, tail: &[u8], out: &mut Vec<u8>) {
     out.reserve(head.len() + tail.len() + 42);
     out.extend_from_slice(head);
     out.extend_from_slice(b"\"resourceVersion\":\"");
-    out.extend_from_slice(revision.to_string().as_bytes());
+    // Writing to a `Vec` does not fail.
+    drop(serde_json::to_writer(&mut *out, &revision));
     out.push(b'"');
     if tail.first() != Some(&b'}') {
         out.push(b',');
@@ -199,25 +268,27 @@ fn splice(head: &[u8], revision: u64, tail: &[u8], out: &mut Vec<u8>) {
 
 fn skip_managed_fields(metadata: &[u8]) -> Option<&[u8]> {
     let entries = metadata.strip_prefix(b"\"managedFields\":")?;
-    let mut values = serde_json::Deserializer::from_slice(entries).into_iter::<IgnoredAny>();
-    values.next()?.ok()?;
-    let rest = &entries[values.byte_offset()..];
+    let rest = &entries[Scanner::new(entries).skip()?.len()..];
     Some(rest.strip_prefix(b",").unwrap_or(rest))
 }
 
-fn write_field(out: &mut Vec<u8>, first: &mut bool, name: &str, value: &Value) {
+fn write_name(out: &mut Vec<u8>, first: &mut bool, name: &str) {
     if !*first {
         out.push(b',');
     }
     *first = false;
     write_string(out, name);
     out.push(b':');
+}
+
+fn write_field(out: &mut Vec<u8>, first: &mut bool, name: &str, value: &Value) {
+    write_name(out, first, name);
     // Neither a `Value` nor a `Vec` fails.
     drop(serde_json::to_writer(out, value));
 }
 
 fn write_string(out: &mut Vec<u8>, text: &str) {
-    out.extend_from_slice(Value::from(text).to_string().as_bytes());
+    drop(serde_json::to_writer(out, text));
 }
 
 #[cfg(test)]

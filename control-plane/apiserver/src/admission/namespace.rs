@@ -7,7 +7,6 @@ use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::registry::Attributes;
 use pintle_api::storage::key;
 use pintle_api::storage::lister::Lister;
-use pintle_api::storage::value::Encoded;
 use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::status::{Cause, Status};
@@ -58,9 +57,7 @@ fn exists(
             namespace,
         ));
     };
-    let found = Encoded::from_stored(kv.value)
-        .and_then(|value| value.object())
-        .map_err(Status::internal_error)?;
+    let found = lister.decode(&kv)?;
     let ending = found.deletion_timestamp().is_some()
         || found.str_at(&["status", "phase"]) == Some("Terminating");
     if ending {

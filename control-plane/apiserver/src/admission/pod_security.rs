@@ -73,7 +73,7 @@ impl PodSecurity {
             return Ok(());
         }
         let name = object.namespace().unwrap_or_default();
-        let namespace = self.0.get("", "namespaces", None, name)?;
+        let namespace = self.0.shared("namespaces", None, name)?;
         let policy = Policy::of(&namespace.unwrap_or_default());
         let pod = Pod::new(object, pointer);
         if is_pod {
@@ -94,7 +94,8 @@ impl PodSecurity {
         if is_pod && let Some(report) = policy.enforce.report(&pod) {
             return Err(review.refuse(object, &format!("violates {report}")));
         }
-        if let Some(report) = policy.warn.report(&pod) {
+        let has_passed = is_pod && policy.warn == policy.enforce;
+        if !has_passed && let Some(report) = policy.warn.report(&pod) {
             review.warnings.push(format!("would violate {report}"));
         }
         Ok(())

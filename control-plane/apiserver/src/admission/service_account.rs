@@ -3,6 +3,7 @@
 //! that its pods use.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
@@ -52,14 +53,14 @@ impl Plugin for ServiceAccount {
     async fn validate(&self, review: &mut Review<'_>, pod: Option<&Object>) -> Result<(), Status> {
         match pod {
             Some(pod) if pod.annotation(MIRROR).is_some() => check_mirror(review, pod),
-            Some(pod) => check_secrets(review, &self.account(review, pod)?, pod),
+            Some(pod) => check_secrets(review, &*self.account(review, pod)?, pod),
             None => Ok(()),
         }
     }
 }
 
 impl ServiceAccount {
-    fn account(&self, review: &Review<'_>, pod: &Object) -> Result<Object, Status> {
+    fn account(&self, review: &Review<'_>, pod: &Object) -> Result<Arc<Object>, Status> {
         let namespace = review.namespace().unwrap_or_default();
         let name = text(at(pod, "/spec/serviceAccountName"));
         let why = if name.is_empty() {
@@ -67,7 +68,7 @@ impl ServiceAccount {
                 "no service account specified for pod {namespace}/{}",
                 review.name(Some(pod))
             )
-        } else if let Some(account) = self.0.get("", "serviceaccounts", Some(namespace), name)? {
+        } else if let Some(account) = self.0.shared("serviceaccounts", Some(namespace), name)? {
             return Ok(account);
         } else {
             format!(
@@ -159,7 +160,8 @@ fn mount_token(pod: &mut Object) {
         .unwrap_or_else(|| format!("kube-api-access-{}", random_suffix()));
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
-        let Some(Value::Array(containers)) = pod.pointer_mut(&format!("/spec/{list}")) else {
+        let Some(Value::Array(containers)) = pod.0.get_mut("spec").and_then(|it| it.get_mut(list))
+        else {
             continue;
         };
         for container in containers {

@@ -164,11 +164,11 @@ fn requests_from_limits(spec: &mut Map<String, Value>, list: &str) {
 }
 
 fn fill_requests(resources: &mut Map<String, Value>, wanted: impl Fn(&str) -> bool) {
-    let Some(limits) = resources.get("limits").and_then(Value::as_object).cloned() else {
+    let Some(limits) = resources.get("limits").and_then(Value::as_object) else {
         return;
     };
     let missing: Vec<(String, Value)> = limits
-        .into_iter()
+        .iter()
         .filter(|(name, _)| wanted(name))
         .filter(|(name, _)| {
             resources
@@ -176,6 +176,7 @@ fn fill_requests(resources: &mut Map<String, Value>, wanted: impl Fn(&str) -> bo
                 .and_then(|r| r.get(name))
                 .is_none_or(Value::is_null)
         })
+        .map(|(name, limit)| (name.clone(), limit.clone()))
         .collect();
     if !missing.is_empty() {
         object_entry(resources, "requests").extend(missing);

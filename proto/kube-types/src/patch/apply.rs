@@ -4,6 +4,8 @@
 //! wants; [`ManagedFields`] records who changed what in every other write. Both keep
 //! `metadata.managedFields`; the semantics are those of `structured-merge-diff`. The time is handed in.
 
+use std::sync::LazyLock;
+
 use serde_json::{Map, Value, json};
 
 use super::fieldset::{Element, FieldSet};
@@ -12,6 +14,7 @@ use crate::object::Object;
 use crate::schema::{Schema, normalise, normalise_partial};
 use crate::status::{Cause, Status};
 
+mod entry;
 mod managed;
 
 pub use managed::ManagedFields;
@@ -191,29 +194,6 @@ impl Owner {
             fields,
         })
     }
-
-    fn encode(&self) -> Value {
-        let mut entry = Map::new();
-        let mut text = |name: &str, value: &str| {
-            if !value.is_empty() {
-                entry.insert(name.to_owned(), value.into());
-            }
-        };
-        text("manager", &self.manager);
-        text(
-            "operation",
-            match self.operation {
-                Operation::Apply => "Apply",
-                Operation::Update => "Update",
-            },
-        );
-        text("apiVersion", &self.api_version);
-        text("time", &self.time);
-        text("fieldsType", "FieldsV1");
-        text("subresource", &self.subresource);
-        entry.insert("fieldsV1".to_owned(), self.fields.to_fields_v1());
-        Value::Object(entry)
-    }
 }
 
 /// The owners an object names; malformed entries make the list unusable, as in Kubernetes.
@@ -245,6 +225,9 @@ const STATUS: &[&[&str]] = &[&["status"]];
 
 /// The part of a set that a manager can own.
 fn owned(mut set: FieldSet, ignored: &[&[&str]]) -> FieldSet {
+    if set.is_empty() {
+        return set;
+    }
     if let Some(metadata) = set.children.get_mut(&Element::Field("metadata".to_owned())) {
         metadata.member = false;
     }
@@ -266,11 +249,17 @@ fn owned_changes(all: typed::Comparison, ignored: &[&[&str]]) -> typed::Comparis
 }
 
 /// The zero value of a kind, to which a create is compared.
-fn zero_object(schema: &Schema) -> Value {
-    let mut zero = json!({});
-    normalise(schema, &mut zero);
-    add_required_lists(schema, &mut zero);
-    zero
+fn zero_object(schema: &Schema) -> &Value {
+    static EMPTY: LazyLock<Value> = LazyLock::new(|| json!({}));
+    let Some(fields) = schema.fields() else {
+        return &EMPTY;
+    };
+    fields.zero(|| {
+        let mut zero = json!({});
+        normalise(schema, &mut zero);
+        add_required_lists(schema, &mut zero);
+        zero
+    })
 }
 
 /// Go's zero value has these lists, so a manager comes to own only their items.
@@ -410,7 +399,7 @@ fn merge_configuration(
         let mut before = Owner::new(write, Operation::Update);
         BEFORE_FIRST_APPLY.clone_into(&mut before.manager);
         before.subresource = String::new();
-        let set = typed::compare(place, &zero_object(schema), &live);
+        let set = typed::compare(place, zero_object(schema), &live);
         before.fields = owned(set.added.union(&set.modified), STATUS);
         owners.push(before);
     }

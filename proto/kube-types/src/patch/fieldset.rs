@@ -2,10 +2,16 @@
 //!
 //! Pure; `apply` computes with them.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
+
+use crate::json::{Members, write_key, write_string};
+
+/// In `FieldsV1`, marks a node that has children as a member.
+pub(super) const MEMBER: &str = r#"".":{}"#;
 
 /// One step of a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,26 +28,35 @@ pub enum Element {
 
 impl Element {
     /// From the keys of a keyed list's element.
-    pub fn key(keys: &BTreeMap<&str, &Value>) -> Self {
-        let mut text = String::from("{");
-        for (i, (name, value)) in keys.iter().enumerate() {
-            if i > 0 {
-                text.push(',');
+    pub fn key<'a>(sorted: impl IntoIterator<Item = (&'a str, &'a Value)>) -> Self {
+        let mut text = String::with_capacity(48);
+        text.push('{');
+        for (name, value) in sorted {
+            write_key(&mut text, "", name);
+            match value {
+                Value::String(value) => write_string(&mut text, "", value),
+                other => text.push_str(&other.to_string()),
             }
-            text.push_str(&Value::from(*name).to_string());
-            text.push(':');
-            text.push_str(&value.to_string());
         }
         text.push('}');
         Self::Key(text)
     }
 
-    fn wire(&self) -> String {
+    /// The prefix and the rest of its name in `FieldsV1`.
+    pub(super) fn wire(&self) -> (&'static str, Cow<'_, str>) {
         match self {
-            Self::Field(name) => format!("f:{name}"),
-            Self::Key(json) => format!("k:{json}"),
-            Self::Value(json) => format!("v:{json}"),
-            Self::Index(index) => format!("i:{index}"),
+            Self::Field(name) => ("f:", name.into()),
+            Self::Key(json) => ("k:", json.into()),
+            Self::Value(json) => ("v:", json.into()),
+            Self::Index(index) => ("i:", index.to_string().into()),
+        }
+    }
+
+    /// As [`from_wire`](Self::from_wire), for a name that this module wrote.
+    fn from_canonical(text: &str) -> Option<Self> {
+        match text.strip_prefix("k:") {
+            Some(json) => Some(Self::Key(json.to_owned())),
+            None => Self::from_wire(text),
         }
     }
 
@@ -51,8 +66,7 @@ impl Element {
             "f" => Some(Self::Field(rest.to_owned())),
             "k" => {
                 let map: BTreeMap<String, Value> = serde_json::from_str(rest).ok()?;
-                let keys = map.iter().map(|(k, v)| (k.as_str(), v)).collect();
-                Some(Self::key(&keys))
+                Some(Self::key(map.iter().map(|(k, v)| (k.as_str(), v))))
             }
             "v" => {
                 let value: Value = serde_json::from_str(rest).ok()?;
@@ -245,33 +259,73 @@ impl FieldSet {
         paths
     }
 
-    /// As `FieldsV1`.
-    pub fn to_fields_v1(&self) -> Value {
-        let mut map = Map::new();
-        self.edit_fields_v1(&mut map, true);
-        Value::Object(map)
+    /// As the JSON text of `FieldsV1`.
+    pub fn to_fields_v1(&self) -> String {
+        self.node(false)
     }
 
-    /// Adds these paths to a canonical `FieldsV1`, or removes them, without visiting its other paths.
-    pub fn edit_fields_v1(&self, fields: &mut Map<String, Value>, add: bool) {
-        for (element, child) in &self.children {
-            let name = element.wire();
-            let (was_member, mut inner) = match fields.remove(&name) {
-                Some(Value::Object(mut inner)) => {
-                    (inner.is_empty() || inner.remove(".").is_some(), inner)
-                }
-                _ if add => (false, Map::new()),
-                _ => continue,
-            };
-            child.edit_fields_v1(&mut inner, add);
-            let is_member = if child.member { add } else { was_member };
-            if is_member && !inner.is_empty() {
-                inner.insert(".".to_owned(), Value::Object(Map::new()));
+    fn node(&self, is_member: bool) -> String {
+        let mut out = String::with_capacity(if self.children.is_empty() { 2 } else { 256 });
+        self.write(is_member, &mut out);
+        out
+    }
+
+    fn write(&self, is_member: bool, out: &mut String) {
+        out.push('{');
+        for (element, child) in self.children.iter().filter(|(_, child)| !child.is_empty()) {
+            if is_member && out.ends_with('{') {
+                out.push_str(MEMBER);
             }
-            if is_member || !inner.is_empty() {
-                fields.insert(name, Value::Object(inner));
+            let (prefix, name) = element.wire();
+            write_key(out, prefix, &name);
+            child.write(child.member, out);
+        }
+        out.push('}');
+    }
+
+    /// Adds these paths to a canonical `FieldsV1`, or removes them, without decoding its other paths.
+    pub fn edit_fields_v1(&self, fields: &mut String, add: bool) {
+        if self.children.is_empty() {
+            return;
+        }
+        let mut members = Members::parse(fields).unwrap_or_default();
+        if self.edit(&mut members, add) {
+            *fields = members.to_json();
+        }
+    }
+
+    /// Returns whether anything changed. Removing costs the size of `members` and not of this set, which may be
+    /// removed from many entries.
+    fn edit(&self, members: &mut Members<'_>, add: bool) -> bool {
+        let (mut changed, mut found) = (false, 0);
+        members.0.retain(|name, text| {
+            let Some(child) = Element::from_canonical(name).and_then(|it| self.child(&it)) else {
+                return true;
+            };
+            found += 1;
+            let mut inner = Members::parse(text).unwrap_or_default();
+            let was_member = inner.0.is_empty() || inner.0.remove(".").is_some();
+            let is_member = if child.member { add } else { was_member };
+            if !child.edit(&mut inner, add) && is_member == was_member {
+                return true;
+            }
+            changed = true;
+            let has_children = !inner.0.is_empty();
+            if is_member && has_children {
+                inner.0.insert(".".into(), "{}".into());
+            }
+            *text = inner.to_json().into();
+            is_member || has_children
+        });
+        if add && found < self.children.len() {
+            for (element, child) in self.children.iter().filter(|(_, child)| !child.is_empty()) {
+                let (prefix, name) = element.wire();
+                let slot = members.0.entry([prefix, &name].concat().into());
+                slot.or_insert_with(|| child.node(child.member).into());
+                changed = true;
             }
         }
+        changed
     }
 
     /// From `FieldsV1`; `None` where it is malformed.
@@ -304,7 +358,7 @@ mod tests {
             "f:spec": {"f:ports": {"k:{\"port\":80,\"protocol\":\"TCP\"}": {".": {}, "f:port": {}}}},
         });
         let set = FieldSet::from_fields_v1(&wire).expect("well formed");
-        assert_eq!(set.to_fields_v1(), wire);
+        assert_eq!(set.to_fields_v1(), wire.to_string());
         assert_eq!(
             set.paths(),
             [
@@ -339,10 +393,11 @@ mod tests {
             prop_assert_eq!(a.difference(&b).union(&a.intersection(&b)), a.clone());
             for (add, expected) in [(true, a.union(&b)), (false, a.difference(&b))] {
                 let mut wire = a.to_fields_v1();
-                b.edit_fields_v1(wire.as_object_mut().expect("a map"), add);
+                b.edit_fields_v1(&mut wire, add);
                 prop_assert_eq!(wire, expected.to_fields_v1());
             }
-            prop_assert_eq!(FieldSet::from_fields_v1(&a.to_fields_v1()), Some(a));
+            let wire = serde_json::from_str(&a.to_fields_v1()).unwrap();
+            prop_assert_eq!(FieldSet::from_fields_v1(&wire), Some(a));
         }
     }
 }

@@ -9,12 +9,16 @@ use crate::json::json_type;
 
 /// Applies a merge patch to an object; null removes, objects merge, all else replaces.
 pub fn merge_patch(current: &Value, patch: &Value) -> Result<Value, PatchError> {
+    merge_owned(current.clone(), patch)
+}
+
+/// As [`merge_patch`], without copying the object.
+pub fn merge_owned(mut value: Value, patch: &Value) -> Result<Value, PatchError> {
     let Value::Object(patch) = patch else {
         return Err(PatchError::NotAnObject {
             found: json_type(patch),
         });
     };
-    let mut value = current.clone();
     merge_into(&mut value, patch);
     Ok(value)
 }

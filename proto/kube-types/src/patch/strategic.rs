@@ -25,12 +25,24 @@ pub fn strategic_merge(
     patch: &Value,
     schema: &Schema,
 ) -> Result<Value, PatchError> {
+    merge_owned(
+        current.as_object().cloned().unwrap_or_default(),
+        patch,
+        schema,
+    )
+}
+
+/// As [`strategic_merge`], without copying the object.
+pub fn merge_owned(
+    current: Map<String, Value>,
+    patch: &Value,
+    schema: &Schema,
+) -> Result<Value, PatchError> {
     let Value::Object(patch) = patch else {
         return Err(PatchError::NotAnObject {
             found: json_type(patch),
         });
     };
-    let current = current.as_object().cloned().unwrap_or_default();
     Ok(Value::Object(merge_map(current, patch, Some(schema), "")?))
 }
 

@@ -4,19 +4,25 @@
 //! Pure; `apply` puts these together. Structs and maps are granular unless atomic; lists are atomic
 //! unless they are sets or keyed.
 
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
 use super::fieldset::{Element, FieldSet};
-use crate::schema::{Field, ListType, Schema, Shape, deduced, key_default};
+use crate::schema::{Field, Fields, ListType, Schema, Shape, deduced, key_default};
+
+mod created;
+
+pub(super) use created::created;
 
 /// How a value is divided.
 enum Node<'a> {
     /// Not at all.
     Leaf,
     /// By field names.
-    Struct(&'a BTreeMap<Box<str>, Field>),
+    Struct(&'a Fields),
     /// By keys.
     Map,
     /// By elements that are what they are.
@@ -76,6 +82,14 @@ impl<'a> Place<'a> {
         }
     }
 
+    /// Values of different JSON types are compared as a whole.
+    fn shared_node(self, old: Option<&Value>, new: &Value) -> Node<'a> {
+        if old.is_some_and(|old| std::mem::discriminant(old) != std::mem::discriminant(new)) {
+            return Node::Leaf;
+        }
+        self.node(new)
+    }
+
     fn member(self, name: &str) -> Place<'a> {
         match self.schema.map(|s| &s.shape) {
             Some(Shape::Struct(fields)) => match fields.get(name) {
@@ -93,29 +107,22 @@ impl<'a> Place<'a> {
 
 /// What identifies an element of a keyed list; absent keys count as their default.
 fn keyed(item: &Value, items: &Schema, keys: &[Box<str>]) -> Element {
-    let mut found: BTreeMap<&str, &Value> = BTreeMap::new();
-    let mut defaults: Vec<(&str, Value)> = Vec::new();
-    for key in keys {
+    let found = keys.iter().filter_map(|key| {
         let declared = || items.member(key)?.custom.as_ref()?.default.as_ref();
-        match item
-            .get(key.as_ref())
-            .filter(|v| !v.is_null())
+        let value = match item
+            .get(&**key)
+            .filter(|it| !it.is_null())
             .or_else(declared)
         {
-            Some(value) => {
-                found.insert(key, value);
-            }
-            None => {
-                if let Some(value) = key_default(key) {
-                    defaults.push((key, Value::from(value)));
-                }
-            }
-        }
-    }
-    for (key, value) in &defaults {
-        found.insert(key, value);
-    }
-    Element::key(&found)
+            Some(value) => Cow::Borrowed(value),
+            None => Cow::Owned(key_default(key)?.into()),
+        };
+        Some((&**key, value))
+    });
+    let mut found: Vec<_> = found.collect();
+    found.sort_unstable_by_key(|(key, _)| *key);
+    found.dedup_by_key(|(key, _)| *key);
+    Element::key(found.iter().map(|(key, value)| (*key, &**value)))
 }
 
 fn element(node: &Node<'_>, item: &Value) -> Element {
@@ -230,26 +237,41 @@ pub(super) fn compare_members(
     new: &Map<String, Value>,
 ) -> Comparison {
     let mut out = Comparison::default();
-    let removed = old.keys().filter(|name| !new.contains_key(*name));
-    for name in new.keys().chain(removed) {
-        let child = walk(place.member(name), old.get(name), new.get(name));
-        out.attach(|| Element::Field(name.clone()), child);
+    // Both are sorted by name.
+    let (mut old, mut new) = (old.iter().peekable(), new.iter().peekable());
+    loop {
+        let order = match (old.peek(), new.peek()) {
+            (Some((old, _)), Some((new, _))) => old.cmp(new),
+            _ => Ordering::Equal,
+        };
+        let (old, new) = (
+            old.next_if(|_| order.is_le()),
+            new.next_if(|_| order.is_ge()),
+        );
+        let Some((name, _)) = old.or(new) else {
+            return out;
+        };
+        let (old, new) = (old.map(|it| it.1), new.map(|it| it.1));
+        if old != new {
+            out.attach(
+                || Element::Field(name.clone()),
+                differ(place.member(name), old, new),
+            );
+        }
     }
-    out
 }
 
 fn walk(place: Place<'_>, old: Option<&Value>, new: Option<&Value>) -> Comparison {
+    if old == new {
+        return Comparison::default();
+    }
+    differ(place, old, new)
+}
+
+/// Compares two unequal values.
+fn differ(place: Place<'_>, old: Option<&Value>, new: Option<&Value>) -> Comparison {
     let mut out = Comparison::default();
-    let Some(shown) = new.or(old).filter(|_| old != new) else {
-        return out;
-    };
-    let same_kind =
-        old.is_none_or(|old| std::mem::discriminant(old) == std::mem::discriminant(shown));
-    let node = if same_kind {
-        place.node(shown)
-    } else {
-        Node::Leaf
-    };
+    let node = place.shared_node(old, new.or(old).unwrap_or(&Value::Null));
     match node {
         Node::Struct(_) | Node::Map => {
             let empty = Map::new();

@@ -2,13 +2,13 @@
 //!
 //! Each definition is built once per process and shared by all kinds that use it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use serde_json::Value;
 
 use super::definition::{generated, referenced};
-use super::{Field, ListType, PatchStrategy, Schema, Shape, keys, presence};
+use super::{Field, Fields, ListType, PatchStrategy, Schema, Shape, keys, presence};
 
 static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 
@@ -115,7 +115,7 @@ impl Builder<'_> {
             "Time" => return Shape::Time,
             "FieldsV1" | "JSONSchemaProps" | "RawExtension" => return Shape::Any,
             "BasicSchedulingPolicy" | "CustomResourceSubresourceStatus" => {
-                return Shape::Struct(BTreeMap::new());
+                return Shape::Struct(Fields::default());
             }
             _ => {}
         }
@@ -153,7 +153,7 @@ impl Builder<'_> {
                 .and_then(Value::as_array)
                 .map(|list| list.iter().filter_map(Value::as_str).collect())
                 .unwrap_or_default();
-            let fields: BTreeMap<Box<str>, Field> = properties
+            let fields: Fields = properties
                 .iter()
                 .map(|(field, source)| {
                     let schema = self.anonymous(source);

@@ -14,20 +14,22 @@ use crate::time::parse_time;
 pub(super) fn check(schema: &Schema, value: &Value) -> SchemaReport {
     let mut walker = Walker {
         report: SchemaReport::default(),
-        path: String::new(),
-        stack: Vec::new(),
+        path: Vec::with_capacity(16),
         owner: None,
     };
     walker.value(schema, value);
     walker.report
 }
 
+enum Step<'a> {
+    Field(&'a str),
+    Key(&'a str),
+    Index(usize),
+}
+
 struct Walker<'a> {
     report: SchemaReport,
-    /// `spec.containers[0].image`: how strict decoding names a field.
-    path: String,
-    /// `["spec", "containers", "image"]`: how type errors name a field.
-    stack: Vec<&'a str>,
+    path: Vec<Step<'a>>,
     /// The innermost struct and the field of it we are in.
     owner: Option<(&'a Schema, &'a str)>,
 }
@@ -45,46 +47,30 @@ impl<'a> Walker<'a> {
             (Shape::Struct(fields), Value::Object(map)) => {
                 let outer = self.owner;
                 for (name, value) in map {
-                    let length = self.path.len();
-                    if length > 0 {
-                        self.path.push('.');
-                    }
-                    self.path.push_str(name);
-                    if let Some(field) = fields.get(name.as_str()) {
+                    self.path.push(Step::Field(name));
+                    if let Some(field) = fields.get(name) {
                         self.owner = Some((schema, name));
-                        self.stack.push(name);
                         self.value(&field.schema, value);
-                        self.stack.pop();
                     } else if has_room(&self.report.unknown) {
-                        self.report
-                            .unknown
-                            .push(format!("unknown field {:?}", self.path));
+                        let report = format!("unknown field {:?}", self.path(true));
+                        self.report.unknown.push(report);
                     }
-                    self.path.truncate(length);
+                    self.path.pop();
                 }
                 self.owner = outer;
             }
             (Shape::Map(values), Value::Object(map)) => {
-                let owner = self.owner;
                 for (name, value) in map {
-                    let length = self.path.len();
-                    self.path.push('.');
-                    self.path.push_str(name);
+                    self.path.push(Step::Key(name));
                     self.value(values, value);
-                    self.owner = owner;
-                    self.path.truncate(length);
+                    self.path.pop();
                 }
             }
             (Shape::List(items), Value::Array(list)) => {
-                let owner = self.owner;
                 for (i, value) in list.iter().enumerate() {
-                    let length = self.path.len();
-                    self.path.push('[');
-                    self.path.push_str(&i.to_string());
-                    self.path.push(']');
+                    self.path.push(Step::Index(i));
                     self.value(items, value);
-                    self.owner = owner;
-                    self.path.truncate(length);
+                    self.path.pop();
                 }
             }
             (Shape::Int32, Value::Number(n)) => {
@@ -148,6 +134,20 @@ impl<'a> Walker<'a> {
         }
     }
 
+    /// Strict decoding names a field `with_items`, as `spec.containers[0].image`; type errors do not.
+    fn path(&self, with_items: bool) -> String {
+        let mut text = String::new();
+        for step in &self.path {
+            match step {
+                Step::Key(_) | Step::Index(_) if !with_items => {}
+                Step::Field(name) if text.is_empty() => text.push_str(name),
+                Step::Field(name) | Step::Key(name) => text.extend([".", name]),
+                Step::Index(index) => text.extend(["[", &index.to_string(), "]"]),
+            }
+        }
+        text
+    }
+
     fn mismatch(&mut self, schema: &Schema, found: &str) {
         let text = match self.owner {
             Some((owner, field)) => {
@@ -155,7 +155,7 @@ impl<'a> Walker<'a> {
                 format!(
                     "json: cannot unmarshal {found} into Go struct field {}.{} of type {wanted}",
                     last_segment(&owner.name),
-                    self.stack.join("."),
+                    self.path(false),
                 )
             }
             None => format!(

@@ -71,7 +71,7 @@ fn build(source: &Value, is_root: bool) -> Arc<Schema> {
             fields.insert("kind".into(), field(DEDUCED.clone()));
             fields.insert("metadata".into(), field(super::of::<ObjectMeta>()));
         }
-        Shape::Struct(fields)
+        Shape::Struct(fields.into_iter().collect())
     } else if source["additionalProperties"].is_object() {
         Shape::Map(build(&source["additionalProperties"], false))
     } else if source["type"] == "array" {

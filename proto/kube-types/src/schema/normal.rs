@@ -57,8 +57,8 @@ pub(super) fn normalise(schema: &Schema, value: &mut Value, whole: bool) {
                 }
                 _ => false,
             });
-            for (name, field) in fields {
-                if whole && field.presence == Presence::Always && !map.contains_key(&**name) {
+            for (name, field) in fields.always() {
+                if whole && !map.contains_key(&**name) {
                     normalise(
                         &field.schema,
                         map.entry(&**name).or_insert(Value::Null),
@@ -95,18 +95,28 @@ pub(super) fn normalise(schema: &Schema, value: &mut Value, whole: bool) {
                 *value = Value::from(quantity.to_string());
             }
         }
-        (Shape::Time, Value::String(text)) => {
+        (Shape::Time, Value::String(text)) if !has_layout(text, "9999-99-99T99:99:59Z") => {
             if let Some(time) = parse_time(text) {
                 *text = format_time(time);
             }
         }
-        (Shape::MicroTime, Value::String(text)) => {
+        (Shape::MicroTime, Value::String(text))
+            if !has_layout(text, "9999-99-99T99:99:59.999999Z") =>
+        {
             if let Some(time) = parse_time(text) {
                 *text = format_micro_time(time);
             }
         }
         _ => {}
     }
+}
+
+/// Whether a time is canonical, if it is valid at all. A digit of `layout` is the largest one allowed there.
+fn has_layout(text: &str, layout: &str) -> bool {
+    let fits = |(byte, limit): (u8, u8)| {
+        byte == limit || (limit.is_ascii_digit() && (b'0'..limit).contains(&byte))
+    };
+    text.len() == layout.len() && text.bytes().zip(layout.bytes()).all(fits)
 }
 
 /// Decodes as Go does, which ignores line breaks and the unused bits of the last symbol.

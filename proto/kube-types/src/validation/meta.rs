@@ -242,13 +242,6 @@ pub fn validate_metadata_update(new: &Object, old: &Object, errors: &mut ErrorLi
             "must not be decremented",
         ));
     }
-    let field = |object: &Object, name: &str| {
-        object
-            .metadata()
-            .and_then(|m| m.get(name))
-            .cloned()
-            .unwrap_or_default()
-    };
     for name in [
         "name",
         "namespace",
@@ -257,13 +250,14 @@ pub fn validate_metadata_update(new: &Object, old: &Object, errors: &mut ErrorLi
         "deletionTimestamp",
         "deletionGracePeriodSeconds",
     ] {
-        let (new, old) = (field(new, name), field(old, name));
+        let [new, old] =
+            [new, old].map(|it| it.get_path(&["metadata", name]).unwrap_or(&Value::Null));
         let unset = |v: &Value| v.is_null() || v.as_str() == Some("");
-        if new != old && !(unset(&new) && unset(&old)) {
+        if new != old && !(unset(new) && unset(old)) {
             // A missing name is empty text, a missing time is null.
             let shown = match new {
                 Value::Null if matches!(name, "name" | "namespace" | "uid") => Value::from(""),
-                other => other,
+                other => other.clone(),
             };
             errors.push(FieldError::invalid(&path.child(name), shown, IMMUTABLE));
         }

@@ -79,7 +79,7 @@ pub(super) const ROWS: &[Row] = &[
             Request::apply(&format!("{CONFIG_MAPS}/o{i}"), &object)
         })
     }),
-    compared("Pod create", WRITE, |server, size| {
+    compared("Pod create", Some(0.1), |server, size| {
         let first = size.pods - size.writes;
         each(server, size.writes, |i| {
             Request::post(PODS, &pod(first + i, size))
@@ -103,7 +103,7 @@ pub(super) const ROWS: &[Row] = &[
         CUSTOM_WRITE,
         custom::apply,
     ),
-    compared("table of all pods, in pages of 500", LIST, table),
+    compared("table of all pods, in pages of 500", Some(0.15), table),
     compared("list of a node's pods", LIST, list_by_node),
     compared("list of all pods, JSON", None, |server, size| {
         list(server, JSON, size.lists)

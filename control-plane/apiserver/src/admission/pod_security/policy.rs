@@ -24,7 +24,7 @@ pub(super) enum Level {
 }
 
 /// A level as one version of Kubernetes defines it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Standard {
     pub(super) level: Level,
     /// The `x` of `v1.x`; `None` for `latest`.
@@ -104,6 +104,8 @@ fn parse_mode(
     standard
 }
 
+type Check<'a> = dyn Fn() -> Option<Violation> + 'a;
+
 impl Standard {
     /// The pod's violations, in the order that Kubernetes reports them.
     pub(super) fn check(self, pod: &Pod<'_>) -> Vec<Violation> {
@@ -113,31 +115,35 @@ impl Standard {
         let minor = self.minor.unwrap_or(u64::MAX);
         // A restricted check replaces its baseline counterpart from the version that introduced it.
         let restricted_since = |since: u64| self.level == Level::Restricted && minor >= since;
-        let checks = [
-            (true, baseline::app_armor(pod)),
-            (!restricted_since(22), baseline::capabilities(pod)),
-            (true, baseline::host_namespaces(pod)),
-            (!restricted_since(0), baseline::host_paths(pod)),
-            (true, baseline::host_ports(pod)),
-            (minor >= 34, baseline::probe_hosts(pod)),
-            (true, baseline::privileged(pod)),
-            (!restricted_since(35), baseline::proc_mount(pod)),
-            (true, baseline::se_linux(pod, minor)),
-            (minor < 19, baseline::seccomp_annotations(pod)),
-            (minor >= 19 && !restricted_since(19), baseline::seccomp(pod)),
-            (true, baseline::sysctls(pod, minor)),
-            (true, baseline::host_process(pod)),
-            (restricted_since(8), restricted::privilege_escalation(pod)),
-            (restricted_since(22), restricted::capabilities(pod)),
-            (restricted_since(35), baseline::proc_mount(pod)),
-            (restricted_since(0), restricted::volumes(pod)),
-            (restricted_since(0), restricted::non_root(pod)),
-            (restricted_since(23), restricted::user(pod)),
-            (restricted_since(19), restricted::seccomp(pod)),
+        let checks: [(bool, &Check<'_>); 20] = [
+            (true, &|| baseline::app_armor(pod)),
+            (!restricted_since(22), &|| baseline::capabilities(pod)),
+            (true, &|| baseline::host_namespaces(pod)),
+            (!restricted_since(0), &|| baseline::host_paths(pod)),
+            (true, &|| baseline::host_ports(pod)),
+            (minor >= 34, &|| baseline::probe_hosts(pod)),
+            (true, &|| baseline::privileged(pod)),
+            (!restricted_since(35), &|| baseline::proc_mount(pod)),
+            (true, &|| baseline::se_linux(pod, minor)),
+            (minor < 19, &|| baseline::seccomp_annotations(pod)),
+            (minor >= 19 && !restricted_since(19), &|| {
+                baseline::seccomp(pod)
+            }),
+            (true, &|| baseline::sysctls(pod, minor)),
+            (true, &|| baseline::host_process(pod)),
+            (restricted_since(8), &|| {
+                restricted::privilege_escalation(pod)
+            }),
+            (restricted_since(22), &|| restricted::capabilities(pod)),
+            (restricted_since(35), &|| baseline::proc_mount(pod)),
+            (restricted_since(0), &|| restricted::volumes(pod)),
+            (restricted_since(0), &|| restricted::non_root(pod)),
+            (restricted_since(23), &|| restricted::user(pod)),
+            (restricted_since(19), &|| restricted::seccomp(pod)),
         ];
         checks
             .into_iter()
-            .filter_map(|(applies, violation)| violation.filter(|_| applies))
+            .filter_map(|(applies, check)| applies.then(check)?)
             .collect()
     }
 

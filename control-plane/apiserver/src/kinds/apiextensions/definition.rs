@@ -41,7 +41,7 @@ pub(crate) fn resource() -> Resource {
         .short_name("crd")
         .short_name("crds")
         .category("api-extensions")
-        .table_reads(&["metadata.name", "metadata.creationTimestamp"])
+        .table_reads(&["metadata.name", "metadata.creationTimestamp"], None)
         .with_status()
         .with_generation()
         .require_resource_version()

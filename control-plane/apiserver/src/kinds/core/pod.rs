@@ -37,7 +37,7 @@ pub(crate) fn resource() -> Resource {
         .category("all")
         .with_generation()
         .returns_deleted()
-        .table_reads(table::READS)
+        .table_reads(table::READS, Some(table::row))
         .indexed_field("spec.nodeName")
         .field_at("spec.host", "spec.nodeName", "")
         .field("spec.restartPolicy")
@@ -130,6 +130,11 @@ impl Strategy for PodStrategy {
     }
 
     fn validate(&self, new: &Object, change: Change<'_>, errors: &mut ErrorList) {
+        if let Change::Status(old) = change
+            && let Some((new, old)) = status_rules::parts(new, old)
+        {
+            return status_rules::validate(&new, &old, errors);
+        }
         RULES.validate(new, change, errors);
     }
 

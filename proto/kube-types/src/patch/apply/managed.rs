@@ -1,46 +1,51 @@
-//! `metadata.managedFields`, detached from its object and edited in its wire form.
+//! `metadata.managedFields`, detached from its object and edited as JSON text.
 //!
 //! Recording an update visits only the paths that changed, and normally decodes no entry.
 
 use serde_json::Value;
 
+use super::entry::{Entry, identity};
 use super::{
-    ApplyError, MAX_UPDATERS, Operation, Owner, Write, cap_updaters, displace, owned_changes,
-    zero_object,
+    ApplyError, MAX_UPDATERS, Operation, Owner, SYSTEM, Write, cap_updaters, displace,
+    owned_changes, zero_object,
 };
 use crate::object::Object;
 use crate::patch::fieldset::FieldSet;
 use crate::patch::typed::{self, Place};
 use crate::schema::Schema;
 
-/// Further entries are decoded, which costs their own size instead of that of the change.
-const EDITED_IN_PLACE: usize = 32;
-
 /// The entries of `metadata.managedFields`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ManagedFields(Vec<Value>);
+pub struct ManagedFields(Vec<Entry>);
 
-fn text<'a>(entry: &'a Value, name: &str) -> &'a str {
-    entry[name].as_str().unwrap_or_default()
-}
-
-fn identity(entry: &Value) -> [&str; 4] {
-    ["operation", "manager", "apiVersion", "subresource"].map(|name| text(entry, name))
-}
-
-fn sort_key(entry: &Value) -> (&str, &str, [&str; 4]) {
-    (
-        text(entry, "operation"),
-        text(entry, "time"),
-        identity(entry),
-    )
+fn sort_key(entry: &Entry) -> (&str, &str, [&str; 4]) {
+    (&entry.operation, &entry.time, entry.identity())
 }
 
 impl ManagedFields {
+    /// Reads the list as it is stored.
+    pub fn from_json(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json).map(Self)
+    }
+
+    /// The list as it is stored, unless it is empty.
+    pub fn to_json(&self) -> Option<String> {
+        let (first, rest) = self.0.split_first()?;
+        let mut out = String::with_capacity(self.0.iter().map(|it| it.fields.len() + 192).sum());
+        out.push('[');
+        first.write(&mut out);
+        for entry in rest {
+            out.push(',');
+            entry.write(&mut out);
+        }
+        out.push(']');
+        Some(out)
+    }
+
     /// Detaches the entries from an object.
     pub fn take(object: &mut Object) -> Option<Self> {
         match object.remove_path(&["metadata", "managedFields"])? {
-            Value::Array(entries) => Some(Self(entries)),
+            Value::Array(entries) => Some(Self(entries.iter().map(Entry::from_value).collect())),
             _ => None,
         }
     }
@@ -48,13 +53,16 @@ impl ManagedFields {
     /// Attaches the entries, if any, to an object that has none.
     pub fn put(self, object: &mut Object) {
         if !self.0.is_empty() {
-            object.set_path(&["metadata", "managedFields"], self.0.into());
+            object.set_path(
+                &["metadata", "managedFields"],
+                self.0.iter().map(Entry::to_value).collect(),
+            );
         }
     }
 
     /// The canonical form of entries that a client sent; `None` if one is malformed. `[{}]` means no entries.
     pub fn canonical(self) -> Option<Self> {
-        if matches!(self.0.as_slice(), [Value::Object(only)] if only.is_empty()) {
+        if self.0 == [Entry::default()] {
             return Some(Self::default());
         }
         self.decode().as_deref().map(Self::encode)
@@ -65,11 +73,11 @@ impl ManagedFields {
         self.ownership() == other.ownership()
     }
 
-    fn ownership(&self) -> Vec<([&str; 4], &Value)> {
+    fn ownership(&self) -> Vec<([&str; 4], &String)> {
         let mut all: Vec<_> = self
             .0
             .iter()
-            .map(|entry| (identity(entry), &entry["fieldsV1"]))
+            .map(|entry| (entry.identity(), &entry.fields))
             .collect();
         all.sort_by_key(|(identity, _)| *identity);
         all
@@ -84,48 +92,42 @@ impl ManagedFields {
         schema: &Schema,
         write: &Write<'_>,
     ) {
-        let old = match old {
-            Some(_) if self.0.is_empty() => return,
-            Some(old) => old,
-            None => &Object::from_value(zero_object(schema)).unwrap_or_default(),
-        };
-        let changes = typed::compare_members(Place::root(schema), &old.0, &new.0);
-        let changes = owned_changes(changes, write.ignored);
-        let sets_fields = !(changes.added.is_empty() && changes.modified.is_empty());
+        let place = Place::root(schema);
         let writer = [
             "Update",
             write.manager,
             write.api_version,
             write.subresource,
         ];
-        if sets_fields && !self.0.iter().any(|entry| identity(entry) == writer) {
-            self.0.push(Owner::new(write, Operation::Update).encode());
+        let old = match (old, self.0.is_empty()) {
+            (Some(_), true) => return,
+            (None, true) => {
+                let ignored = [SYSTEM, write.ignored].concat();
+                let fields = typed::created(place, zero_object(schema), &new.0, &ignored);
+                self.0.push(Entry::new(writer, write.time, fields));
+                return self.tidy();
+            }
+            (Some(old), false) => old,
+            (None, false) => &Object::from_value(zero_object(schema).clone()).unwrap_or_default(),
+        };
+        let changes = owned_changes(typed::compare_members(place, &old.0, &new.0), write.ignored);
+        let sets_fields = !(changes.added.is_empty() && changes.modified.is_empty());
+        if sets_fields && !self.0.iter().any(|entry| entry.identity() == writer) {
+            self.0.push(Entry::new(writer, write.time, "{}".to_owned()));
         }
-        let own = self.0.iter().position(|entry| identity(entry) == writer);
+        let own = self.0.iter().position(|entry| entry.identity() == writer);
+        let mut set = changes.added;
+        set.extend(&changes.modified);
         for (index, entry) in self.0.iter_mut().enumerate() {
             let is_writer = own == Some(index);
             if is_writer && sets_fields {
-                entry["time"] = write.time.into();
+                write.time.clone_into(&mut entry.time);
             }
-            if index >= EDITED_IN_PLACE
-                && !is_writer
-                && let Some(fields) = FieldSet::from_fields_v1(&entry["fieldsV1"])
-            {
-                let kept = fields
-                    .difference(&changes.removed)
-                    .difference(&changes.added);
-                entry["fieldsV1"] = kept.difference(&changes.modified).to_fields_v1();
-            } else if let Some(Value::Object(fields)) = entry.get_mut("fieldsV1") {
-                changes.removed.edit_fields_v1(fields, false);
-                changes.added.edit_fields_v1(fields, is_writer);
-                changes.modified.edit_fields_v1(fields, is_writer);
-            }
+            changes.removed.edit_fields_v1(&mut entry.fields, false);
+            set.edit_fields_v1(&mut entry.fields, is_writer);
         }
         self.tidy();
-        let updaters = self
-            .0
-            .iter()
-            .filter(|entry| text(entry, "operation") == "Update");
+        let updaters = self.0.iter().filter(|entry| entry.operation == "Update");
         if updaters.count() > MAX_UPDATERS
             && let Some(mut owners) = self.decode()
         {
@@ -136,7 +138,7 @@ impl ManagedFields {
 
     /// The versions other than the writer's in which other managers own fields.
     pub fn other_versions(&self, write: &Write<'_>) -> Vec<String> {
-        let versions = self.0.iter().map(|entry| text(entry, "apiVersion"));
+        let versions = self.0.iter().map(|entry| entry.api_version.as_str());
         let mut others: Vec<_> = versions.filter(|it| *it != write.api_version).collect();
         others.sort_unstable();
         others.dedup();
@@ -181,22 +183,21 @@ impl ManagedFields {
     }
 
     fn decode(&self) -> Option<Vec<Owner>> {
-        self.0.iter().map(Owner::decode).collect()
+        self.0
+            .iter()
+            .map(|entry| Owner::decode(&entry.to_value()))
+            .collect()
     }
 
     pub(super) fn encode(owners: &[Owner]) -> Self {
-        let mut encoded = Self(owners.iter().map(Owner::encode).collect());
+        let mut encoded = Self(owners.iter().map(Entry::of).collect());
         encoded.tidy();
         encoded
     }
 
     /// Drops entries that own nothing and sorts the rest as Kubernetes does.
     fn tidy(&mut self) {
-        self.0.retain(|entry| {
-            entry["fieldsV1"]
-                .as_object()
-                .is_some_and(|fields| !fields.is_empty())
-        });
+        self.0.retain(|entry| entry.fields.starts_with("{\""));
         self.0.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
     }
 }

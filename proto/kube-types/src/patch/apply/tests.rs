@@ -399,3 +399,55 @@ fn giving_up_all_annotations_keeps_the_name() {
     assert_eq!(after.namespace(), Some("default"));
     assert_eq!(after.pointer("/metadata/annotations/a"), None);
 }
+
+/// Objects with a Deployment's names at the top, and any types below.
+fn objects() -> impl Strategy<Value = Object> {
+    let name = "name|ports|containerPort|env|labels|finalizers|uid|selector|x\"[.\\\\{]";
+    let leaf = prop_oneof![Just(json!(0)), "[a\"\n]{0,2}".prop_map(Value::from)];
+    let value = leaf.prop_recursive(4, 24, 4, move |inner| {
+        let list = prop::collection::vec(inner.clone(), 0..3).prop_map(Value::from);
+        let map = prop::collection::vec((name, inner), 0..5).prop_map(Value::from_iter);
+        prop_oneof![list, map]
+    });
+    prop::array::uniform5(value.boxed()).prop_map(|[metadata, status, first, second, item]| {
+        let containers = json!([first, second, {"name": "c", "ports": [item], "env": [item]}]);
+        let mut object =
+            config(json!({"template": {"metadata": metadata, "spec": {"containers": containers}}}));
+        object.set_path(&["metadata"], metadata);
+        object.set_path(&["status"], status);
+        object
+    })
+}
+
+proptest! {
+    #[test]
+    fn recording_in_text_equals_set_arithmetic(
+        writes in prop::collection::vec(("[ab]", objects()), 1..5),
+        is_custom: bool,
+    ) {
+        let gvk = crate::GroupVersionKind::of("apps", "v1", "Deployment");
+        let custom = crate::schema::KindSchema::custom(gvk, json!({}));
+        let schema = if is_custom { custom.get().clone() } else { schema() };
+        let mut expected = ["a", "b"].map(|it| Owner::new(&write(it, "t"), Operation::Update));
+        let (mut fields, mut old) = (ManagedFields::default(), None);
+        for (manager, new) in &writes {
+            fields.record(old, new, &schema, &write(manager, "t"));
+            let before = old.replace(new).map_or(zero_object(&schema).clone(), Object::to_value);
+            let changes = typed::compare(Place::root(&schema), &before, &new.to_value());
+            let changes = owned_changes(changes, STATUS);
+            let set = changes.added.union(&changes.modified);
+            for owner in &mut expected {
+                let kept = owner.fields.difference(&changes.removed).difference(&set);
+                owner.fields = if owner.manager == *manager { kept.union(&set) } else { kept };
+            }
+            prop_assert_eq!(&fields, &ManagedFields::encode(&expected));
+
+            let (text, mut attached) = (fields.to_json().unwrap(), Object::default());
+            fields.put(&mut attached);
+            let decoded = attached.pointer("/metadata/managedFields").unwrap();
+            prop_assert_eq!(&text, &decoded.to_string());
+            prop_assert_eq!(crate::depth::of_text(&text), crate::depth::of_value(decoded));
+            fields = ManagedFields::from_json(&text).unwrap();
+        }
+    }
+}

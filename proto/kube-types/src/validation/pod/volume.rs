@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{
     CSIVolumeSource, DownwardAPIVolumeFile, KeyToPath, ProjectedVolumeSource, Volume,
 };
-use serde_json::Value;
 
 use super::{Volumes, env};
 use crate::field::{ErrorList, FieldError, Path};
+use crate::lookup::entries;
 use crate::names;
 use crate::quantity::Quantity;
 use crate::validation::{claim, invalid_each, one_of, one_of_or_none, required_name};
@@ -42,23 +42,32 @@ pub(super) fn volumes<'a>(
     valid
 }
 
+fn source_count(volume: &Volume) -> usize {
+    macro_rules! count {
+        ($($source:ident)+) => {{
+            let Volume { name: _, $($source),+ } = volume;
+            [$(usize::from($source.is_some())),+].iter().sum()
+        }};
+    }
+    count! {
+        aws_elastic_block_store azure_disk azure_file cephfs cinder config_map csi downward_api
+        empty_dir ephemeral fc flex_volume flocker gce_persistent_disk git_repo glusterfs host_path
+        image iscsi nfs persistent_volume_claim photon_persistent_disk portworx_volume projected
+        quobyte rbd scale_io secret storageos vsphere_volume
+    }
+}
+
 fn source(volume: &Volume, template: bool, path: &Path, errors: &mut ErrorList) {
-    // The sources are fields beside the name; there must be exactly one.
-    let mut sources: Vec<String> = match serde_json::to_value(volume) {
-        Ok(Value::Object(map)) => map
-            .into_iter()
-            .map(|(k, _)| k)
-            .filter(|k| k != "name")
-            .collect(),
-        _ => Vec::new(),
-    };
-    // Kubernetes looks at these first.
-    sources.sort_by_key(|name| (name != "emptyDir", name != "hostPath"));
-    match sources.as_slice() {
-        [] => errors.push(FieldError::required(path, "must specify a volume type")),
-        [_] => {}
-        [_, more @ ..] => {
-            for name in more {
+    match source_count(volume) {
+        0 => errors.push(FieldError::required(path, "must specify a volume type")),
+        1 => {}
+        _ => {
+            let fields = serde_json::to_value(volume).unwrap_or_default();
+            let names = entries(&fields).map(|(name, _)| name);
+            let mut sources: Vec<_> = names.filter(|name| *name != "name").collect();
+            // Kubernetes looks at these first.
+            sources.sort_by_key(|name| (*name != "emptyDir", *name != "hostPath"));
+            for name in sources.iter().skip(1) {
                 errors.push(FieldError::forbidden(
                     &path.child(name),
                     "may not specify more than 1 volume type",

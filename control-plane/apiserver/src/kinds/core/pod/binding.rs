@@ -6,6 +6,9 @@ use pintle_api::pipeline::write::ATTEMPTS;
 use pintle_api::registry::{Attributes, Context, Handler};
 use pintle_api::request::options::WriteOptions;
 use pintle_api::storage::persist::Effects;
+use pintle_api::storage::value::Draft;
+use pintle_kube_types::json::{Members, passes};
+use pintle_kube_types::lookup::items;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, GroupResource, Object, Path, Status};
 use serde_json::{Value, json};
 
@@ -46,7 +49,10 @@ async fn bind(
     let now = rfc3339(context.config().clock.now());
     for _ in 0..ATTEMPTS {
         let current = attributes.read(context.storage())?;
-        let mut pod = current.object()?;
+        let json = current.value.json_unmanaged(current.revision);
+        let text = std::str::from_utf8(&json).map_err(Status::internal_error)?;
+        let members = Members::parse(text).map_err(Status::internal_error)?;
+        let (mut pod, mut spec) = split(&members).map_err(Status::internal_error)?;
         if let Some(uid) = binding.uid().filter(|uid| !uid.is_empty())
             && pod.uid() != Some(uid)
         {
@@ -60,22 +66,17 @@ async fn bind(
                 "pod {name} is being deleted, cannot be assigned to a host"
             ));
         }
-        if let Some(assigned) = pod
-            .str_at(&["spec", "nodeName"])
-            .filter(|node| !node.is_empty())
-        {
+        let field = |name| spec.value(name).map_err(Status::internal_error);
+        if let Some(assigned) = field("nodeName")?.as_str().filter(|node| !node.is_empty()) {
             return conflict(format!(
                 "pod {name} is already assigned to node {assigned:?}"
             ));
         }
-        let gated = pod
-            .get_path(&["spec", "schedulingGates"])
-            .and_then(Value::as_array)
-            .is_some_and(|gates| !gates.is_empty());
-        if gated {
+        if !items(&field("schedulingGates")?).is_empty() {
             return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
         }
-        pod.set_path(&["spec", "nodeName"], json!(node));
+        spec.0
+            .insert("nodeName".into(), json!(node).to_string().into());
         if let Some(Value::Object(status)) = pod.0.get_mut("status") {
             status.remove("nominatedNodeName");
         }
@@ -88,7 +89,11 @@ async fn bind(
             .replace(
                 attributes.resource.ttl,
                 &current,
-                &pod,
+                Draft {
+                    object: &pod,
+                    managed_fields: current.value.managed_fields(),
+                    spec: Some(&spec.to_json()),
+                },
                 Effects::default(),
                 options.dry_run,
             )
@@ -101,6 +106,20 @@ async fn bind(
             "the object has been modified; please apply your changes to the latest version and try again"
                 .to_owned(),
         )
+}
+
+/// Decodes a pod except for its spec, which is most of it and only gains a field.
+fn split<'a>(members: &'a Members<'_>) -> serde_json::Result<(Object, Members<'a>)> {
+    passes::decoded();
+    let mut pod = Object::default();
+    for name in members.0.keys().filter(|name| *name != "spec") {
+        pod.0.insert(name.to_string(), members.value(name)?);
+    }
+    pod.0.insert("spec".to_owned(), Value::Null);
+    Ok((
+        pod,
+        Members::parse(members.0.get("spec").map_or("{}", |it| it))?,
+    ))
 }
 
 fn checked_target<'a>(name: &str, binding: &'a Object) -> Result<&'a str, Status> {

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use pintle_api::clock::rfc3339;
+use pintle_api::registry::strategy::keep_metadata;
 use pintle_kube_types::Object;
 use pintle_kube_types::defaults::{align_list, object_at};
 use pintle_kube_types::lookup::at;
@@ -30,7 +31,7 @@ pub(super) fn prepare_create(pod: &mut Object, now: Timestamp) {
 
 /// What a write of the status may not touch.
 pub(super) fn prepare_status(new: &mut Object, old: &Object) {
-    new.set_owner_references(&old.owner_references());
+    keep_metadata(new, old, "ownerReferences");
     if let Some(status) = object_at(&mut new.0, "status") {
         align_list(status, ["podIP", "podIPs"], "/ip", |ip| json!({"ip": ip}));
     }

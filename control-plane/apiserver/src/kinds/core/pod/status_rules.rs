@@ -3,8 +3,28 @@
 use std::collections::HashSet;
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec, PodStatus};
+use pintle_kube_codec::Codec;
+use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::validation::{invalid_each, ip_address, is_one_per_family};
-use pintle_kube_types::{ErrorList, FieldError, Path, names};
+use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
+
+/// Converts only what [`validate`] reads of two pods. `None` if it needs all, as [`transitions`] does once a
+/// container has terminated.
+pub(super) fn parts(new: &Object, old: &Object) -> Option<(Pod, Pod)> {
+    let mut containers = items(at(old, "/status/containerStatuses")).iter();
+    if containers.any(|it| !it["state"]["terminated"].is_null()) {
+        return None;
+    }
+    let part = |pod: &Object, status| {
+        Some(Pod {
+            metadata: Codec::from_json_map(pod.metadata()?).ok()?,
+            spec: None,
+            status,
+        })
+    };
+    let status = Codec::from_json_value(new.0.get("status")?).ok()?;
+    part(new, Some(status)).zip(part(old, None))
+}
 
 pub(super) fn validate(new: &Pod, old: &Pod, errors: &mut ErrorList) {
     super::update::fixed_annotations(&new.metadata, &old.metadata, errors);
