@@ -5,6 +5,7 @@
 //! its own. Changes links, addresses, routes and neighbours; decides nothing.
 
 mod big_tcp;
+mod filter;
 pub(crate) mod path;
 mod peer_route;
 pub(crate) mod raw;

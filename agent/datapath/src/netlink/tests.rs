@@ -114,3 +114,38 @@ fn the_socket_accepts_only_the_kernel_and_closes_on_drop() {
     drop(netlink);
     bind().unwrap();
 }
+
+#[tokio::test]
+async fn the_filter_drops_only_our_own_additions() {
+    if isolated().is_none() {
+        return;
+    }
+    let groups = [
+        MulticastGroup::Link,
+        MulticastGroup::Ipv4Route,
+        MulticastGroup::Neigh,
+    ];
+    for (command, is_reported) in [
+        ("link add ours1 type veth peer name ours2", true),
+        ("link set ours1 up", false),
+        ("link set ours1 alias pod", false),
+        ("route add 192.0.2.1 dev ours1 proto 112", false),
+        ("route add 192.0.2.2 dev ours1", true),
+        ("route add default dev ours1 proto 112", true),
+        ("route del 192.0.2.1", true),
+        ("neigh add 192.0.2.1 dev ours1 lladdr 2:0:0:0:0:1", false),
+        ("neigh del 192.0.2.1 dev ours1", true),
+        ("link set ours1 down", true),
+        ("link del ours1", true),
+        ("link add our up type bridge", true),
+    ] {
+        let mut filtered = Notifications::open(&groups)
+            .unwrap()
+            .without_additions("ours");
+        let status = Command::new("ip").args(command.split(' ')).status();
+        assert!(status.unwrap().success(), "{command}");
+        let wait = Duration::from_millis(if is_reported { 5_000 } else { 20 });
+        let heard = tokio::time::timeout(wait, filtered.next()).await;
+        assert_eq!(heard.is_ok(), is_reported, "{command}: {heard:?}");
+    }
+}

@@ -23,7 +23,7 @@ use rtnetlink::{Error, Handle, MulticastGroup};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::raw;
+use super::{filter, raw};
 use crate::sys;
 
 /// Sends at once, and receives what [`Transport::deliver`] has checked.
@@ -172,7 +172,7 @@ pub(super) fn decodable(message: raw::Message<'_>) -> io::Result<Vec<u8>> {
             Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
         }
     };
-    check(message.bytes.to_vec()).or_else(|error| {
+    check(without_statistics(message)?).or_else(|error| {
         tracing::debug!(%error, "skipping undecodable netlink attributes");
         let headers = message.bytes.get(..raw::HEADER + fixed).ok_or(error)?;
         let mut kept = check(headers.to_vec())?;
@@ -185,6 +185,23 @@ pub(super) fn decodable(message: raw::Message<'_>) -> io::Result<Vec<u8>> {
         }
         Ok(kept)
     })
+}
+
+/// A link's counters and per-family settings are most of the work of decoding it, and nothing here reads them.
+fn without_statistics(message: raw::Message<'_>) -> io::Result<Vec<u8>> {
+    let mut bytes = message.bytes.to_vec();
+    if matches!(message.kind, libc::RTM_NEWLINK | libc::RTM_DELLINK) {
+        bytes.truncate(raw::HEADER + 16);
+        for (kind, value) in raw::attributes(message.payload, 16) {
+            if !matches!(
+                kind,
+                libc::IFLA_STATS | libc::IFLA_STATS64 | libc::IFLA_AF_SPEC
+            ) {
+                bytes.extend(raw::encode_attribute(kind, value)?);
+            }
+        }
+    }
+    Ok(bytes)
 }
 
 /// A change in the kernel.
@@ -214,6 +231,16 @@ impl Notifications {
             transport,
             readiness: sys::watch(socket, Interest::READABLE)?,
         })
+    }
+
+    /// Leaves out [what connecting a pod causes](filter::without_additions), if the kernel accepts the filter.
+    pub(crate) fn without_additions(mut self, link_prefix: &str) -> Self {
+        let program = filter::without_additions(link_prefix);
+        if let Err(error) = socket2::SockRef::from(self.transport.socket()).attach_filter(&program)
+        {
+            tracing::debug!(%error, "failed to attach a netlink socket filter");
+        }
+        self
     }
 
     /// The notifications of the next datagram. Cancel safe.

@@ -95,7 +95,8 @@ impl DriftMonitor {
         let nftables = subscribe_to_nftables()
             .inspect_err(|error| tracing::warn!(%error, "failed to watch nf_tables"));
         Ok(Self {
-            routing: Notifications::open(&ROUTE_GROUPS)?,
+            routing: Notifications::open(&ROUTE_GROUPS)?
+                .without_additions(&link_prefix(instance_id)),
             nftables: nftables.ok(),
             link_prefix: link_prefix(instance_id),
             table: table_name(instance_id),

@@ -39,7 +39,8 @@ impl LinkMonitor {
     /// Subscribes, in the calling thread's network namespace.
     pub fn open(instance_id: &str) -> io::Result<Self> {
         Ok(Self {
-            notifications: Notifications::open(&GROUPS)?,
+            notifications: Notifications::open(&GROUPS)?
+                .without_additions(&link_prefix(instance_id)),
             own_prefix: link_prefix(instance_id),
             due: None,
         })

@@ -28,6 +28,8 @@ use crate::netns;
 
 /// Interface in a pod.
 pub(super) const INSIDE: &str = "eth0";
+/// The same in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
 
 /// What is needed to connect a pod.
 pub(super) struct PodPlan<'a> {
@@ -128,6 +130,8 @@ impl PodPlan<'_> {
             routes: Vec::new(),
         };
         guard(&connected)?;
+        // Before the link has a carrier and so a link-local address, which would make every monitor read all links.
+        set_ipv6(self.name, self.ipv6.is_some());
         let Inside {
             path,
             netns,
@@ -177,9 +181,7 @@ impl PodPlan<'_> {
     }
 
     fn set_up_inside(&self, inside: &mut Netlink) -> Result<Vec<IpNet>, NetworkError> {
-        if let Some(loopback) = inside.link("lo")? {
-            inside.set_up(loopback.index)?;
-        }
+        inside.set_up_with_big_tcp(LOOPBACK_INDEX)?;
         let eth = inside
             .link(self.inside)?
             .ok_or_else(|| NetworkError::LinkGone(self.inside.to_owned()))?;
@@ -228,7 +230,6 @@ impl PodPlan<'_> {
         if link.alias.as_deref() != Some(self.alias) {
             host.set_alias(link.index, self.alias)?;
         }
-        set_ipv6(self.name, self.ipv6.is_some());
         self.gso_size.apply(host, link)?;
         bandwidth::limit(host, link, self.bandwidth.ingress)?;
         host.add_neighbour(link.index, self.address, pod_mac(self.address))?;

@@ -274,7 +274,9 @@ impl Maps {
     }
 
     fn remove_namespaces(&mut self, owner: u32, keep: Option<u64>) -> Result<(), DataPathError> {
-        for (namespace, other) in collect(map::NAMESPACES, self.namespaces.iter())? {
+        let data = aya::maps::IterableMap::map(&self.namespaces);
+        let all = bpf::entries::entries::<u64, u32>(data.fd().as_fd());
+        for (namespace, other) in all.map_err(|source| map_error(map::NAMESPACES, source.into()))? {
             if other == owner
                 && Some(namespace) != keep
                 && let Err(source) = self.namespaces.remove(&namespace)

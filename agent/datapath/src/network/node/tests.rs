@@ -103,7 +103,7 @@ impl Namespace {
 
 impl Node {
     fn set_peers(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
-        self.set_paths(peers, &Choices::new()).map(drop)
+        self.set_paths(peers, &Choices::new(), false).map(drop)
     }
 }
 
@@ -445,6 +445,50 @@ fn a_link_that_comes_back_is_heard_of_and_a_pods_is_not() {
             heard.await.unwrap().unwrap();
         });
     });
+}
+
+#[test]
+fn connecting_a_pod_triggers_no_monitor() {
+    use crate::network::{DriftMonitor, LinkMonitor};
+
+    if !is_root() {
+        return;
+    }
+    for is_dual_stack in [false, true] {
+        Namespace::new().run(move || {
+            let (state, pod) = (tempfile::tempdir().unwrap(), Namespace::new());
+            let mut config = config(state.path());
+            config.ipv6.take_if(|_| !is_dual_stack);
+            let node = Node::build(config, None).unwrap();
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            runtime.enable_all().build().unwrap().block_on(async {
+                let mut links = LinkMonitor::open(INSTANCE).unwrap();
+                let mut drift = DriftMonitor::open(INSTANCE).unwrap();
+                let request = PodRequest {
+                    uid: "uid-a".to_owned(),
+                    ..PodRequest::default()
+                };
+                node.attach(&request, &pod.path).unwrap();
+                tokio::select! {
+                    // The gateway's own IPv6 addresses are announced with a delay.
+                    _ = links.changed(), if !is_dual_stack => panic!("the links changed"),
+                    drift = drift.next() => panic!("{drift:?}"),
+                    () = tokio::time::sleep(Duration::from_millis(400)) => {}
+                }
+            });
+            let mut netlink = Netlink::open().unwrap();
+            let link = netlink
+                .link(&link_name(INSTANCE, "uid-a"))
+                .unwrap()
+                .unwrap();
+            assert!(
+                netlink
+                    .addresses::<Ipv6Addr>(link.index)
+                    .unwrap()
+                    .is_empty()
+            );
+        });
+    }
 }
 
 fn connect_outside<A: Address>(netlink: &mut Netlink, name: &str, own: A, other: A) {
