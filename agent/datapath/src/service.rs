@@ -62,7 +62,7 @@ pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;
 pub use reserved::release_endpoints;
 pub use sizes::{default_memory, parse_memory};
-pub use sock_diag::{has_dual_stack_listener, probe as probe_ending};
+pub use sock_diag::{Listeners, has_dual_stack_listener, probe as probe_ending};
 pub use uplink::{ClusterAccess, ServedLink, Uplink};
 
 /// Changes taken at once; several changes of one Service cost one comparison.

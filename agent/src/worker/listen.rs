@@ -6,21 +6,22 @@
 //! whose pod a Service selects counts as started when its ports listen, or after a while.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_datapath::service::Listeners;
 use pintle_kube_types::selector::contains_all;
-use pintle_util::backoff::Backoff;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 /// How long a container may take to listen; after that it counts as started all the same.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Between two looks: the kernel tells nobody that a socket listens.
-const PERIOD: Backoff = Backoff::from_millis(4, 64);
-/// One look at a time: the kernel walks all its sockets for each, which takes milliseconds,
-/// and many pods may start at once.
+/// The kernel does not report that a socket listens, so it is polled, with pauses of this fraction of the wait so far.
+const PAUSE_DIVISOR: u32 = 6;
+/// One poll at a time: many pods may start at once, and the fallback to /proc takes milliseconds.
 static LOOKING: Semaphore = Semaphore::const_new(1);
 
 /// Waits, when there is anything to wait for.
@@ -38,16 +39,15 @@ pub(super) async fn wait(
         return;
     }
     let listening = async {
-        let mut period = PERIOD.first;
+        let (began, mut socket) = (Instant::now(), None);
         while let Ok(turn) = LOOKING.acquire().await {
-            let look = tokio::task::spawn_blocking(move || listening(shim_pid)).await;
-            match look {
-                Ok(Some(ports)) if !wanted.is_subset(&ports) => {}
+            let poll = move || (listening(shim_pid, &mut socket), socket);
+            socket = match tokio::task::spawn_blocking(poll).await {
+                Ok((Some(ports), socket)) if !wanted.is_subset(&ports) => socket,
                 _ => return,
-            }
+            };
             drop(turn);
-            tokio::time::sleep(period).await;
-            period = PERIOD.after(period);
+            tokio::time::sleep(Duration::from_millis(1).max(began.elapsed() / PAUSE_DIVISOR)).await;
         }
     };
     if tokio::time::timeout(PATIENCE, listening).await.is_err() {
@@ -91,7 +91,16 @@ fn target_port(pod: &Pod, port: &ServicePort) -> Option<u16> {
 }
 
 /// Ports that listen in a process's network namespace; `None` when that has gone.
-fn listening(pid: i32) -> Option<BTreeSet<u16>> {
+fn listening(pid: i32, socket: &mut Option<Listeners>) -> Option<BTreeSet<u16>> {
+    let netns = File::open(format!("/proc/{pid}/ns/net")).ok()?;
+    if socket.is_none() {
+        *socket = Listeners::open(&netns).ok();
+    }
+    let ports = socket.as_mut().and_then(|it| it.ports().ok());
+    ports.or_else(|| listening_in_proc(pid))
+}
+
+fn listening_in_proc(pid: i32) -> Option<BTreeSet<u16>> {
     let sockets = crate::stats::sockets::listening(u32::try_from(pid).ok()?)?;
     Some(sockets.iter().map(std::net::SocketAddr::port).collect())
 }
@@ -133,5 +142,22 @@ mod tests {
             service("other", json!({"app": "web"}), json!({"port": 3})),
         ];
         assert_eq!(target_ports(&pod, &services), [90, 8080].into());
+    }
+
+    #[test]
+    fn sock_diag_and_proc_list_the_same_ports() {
+        use std::net::{TcpListener, UdpSocket};
+
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            return pintle_view::testing::skip("not root");
+        }
+        let (thread, mut socket) = (nix::unistd::gettid().as_raw(), None);
+        assert_eq!(listening(thread, &mut socket), Some([].into()));
+        let _tcp = ["0.0.0.0:80", "[::]:443"].map(|it| TcpListener::bind(it).unwrap());
+        let _udp = UdpSocket::bind("0.0.0.0:53").unwrap();
+        assert_eq!(listening_in_proc(thread), Some([80, 443].into()));
+        assert_eq!(listening(thread, &mut socket), listening_in_proc(thread));
+        assert!(socket.is_some());
+        assert_eq!(listening(i32::MAX, &mut socket), None);
     }
 }

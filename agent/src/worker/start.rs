@@ -116,15 +116,13 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
         file_work(may_hang(&pod), move || {
             volumes.mounts(&pod, &container, attempt, &ips, &environment)
         })
-        .await
-        .map_err(|error| config_error(chain(&error)))?
     };
-    let rootfs = handles
-        .backends
-        .images
-        .prepare(&start.id, &image.id)
-        .await
-        .map_err(|error| (StartFailure::Create, chain(&error)))?;
+    let (mounts, rootfs) = tokio::join!(
+        mounts,
+        handles.backends.images.prepare(&start.id, &image.id)
+    );
+    let mounts = mounts.map_err(|error| config_error(chain(&error)))?;
+    let rootfs = rootfs.map_err(|error| (StartFailure::Create, chain(&error)))?;
     let hostname = handles.backends.volumes.hostname(pod);
     let log = (handles.dirs.create_logs(pod))
         .map_err(|message| (StartFailure::Create, message))?
@@ -192,6 +190,8 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
         Ok(info) => {
             logs::link(&handles.dirs.logs_dir, &log, &start.id);
             if let Some(shim) = shim {
+                // A Service from the same manifest may have arrived during the start.
+                let services = handles.cluster.state.services(namespace);
                 listen::wait(pod, &start.container, &services, shim.shim_pid).await;
             }
             Ok(info.started_at)

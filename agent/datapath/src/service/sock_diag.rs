@@ -3,7 +3,7 @@
 //! Watches nothing. Changes the sockets that it is told to end, which takes a kernel with
 //! `CONFIG_INET_DIAG_DESTROY`. Who reacts next: their processes, whose calls fail with ECONNABORTED.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
 use std::io;
 use std::mem::offset_of;
@@ -30,8 +30,9 @@ const OPEN: u32 = 0b11_0010;
 /// Attribute of an answer, `struct tcp_info` (`INET_DIAG_INFO`), and the bit that asks for it.
 const INFO: u16 = 2;
 const WITH_INFO: u8 = 1 << (INFO - 1);
+const TCP_LISTEN: u32 = 1 << 10;
 /// `TCP_LISTEN`, and `TCP_CLOSE` for a UDP socket that is not connected.
-const LISTENING: u32 = (1 << 10) | (1 << 7);
+const LISTENING: u32 = TCP_LISTEN | (1 << 7);
 /// `INET_DIAG_SKV6ONLY`, which IPv6 sockets have in those states.
 const V6_ONLY: u16 = 11;
 /// Bytes of an answer between the [`Id`] and the attributes.
@@ -158,6 +159,25 @@ impl Connections {
             Err(error) if error.raw_os_error() != Some(libc::ENOENT) => Err(error),
             _ => Ok(()),
         }
+    }
+}
+
+/// The listening TCP sockets of a network namespace. Unlike /proc/net/tcp, this does not walk the host's connection table.
+#[derive(Debug)]
+pub struct Listeners(Connections);
+
+impl Listeners {
+    /// Keeps the namespace alive until it is dropped.
+    pub fn open(netns: &File) -> io::Result<Self> {
+        netns::within(netns, Connections::open)?.map(Self)
+    }
+
+    /// Fails if the kernel lacks `tcp_diag`.
+    pub fn ports(&mut self) -> io::Result<BTreeSet<u16>> {
+        let sockets = self.0.of_both(TCP_LISTEN)?.into_iter();
+        Ok(sockets
+            .map(|it| u16::from_be_bytes(it.subject.bytes(0)))
+            .collect())
     }
 }
 
