@@ -157,7 +157,7 @@ impl Worker {
     pub async fn run(mut self, shutdown: CancellationToken) {
         self.correct_limits().await;
         let first = std::mem::take(&mut self.first);
-        self.carry_out(first);
+        self.carry_out(first, false);
         while !self.machine.is_finished() {
             let wake = self.wake();
             tokio::select! {
@@ -299,17 +299,26 @@ impl Worker {
         let containers = self.machine.facts().containers.len();
         let now = self.handles.cluster.clock.now();
         self.journey.event(&event, &self.machine, now);
+        let is_preparation = matches!(
+            event,
+            Event::VolumesReady | Event::ImageReady { .. } | Event::SandboxStarted { .. }
+        );
         let actions = self.machine.apply(now, event);
+        let is_repeatable = is_preparation
+            && !self.machine.must_end()
+            && actions.iter().all(|it| matches!(it, Action::AttachNetwork));
         let meta = &self.machine.pod().metadata;
         // `kubectl debug` waits for the status of the container that it added.
         let is_debugged = self.machine.facts().containers.len() > containers;
         if meta.generation != generation && meta.deletion_timestamp.is_none() && !is_debugged {
             self.handles.cluster.status.spec_changed(&self.uid);
         }
-        self.carry_out(actions);
+        self.carry_out(actions, is_repeatable);
     }
 
-    fn carry_out(&mut self, actions: Vec<Action>) {
+    /// A round that `is_repeatable` is recorded with the next one. A new agent gets the same result without it: it asks the
+    /// runtime for the sandbox, and prepares image, volumes and network again. The teardown always undoes all of them.
+    fn carry_out(&mut self, actions: Vec<Action>, is_repeatable: bool) {
         self.publish();
         if self.machine.must_end() {
             self.ending.cancel();
@@ -318,7 +327,9 @@ impl Worker {
             // The record went with the pod's directory.
             return;
         }
-        if let Err(error) = self.record.keep(self.machine.pod(), self.machine.facts()) {
+        if !is_repeatable
+            && let Err(error) = self.record.keep(self.machine.pod(), self.machine.facts())
+        {
             tracing::error!(
                 pod = self.uid,
                 error = chain(&error),

@@ -8,12 +8,15 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
 use pintle_util::atomic::{self, Durability};
+use pintle_view::static_pod::is_static;
 
-use super::machine::Facts;
+use super::machine::{Facts, terminal_phase};
 
 /// Why a record cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +54,8 @@ pub enum RecordError {
 pub struct Record {
     directory: PathBuf,
     written: Option<Facts>,
-    resource_version: Option<String>,
+    /// The newest version that `pod.json` stands for.
+    pod: Option<Arc<Pod>>,
 }
 
 impl Record {
@@ -61,12 +65,12 @@ impl Record {
         Self {
             directory,
             written: None,
-            resource_version: None,
+            pod: None,
         }
     }
 
     /// Writes what changed.
-    pub fn keep(&mut self, pod: &Pod, facts: &Facts) -> Result<(), RecordError> {
+    pub fn keep(&mut self, pod: &Arc<Pod>, facts: &Facts) -> Result<(), RecordError> {
         if self.written.is_none() {
             std::fs::create_dir_all(&self.directory).map_err(|source| RecordError::Directory {
                 operation: "create",
@@ -74,18 +78,29 @@ impl Record {
                 source,
             })?;
         }
-        if self.resource_version.is_none() || self.resource_version != pod.metadata.resource_version
-        {
-            write(&self.directory.join("pod.json"), pod)?;
-            self.resource_version
-                .clone_from(&pod.metadata.resource_version);
+        if !self.pod.as_ref().is_some_and(|old| is_equivalent(old, pod)) {
+            write(&self.directory.join("pod.json"), &**pod)?;
         }
+        self.pod = Some(pod.clone());
         if self.written.as_ref() != Some(facts) {
             write(&self.directory.join("state.json"), facts)?;
             self.written = Some(facts.clone());
         }
         Ok(())
     }
+}
+
+/// Only a static pod is resumed from `pod.json`. Any other is read from it to be removed, which needs no current status.
+fn is_equivalent(old: &Arc<Pod>, new: &Arc<Pod>) -> bool {
+    let metadata = |pod: &Pod| ObjectMeta {
+        resource_version: None,
+        ..pod.metadata.clone()
+    };
+    Arc::ptr_eq(old, new)
+        || (!is_static(new)
+            && terminal_phase(old) == terminal_phase(new)
+            && old.spec == new.spec
+            && metadata(old) == metadata(new))
 }
 
 /// What was kept of a pod. Records that cannot be read count as absent: what the runtime has is

@@ -24,6 +24,9 @@ const REFUSED_RETRY: Duration = Duration::from_secs(10);
 /// container changes once a second, and clients that edit a pod twice in a row rely on that pause
 /// to avoid a conflict. It also merges the steps of an in-place restart into one write.
 const SPEC_CHANGE_DELAY: Duration = Duration::from_secs(1);
+/// How long a new pod's status waits for its IP address, which usually follows within milliseconds. The address itself is
+/// never held back: NetworkPolicies, hostPorts and DNS need it before the containers start.
+const ADDRESS_DELAY: Duration = Duration::from_secs(1);
 
 /// Statuses on their way. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -49,17 +52,25 @@ struct Entry {
     gone: bool,
     /// Until when a `Running` status is not sent.
     held_until: Option<Instant>,
+    /// Until when a `Pending` status without an address is not sent.
+    new_until: Option<Instant>,
     /// When `sent` stops counting, because it was refused.
     refused_until: Option<Instant>,
 }
 
 impl Entry {
     fn is_pending(&self) -> bool {
-        !self.gone && self.sent.as_ref() != Some(&self.latest)
+        // Every report checks all pods, and `==` compares the contents even of one allocation.
+        let is_latest = |sent| Arc::ptr_eq(sent, &self.latest) || *sent == self.latest;
+        !self.gone && !self.sent.as_ref().is_some_and(is_latest)
     }
 
     fn is_held(&self) -> bool {
-        self.held_until.is_some() && self.latest.phase.as_deref() == Some("Running")
+        match self.latest.phase.as_deref() {
+            Some("Running") => self.held_until.is_some(),
+            Some("Pending") => self.new_until.is_some() && self.latest.pod_ip.is_none(),
+            _ => false,
+        }
     }
 }
 
@@ -118,6 +129,7 @@ impl StatusPublisher {
                 name: name.to_owned(),
                 latest: status,
                 sent: None,
+                new_until: Some(Instant::now() + ADDRESS_DELAY),
                 gone: false,
                 held_until: None,
                 refused_until: None,
@@ -154,6 +166,7 @@ impl StatusPublisher {
                 name: name.to_owned(),
                 latest: status.clone(),
                 sent: Some(status),
+                new_until: None,
                 gone: false,
                 held_until: None,
                 refused_until: None,
@@ -180,7 +193,7 @@ impl StatusPublisher {
     async fn changed(&self) {
         let delays = |entries: &HashMap<String, Entry>| {
             let ends = entries.values();
-            ends.flat_map(|entry| [entry.held_until, entry.refused_until])
+            ends.flat_map(|entry| [entry.held_until, entry.new_until, entry.refused_until])
                 .flatten()
                 .min()
         };
@@ -294,6 +307,9 @@ impl StatusPublisher {
         let now = Instant::now();
         let mut entries = self.0.entries.lock();
         for entry in entries.values_mut() {
+            entry
+                .new_until
+                .take_if(|until| *until <= now || entry.sent.is_some());
             entry.held_until.take_if(|until| *until <= now);
             if entry.refused_until.take_if(|until| *until <= now).is_some() {
                 entry.sent = None;
@@ -441,6 +457,7 @@ mod tests {
             revision: 1,
             snapshot: true,
             changes: ["same", "undone", "undeleted"].map(pod).into(),
+            ..Delta::default()
         };
         let (publisher, state) = (StatusPublisher::new(), ClusterState::new());
         let mut follow = std::pin::pin!(publisher.clone().follow_resyncs(state.clone()));

@@ -1,5 +1,6 @@
 //! The worker with fakes of all handles: what it does, in which order, and what is left.
 
+mod cost;
 mod files;
 mod statuses;
 mod timing;
