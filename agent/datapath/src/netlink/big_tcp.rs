@@ -1,7 +1,8 @@
 //! BIG TCP: GSO packets over 64 KiB, which cross the stack once instead of several times.
 //!
-//! Pods get it only where the operator has enabled it on the uplink. A pod has one GSO size for all destinations, and
-//! a link with a smaller one segments such packets in software, which is slower than not building them.
+//! A pod's loopback always has it, but its interface only where the operator has enabled it on the uplink. That has
+//! one GSO size for all destinations, and a link with a smaller one segments such packets in software, which is slower
+//! than not building them.
 
 use rtnetlink::LinkUnspec;
 use rtnetlink::packet_route::link::LinkAttribute;
@@ -10,6 +11,7 @@ use super::{Link, Netlink, NetlinkError};
 
 /// The kernel's default, and its maximum before Linux 5.19 (IPv6) and 6.3 (IPv4).
 const LEGACY: u32 = 65_536;
+const LOOPBACK: u32 = 3 * LEGACY;
 
 /// A link's largest GSO packet of each family, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,5 +51,17 @@ impl GsoSize {
             .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(ipv4))
             .build();
         netlink.set_link(format!("set the GSO size of {}", link.name), message)
+    }
+}
+
+impl Netlink {
+    /// Brings a loopback interface up with BIG TCP for IPv4, whose attribute kernels before 6.3 ignore. For IPv6 it
+    /// may add an extension header, which a pod's packet filters need not expect.
+    pub(crate) fn set_up_with_big_tcp(&mut self, loopback: u32) -> Result<(), NetlinkError> {
+        let message = LinkUnspec::new_with_index(loopback)
+            .up()
+            .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(LOOPBACK))
+            .build();
+        self.set_link("bring the loopback interface up".to_owned(), message)
     }
 }

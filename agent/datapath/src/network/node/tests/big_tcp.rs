@@ -70,6 +70,10 @@ fn pods_follow_the_gso_size_of_the_uplink() {
     // Before Linux 6.3, the kernel takes only the size of IPv6.
     let enabled = gso_size(&host, "uplink");
     assert_eq!(enabled.ipv6, BIG.ipv6);
+    // The pod's loopback has not waited for the uplink, and the host's is unchanged.
+    assert_eq!(gso_size(&a, "lo").ipv4, enabled.ipv4);
+    assert_eq!(gso_size(&host, "lo"), GsoSize::default());
+    transfer(&a, &a, Ipv4Addr::LOCALHOST);
     let node = start();
     attach(&host, &node, "a", &a);
     assert_eq!(sizes(), [enabled; 2]);
