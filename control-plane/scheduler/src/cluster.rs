@@ -24,7 +24,7 @@ mod workloads;
 
 use templates::Templates;
 pub(crate) use templates::View;
-pub(crate) use topology::{Counter, NO_DOMAIN, Reading};
+pub(crate) use topology::{Counter, Reading};
 use topology::{Objects, Topology};
 use workloads::Workloads;
 

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, NodeId};
-use crate::pod::PodInfo;
+use crate::pod::{Parser, PodInfo};
 use crate::queue::Queue;
 
 mod cycle;
@@ -175,6 +175,7 @@ pub(crate) struct Framework {
     pub(crate) now: Instant,
     /// The `spec.schedulerName` of its pods.
     pub(crate) name: String,
+    parser: Parser,
     queue: Queue,
     policy_went_last: bool,
     actions: Vec<Action>,
@@ -189,6 +190,7 @@ impl Framework {
             cluster,
             now,
             name: crate::DEFAULT_NAME.to_owned(),
+            parser: Parser::default(),
             queue: Queue::default(),
             policy_went_last: false,
             actions: Vec::new(),

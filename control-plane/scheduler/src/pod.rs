@@ -129,7 +129,7 @@ fn terms(spec: &PodSpec, namespace: &str) -> Vec<Term> {
 }
 
 /// A topology spread constraint.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Constraint {
     /// `DoNotSchedule`.
     pub(crate) required: bool,
@@ -178,8 +178,8 @@ pub(crate) struct PodInfo {
     /// CPU and memory for scoring, with defaults for containers that request none.
     pub(crate) weight: (i64, i64),
     pub(crate) ports: Vec<HostPort>,
-    pub(crate) terms: Vec<Term>,
-    pub(crate) constraints: Vec<Constraint>,
+    pub(crate) terms: Arc<[Term]>,
+    pub(crate) constraints: Arc<[Constraint]>,
     /// See [`label_hash`].
     pub(crate) label_hashes: Vec<u64>,
 }
@@ -195,7 +195,9 @@ impl PodInfo {
             requests: resources::pod_requests(&pod),
             weight: resources::pod_weight(&pod),
             ports: spec.map(host_ports).unwrap_or_default(),
-            terms: spec.map(|spec| terms(spec, namespace)).unwrap_or_default(),
+            terms: spec
+                .map(|spec| terms(spec, namespace).into())
+                .unwrap_or_default(),
             constraints: (constraints.into_iter().flatten())
                 .map(|constraint| Constraint::new(constraint, &pod))
                 .collect(),
@@ -268,6 +270,35 @@ impl PodInfo {
             field_path: None,
         }
     }
+}
+
+/// Parses pods so that replicas share their terms and constraints.
+#[derive(Default)]
+pub(crate) struct Parser {
+    terms: foldhash::HashSet<Arc<[Term]>>,
+    constraints: foldhash::HashSet<Arc<[Constraint]>>,
+}
+
+impl Parser {
+    pub(crate) fn parse(&mut self, pod: Arc<Pod>) -> Arc<PodInfo> {
+        let mut info = PodInfo::new(pod);
+        intern(&mut self.terms, &mut info.terms);
+        intern(&mut self.constraints, &mut info.constraints);
+        Arc::new(info)
+    }
+}
+
+/// Unused lists are dropped whenever the set is full.
+fn intern<T: Eq + Hash>(known: &mut foldhash::HashSet<Arc<[T]>>, list: &mut Arc<[T]>) {
+    if let Some(shared) = known.get(&**list) {
+        *list = Arc::clone(shared);
+        return;
+    }
+    if known.len() == known.capacity() {
+        known.retain(|it| Arc::strong_count(it) > 1);
+        known.reserve(known.len());
+    }
+    known.insert(Arc::clone(list));
 }
 
 pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
@@ -347,5 +378,23 @@ impl Hash for Template {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.demand().hash(state);
         self.0.hash(state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_lists_are_shared_and_unused_ones_dropped() {
+        let mut known = foldhash::HashSet::default();
+        let (mut first, mut second) = (Arc::<[i32]>::from([0]), Arc::from([0]));
+        intern(&mut known, &mut first);
+        for number in 1..1000 {
+            intern(&mut known, &mut Arc::from([number]));
+        }
+        intern(&mut known, &mut second);
+        assert!(Arc::ptr_eq(&first, &second));
+        assert!(known.len() < 16);
     }
 }

@@ -239,6 +239,10 @@ impl Queue {
         self.set_state(rank, State::Taken);
         self.end_probe(rank, None);
         self.entries.remove(&rank);
+        // Frees the memory of a burst.
+        let enough = 4 * self.entries.len() + 1024;
+        self.entries.shrink_to(enough);
+        self.ranks.shrink_to(enough);
         true
     }
 

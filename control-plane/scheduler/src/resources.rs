@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerStatus, Pod, PodStatus, ResourceRequirements,
+};
 use k8s_openapi::apimachinery::pkg::api::resource;
 use pintle_kube_types::Quantity;
 use pintle_kube_types::resource_list::{Amount, typed_container_total};
@@ -99,6 +101,15 @@ impl Amount for Resources {
         Resources::add(self, other);
     }
 
+    fn add_shared(&mut self, other: &Self) {
+        let shared = self
+            .scalar
+            .keys()
+            .filter_map(|name| Some((name.clone(), *other.scalar.get(name)?)));
+        let scalar = shared.collect();
+        self.add(&Self { scalar, ..*other });
+    }
+
     fn raise(&mut self, other: &Self) {
         self.milli_cpu = self.milli_cpu.max(other.milli_cpu);
         self.memory = self.memory.max(other.memory);
@@ -122,17 +133,17 @@ fn resize_is_infeasible(status: &PodStatus) -> bool {
 
 /// During a resize a container holds the largest of its desired, allocated and actual requests. An
 /// infeasible resize will not happen, so the desired requests do not count then.
-fn requests(container: &Container, status: Option<&PodStatus>, defaults: bool) -> Resources {
+fn requests(
+    container: &Container,
+    status: Option<&ContainerStatus>,
+    is_infeasible: bool,
+    defaults: bool,
+) -> Resources {
     let mut lists = [requested(container.resources.as_ref()), None, None];
     if let Some(status) = status {
-        let statuses = [&status.container_statuses, &status.init_container_statuses];
-        let own = (statuses.into_iter().flatten().flatten())
-            .find(|it| it.name == container.name && it.resources.is_some());
-        if let Some(own) = own {
-            lists[0] = lists[0].filter(|_| !resize_is_infeasible(status));
-            lists[1] = requested(own.resources.as_ref());
-            lists[2] = own.allocated_resources.as_ref();
-        }
+        lists[0] = lists[0].filter(|_| !is_infeasible);
+        lists[1] = requested(status.resources.as_ref());
+        lists[2] = status.allocated_resources.as_ref();
     }
     let mut amounts = Resources::default();
     for list in lists {
@@ -154,7 +165,22 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
     let Some(spec) = &pod.spec else {
         return Resources::default();
     };
-    let mut total = typed_container_total(spec, |it| requests(it, pod.status.as_ref(), defaults));
+    let is_infeasible = pod.status.as_ref().is_some_and(resize_is_infeasible);
+    let lists = pod
+        .status
+        .iter()
+        .flat_map(|it| [&it.container_statuses, &it.init_container_statuses]);
+    let mut statuses = BTreeMap::new();
+    for status in lists
+        .flatten()
+        .flatten()
+        .filter(|it| it.resources.is_some())
+    {
+        statuses.entry(&status.name).or_insert(status);
+    }
+    let mut total = typed_container_total(spec, |it| {
+        requests(it, statuses.get(&it.name).copied(), is_infeasible, defaults)
+    });
     // Requests of the pod as a whole take the place of its containers'.
     let whole = spec
         .resources
@@ -163,7 +189,7 @@ fn aggregate(pod: &Pod, defaults: bool) -> Resources {
     if let Some(list) = whole {
         let mut amounts = Resources::from_list(Some(list));
         if let Some(status) = pod.status.as_ref().filter(|it| it.resources.is_some()) {
-            if resize_is_infeasible(status) {
+            if is_infeasible {
                 (amounts.milli_cpu, amounts.memory) = (0, 0);
             }
             let actual = requested(status.resources.as_ref());
@@ -307,5 +333,17 @@ mod tests {
         };
         assert_eq!(pod_requests(&pod).milli_cpu, 1050);
         assert_eq!(pod_weight(&pod), (1150, 2 * DEFAULT_MEMORY));
+    }
+
+    #[test]
+    fn an_init_container_sums_only_its_own_extended_resources() {
+        let of = |names: &[&str], amount| Resources {
+            milli_cpu: amount,
+            scalar: names.iter().map(|it| ((*it).to_owned(), amount)).collect(),
+            ..Resources::default()
+        };
+        let mut own = of(&["b"], 1);
+        own.add_shared(&of(&["a", "b", "c"], 2));
+        assert_eq!(own, of(&["b"], 3));
     }
 }

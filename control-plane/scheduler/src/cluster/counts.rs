@@ -42,6 +42,18 @@ impl Counts {
         self.by_domain.get(domain)
     }
 
+    /// `of` the count of each of the first `domains`.
+    pub(crate) fn map<T: Clone>(&self, domains: usize, of: impl Fn(i32) -> T) -> Vec<T> {
+        let mut values = vec![of(0); domains];
+        for (values, page) in values.chunks_mut(PAGE).zip(&self.by_domain.pages) {
+            let Some(page) = page else { continue };
+            for (value, count) in values.iter_mut().zip(page.iter()) {
+                *value = of(*count);
+            }
+        }
+        values
+    }
+
     pub(crate) fn add(&mut self, domain: usize, amount: i32) {
         let count = self.by_domain.get_mut(domain);
         let before = *count;
@@ -68,6 +80,23 @@ impl Counts {
         match self.histogram.first_key_value() {
             Some((count, _)) if self.occupied >= domains => *count,
             _ => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn map_equals_get_across_missing_pages() {
+        let mut counts = Counts::default();
+        for (domain, amount) in [(0, 1), (PAGE - 1, 2), (2 * PAGE + 1, 3)] {
+            counts.add(domain, amount);
+        }
+        for domains in 0..4 * PAGE {
+            let expected: Vec<_> = (0..domains).map(|it| counts.get(it) + 7).collect();
+            assert_eq!(counts.map(domains, |it| it + 7), expected);
         }
     }
 }

@@ -8,7 +8,7 @@ use foldhash::HashMap;
 use super::{NodeId, NodeInfo};
 use crate::Scoring;
 use crate::plugins::{Unfit, node_resources, node_rules};
-use crate::pod::{PodInfo, Template};
+use crate::pod::{Placement, PodInfo, Template};
 
 /// Bounds the memory: 64 MiB, or 800 templates at 5 000 nodes.
 const MAX_ROWS: usize = 4 << 20;
@@ -28,7 +28,7 @@ pub(crate) struct Row {
     excluded: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct View {
     pub(crate) rows: Vec<Row>,
     /// Whether any row ever had soft taints or a preference.
@@ -48,6 +48,8 @@ struct Stamps {
 pub(super) struct Templates {
     views: Vec<View>,
     ids: HashMap<Template, usize>,
+    /// The newest view of each placement, from which a new one copies the results of the node rules.
+    placements: HashMap<Placement, usize>,
     stamps: Stamps,
     clock: u64,
 }
@@ -70,6 +72,7 @@ impl Templates {
     pub(super) fn clear(&mut self) {
         self.views = Vec::new();
         self.ids = HashMap::default();
+        self.placements = HashMap::default();
     }
 
     pub(super) fn view(&self, id: usize) -> &View {
@@ -84,18 +87,24 @@ impl Templates {
         scoring: Scoring,
     ) -> usize {
         let template = Template::of(pod);
-        let id = self.ids.get(&template).copied().unwrap_or_else(|| {
+        let known = self.ids.get(&template).copied();
+        let id = known.unwrap_or_else(|| {
             if self.views.len() >= MAX_TEMPLATES.min(MAX_ROWS / nodes.len().max(1)) {
                 self.clear();
             }
             self.ids.insert(template, self.views.len());
-            self.views.push(View::default());
+            let similar = self
+                .placements
+                .insert(Placement(Arc::clone(pod)), self.views.len());
+            let view = similar.map(|id| self.views[id].clone());
+            self.views.push(view.unwrap_or_default());
             self.views.len() - 1
         });
         let view = &mut self.views[id];
         view.rows.resize(nodes.len(), Row::default());
+        let resources_clock = known.map_or(0, |_| view.clock);
         for (index, stamp) in self.stamps.any.iter().enumerate() {
-            if *stamp <= view.clock {
+            if *stamp <= resources_clock {
                 continue;
             }
             let (row, node) = (&mut view.rows[index], &nodes[index]);

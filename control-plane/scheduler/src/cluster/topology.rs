@@ -284,7 +284,7 @@ impl Topology {
                 self.tallies[id].count(pod, node, amount, &context);
             }
         }
-        for term in &pod.terms {
+        for term in &*pod.terms {
             let id = self.holder(term, objects);
             let holder = &mut self.holders[id];
             let domain = self.keys[holder.key].of_node[node];

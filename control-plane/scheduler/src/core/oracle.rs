@@ -160,7 +160,7 @@ impl Naive {
 
     fn affinity_score(&self, pod: &PodInfo, node: &str) -> i64 {
         let mut sum = 0;
-        for term in &pod.terms {
+        for term in &*pod.terms {
             if let Effect::Preference(weight) = term.effect {
                 let neighbours = self.neighbours(node, &term.topology_key).into_iter();
                 sum += weight * count(neighbours.filter(|other| self.selects(term, other)));
@@ -288,7 +288,13 @@ fn run(seed: u64) {
     let (mut cluster, mut naive) = (Cluster::default(), Naive::default());
     cluster.scoring = dice.pick(&[Scoring::LeastAllocated, Scoring::MostAllocated]);
     (cluster.workloads).set_controller("rs".into(), Some(dice.selector()));
-    let templates: Vec<_> = (0..8).map(|_| dice.pod("")).collect();
+    let mut templates: Vec<_> = (0..8).map(|_| dice.pod("")).collect();
+    // These differ from the first only in their containers, so their views start as copies.
+    for _ in 0..2 {
+        let mut similar = templates[0].clone();
+        similar.spec.as_mut().unwrap().containers = dice.pod("").spec.unwrap().containers;
+        templates.push(similar);
+    }
     for step in 0..90 {
         let mut pod = templates[dice.below(templates.len())].clone();
         pod.metadata.uid = Some(step.to_string());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use pintle_client::{Client, DeleteParams, Patch};
+use pintle_client::{Client, DeleteParams, Patch, to_object};
 use pintle_kube_types::Status;
 use serde_json::json;
 use tokio::time::Instant;
@@ -60,8 +60,7 @@ impl Api {
         }
     }
 
-    /// Returns the Event's name. The shared recorder is not used: it writes one Event at a time and
-    /// drops those of a burst.
+    /// Returns the Event's name. The shared recorder is not used: it drops the Events of a burst.
     pub(super) async fn record(&self, note: Note) -> String {
         let pod = note.pod.name.as_deref().unwrap_or_default();
         let prefix = pod.get(..230).unwrap_or(pod).trim_end_matches(['.', '-']);
@@ -87,7 +86,13 @@ impl Api {
             last_timestamp: Some(note.time),
             ..Event::default()
         };
-        if let Err(error) = self.client.create(&event).await {
+        let namespace = event.metadata.namespace.as_deref();
+        let create = async {
+            self.client
+                .create_raw::<Event>(namespace, to_object(&event)?)
+                .await
+        };
+        if let Err(error) = create.await {
             tracing::debug!(event = name, %error, "failed to create Event");
         }
         name
@@ -107,7 +112,7 @@ impl Api {
         let (namespace, patch) = (Some(pod.namespace()), Patch::Strategic(patch));
         (self
             .client
-            .patch::<Pod>(namespace, pod.name(), &patch, Some("status")))
+            .patch_raw::<Pod>(namespace, pod.name(), &patch, Some("status")))
         .await?;
         Ok(())
     }
@@ -184,7 +189,7 @@ impl Api {
             let (namespace, patch) = (Some(pod.namespace()), Patch::Merge(patch));
             let counted = self
                 .client
-                .patch::<Event>(namespace, &last.event, &patch, None);
+                .patch_raw::<Event>(namespace, &last.event, &patch, None);
             if counted.await.is_ok() {
                 return Ok(last);
             }

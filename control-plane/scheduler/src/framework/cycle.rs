@@ -112,7 +112,8 @@ impl Framework {
             return self.forget(uid);
         }
         if crate::pod::node_name(&pod).is_some() {
-            return self.set_bound(Arc::new(PodInfo::new(pod)));
+            let pod = self.parser.parse(pod);
+            return self.set_bound(pod);
         }
         let placed = self.cluster.pod(uid);
         if placed.is_some_and(|(it, _)| it.node_name().is_some()) {
@@ -132,7 +133,7 @@ impl Framework {
             let name = status.and_then(|it| it.nominated_node_name.as_deref());
             name.and_then(|name| self.cluster.node_id(name))
         };
-        let pod = Arc::new(PodInfo::new(pod));
+        let pod = self.parser.parse(pod);
         if let Some(node) = nominated {
             self.cluster.nominate(Arc::clone(&pod), node);
         }
@@ -201,7 +202,7 @@ impl Framework {
         }
         if is_assumed(self) {
             self.unplace(uid);
-            let pod = Arc::new(PodInfo::new(pod));
+            let pod = self.parser.parse(pod);
             self.report(&pod, "SchedulerError", error);
             self.queue.retry(pod, self.now);
         }

@@ -80,7 +80,7 @@ impl Filter<'_> {
 
 pub(crate) fn score(cluster: &mut Cluster, pod: &PodInfo, nodes: &[NodeId], totals: &mut [i64]) {
     let mut weighted = Vec::new();
-    for term in &pod.terms {
+    for term in &*pod.terms {
         if let Effect::Preference(weight) = term.effect {
             let counter = cluster.tally(vec![term.pods.clone()], &term.topology_key);
             weighted.push((counter, weight));

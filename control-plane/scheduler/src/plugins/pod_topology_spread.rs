@@ -6,7 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::TopologySpreadConstraint;
 
 use super::{MAX_SCORE, Unfit, add_scores};
-use crate::cluster::{Cluster, Counter, NO_DOMAIN, NodeId, Reading};
+use crate::cluster::{Cluster, Counter, NodeId, Reading};
 use crate::pod::{Constraint, PodInfo};
 
 const WEIGHT: i64 = 2;
@@ -145,18 +145,19 @@ pub(crate) fn score(
         if without == 0 {
             continue;
         }
+        let of_node = reading.domains.of_node.as_slice();
         let mut seen = vec![false; without + 1];
         for (_, node) in raw.iter().zip(nodes).filter(|(raw, _)| **raw != IGNORED) {
-            seen[reading.domains.of_node[*node].min(without)] = true;
+            seen[of_node[*node].min(without)] = true;
         }
         let domains: u32 = seen.into_iter().map(u32::from).sum();
         let weight = f64::from(domains + 2).ln();
         let tolerance = f64::from(constraint.max_skew) - 1.0;
+        let mut by_domain =
+            (reading.counts).map(without + 1, |count| f64::from(count) * weight + tolerance);
+        by_domain[without] = 0.0;
         for (sum, node) in sums.iter_mut().zip(nodes) {
-            let domain = reading.domains.of_node[*node];
-            if domain != NO_DOMAIN {
-                *sum += f64::from(reading.counts.get(domain)) * weight + tolerance;
-            }
+            *sum += by_domain[of_node[*node].min(without)];
         }
     }
     let (mut least, mut most) = (i64::MAX, 0);
