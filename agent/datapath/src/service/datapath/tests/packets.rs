@@ -391,6 +391,16 @@ impl Programs {
     }
 }
 
+fn serve_external(programs: &Programs) {
+    let key = FrontendKey {
+        address: wire(EXTERNAL),
+        port: SERVICE_PORT.to_be(),
+        protocol: TCP,
+        scope: OUTSIDE,
+    };
+    programs.serve(key, 1, 0);
+}
+
 fn driver_program<'a>(ebpf: &'a mut Ebpf, name: &str) -> &'a mut Xdp {
     ebpf.program_mut(name).unwrap().try_into().unwrap()
 }
@@ -611,13 +621,7 @@ fn a_node_leaves_the_answer_only_to_one_that_finds_the_same_endpoint() {
 #[test]
 fn connections_that_nobody_goes_on_with_give_their_ports_back() {
     with_programs("packets-opening", |programs| {
-        let key = FrontendKey {
-            address: wire(EXTERNAL),
-            port: SERVICE_PORT.to_be(),
-            protocol: TCP,
-            scope: OUTSIDE,
-        };
-        programs.serve(key, 1, 0);
+        serve_external(programs);
         let open = |port| {
             let frame = first_packet(CLIENT, EXTERNAL, port).frame();
             programs.in_kernel(program::UPLINK_INGRESS, &frame)
@@ -689,13 +693,7 @@ fn who_is_to_find_an_endpoint_here_gets_no_answer_where_only_others_have_one() {
 #[test]
 fn connections_that_vanish_give_their_ports_back_after_two_hours() {
     with_programs("packets-vanished", |programs| {
-        let key = FrontendKey {
-            address: wire(EXTERNAL),
-            port: SERVICE_PORT.to_be(),
-            protocol: TCP,
-            scope: OUTSIDE,
-        };
-        programs.serve(key, 1, 0);
+        serve_external(programs);
         let say = |port, flags| {
             let packet = Packet {
                 flags,

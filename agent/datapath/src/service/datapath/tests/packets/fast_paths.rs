@@ -11,16 +11,6 @@ use super::*;
 const OTHER_NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 const RST: u8 = 0x04;
 
-fn serve_external(programs: &Programs) {
-    let key = FrontendKey {
-        address: wire(EXTERNAL),
-        port: SERVICE_PORT.to_be(),
-        protocol: TCP,
-        scope: OUTSIDE,
-    };
-    programs.serve(key, 1, 0);
-}
-
 /// A byte of padding makes the general parser read the frame.
 #[test]
 fn both_parsers_lead_to_the_same_result() {
