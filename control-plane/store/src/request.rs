@@ -301,9 +301,10 @@ fn take_txn(input: &mut Bytes, depth: usize) -> Result<Txn, DecodeError> {
     let mut take_branch = || {
         take_list(input, |input| {
             Ok(match take_byte(input)? {
+                // Copied: caches and leases keep these for long, and a slice would keep the whole entry allocated.
                 0 => Op::Put {
-                    key: take_bytes(input)?,
-                    value: take_bytes(input)?,
+                    key: Bytes::copy_from_slice(&take_bytes(input)?),
+                    value: Bytes::copy_from_slice(&take_bytes(input)?),
                     lease: take_number(input)?,
                 },
                 1 => Op::Delete {
@@ -555,5 +556,17 @@ mod tests {
         };
         assert!(nest(MAX_DEPTH).is_ok());
         assert_eq!(nest(MAX_DEPTH + 1), Err(DecodeError::Deep));
+    }
+
+    #[test]
+    fn a_decoded_put_does_not_keep_its_entry_allocated() {
+        let requests = [Request::Txn(Txn {
+            success: vec![Op::put("key", "value")],
+            ..Txn::default()
+        })];
+        let entry = encode(&requests);
+        let decoded = decode(entry.clone()).unwrap();
+        assert!(entry.is_unique());
+        assert_eq!(decoded, requests);
     }
 }
