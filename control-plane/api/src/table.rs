@@ -5,6 +5,7 @@
 //! priority above 0 are shown by `-o wide` only. A kind without a printer shows name and age of
 //! creation.
 
+pub mod cached;
 pub mod format;
 
 use jiff::Timestamp;
@@ -12,6 +13,7 @@ use pintle_kube_types::Status;
 use pintle_kube_types::object::Object;
 use serde_json::{Value, json};
 
+use crate::storage::hub::Entry;
 use crate::storage::projection::Projection;
 use crate::storage::stored::Stored;
 
@@ -103,18 +105,31 @@ pub trait Table: Send + Sync {
     fn reads(&self) -> Option<&Projection> {
         None
     }
+    /// The same cells in a form that the watch cache can keep. Only for a table that is never replaced.
+    fn cached(&self) -> Option<cached::Cells> {
+        None
+    }
 }
 
 /// A table that reads only some fields.
 pub(crate) struct Projected {
     table: Box<dyn Table>,
     reads: Projection,
+    cached: Option<cached::Cells>,
 }
 
 impl Projected {
-    pub(crate) fn new(table: Box<dyn Table>, paths: &[&str]) -> Self {
+    pub(crate) fn new(
+        table: Box<dyn Table>,
+        paths: &[&str],
+        cached: Option<cached::Cells>,
+    ) -> Self {
         let reads = Projection::new(paths);
-        Self { table, reads }
+        Self {
+            table,
+            reads,
+            cached,
+        }
     }
 }
 
@@ -133,6 +148,10 @@ impl Table for Projected {
 
     fn reads(&self) -> Option<&Projection> {
         Some(&self.reads)
+    }
+
+    fn cached(&self) -> Option<cached::Cells> {
+        self.cached
     }
 }
 
@@ -211,7 +230,7 @@ pub fn single(
 }
 
 /// Appends the JSON of an object's row. What the row includes of the object is copied from the stored bytes.
-pub(crate) fn write_row(
+fn write_row(
     printer: &dyn Table,
     api_version: &str,
     stored: &Stored,
@@ -219,18 +238,11 @@ pub(crate) fn write_row(
     now: Timestamp,
     out: &mut Vec<u8>,
 ) -> Result<(), Status> {
-    let json = stored.json_unmanaged();
-    let object = match printer.reads() {
-        Some(projection) => projection.decode(&json)?,
-        None => Object::from_slice(&json).map_err(Status::internal_error)?,
-    };
+    let object = decode(printer, stored)?;
     out.extend_from_slice(br#"{"cells":"#);
     serde_json::to_writer(&mut *out, &printer.cells(&object, now))
         .map_err(Status::internal_error)?;
-    if let Some(conditions) = printer.conditions(&object) {
-        out.extend_from_slice(br#","conditions":"#);
-        out.extend_from_slice(conditions.to_string().as_bytes());
-    }
+    write_conditions(printer.conditions(&object), out);
     match include {
         IncludeObject::None => {}
         IncludeObject::Metadata => {
@@ -244,4 +256,54 @@ pub(crate) fn write_row(
     }
     out.push(b'}');
     Ok(())
+}
+
+/// As [`write_row`], from the entry's cached row if the table has such rows.
+pub(crate) fn write_entry(
+    printer: &dyn Table,
+    api_version: &str,
+    entry: &Entry,
+    include: IncludeObject,
+    now: Timestamp,
+    out: &mut Vec<u8>,
+) -> Result<(), Status> {
+    let Some(cells) = printer.cached() else {
+        return write_row(printer, api_version, &entry.stored(), include, now, out);
+    };
+    let (value, revision) = (entry.value(), entry.revision());
+    let row = entry.row(|| {
+        let object = decode(printer, &entry.stored())?;
+        cached::print(
+            &cells(&object),
+            printer.conditions(&object),
+            value.metadata_len(),
+        )
+    })?;
+    cached::write(row, now, out);
+    if include != IncludeObject::None {
+        out.extend_from_slice(br#","object":"#);
+    }
+    match include {
+        IncludeObject::None => {}
+        IncludeObject::Metadata => {
+            value.write_partial(api_version, revision, row.metadata_len, out);
+        }
+        IncludeObject::Object => value.write_json(revision, out),
+    }
+    out.push(b'}');
+    Ok(())
+}
+
+fn decode(printer: &dyn Table, stored: &Stored) -> Result<Object, Status> {
+    match printer.reads() {
+        Some(projection) => projection.decode(stored.value().as_json()),
+        None => Object::from_slice(&stored.json_unmanaged()).map_err(Status::internal_error),
+    }
+}
+
+fn write_conditions(conditions: Option<Value>, out: &mut Vec<u8>) {
+    if let Some(conditions) = conditions {
+        out.extend_from_slice(br#","conditions":"#);
+        out.extend_from_slice(conditions.to_string().as_bytes());
+    }
 }

@@ -7,10 +7,12 @@
 //! went meanwhile it hears both: who made that object has to learn that it is gone.
 
 use std::any::{Any, TypeId};
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use pintle_kube_types::GroupVersionResource;
 use tokio::sync::{Notify, watch};
@@ -125,6 +127,16 @@ impl<K: Cacheable> Informer<K> {
         });
     }
 
+    /// The number of objects with `value` in an index.
+    pub fn count_by_index(&self, name: &str, value: &str) -> usize {
+        let state = self.inner.state.read();
+        let keys = state
+            .indexes
+            .get(name)
+            .and_then(|index| index.keys.get(value));
+        keys.map_or(0, BTreeSet::len)
+    }
+
     /// Every object with `value` in an index, in the order of keys.
     pub fn by_index(&self, name: &str, value: &str) -> Vec<Arc<K>> {
         let state = self.inner.state.read();
@@ -201,6 +213,9 @@ impl<K: Cacheable> InformerEvents<K> {
     }
 }
 
+/// The capacity that an empty queue keeps. It began with every object.
+const IDLE_CAPACITY: usize = 256;
+
 struct Queue<K> {
     state: Mutex<QueueState<K>>,
     wake: Notify,
@@ -227,22 +242,27 @@ struct Pending<K> {
 impl<K: Cacheable> Queue<K> {
     fn push(&self, key: &Arc<str>, old: Option<&Arc<K>>, new: Option<&Arc<K>>) {
         let mut state = self.state.lock();
-        if let Some(pending) = state.pending.get_mut(key) {
-            let before = std::mem::replace(&mut pending.now, new.cloned());
-            pending.missed = before.filter(|_| pending.seen.is_none() && new.is_none());
-        } else {
-            state.pending.insert(
-                key.clone(),
-                Pending {
+        let was_empty = state.order.is_empty();
+        match state.pending.entry(key.clone()) {
+            Entry::Occupied(entry) => {
+                let pending = entry.into_mut();
+                let before = std::mem::replace(&mut pending.now, new.cloned());
+                pending.missed = before.filter(|_| pending.seen.is_none() && new.is_none());
+            }
+            Entry::Vacant(entry) => {
+                entry.insert(Pending {
                     seen: old.cloned(),
                     now: new.cloned(),
                     missed: None,
-                },
-            );
-            state.order.push_back(Item::Key(key.clone()));
+                });
+                state.order.push_back(Item::Key(key.clone()));
+            }
         }
         drop(state);
-        self.wake.notify_one();
+        // The subscriber waits only after it has found the queue empty.
+        if was_empty {
+            self.wake.notify_one();
+        }
     }
 
     fn push_synced(&self) {
@@ -253,7 +273,12 @@ impl<K: Cacheable> Queue<K> {
     fn pop(&self) -> Option<InformerEvent<K>> {
         let mut state = self.state.lock();
         loop {
-            let key = match state.order.pop_front()? {
+            let Some(item) = state.order.pop_front() else {
+                state.order.shrink_to(IDLE_CAPACITY);
+                state.pending.shrink_to(IDLE_CAPACITY);
+                return None;
+            };
+            let key = match item {
                 Item::Synced => return Some(InformerEvent::Synced),
                 Item::Key(key) => key,
             };
@@ -418,21 +443,29 @@ impl Informers {
 
 impl<K: Cacheable> Inner<K> {
     fn apply(&self, batch: Batch) {
-        let mut state = self.state.write();
+        // Decoded before the lock is taken, so that readers do not wait for it.
+        let decode =
+            |(key, json): (_, Option<Bytes>)| (key, json.map(|it| K::decode(&it).map(Arc::new)));
+        let changes: Vec<_> = batch.changes.map(decode).collect();
         let mut gone = HashSet::new();
         if batch.relist {
-            gone.extend(state.objects.keys().cloned());
+            gone.extend(self.state.read().objects.keys().cloned());
+            for (key, _) in changes.iter().filter(|it| !matches!(it.1, Some(Err(_)))) {
+                gone.remove(key);
+            }
         }
-        for (key, json) in batch.changes {
-            match json.as_deref().map(K::decode) {
+        let mut state = self.state.write();
+        for (key, object) in changes {
+            match object {
+                None if batch.relist => {}
                 None => state.set(&key, None),
                 Some(Ok(object)) => {
-                    let unchanged = gone.remove(&key)
+                    let unchanged = batch.relist
                         && state.objects.get(&key).is_some_and(|known| {
                             known.meta().resource_version == object.meta().resource_version
                         });
                     if !unchanged {
-                        state.set(&key, Some(&Arc::new(object)));
+                        state.set(&key, Some(&object));
                     }
                 }
                 Some(Err(error)) => {

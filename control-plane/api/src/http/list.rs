@@ -81,14 +81,7 @@ pub(super) async fn respond(
             let head = table::head(&*resource.table, version, metadata);
             let (resource, now) = (resource.clone(), core.clock().now());
             send_json(head, items, move |entry, out| {
-                table::write_row(
-                    &*resource.table,
-                    version,
-                    &entry.stored(),
-                    wanted.include,
-                    now,
-                    out,
-                )
+                table::write_entry(&*resource.table, version, entry, wanted.include, now, out)
             })
         }
         Form::PartialMetadata => {

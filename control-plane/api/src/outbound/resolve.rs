@@ -102,7 +102,7 @@ impl Resolver {
         let no_fields = Arc::default();
         slices.retain(|slice| {
             let selectable = slice.selectable(&no_fields);
-            selectable.labels.get("kubernetes.io/service-name") == Some(name)
+            selectable.label("kubernetes.io/service-name") == Some(name)
         });
         let revisions = slices.iter().map(|slice| slice.revision());
         let revisions: Vec<u64> = revisions.chain([service.revision]).collect();

@@ -17,7 +17,7 @@ use crate::registry::{Action, GET_PATCH_UPDATE, Handler, Subresource};
 use crate::storage::convert::Converter;
 use crate::storage::fields::SelectableField;
 use crate::storage::key;
-use crate::table::{Printer, Projected, Table};
+use crate::table::{Printer, Projected, Table, cached};
 
 /// The verbs of a stored resource.
 pub const STANDARD: &[&str] = &[
@@ -201,10 +201,11 @@ impl Resource {
         self
     }
 
-    /// Declares the dotted paths that the table reads, so that rows are printed without decoding the rest.
+    /// Declares the dotted paths that the table reads, so that rows are printed without decoding the rest. With
+    /// `cells`, lists print the row of each revision only once.
     #[must_use]
-    pub fn table_reads(mut self, paths: &[&str]) -> Self {
-        self.table = Box::new(Projected::new(self.table, paths));
+    pub fn table_reads(mut self, paths: &[&str], cells: Option<cached::Cells>) -> Self {
+        self.table = Box::new(Projected::new(self.table, paths, cells));
         self
     }
 

@@ -122,7 +122,7 @@ impl Converter {
 
     /// Replaces an entry with the result of an earlier conversion, if there was one.
     fn recall(self: &Arc<Self>, entry: &mut Arc<Entry>) -> bool {
-        let views = entry.views.0.lock();
+        let views = entry.views().0.lock();
         let found = views
             .iter()
             .find(|(by, _)| by.as_ptr() == Arc::as_ptr(self));
@@ -150,7 +150,7 @@ impl Converter {
                 Arc::new(Entry::new(key, prefix, value, entry.revision()))
             });
             if self.conversion.evolution().is_some() {
-                let mut views = entry.views.0.lock();
+                let mut views = entry.views().0.lock();
                 views.retain(|(by, _)| by.strong_count() > 0 && by.as_ptr() != Arc::as_ptr(self));
                 views.reserve_exact(1);
                 views.push((Arc::downgrade(self), view.clone()));

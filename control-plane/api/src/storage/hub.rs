@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::SharedClock;
 use crate::storage::convert::Views;
 use crate::storage::encryption::Keyring;
-use crate::storage::fields::SelectableField;
+use crate::storage::fields::{Selectable, SelectableField};
 use crate::storage::key;
 use crate::storage::stored::Stored;
 use crate::storage::timeline::{Arrival, CommitClock, Timeline};
@@ -40,18 +40,32 @@ pub(crate) use select::Query;
 const HISTORY_EVENTS: usize = 4096;
 /// Most bytes of old revisions kept per resource.
 const HISTORY_BYTES: usize = 3 << 20;
+/// Both limits grow in proportion beyond this many objects. A watcher that lost the history reads every object, and
+/// would otherwise lose it again meanwhile.
+const HISTORY_OBJECTS: usize = 10_000;
 /// Most events a cursor takes at a time.
 const BATCH: usize = 512;
 /// Pause before the store is asked again.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// What selectors look at, taken from an object once per revision.
-#[derive(Debug, Clone, Default)]
-pub struct Selectable {
-    /// `metadata.labels`.
-    pub labels: BTreeMap<String, String>,
-    /// The resource's selectable fields and their values.
-    pub fields: BTreeMap<String, String>,
+/// A revision's table row without its ages, which depend on the time of the request.
+#[derive(Debug)]
+pub(crate) struct Row {
+    /// The row's JSON, up to its `object`.
+    pub(crate) json: Box<[u8]>,
+    /// Where in `json` the time since each moment belongs.
+    pub(crate) ages: Box<[(usize, jiff::Timestamp)]>,
+    /// See [`Encoded::metadata_len`].
+    pub(crate) metadata_len: usize,
+}
+
+/// The forms of a revision that are computed at first use.
+#[derive(Debug, Default)]
+struct Derived {
+    selectable: OnceLock<Selectable>,
+    protobuf: OnceLock<Bytes>,
+    views: Views,
+    row: OnceLock<Row>,
 }
 
 /// One revision of an object.
@@ -62,9 +76,7 @@ pub struct Entry {
     prefix: usize,
     value: Encoded,
     revision: u64,
-    selectable: OnceLock<(Arc<[SelectableField]>, Selectable)>,
-    protobuf: OnceLock<Bytes>,
-    pub(super) views: Views,
+    derived: OnceLock<Box<Derived>>,
     /// Set for the revisions that the hub saw committed.
     pub(super) timeline: Option<Arc<Timeline>>,
 }
@@ -76,9 +88,7 @@ impl Entry {
             prefix,
             value,
             revision,
-            selectable: OnceLock::new(),
-            protobuf: OnceLock::new(),
-            views: Views::default(),
+            derived: OnceLock::new(),
             timeline: None,
         }
     }
@@ -127,11 +137,12 @@ impl Entry {
         &self,
         encode: impl FnOnce(&[u8]) -> Result<Vec<u8>, Status>,
     ) -> Result<Bytes, Status> {
-        if let Some(cached) = self.protobuf.get() {
+        let slot = &self.derived().protobuf;
+        if let Some(cached) = slot.get() {
             return Ok(cached.clone());
         }
         let encoded = encode(&self.json())?.into_boxed_slice();
-        Ok(self.protobuf.get_or_init(|| encoded.into()).clone())
+        Ok(slot.get_or_init(|| encoded.into()).clone())
     }
 
     /// Decodes the object, with its resourceVersion.
@@ -146,32 +157,36 @@ impl Entry {
 
     /// Labels and selectable fields, decoded at first use.
     pub fn selectable(&self, fields: &Arc<[SelectableField]>) -> Cow<'_, Selectable> {
-        let (cached_for, cached) = self
-            .selectable
-            .get_or_init(|| (fields.clone(), self.select(fields)));
-        // They differ after the resource's descriptor was replaced.
-        if Arc::ptr_eq(cached_for, fields) || cached_for == fields {
+        let read = || {
+            Selectable::read(self.value.as_json(), fields).unwrap_or_else(|| {
+                tracing::error!(key = %self.object_key(), "failed to decode a stored object");
+                Selectable::default()
+            })
+        };
+        let cached = self.derived().selectable.get_or_init(read);
+        if cached.is_for(fields) {
             Cow::Borrowed(cached)
         } else {
-            Cow::Owned(self.select(fields))
+            Cow::Owned(read())
         }
     }
 
-    fn select(&self, fields: &[SelectableField]) -> Selectable {
-        match Object::from_slice(&self.json_unmanaged()) {
-            Ok(object) => Selectable {
-                labels: object
-                    .labels()
-                    .into_iter()
-                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                    .collect(),
-                fields: super::fields::values(fields, &object),
-            },
-            Err(error) => {
-                tracing::error!(key = %self.object_key(), %error, "failed to decode a stored object");
-                Selectable::default()
-            }
+    /// The object's table row, which `print` makes at first use.
+    pub(crate) fn row(&self, print: impl FnOnce() -> Result<Row, Status>) -> Result<&Row, Status> {
+        let slot = &self.derived().row;
+        if let Some(cached) = slot.get() {
+            return Ok(cached);
         }
+        let row = print()?;
+        Ok(slot.get_or_init(|| row))
+    }
+
+    pub(super) fn views(&self) -> &Views {
+        &self.derived().views
+    }
+
+    fn derived(&self) -> &Derived {
+        self.derived.get_or_init(Box::default)
     }
 }
 
@@ -259,6 +274,8 @@ struct Cached {
     floor: u64,
     /// Revision of the last event.
     last: u64,
+    /// How often the objects were replaced without events.
+    reloads: u64,
 }
 
 impl ResourceCache {
@@ -271,6 +288,7 @@ impl ResourceCache {
                 history_bytes: 0,
                 floor,
                 last: floor,
+                reloads: 0,
             }),
             changed: watch::Sender::new(floor),
             hub,
@@ -360,7 +378,10 @@ impl ResourceCache {
                     cached.history.push_back(Arc::new(event));
                 }
             }
-            while cached.history.len() > HISTORY_EVENTS || cached.history_bytes > HISTORY_BYTES {
+            let scale = (cached.objects.len() / HISTORY_OBJECTS).max(1);
+            while cached.history.len() > HISTORY_EVENTS * scale
+                || cached.history_bytes > HISTORY_BYTES * scale
+            {
                 let Some(oldest) = cached.history.pop_front() else {
                     break;
                 };
@@ -379,11 +400,20 @@ impl Cached {
         match change.kind {
             EventKind::Put => {
                 let revision = change.kv.mod_revision;
-                let mut entry = decode_entry(change.kv.key, change.kv.value, revision)?;
-                let before = self.objects.get(&entry.key).map(Arc::as_ref);
+                let slot = self.objects.get_mut(&change.kv.key);
+                let before = slot.as_deref().map(Arc::as_ref);
+                // All revisions share one copy: the store's key may be part of a larger buffer.
+                let key = before.map_or_else(
+                    || Bytes::copy_from_slice(&change.kv.key),
+                    |it| it.key.clone(),
+                );
+                let mut entry = decode_entry(key, change.kv.value, revision)?;
                 entry.timeline = Timeline::after(before, &entry, arrival.of(revision));
                 let entry = Arc::new(entry);
-                let prev = self.objects.insert(entry.key.clone(), entry.clone());
+                let prev = match slot {
+                    Some(slot) => Some(std::mem::replace(slot, entry.clone())),
+                    None => self.objects.insert(entry.key.clone(), entry.clone()),
+                };
                 Some(Event::new(false, entry, prev))
             }
             EventKind::Delete => {
@@ -410,6 +440,12 @@ impl Cursor {
         let snapshot = self.cache.snapshot("");
         self.position = snapshot.revision;
         snapshot
+    }
+
+    /// While this stays the same, an object changes only by getting a higher revision. A reload may find a restored
+    /// store, with older ones.
+    pub(super) fn reloads(&self) -> u64 {
+        self.cache.inner.read().reloads
     }
 
     /// The present objects of a query; the cursor then continues after them.
@@ -511,7 +547,8 @@ impl Hub {
         };
         for mut kv in response.kvs {
             hub.keyring.decrypt_or_log(&mut kv);
-            let Some(entry) = decode_entry(kv.key, kv.value, kv.mod_revision) else {
+            let key = Bytes::copy_from_slice(&kv.key);
+            let Some(entry) = decode_entry(key, kv.value, kv.mod_revision) else {
                 continue;
             };
             let cache = hub.resource(&String::from_utf8_lossy(&entry.key[..entry.prefix]));
@@ -677,6 +714,7 @@ impl Hub {
                 .into_iter()
                 .map(|entry| (entry.key.clone(), entry))
                 .collect();
+            cached.reloads += 1;
             cached.indexes.clear();
             // Every cursor is behind the new floor, so each takes a new snapshot.
             cached.history.clear();

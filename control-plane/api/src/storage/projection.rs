@@ -3,9 +3,11 @@
 use std::fmt;
 
 use pintle_kube_types::{Object, Status};
-use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use serde::Deserializer;
+use serde::de::{self, DeserializeSeed, Visitor};
 use serde_json::{Map, Value};
+
+use super::scan::Scanner;
 
 /// The fields to keep. Without children, a value is kept whole.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,57 +34,37 @@ impl Projection {
         root
     }
 
-    /// Decodes the fields of an object.
+    /// Decodes the fields of a stored object.
     pub fn decode(&self, json: &[u8]) -> Result<Object, Status> {
-        let value =
-            DeserializeSeed::deserialize(self, &mut serde_json::Deserializer::from_slice(json))
-                .map_err(Status::internal_error)?;
-        Object::from_value(value).ok_or_else(|| Status::internal_error("expected a JSON object"))
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for &Projection {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Value, D::Error> {
-        if self.children.is_empty() {
-            Value::deserialize(json)
-        } else {
-            json.deserialize_any(self)
-        }
-    }
-}
-
-impl<'de> Visitor<'de> for &Projection {
-    type Value = Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object or an array")
+        let value = self.read(&mut Scanner::new(json));
+        value
+            .and_then(Object::from_value)
+            .ok_or_else(|| Status::internal_error("expected a JSON object"))
     }
 
-    fn visit_unit<E: de::Error>(self) -> Result<Value, E> {
-        Ok(Value::Null)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let mut list = Vec::new();
-        while let Some(item) = items.next_element_seed(self)? {
-            list.push(item);
-        }
-        Ok(Value::Array(list))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
-        let mut object = Map::new();
-        let find = |name: &str| self.children.iter().find(|(known, _)| known == name);
-        while let Some(child) = map.next_key_seed(Key(find))? {
-            if let Some((name, projection)) = child {
-                object.insert(name.clone(), map.next_value_seed(projection)?);
-            } else {
-                map.next_value::<IgnoredAny>()?;
+    fn read(&self, json: &mut Scanner<'_>) -> Option<Value> {
+        match json.peek()? {
+            b'{' if !self.children.is_empty() => {
+                let mut object = Map::new();
+                json.members(|json, name| {
+                    if let Some((name, child)) =
+                        self.children.iter().find(|it| it.0.as_bytes() == name)
+                    {
+                        object.insert(name.clone(), child.read(json)?);
+                    } else {
+                        json.skip()?;
+                    }
+                    Some(())
+                })?;
+                Some(object.into())
             }
+            b'[' if !self.children.is_empty() => {
+                let mut items = Vec::new();
+                json.items(|json| self.read(json).map(|item| items.push(item)))?;
+                Some(Value::Array(items))
+            }
+            _ => serde_json::from_slice(json.skip()?).ok(),
         }
-        Ok(Value::Object(object))
     }
 }
 

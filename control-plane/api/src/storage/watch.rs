@@ -99,17 +99,18 @@ impl Filter {
         let selectable = entry.selectable(&self.selectable);
         self.labels
             .as_ref()
-            .is_none_or(|labels| labels.matches_labels(Some(&selectable.labels)))
-            && self.fields.as_ref().is_none_or(|fields| {
-                fields.matches_by(|name| selectable.fields.get(name).map(String::as_str))
-            })
+            .is_none_or(|labels| labels.matches_by(|name| selectable.label(name)))
+            && self
+                .fields
+                .as_ref()
+                .is_none_or(|fields| fields.matches_by(|name| selectable.field(name)))
     }
 
     /// Whether a converted object that [`matches`](Self::matches) in its stored form is selected.
     pub(crate) fn matches_served(&self, entry: &Entry) -> bool {
         self.served_fields.as_ref().is_none_or(|fields| {
             let selectable = entry.selectable(&self.selectable);
-            fields.matches_by(|name| selectable.fields.get(name).map(String::as_str))
+            fields.matches_by(|name| selectable.field(name))
         })
     }
 

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use jiff::Timestamp;
-use pintle_kube_types::object::Object;
+use pintle_kube_types::object::{self, Object};
 use serde_json::{Map, Value};
 
 /// What stands for a value that does not exist.
@@ -74,8 +74,7 @@ pub fn name(object: &Object) -> Value {
 
 /// Text at a path, empty when there is none.
 pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    value
-        .pointer(pointer)
+    object::pointer(value, pointer)
         .and_then(Value::as_str)
         .unwrap_or_default()
 }

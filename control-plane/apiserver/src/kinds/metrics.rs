@@ -116,7 +116,7 @@ impl Metrics {
 /// `None` for a pod that is not on a node, or has terminated.
 fn subject(source: &Resource, entry: Arc<Entry>) -> Option<Subject> {
     let selectable = entry.selectable(&source.fields);
-    let field = |name: &str| selectable.fields.get(name).map_or("", String::as_str);
+    let field = |name: &str| selectable.field(name).unwrap_or_default();
     let node = if source.namespaced {
         field("spec.nodeName")
     } else {
@@ -125,7 +125,7 @@ fn subject(source: &Resource, entry: Arc<Entry>) -> Option<Subject> {
     if node.is_empty() || matches!(field("status.phase"), "Succeeded" | "Failed") {
         return None;
     }
-    let (node, labels) = (node.to_owned(), json!(selectable.labels));
+    let (node, labels) = (node.to_owned(), selectable.labels().collect());
     Some(Subject {
         entry,
         node,

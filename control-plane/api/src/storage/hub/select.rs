@@ -14,7 +14,6 @@ use tokio::sync::Notify;
 
 use super::{Cached, Entry, Event, ResourceCache, Snapshot};
 use crate::storage::fields::SelectableField;
-use crate::storage::projection::Projection;
 
 type Objects = BTreeMap<Bytes, Arc<Entry>>;
 
@@ -35,7 +34,6 @@ pub(crate) struct Query<'a> {
 #[derive(Debug)]
 pub(super) struct Index {
     field: SelectableField,
-    projection: Projection,
     by_value: HashMap<String, Objects>,
     subscribers: HashMap<String, Vec<Arc<Signal>>>,
 }
@@ -93,10 +91,8 @@ impl Drop for Index {
 
 impl Index {
     fn build<'a>(field: &SelectableField, entries: impl Iterator<Item = &'a Arc<Entry>>) -> Self {
-        let path = field.pointer.trim_start_matches('/').replace('/', ".");
         let mut index = Self {
             field: field.clone(),
-            projection: Projection::new(&[&path]),
             by_value: HashMap::new(),
             subscribers: HashMap::new(),
         };
@@ -107,8 +103,7 @@ impl Index {
     }
 
     fn value(&self, entry: &Entry) -> String {
-        let object = self.projection.decode(&entry.value.json_unversioned());
-        object.map_or_else(|_| String::new(), |object| self.field.value(&object))
+        self.field.value(entry.value.as_json()).into_owned()
     }
 
     fn notify(&self, value: &str, revision: u64) {
@@ -259,7 +254,7 @@ impl ResourceCache {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use futures_util::FutureExt;
     use pintle_kube_types::Object;
     use pintle_store::{EventKind, KeyValue, WatchEvent};
@@ -273,7 +268,11 @@ mod tests {
     use crate::storage::timeline::Arrival;
     use crate::storage::value::Encoded;
 
-    fn change(key: &str, node: Option<&str>, revision: u64) -> WatchEvent {
+    pub(in crate::storage::hub) fn change(
+        key: &str,
+        node: Option<&str>,
+        revision: u64,
+    ) -> WatchEvent {
         let object = Object::from_value(json!({"spec": {"nodeName": node}})).unwrap();
         WatchEvent {
             kind: node.map_or(EventKind::Delete, |_| EventKind::Put),

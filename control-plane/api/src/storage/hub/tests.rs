@@ -1,17 +1,25 @@
-//! The hub on a store that stands still.
+//! The hub on a store that stands still, and informers that fall behind it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use pintle_client::Informers;
+use pintle_client::transport::Source;
 use pintle_datastore::{Datastore, EtcdAddress, EtcdConfig, EtcdStore};
+use pintle_kube_types::GroupVersionResource;
 use pintle_store::{Op, Txn};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-use super::{Hub, Keyring};
+use super::select::tests::change;
+use super::*;
 use crate::clock::{Clock, SystemClock};
-use crate::storage::timeline::{CommitClock, Step};
+use crate::storage::lister::HubSource;
+use crate::storage::timeline::{PODS, Step};
 
 #[path = "../../../../datastore/src/tests/server.rs"]
 mod etcd;
@@ -116,4 +124,78 @@ async fn a_backlog_has_no_commit_times() {
         () = clock.track(&store, tokio::sync::watch::channel(0).1) => unreachable!(),
         done = tokio::time::timeout(Duration::from_mins(1), scenario) => done.unwrap(),
     }
+}
+
+fn empty_hub() -> Arc<Hub> {
+    Arc::new(Hub {
+        resources: RwLock::default(),
+        revision: watch::Sender::new(0),
+        loaded: 0,
+        failed: AtomicBool::new(false),
+        keyring: Keyring::default(),
+    })
+}
+
+/// Writes a pod, or deletes it if `node` is `None`.
+fn write(hub: &Hub, name: &str, node: Option<&str>) {
+    let revision = hub.revision() + 1;
+    let mut event = change(&format!("{PODS}a/{name}"), node, revision);
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": node, "containers": [{"name": "c"}]}});
+    event.kv.value = Encoded::encode(&Object::from_value(pod).unwrap()).stored();
+    hub.apply(revision, vec![event], Arrival::default());
+}
+
+#[tokio::test]
+async fn an_informer_that_lost_the_history_decodes_only_what_changed() {
+    let hub = empty_hub();
+    let source = Arc::new(HubSource {
+        hub: hub.clone(),
+        tasks: TaskTracker::new(),
+        shutdown: CancellationToken::new(),
+    });
+    let mut feed = source.feed(&GroupVersionResource::of("", "v1", "pods"));
+    let mut relisted = async || {
+        let batch = feed.next().await.unwrap();
+        assert!(batch.relist);
+        batch.changes.filter(|(_, json)| json.is_some()).count()
+    };
+    let overrun = || (0..=HISTORY_EVENTS).for_each(|_| write(&hub, "busy", Some("n2")));
+    for name in ["busy", "deleted", "kept"] {
+        write(&hub, name, Some("n1"));
+    }
+    let pods = Informers::new(source).typed::<Pod>();
+    pods.synced().await;
+    assert_eq!(relisted().await, 3);
+
+    write(&hub, "new", Some("n3"));
+    write(&hub, "deleted", None);
+    overrun();
+    assert_eq!(relisted().await, 2);
+    while pods.resource_version() < hub.revision() {
+        tokio::task::yield_now().await;
+    }
+    let pods = pods.list();
+    let specs = || pods.iter().filter_map(|pod| pod.spec.as_ref());
+    assert!(
+        specs()
+            .filter_map(|it| it.node_name.as_ref())
+            .eq(["n2", "n1", "n3"])
+    );
+    assert!(specs().all(|it| it.containers.capacity() == 1));
+
+    hub.resource(PODS).inner.write().reloads += 1;
+    overrun();
+    assert_eq!(relisted().await, 3, "after a reload");
+}
+
+#[test]
+fn the_history_grows_with_the_number_of_objects() {
+    let hub = empty_hub();
+    for name in 0..2 * HISTORY_OBJECTS + 2 * HISTORY_EVENTS {
+        write(&hub, &name.to_string(), Some(""));
+    }
+    assert_eq!(
+        hub.resource(PODS).inner.read().history.len(),
+        2 * HISTORY_EVENTS
+    );
 }

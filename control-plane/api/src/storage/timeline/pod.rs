@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
-use super::{Step, project, push_bounded};
+use super::{Step, push_bounded};
 use crate::storage::hub::Entry;
+use crate::storage::scan;
 
 /// Changes of readiness kept per pod.
 pub(super) const READINESS_CHANGES: usize = 4;
@@ -34,37 +34,12 @@ pub struct PodSteps {
     ran_unobserved: bool,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Pod<'a> {
-    metadata: Metadata,
-    #[serde(borrow)]
-    spec: Spec<'a>,
-    #[serde(borrow)]
-    status: Status<'a>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Metadata {
-    deletion_timestamp: Option<IgnoredAny>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Spec<'a> {
-    #[serde(default, borrow)]
-    node_name: Cow<'a, str>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Status<'a> {
-    #[serde(borrow)]
-    phase: Cow<'a, str>,
-    #[serde(borrow)]
-    conditions: Conditions<'a>,
-}
+const READS: [&str; 4] = [
+    "/metadata/deletionTimestamp",
+    "/spec/nodeName",
+    "/status/phase",
+    "/status/conditions",
+];
 
 /// The `status.conditions` of a pod or node.
 #[derive(Default, Deserialize)]
@@ -113,14 +88,17 @@ impl PodSteps {
     }
 
     pub(super) fn after(&self, entry: &Entry, commit: Step) -> Option<Self> {
-        let pod: Pod<'_> = project(entry)?;
-        let (phase, is_ready) = (&*pod.status.phase, pod.status.conditions.is_ready());
-        let (is_finished, is_deleting) = (
-            matches!(phase, "Succeeded" | "Failed"),
-            pod.metadata.deletion_timestamp.is_some(),
-        );
+        let [deleted, node, phase, conditions] = scan::pick(entry.value().as_json(), &READS)?
+            .try_into()
+            .ok()?;
+        let [node, phase] = [node, phase].map(|it| it.and_then(scan::string).unwrap_or_default());
+        let conditions: Conditions<'_> =
+            serde_json::from_slice(conditions.unwrap_or(b"[]")).ok()?;
+        let is_ready = conditions.is_ready();
+        let is_finished = matches!(&*phase, "Succeeded" | "Failed");
+        let is_deleting = deleted.is_some_and(|it| it != b"null");
         let mut steps = self.clone();
-        steps.bound.reach(!pod.spec.node_name.is_empty(), commit);
+        steps.bound.reach(!node.is_empty(), commit);
         steps.running.reach(phase == "Running", commit);
         steps.finished.reach(is_finished, commit);
         steps.deleting.reach(is_deleting, commit);

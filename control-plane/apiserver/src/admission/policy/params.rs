@@ -91,7 +91,7 @@ impl ParamRef {
             let mut entries = cache.snapshot(&key::scope(prefix, namespace)).entries;
             entries.retain(|entry| {
                 let selectable = entry.selectable(&resource.fields);
-                self.selector.matches_labels(Some(&selectable.labels))
+                self.selector.matches_by(|name| selectable.label(name))
             });
             entries
         };

@@ -134,12 +134,7 @@ fn endpoint(
         .entries
     {
         let selectable = entry.selectable(&slices.fields);
-        if selectable
-            .labels
-            .get("kubernetes.io/service-name")
-            .map(String::as_str)
-            != service.name()
-        {
+        if selectable.label("kubernetes.io/service-name") != service.name() {
             continue;
         }
         let slice = entry.object_with_version()?;

@@ -3,11 +3,10 @@
 //! Pure.
 
 use jiff::Timestamp;
-use pintle_api::table::format::{
-    NONE, age, name, object_list, object_text, or, parse_time, since, text,
-};
+use pintle_api::table::cached::Cell;
+use pintle_api::table::format::{NONE, UNKNOWN, object_list, object_text, or, parse_time, text};
 use pintle_api::table::{AGE, NAME, Printer, column, wide};
-use pintle_kube_types::object::Object;
+use pintle_kube_types::object::{Object, pointer};
 use serde_json::{Value, json};
 
 pub(super) static TABLE: Printer = Printer {
@@ -63,21 +62,28 @@ pub(super) const READS: &[&str] = &[
 ];
 
 fn cells(pod: &Object, now: Timestamp) -> Vec<Value> {
+    row(pod).into_iter().map(|cell| cell.at(now)).collect()
+}
+
+pub(super) fn row(pod: &Object) -> Vec<Cell> {
     let summary = summarise(pod);
-    let mut restarts = summary.restarts.to_string();
-    if summary.restarts != 0 && summary.last_restart.is_some() {
-        restarts = format!("{restarts} ({} ago)", since(summary.last_restart, now));
-    }
+    let optional = |path| Cell::text(or(object_text(pod, path), NONE));
     vec![
-        name(pod),
-        format!("{}/{}", summary.ready, summary.total).into(),
-        summary.reason.into(),
-        restarts.into(),
-        age(pod, now),
-        or(object_text(pod, "/status/podIP"), NONE).into(),
-        or(object_text(pod, "/spec/nodeName"), NONE).into(),
-        or(object_text(pod, "/status/nominatedNodeName"), NONE).into(),
-        readiness_gates(pod).into(),
+        Cell::text(pod.name().unwrap_or_default()),
+        Cell::text(format!("{}/{}", summary.ready, summary.total)),
+        Cell::text(summary.reason),
+        match (summary.restarts, summary.last_restart) {
+            (count @ 0, _) | (count, None) => Cell::text(count.to_string()),
+            (count, Some(last)) => Cell::text(format!("{count} (")).since(last, " ago)"),
+        },
+        match parse_time(pod.creation_timestamp()) {
+            Some(created) => Cell::text("").since(created, ""),
+            None => Cell::text(UNKNOWN),
+        },
+        optional("/status/podIP"),
+        optional("/spec/nodeName"),
+        optional("/status/nominatedNodeName"),
+        Cell::text(readiness_gates(pod)),
     ]
 }
 
@@ -135,11 +141,8 @@ impl Restarts {
             .get("restartCount")
             .and_then(Value::as_i64)
             .unwrap_or_default();
-        let finished = parse_time(
-            status
-                .pointer("/lastState/terminated/finishedAt")
-                .and_then(Value::as_str),
-        );
+        let finished =
+            parse_time(pointer(status, "/lastState/terminated/finishedAt").and_then(Value::as_str));
         self.last = self.last.max(finished);
     }
 }
@@ -176,7 +179,7 @@ fn summarise(pod: &Object) -> Summary {
         if sidecar {
             sidecar_restarts.add(status);
         }
-        let terminated = status.pointer("/state/terminated");
+        let terminated = pointer(status, "/state/terminated");
         let waiting = text(status, "/state/waiting/reason");
         if terminated.is_some_and(|state| number(state, "exitCode") == 0) {
             continue;
@@ -206,10 +209,10 @@ fn summarise(pod: &Object) -> Summary {
             let waiting = text(status, "/state/waiting/reason");
             if !waiting.is_empty() {
                 waiting.clone_into(&mut reason);
-            } else if let Some(state) = status.pointer("/state/terminated") {
+            } else if let Some(state) = pointer(status, "/state/terminated") {
                 reason = termination(state);
             } else if status.get("ready") == Some(&Value::Bool(true))
-                && status.pointer("/state/running").is_some()
+                && pointer(status, "/state/running").is_some()
             {
                 any_running = true;
                 ready += 1;
