@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use k8s_openapi::api::core::v1::ObjectReference;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use parking_lot::Mutex;
 use pintle_client::{
     Client, DeleteParams, EventRecorder, ListParams, ObjectEventKind, Patch, PropagationPolicy,
     ResourceInfo,
 };
 use pintle_kube_types::{GroupVersion, Object, Status};
-use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -27,8 +26,10 @@ use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
 
 mod graph;
+mod metadata;
 
 use graph::{FOREGROUND, Graph, Identity, Item, ORPHAN, Observed, Work};
+use metadata::Metadata;
 
 const NAME: &str = "generic-garbage-collector";
 const WORKERS: usize = 8;
@@ -46,12 +47,6 @@ pub(crate) struct GarbageCollector {
     /// Resource by (group, kind).
     resources: Mutex<HashMap<(String, String), Arc<ResourceInfo>>>,
     queue: WorkQueue,
-}
-
-/// All the collector reads of an object.
-#[derive(Deserialize)]
-struct MetaOnly {
-    metadata: ObjectMeta,
 }
 
 /// How one owner reference stands.
@@ -196,8 +191,7 @@ impl GarbageCollector {
                         if let Some(present) = &mut present {
                             present.insert(event.key.clone());
                         }
-                        let Ok(MetaOnly { metadata }) = serde_json::from_slice(&event.object)
-                        else {
+                        let Some(metadata) = Metadata::of(&event.object) else {
                             continue;
                         };
                         let uid = metadata.uid.clone().unwrap_or_default();
@@ -405,27 +399,10 @@ impl GarbageCollector {
 
     /// Foreground deletion: the owner goes when no blocking dependent is left.
     async fn finish_foreground(&self, item: &Item, live: &Object) -> Result<(), ReconcileError> {
-        let uid = &item.identity.uid;
-        let blocking: Vec<Item> = self
-            .graph
-            .lock()
-            .dependents(uid)
-            .into_iter()
-            .filter(|dependent| {
-                dependent
-                    .owners
-                    .iter()
-                    .any(|owner| owner.uid == *uid && owner.block_owner_deletion == Some(true))
-            })
-            .collect();
-        if blocking.is_empty() {
+        let Some(work) = self.graph.lock().blockers(&item.identity.uid) else {
             return self.remove_finalizer(item, live, FOREGROUND).await;
-        }
-        for dependent in blocking {
-            if !dependent.deleting_dependents {
-                self.queue.add(format!("delete/{}", dependent.identity.uid));
-            }
-        }
+        };
+        self.add_all(work);
         Ok(())
     }
 
@@ -556,7 +533,7 @@ impl Reconcile for GarbageCollector {
     }
 }
 
-fn observed(resource: &ResourceInfo, metadata: ObjectMeta) -> Observed {
+fn observed(resource: &ResourceInfo, metadata: Metadata) -> Observed {
     Observed {
         identity: Identity {
             api_version: resource.gvr.api_version(),

@@ -1,10 +1,14 @@
 //! Runs controllers: feeds informer events to handlers, hands keys to a bounded number of workers,
 //! retries what failed, and drains on shutdown. Also holds what every controller is built from.
 
+use std::any::Any;
 use std::future::Future;
 use std::sync::Arc;
 
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, UserInfo};
+use k8s_openapi::api::core::v1::Pod;
+use pintle_client::{
+    Client, EventRecorder, Informer, InformerEvent, InformerEvents, Kind, UserInfo,
+};
 use pintle_kube_types::Status;
 use pintle_kube_types::cluster_config::{self, Spec};
 use tokio::task::JoinSet;
@@ -48,6 +52,8 @@ pub(crate) trait Reconcile: Send + Sync + 'static {
     fn reconcile(&self, key: &str) -> impl Future<Output = Result<(), ReconcileError>> + Send;
 }
 
+type Handler<K> = Box<dyn FnMut(InformerEvent<K>) + Send>;
+
 /// What controllers are made of, and where their tasks live.
 pub(crate) struct Host {
     pub(crate) changes: Changes,
@@ -55,12 +61,17 @@ pub(crate) struct Host {
     clock: Clock,
     shutdown: CancellationToken,
     tasks: JoinSet<()>,
+    /// Most controllers watch pods. They share a subscription, so that a pod's change wakes one task.
+    pod_events: InformerEvents<Pod>,
+    pod_handlers: Vec<Handler<Pod>>,
 }
 
 impl Host {
     pub(crate) fn new(client: Client, clock: Clock, shutdown: &CancellationToken) -> Self {
         Self {
             changes: Changes::default(),
+            pod_events: client.informer().subscribe(),
+            pod_handlers: Vec::new(),
             client,
             clock,
             // Of our own, because a controller that panics stops the others too.
@@ -100,6 +111,12 @@ impl Host {
         informer: &Informer<K>,
         mut handle: impl FnMut(InformerEvent<K>) + Send + 'static,
     ) {
+        if let Some(shared) =
+            (&mut self.pod_handlers as &mut dyn Any).downcast_mut::<Vec<Handler<K>>>()
+        {
+            shared.push(Box::new(handle));
+            return;
+        }
         let mut events = informer.subscribe();
         self.spawn(async move {
             while let Some(event) = events.next().await {
@@ -174,8 +191,20 @@ impl Host {
         });
     }
 
-    /// Waits until every task has ended after the shutdown; `false` if one of them panicked.
+    /// Starts the pod handlers, and waits until every task has ended after the shutdown; `false` if one panicked.
     pub(crate) async fn join(mut self) -> bool {
+        let (mut events, mut handlers) = (self.pod_events, self.pod_handlers);
+        let dispatch = self.shutdown.clone().run_until_cancelled_owned(async move {
+            while let Some(event) = events.next().await {
+                for handle in &mut handlers {
+                    handle(event.clone());
+                }
+                tokio::task::coop::consume_budget().await;
+            }
+        });
+        self.tasks.spawn(async {
+            dispatch.await;
+        });
         let mut clean = true;
         while let Some(ended) = self.tasks.join_next().await {
             if let Err(error) = ended {

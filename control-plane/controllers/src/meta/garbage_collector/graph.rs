@@ -99,6 +99,26 @@ impl Graph {
             .collect()
     }
 
+    /// `None` if no dependent blocks the deletion of an object; otherwise a check of each that is not terminating yet.
+    pub(crate) fn blockers(&self, uid: &str) -> Option<Vec<Work>> {
+        let blocks = |it: &OwnerReference| it.uid == uid && it.block_owner_deletion == Some(true);
+        let dependents = self
+            .get(uid)?
+            .dependents
+            .iter()
+            .filter_map(|it| self.get(it));
+        let mut blocking = dependents
+            .filter(|it| it.owners.iter().any(blocks))
+            .peekable();
+        blocking.peek()?;
+        Some(
+            blocking
+                .filter(|it| !it.deleting)
+                .map(|it| Work::Delete(it.identity.uid.clone()))
+                .collect(),
+        )
+    }
+
     /// An object was created or changed.
     pub(crate) fn observe(&mut self, seen: Observed) -> Vec<Work> {
         let uid = seen.identity.uid.clone();
@@ -425,5 +445,16 @@ mod tests {
         assert!(graph.gone("a").is_empty());
         assert_eq!(graph.dependents("b").len(), 1);
         assert_eq!(graph.gone("b"), [delete("p")]);
+    }
+
+    #[test]
+    fn a_terminating_dependent_blocks_its_owner_but_is_not_checked_again() {
+        let mut graph = Graph::default();
+        graph.observe(object("loose", &[owner("set", false)]));
+        assert_eq!(graph.blockers("set"), None);
+        graph.observe(object("pod", &[owner("set", true)]));
+        assert_eq!(graph.blockers("set"), Some(vec![delete("pod")]));
+        graph.observe(deleting("pod", &[owner("set", true)], "other"));
+        assert_eq!(graph.blockers("set"), Some(Vec::new()));
     }
 }
