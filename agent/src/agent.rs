@@ -504,6 +504,7 @@ impl Agent {
             revision: 1,
             snapshot: true,
             changes: Vec::new(),
+            ..Delta::default()
         });
         let (no_workers, _) = mpsc::unbounded_channel();
         let net = &inner.net;

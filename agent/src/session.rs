@@ -24,5 +24,5 @@ pub mod requests;
 mod servers;
 mod watchdog;
 
-pub use link::{Link, LinkBuildError, LinkConfig};
+pub use link::{DeltaFilter, Link, LinkBuildError, LinkConfig};
 pub use requests::SessionHandle;

@@ -93,6 +93,7 @@ mod tests {
                 object: vec![b'a'; bytes].into(),
                 ..Change::default()
             }],
+            ..Delta::default()
         })
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use pintle_view::{Clock, ClusterState, ControlPlane, EventSink, Health, RequestError};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -24,6 +25,10 @@ pub(crate) const REGISTRATION: &str = "registration";
 const LEASE_DURATION_SECONDS: u32 = 40;
 /// A Lease is renewed by this part later, at most.
 const LEASE_JITTER: f64 = 0.04;
+/// Renewals are timed to arrive at multiples of this on the server's clock, so that those of a large cluster share
+/// wake-ups and disk syncs. It is shorter than the jitter, which must still spread nodes over the period
+/// (kubernetes/kubernetes#101652).
+const LEASE_SLOT_MICROS: u32 = 250_000;
 /// A status is sent by this part earlier or later, at most.
 const STATUS_JITTER: f64 = 0.5;
 const RETRY: Duration = Duration::from_millis(500);
@@ -72,21 +77,37 @@ impl Periods {
     }
 }
 
+/// Rounds `due` down to a slot, given that a request sent at `sent` arrived at `arrived` on the server's clock.
+fn align(due: Instant, sent: Instant, arrived: &MicroTime) -> Instant {
+    let micros = u128::from(arrived.0.as_microsecond().unsigned_abs()) + (due - sent).as_micros();
+    let excess = u64::try_from(micros % u128::from(LEASE_SLOT_MICROS)).unwrap_or(0);
+    due.checked_sub(Duration::from_micros(excess))
+        .filter(|it| *it > Instant::now())
+        .unwrap_or(due)
+}
+
 /// Renews the Lease every period, and at once after a registration. It does not wait for the Node to be written,
 /// which an admission webhook may delay or refuse.
-async fn renew_leases<F: Future<Output = Result<(), RequestError>>>(
+async fn renew_leases<F: Future<Output = Result<Option<MicroTime>, RequestError>>>(
     renew: impl Fn() -> F,
     periods: Periods,
     registered: &Notify,
     results: mpsc::Sender<Result<(), RequestError>>,
 ) {
+    let mut due = periods.next_lease();
     loop {
         tokio::select! {
-            () = tokio::time::sleep_until(periods.next_lease()) => {}
+            () = tokio::time::sleep_until(due) => {}
             () = registered.notified() => {}
         }
+        let sent = Instant::now();
+        let result = renew().await;
+        due = periods.next_lease();
+        if let Ok(Some(arrived)) = &result {
+            due = align(due, sent, arrived);
+        }
         // One unread result is enough.
-        drop(results.try_send(renew().await));
+        drop(results.try_send(result.map(drop)));
     }
 }
 
@@ -417,7 +438,7 @@ mod tests {
         let (count, registered) = (Cell::new(0), Notify::new());
         let renew = || {
             count.set(count.get() + 1);
-            std::future::ready(Ok(()))
+            std::future::ready(Ok(None))
         };
         let (results, _unread) = mpsc::channel(1);
         let script = async {
@@ -431,5 +452,38 @@ mod tests {
             () = script => {}
         }
         assert_eq!(count.get(), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewals_share_slots_are_never_later_and_spread_out_after_a_common_start() {
+        let start = Instant::now();
+        let node = async |number: u64| {
+            tokio::time::sleep(Duration::from_millis(number)).await;
+            let arrivals = std::cell::RefCell::new(Vec::new());
+            let renew = || async {
+                // Each node has its own distance from a server whose clock differs.
+                tokio::time::sleep(Duration::from_millis(number % 20)).await;
+                let millis = i64::try_from(start.elapsed().as_millis()).unwrap() + 123_456;
+                arrivals.borrow_mut().push(millis);
+                Ok(k8s_openapi::jiff::Timestamp::from_millisecond(millis)
+                    .ok()
+                    .map(MicroTime))
+            };
+            let (registered, (results, _unread)) = (Notify::new(), mpsc::channel(1));
+            let renewing = renew_leases(renew, Periods::default(), &registered, results);
+            tokio::time::timeout(Duration::from_hours(1), renewing)
+                .await
+                .unwrap_err();
+            arrivals.take()
+        };
+        let mut slots = [0; 40];
+        for arrivals in futures_util::future::join_all((0..100).map(node)).await {
+            for pair in arrivals.windows(2) {
+                assert!((9_750..=10_425).contains(&(pair[1] - pair[0])), "{pair:?}");
+                assert!(pair[1] % 250 <= 2, "{pair:?}");
+            }
+            slots[usize::try_from(arrivals.last().unwrap() / 250 % 40).unwrap()] += 1;
+        }
+        assert!(slots.iter().all(|nodes| *nodes <= 20), "{slots:?}");
     }
 }

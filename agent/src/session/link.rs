@@ -150,6 +150,15 @@ pub struct Link {
     listed: Vec<String>,
     watchdog: Watchdog,
     address_changed: Arc<Notify>,
+    /// From the last delta. It spares the agent a copy of all other nodes after a failover.
+    peers_digest: Bytes,
+    filter: Option<Box<dyn DeltaFilter>>,
+}
+
+/// Edits each delta before it is applied. Thousands of hollow nodes in one process cannot each keep a whole view.
+pub trait DeltaFilter: std::fmt::Debug + Send + Sync {
+    /// Removes the changes that the node does not keep.
+    fn filter(&mut self, delta: &mut Delta);
 }
 
 impl Link {
@@ -213,8 +222,15 @@ impl Link {
             listed: Vec::new(),
             watchdog: Watchdog::default(),
             address_changed: handle.address_changed.clone(),
+            peers_digest: Bytes::new(),
+            filter: None,
         };
         Ok((link, handle, opened))
+    }
+
+    /// Passes every delta through `filter`.
+    pub fn set_filter(&mut self, filter: Box<dyn DeltaFilter>) {
+        self.filter = Some(filter);
     }
 
     /// Keeps a session until `shutdown`.
@@ -275,6 +291,7 @@ impl Link {
             resources: RESOURCES.map(str::to_owned).into(),
             agent_id: self.agent_id.clone(),
             standby: self.is_standby,
+            peers_digest: self.peers_digest.clone(),
         };
         post(outgoing, agent_message::Message::Hello(hello))?;
         let mut client = NodeSessionClient::new(channel.clone())
@@ -323,6 +340,8 @@ impl Link {
     }
 
     fn apply(&mut self, delta: &Delta) {
+        // A clone would keep the message's buffer alive.
+        self.peers_digest = Bytes::copy_from_slice(&delta.peers_digest);
         if !self.state.apply(delta) {
             return;
         }
@@ -490,7 +509,12 @@ impl Link {
         waiting: &mut HashMap<u64, oneshot::Sender<Result<Bytes, RequestError>>>,
     ) {
         match message {
-            server_message::Message::Delta(delta) => self.apply(&delta),
+            server_message::Message::Delta(mut delta) => {
+                if let Some(filter) = &mut self.filter {
+                    filter.filter(&mut delta);
+                }
+                self.apply(&delta);
+            }
             server_message::Message::Response(Response { id, result }) => {
                 let Some(answer) = waiting.remove(&id) else {
                     return;

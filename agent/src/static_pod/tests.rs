@@ -254,6 +254,7 @@ fn delta(pod: &Pod) -> Delta {
         revision: 5,
         snapshot: true,
         changes: vec![change],
+        ..Delta::default()
     }
 }
 

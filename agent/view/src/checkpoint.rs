@@ -232,6 +232,7 @@ mod tests {
                 key: format!("d/{name}"),
                 object: object.into_bytes().into(),
             }],
+            ..Delta::default()
         }
     }
 

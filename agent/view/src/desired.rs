@@ -334,6 +334,7 @@ impl ClusterState {
             revision: inner.revision,
             snapshot: true,
             changes,
+            ..Delta::default()
         }
     }
 }
@@ -519,7 +520,7 @@ impl Inner {
                 news.cluster.push(ClusterChange::Zone(None));
             }
         }
-        if !missing(&mut self.peers, delta, Resource::PeerNode).is_empty() {
+        if !delta.keeps_peers && !missing(&mut self.peers, delta, Resource::PeerNode).is_empty() {
             self.peer_changes += 1;
         }
     }
@@ -594,6 +595,7 @@ mod tests {
             revision,
             snapshot,
             changes,
+            ..Delta::default()
         }
     }
 
@@ -715,6 +717,11 @@ mod tests {
         assert!(!seen.has_changed().unwrap());
         let copy = ClusterState::new();
         copy.apply(&state.snapshot());
+        copy.apply(&Delta {
+            snapshot: true,
+            keeps_peers: true,
+            ..Delta::default()
+        });
         assert_eq!(copy.peers(), state.peers());
         state.apply(&delta(3, true, Vec::new()));
         assert!(seen.has_changed().unwrap() && state.peers().is_empty());

@@ -10,8 +10,9 @@ mod api;
 use async_trait::async_trait;
 use bytes::Bytes;
 use k8s_openapi::api::authentication::v1::TokenRequest;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, Node, NodeStatus, Pod, PodStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Status};
 use pintle_kube_codec::Codec;
 use pintle_proto::node::{
     CreateMirrorPod, CreateToken, FinalizePod, RecordEvent, RegisterNode, RenewLease,
@@ -143,13 +144,11 @@ pub trait ControlPlane: Send + Sync + 'static {
             .map(drop)
     }
 
-    /// Renews the node's Lease.
-    async fn renew_lease(&self, duration_seconds: u32) -> Result<(), RequestError> {
-        self.call(request::Request::RenewLease(RenewLease {
-            duration_seconds,
-        }))
-        .await
-        .map(drop)
+    /// Renews the node's Lease, and returns its `renewTime`: the server's clock when the request arrived.
+    async fn renew_lease(&self, duration_seconds: u32) -> Result<Option<MicroTime>, RequestError> {
+        let request = request::Request::RenewLease(RenewLease { duration_seconds });
+        let lease = Lease::from_json(&self.call(request).await?).ok();
+        Ok(lease.and_then(|lease| lease.spec?.renew_time))
     }
 
     /// Asks for a service-account token bound to a pod.

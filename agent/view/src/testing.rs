@@ -57,6 +57,7 @@ impl ClusterState {
                 object: object.into(),
                 ..Change::default()
             }],
+            ..Delta::default()
         });
     }
 }

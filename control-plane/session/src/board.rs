@@ -16,6 +16,7 @@ mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret, Service};
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use pintle_api::auth::graph::Graph;
 use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
 use pintle_kube_types::cluster_dns::ClusterDns;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +37,11 @@ use super::view::{Entry, News, Watched};
 const KINDS: usize = 13;
 /// Deletions that are remembered; a session that missed more gets a snapshot.
 const DELETIONS: usize = 4096;
+
+/// The pause between two announcements of changed peer nodes, for each node and at most. Without it, N nodes that
+/// join or leave cost N² messages. Any other delta carries the pending peers, so routes never arrive after endpoints.
+const PEER_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PEER_PAUSE: Duration = Duration::from_secs(1);
 
 /// Key of what is said of all objects of a kind.
 const ALL: &str = "";
@@ -50,8 +57,9 @@ struct Inner {
     /// Cluster DNS, with `strictNetworkPolicy`.
     strict_dns: Option<ClusterDns>,
     state: Mutex<State>,
-    /// Number of the newest post.
+    /// Number of the newest post that the sessions were woken for.
     newest: watch::Sender<u64>,
+    peers_changed: Notify,
     complete: watch::Sender<bool>,
 }
 
@@ -119,8 +127,12 @@ impl Inbox {
 #[derive(Debug, Default)]
 struct Posts {
     newest: u64,
-    order: BTreeMap<u64, Entry>,
-    posted: HashMap<Entry, Post>,
+    order: BTreeMap<u64, Post>,
+    /// The number of each object's post.
+    posted: HashMap<Entry, u64>,
+    /// The sum of the peer nodes' hashes: equal on servers that have the same ones.
+    peers_digest: u128,
+    peer_count: usize,
     deletions: VecDeque<u64>,
     /// Number of the newest deletion that is no longer remembered.
     forgotten: u64,
@@ -128,7 +140,7 @@ struct Posts {
 
 #[derive(Debug)]
 struct Post {
-    number: u64,
+    entry: Entry,
     /// JSON; `None`: deleted.
     object: Option<Bytes>,
 }
@@ -137,21 +149,27 @@ impl Posts {
     /// Posts an object as it is now; false when that is known.
     fn put(&mut self, kind: Watched, key: &str, object: Option<Bytes>) -> bool {
         let entry = (kind, Arc::<str>::from(key));
-        match self.posted.get(&entry) {
-            Some(post) if post.object == object => return false,
-            None if object.is_none() => return false,
-            Some(post) => {
-                self.order.remove(&post.number);
-            }
-            None => {}
+        let previous = self.posted.get(&entry);
+        let old = previous.and_then(|number| self.order.get(number)?.object.as_ref());
+        if old == object.as_ref() {
+            return false;
+        }
+        if kind == Watched::PeerNode {
+            self.peer_count += usize::from(object.is_some());
+            self.peer_count -= usize::from(old.is_some());
+            let others = self.peers_digest.wrapping_sub(hash(old));
+            self.peers_digest = others.wrapping_add(hash(object.as_ref()));
+        }
+        if let Some(number) = previous {
+            self.order.remove(number);
         }
         self.newest += 1;
         let number = self.newest;
         if object.is_none() {
             self.deletions.push_back(number);
         }
-        self.order.insert(number, entry.clone());
-        self.posted.insert(entry, Post { number, object });
+        self.posted.insert(entry.clone(), number);
+        self.order.insert(number, Post { entry, object });
         while self.deletions.len() > DELETIONS {
             self.forget_deletion();
         }
@@ -167,8 +185,8 @@ impl Posts {
             .cloned()
             .collect();
         for entry in gone {
-            if let Some(post) = self.posted.remove(&entry) {
-                self.order.remove(&post.number);
+            if let Some(number) = self.posted.remove(&entry) {
+                self.order.remove(&number);
             }
         }
         self.put(kind, ALL, Some(Bytes::new()));
@@ -179,21 +197,31 @@ impl Posts {
             return;
         };
         // One that was posted anew since is a deletion no more, and has another number.
-        if let Some(entry) = self.order.remove(&number) {
-            self.posted.remove(&entry);
+        if let Some(post) = self.order.remove(&number) {
+            self.posted.remove(&post.entry);
         }
         self.forgotten = number;
     }
 
-    /// What was posted after `told`, deletions as empty objects.
-    fn after(&self, told: u64) -> Vec<(Entry, Bytes)> {
-        self.order
+    /// What was posted after `told`, deletions as empty objects. `node` is no peer of its own, and needs no peers if it
+    /// has those of `known_peers`.
+    fn news(&self, told: u64, node: &str, known_peers: &[u8]) -> News {
+        let peers_digest = self.peers_digest.to_le_bytes();
+        let keeps_peers = known_peers == peers_digest;
+        let is_due =
+            |(kind, key): &Entry| *kind != Watched::PeerNode || (!keeps_peers && **key != *node);
+        let changes = self
+            .order
             .range(told + 1..)
-            .filter_map(|(_, entry)| {
-                let post = self.posted.get(entry)?;
-                Some((entry.clone(), post.object.clone().unwrap_or_default()))
-            })
-            .collect()
+            .filter(|(_, post)| is_due(&post.entry))
+            .map(|(_, post)| (post.entry.clone(), post.object.clone().unwrap_or_default()));
+        News {
+            changes: changes.collect(),
+            newest: self.newest,
+            has_gap: told < self.forgotten,
+            peers_digest,
+            keeps_peers,
+        }
     }
 }
 
@@ -275,6 +303,7 @@ impl Board {
                 },
                 state: Mutex::default(),
                 newest: watch::Sender::new(0),
+                peers_changed: Notify::new(),
                 complete: watch::Sender::new(false),
             }),
         }
@@ -282,7 +311,15 @@ impl Board {
 
     /// Follows the informers until `shutdown`.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
-        shutdown.run_until_cancelled(self.follow()).await;
+        let announce = paced(&self.inner.peers_changed, || {
+            let state = self.inner.state.lock();
+            let (newest, nodes) = (state.posts.newest, state.posts.peer_count);
+            drop(state);
+            self.inner.newest.send_replace(newest);
+            nodes
+        });
+        let both = futures_util::future::join(self.follow(), announce);
+        shutdown.run_until_cancelled(both).await;
     }
 
     async fn follow(&self) {
@@ -306,15 +343,15 @@ impl Board {
             let is_list = tokio::select! {
                 Some(event) = nodes.next() => self.node(&event),
                 Some(event) = pods.next() => self.pod(&event),
-                Some(event) = services.next() => self.shared(Watched::Service, &event, json),
-                Some(event) = slices.next() => self.shared(Watched::EndpointSlice, &event, json),
+                Some(event) = services.next() => self.shared(Watched::Service, &event),
+                Some(event) = slices.next() => self.shared(Watched::EndpointSlice, &event),
                 Some(event) = policies.next() => self.network_policy(&event),
                 Some(event) = namespaces.next() => self.namespace(&event),
                 Some(event) = config_maps.next() => self.used(Watched::ConfigMap, &event),
                 Some(event) = secrets.next() => self.used(Watched::Secret, &event),
                 Some(event) = claims.next() => self.used(Watched::Claim, &event),
                 Some(event) = volumes.next() => self.volume(&event),
-                Some(event) = drivers.next() => self.shared(Watched::CsiDriver, &event, json),
+                Some(event) = drivers.next() => self.shared(Watched::CsiDriver, &event),
                 Some(event) = attachments.next() => self.attachment(&event),
                 Some(event) = csi_nodes.next() => self.csi_node(&event),
             };
@@ -329,10 +366,16 @@ impl Board {
 
     /// True when the event says that the list is in; so do the others.
     fn node(&self, event: &InformerEvent<Node>) -> bool {
-        if let Some(key) = key(event) {
-            self.inner.state.lock().tell_node(&key, Watched::Node, &key);
+        let Some(key) = key(event) else {
+            return true;
+        };
+        let object = present(event).and_then(peer);
+        let mut state = self.inner.state.lock();
+        state.tell_node(&key, Watched::Node, &key);
+        if state.posts.put(Watched::PeerNode, &key, object) {
+            self.inner.peers_changed.notify_one();
         }
-        self.shared(Watched::PeerNode, event, peer)
+        false
     }
 
     fn pod(&self, event: &InformerEvent<Pod>) -> bool {
@@ -354,21 +397,11 @@ impl Board {
         false
     }
 
-    fn shared<K: Kind>(
-        &self,
-        kind: Watched,
-        event: &InformerEvent<K>,
-        encode: fn(&K) -> Option<Bytes>,
-    ) -> bool {
+    fn shared<K: Kind>(&self, kind: Watched, event: &InformerEvent<K>) -> bool {
         let Some(key) = key(event) else {
             return true;
         };
-        let object = match event {
-            InformerEvent::Added(object) | InformerEvent::Updated { new: object, .. } => {
-                encode(object)
-            }
-            InformerEvent::Deleted(_) | InformerEvent::Synced => None,
-        };
+        let object = present(event).and_then(json);
         self.post(|state| {
             state.posts.put(kind, &key, object);
         });
@@ -474,19 +507,10 @@ impl Reader {
         std::mem::take(&mut *self.inbox.keys.lock())
     }
 
-    /// What was posted for all after `told`. The node is no peer of its own.
-    pub(super) fn news(&self, told: u64) -> News {
+    /// See [`Posts::news`].
+    pub(super) fn news(&self, told: u64, known_peers: &[u8]) -> News {
         let state = self.board.inner.state.lock();
-        let mut changes = state.posts.after(told);
-        let newest = state.posts.newest;
-        let has_gap = told < state.posts.forgotten;
-        drop(state);
-        changes.retain(|((kind, key), _)| *kind != Watched::PeerNode || *key != self.node);
-        News {
-            changes,
-            newest,
-            has_gap,
-        }
+        state.posts.news(told, &self.node, known_peers)
     }
 
     /// From now on changes of an object that pods use come to the inbox.
@@ -522,6 +546,28 @@ impl Drop for Reader {
         for entry in &self.uses {
             state.remove_user(self.id, entry);
         }
+    }
+}
+
+/// Calls `wake` after each change, and then pauses in proportion to the number of nodes that it returns.
+async fn paced(changed: &Notify, wake: impl Fn() -> usize) {
+    loop {
+        changed.notified().await;
+        let nodes = u32::try_from(wake()).unwrap_or(u32::MAX);
+        tokio::time::sleep((PEER_PAUSE * nodes).min(MAX_PEER_PAUSE)).await;
+    }
+}
+
+fn hash(object: Option<&Bytes>) -> u128 {
+    let digest = object.and_then(|it| Sha256::digest(it).first_chunk().copied());
+    digest.map_or(0, u128::from_le_bytes)
+}
+
+/// The object after an event.
+fn present<K>(event: &InformerEvent<K>) -> Option<&K> {
+    match event {
+        InformerEvent::Added(object) | InformerEvent::Updated { new: object, .. } => Some(object),
+        InformerEvent::Deleted(_) | InformerEvent::Synced => None,
     }
 }
 
@@ -598,12 +644,12 @@ mod tests {
         assert!(put(&node("1", "True", "192.0.2.2")));
         assert!(!put(&node("2", "False", "192.0.2.2")));
         assert!(put(&node("3", "True", "192.0.2.3")));
-        let told: Node = serde_json::from_slice(&posts.after(0)[0].1).unwrap();
+        let told: Node = serde_json::from_slice(&posts.news(0, "", &[]).changes[0].1).unwrap();
         assert_eq!(told.status.unwrap().addresses.unwrap().len(), 1);
     }
 
     fn shown(posts: &Posts, told: u64) -> Vec<String> {
-        let posts = posts.after(told);
+        let posts = posts.news(told, "", &[]).changes;
         let mut shown: Vec<String> = posts
             .iter()
             .map(|((_, key), object)| format!("{key}={}", String::from_utf8_lossy(object)))
@@ -639,7 +685,7 @@ mod tests {
             posts.put(Watched::Service, &key, Some(Bytes::from_static(b"x")));
             posts.put(Watched::Service, &key, None);
         }
-        assert_eq!(posts.after(0).len(), DELETIONS);
+        assert_eq!(posts.news(0, "", &[]).changes.len(), DELETIONS);
         assert_eq!(posts.forgotten, 2, "the number of the first deletion");
         assert_eq!(posts.posted.len(), DELETIONS);
     }
@@ -684,5 +730,54 @@ mod tests {
         state.move_pod("d/p", Some("one"), None);
         assert_eq!((taken(&one), taken(&two)), (1, 0));
         assert!(state.pods.is_empty());
+    }
+
+    #[test]
+    fn peers_are_left_out_exactly_if_another_server_sent_the_same_ones() {
+        use rand::{Rng as _, SeedableRng as _};
+        let mut random = rand::rngs::StdRng::seed_from_u64(1);
+        let mut servers = [Posts::default(), Posts::default()];
+        servers[1].put(Watched::Service, "s", Some(Bytes::from_static(b"1")));
+        let (mut peers, mut kept) = ([[0; 3]; 2], 0);
+        for _ in 0..2000 {
+            let [server, node, version] = [2_usize, 3, 3].map(|end| random.random_range(0..end));
+            peers[server][node] = version;
+            let object = (version > 0).then(|| format!("{node}/{version}").into());
+            servers[server].put(Watched::PeerNode, &node.to_string(), object);
+            let news = servers[1].news(0, "", &servers[0].news(0, "", &[]).peers_digest);
+            assert_eq!(news.keeps_peers, peers[0] == peers[1]);
+            assert_eq!(
+                news.changes.len(),
+                if news.keeps_peers {
+                    1
+                } else {
+                    servers[1].order.len()
+                }
+            );
+            kept += usize::from(news.keeps_peers);
+        }
+        assert!(kept > 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_thousand_joins_in_five_seconds_wake_the_sessions_six_times() {
+        let (changed, woken) = (Notify::new(), std::cell::Cell::new(0));
+        let wake = || {
+            woken.set(woken.get() + 1);
+            5000
+        };
+        let joins = async {
+            for _ in 0..1000 {
+                changed.notify_one();
+                tokio::time::sleep(Duration::from_millis(5)).await;
+                assert!(woken.get() > 0, "the first one is not delayed");
+            }
+            tokio::time::sleep(Duration::from_mins(1)).await;
+        };
+        tokio::select! {
+            () = paced(&changed, wake) => {}
+            () = joins => {}
+        }
+        assert_eq!(woken.get(), 6);
     }
 }

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pintle_api::auth::graph::{Edges, Target, pod_edges};
 use pintle_client::Kind;
 use pintle_kube_types::storage::local_node;
-use pintle_proto::node::Delta;
+use pintle_proto::node::{Delta, Hello};
 
 use super::board::{Board, Informers, Reader, json};
 use super::view::{Current, Entry, Resources, Source, View, Watched};
@@ -102,18 +102,19 @@ pub(super) struct Feed {
     snapshot_due: bool,
     /// Nothing was said yet: an agent waits for the first word, even if that is that nothing changed.
     is_first: bool,
+    /// `Hello.peers_digest`, which holds until the first delta.
+    known_peers: Vec<u8>,
 }
 
 impl Feed {
-    /// Starts from the view an earlier session of the node ended with, or with a snapshot for an
-    /// agent that has applied deltas up to `revision`.
+    /// Starts from the view an earlier session of the node ended with, or with a snapshot.
     pub(super) async fn start(
         board: &Board,
-        node: &str,
+        hello: &Hello,
         resumed: Option<View>,
-        revision: u64,
         resources: Resources,
     ) -> Self {
+        let (node, revision) = (hello.node_name.as_str(), hello.resume_revision);
         let snapshot_due = resumed.is_none();
         let mut view = resumed.unwrap_or_else(|| View::after(revision, resources));
         view.touch_all_sent();
@@ -125,6 +126,7 @@ impl Feed {
             view,
             snapshot_due,
             is_first: true,
+            known_peers: hello.peers_digest.to_vec(),
         }
     }
 
@@ -143,15 +145,16 @@ impl Feed {
     /// The next delta, if the changes so far amount to one, or it is the first.
     pub(super) fn compose(&mut self) -> Option<Delta> {
         self.take();
-        let mut news = self.reader.news(self.view.told());
-        if news.has_gap {
-            self.snapshot_due = true;
-        }
-        let snapshot = std::mem::take(&mut self.snapshot_due);
-        if snapshot {
+        let known_peers = std::mem::take(&mut self.known_peers);
+        let is_due = std::mem::take(&mut self.snapshot_due);
+        let news = (!is_due)
+            .then(|| self.reader.news(self.view.told(), &[]))
+            .filter(|news| !news.has_gap);
+        let snapshot = news.is_none();
+        let news = news.unwrap_or_else(|| {
             self.view.begin_anew();
-            news = self.reader.news(0);
-        }
+            self.reader.news(0, &known_peers)
+        });
         let objects = Objects {
             node: &self.node,
             informers: self.board.informers(),

@@ -184,19 +184,31 @@ impl Holders {
     /// Bounds the number of records without a Node, until it is dropped.
     pub(crate) async fn collect_garbage(self) {
         let mut nodes = self.client.informer::<Node>().subscribe();
+        // Pruning reads every record, so the deletions of a sixteenth of them share one pass.
+        let mut skip = 0_usize;
         while let Some(event) = nodes.next().await {
-            if matches!(event, InformerEvent::Deleted(_))
-                && let Err(error) = self.prune().await
-            {
-                tracing::debug!(%error, "failed to prune the holders of deleted Nodes");
+            if !matches!(event, InformerEvent::Deleted(_)) {
+                continue;
+            }
+            if skip > 0 {
+                skip -= 1;
+                continue;
+            }
+            match self.prune().await {
+                Ok(records) => skip = records / 16,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to prune the holders of deleted Nodes");
+                }
             }
         }
     }
 
-    async fn prune(&self) -> Result<(), StoreError> {
+    /// Returns the number of records that it read.
+    async fn prune(&self) -> Result<usize, StoreError> {
         let records = self.store.range(&RangeRequest::prefix(PREFIX)).await?.kvs;
-        if records.len() <= MAX_TOMBSTONES {
-            return Ok(());
+        let count = records.len();
+        if count <= MAX_TOMBSTONES {
+            return Ok(count);
         }
         let (nodes, mut tombstones) = (key::resource("", "nodes"), Vec::new());
         for record in records {
@@ -211,7 +223,7 @@ impl Holders {
             let compare = Compare::mod_revision(record.key.clone(), record.mod_revision);
             commit(&self.store, compare, Op::delete(record.key)).await?;
         }
-        Ok(())
+        Ok(count)
     }
 }
 

@@ -1,8 +1,7 @@
 //! Writes by an agent, performed through the API as the user `system:node:NAME`.
 //!
 //! Changes the node's Node, Lease, pod statuses, finished pods, Events and mirror pods;
-//! controllers and the scheduler react to what is stored. Every request is answered with the
-//! object after the write or with the API's Status.
+//! controllers and the scheduler react to what is stored. A failure is answered with the API's Status.
 //!
 //! Requests about one object are performed in the order they came; those about different
 //! objects run side by side, so that the store can sync them together.
@@ -22,6 +21,7 @@ use k8s_openapi::jiff::Timestamp;
 use pintle_api::auth::graph::{Graph, requested_audience};
 use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
+use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
@@ -37,8 +37,6 @@ use crate::node_keys::NodeKeys;
 
 /// Namespace of the nodes' heartbeats.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// How often a read-modify-write that lost a race is tried again.
-const CONFLICT_RETRIES: usize = 5;
 /// Writes of one node's pods that run concurrently.
 const POD_LANES: usize = 8;
 /// Generic API calls of one node that run concurrently.
@@ -173,49 +171,39 @@ impl Requests {
         if let Some(status) = node.status
             && stored.status.as_ref() != Some(&status)
         {
-            stored = self.put_node_status(status).await?;
+            self.update_node_status(status).await?;
+            stored = self.client.get(None, &self.node).await?;
         }
         encode(&stored)
     }
 
     async fn update_node_status(&self, status: NodeStatus) -> Result<Bytes, Status> {
-        encode(&self.put_node_status(status).await?)
-    }
-
-    async fn put_node_status(&self, status: NodeStatus) -> Result<Node, Status> {
-        let mut attempt = 0;
-        loop {
-            let mut node: Node = self.client.get(None, &self.node).await?;
-            node.status = Some(merge_node_status(
-                node.status.take().unwrap_or_default(),
-                status.clone(),
-            ));
-            match self.client.update_status(&node).await {
-                Err(error) if error.is_conflict() && attempt < CONFLICT_RETRIES => attempt += 1,
-                result => return result,
-            }
-        }
+        let edit = |node: &mut Object| merge_status(node, &status, merge_node_status);
+        self.client
+            .modify::<Node>(None, &self.node, Some("status"), &edit)
+            .await?;
+        Ok(Bytes::new())
     }
 
     async fn update_pod_status(&self, request: &UpdatePodStatus) -> Result<Bytes, Status> {
         let status: PodStatus = decode(&request.status)?;
-        let mut attempt = 0;
-        loop {
-            let mut pod = self
-                .own_pod(&request.namespace, &request.name, &request.uid)
-                .await?;
-            pod.status = Some(merge_pod_status(
-                pod.status.take().unwrap_or_default(),
-                status.clone(),
-            ));
-            match self.client.update_status(&pod).await {
-                Err(error) if error.is_conflict() && attempt < CONFLICT_RETRIES => attempt += 1,
-                // An agent takes these codes to mean that the pod is gone, which only `own_pod` can tell.
-                Err(error) if matches!(error.code, 404 | 409) => {
-                    return Err(Status::service_unavailable(error.message));
-                }
-                result => return encode(&result?),
+        let (namespace, name, uid) = (&*request.namespace, &*request.name, &*request.uid);
+        let edit = |pod: &mut Object| {
+            if pod.uid() != Some(uid) || pod.str_at(&["spec", "nodeName"]) != Some(&*self.node) {
+                return Err(Status::modified(&GroupResource::new("", "pods"), name));
             }
+            merge_status(pod, &status, merge_pod_status)
+        };
+        let written = self
+            .client
+            .modify::<Pod>(Some(namespace), name, Some("status"), &edit);
+        match written.await {
+            // An agent takes these codes to mean that the pod is gone, which only `own_pod` can tell.
+            Err(error) if matches!(error.code, 404 | 409) => {
+                self.own_pod(namespace, name, uid).await?;
+                Err(Status::service_unavailable(error.message))
+            }
+            result => result.map(|()| Bytes::new()),
         }
     }
 
@@ -257,10 +245,12 @@ impl Requests {
             renew_time: Some(MicroTime(timestamp())),
             ..LeaseSpec::default()
         };
-        let patch = Patch::Merge(json!({ "spec": spec }));
+        let lease = json!({ "spec": spec });
+        let response = encode(&lease)?;
+        let patch = Patch::Merge(lease);
         let renewed = self
             .client
-            .patch::<Lease>(Some(LEASE_NAMESPACE), &self.node, &patch, None)
+            .patch_raw::<Lease>(Some(LEASE_NAMESPACE), &self.node, &patch, None)
             .await;
         match renewed {
             Err(status) if status.is_not_found() => {
@@ -285,7 +275,7 @@ impl Requests {
                 };
                 encode(&self.client.create(&lease).await?)
             }
-            result => encode(&result?),
+            result => result.map(|_| response),
         }
     }
 
@@ -395,6 +385,25 @@ impl Requests {
         }
         Ok(pod)
     }
+}
+
+/// Replaces the status of a stored object. The rest of it is not converted.
+fn merge_status<T: Codec + Clone + Default>(
+    object: &mut Object,
+    reported: &T,
+    merge: fn(T, T) -> T,
+) -> Result<(), Status> {
+    let stored = object
+        .0
+        .get("status")
+        .filter(|it| !it.is_null())
+        .map(T::from_json_value);
+    let stored = stored.transpose().map_err(Status::internal_error)?;
+    let merged = merge(stored.unwrap_or_default(), reported.clone()).to_json_value();
+    object
+        .0
+        .insert("status".to_owned(), merged.map_err(Status::internal_error)?);
+    Ok(())
 }
 
 /// The agent's view of a pod, without losing what others wrote: conditions it does not set
@@ -617,5 +626,19 @@ mod tests {
             })
             .collect();
         assert!(calls.into_iter().eq(LANES - API_LANES..LANES));
+    }
+
+    #[test]
+    fn a_status_is_merged_without_a_pass_through_text() {
+        let pod = |status| Object::from_value(json!({"spec": {"a": 1}, "status": status})).unwrap();
+        let mut stored = pod(json!({"phase": "Pending", "qosClass": "Burstable"}));
+        let reported: PodStatus = decode(br#"{"phase": "Running"}"#).unwrap();
+        let before = pintle_kube_codec::text_passes();
+        merge_status(&mut stored, &reported, merge_pod_status).unwrap();
+        assert_eq!(pintle_kube_codec::text_passes(), before);
+        assert_eq!(
+            stored,
+            pod(json!({"phase": "Running", "qosClass": "Burstable"}))
+        );
     }
 }

@@ -225,7 +225,7 @@ impl NodeSession for SessionServer {
         ));
         let (board, stop) = (self.board.clone(), cancel.clone());
         tasks.spawn(async move {
-            let start = Feed::start(&board, &node, resumed, hello.resume_revision, resources);
+            let start = Feed::start(&board, &hello, resumed, resources);
             if let Some(feed) = stop.run_until_cancelled(start).await {
                 place.told = send_deltas(feed, servers, &outbound, &stop).await;
                 place.told.agent_version = hello.agent_version;

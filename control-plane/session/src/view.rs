@@ -22,6 +22,7 @@ const HIGHEST: u64 = u64::MAX / 2;
 pub(super) type Entry = (Watched, Arc<str>);
 
 /// What a node has not been told yet of what all are told.
+#[derive(Default)]
 pub(super) struct News {
     /// Objects, empty where they are deleted.
     pub(super) changes: Vec<(Entry, Bytes)>,
@@ -29,6 +30,10 @@ pub(super) struct News {
     pub(super) newest: u64,
     /// Deletions may be missing.
     pub(super) has_gap: bool,
+    /// Identifies the peer nodes as of `newest`.
+    pub(super) peers_digest: [u8; 16],
+    /// The node has those already, and `changes` has none.
+    pub(super) keeps_peers: bool,
 }
 
 /// A kind of object a node is sent, in the order of a delta: what pods need comes before them.
@@ -156,6 +161,7 @@ pub(super) struct View {
     uses: BTreeMap<Entry, usize>,
     /// Number of the newest post for all nodes that it knows.
     told: u64,
+    peers_digest: [u8; 16],
     revision: u64,
     /// Version of the agent that was told. Another one may have use for what this one did not keep.
     pub(super) agent_version: String,
@@ -249,6 +255,7 @@ impl View {
         let mut changes = news.changes;
         changes.retain(|((kind, _), _)| self.resources.includes(*kind));
         self.told = news.newest;
+        self.peers_digest = news.peers_digest;
         for entry in std::mem::take(&mut self.dirty) {
             let (kind, key) = (entry.0, &*entry.1);
             let current = if self.wants(&entry, source) {
@@ -271,11 +278,17 @@ impl View {
         if changes.is_empty() && !snapshot {
             return None;
         }
-        changes.sort_by(|(one, _), (other, _)| one.cmp(other));
+        changes.sort_by(|(one, _), (other, _)| match (one.0, other.0) {
+            // They can be thousands, and their order has no meaning.
+            (Watched::PeerNode, Watched::PeerNode) => std::cmp::Ordering::Equal,
+            _ => one.cmp(other),
+        });
         self.revision = store_revision.max(self.revision + 1);
         Some(Delta {
             revision: self.revision,
             snapshot,
+            peers_digest: self.peers_digest.to_vec().into(),
+            keeps_peers: news.keeps_peers,
             changes: changes
                 .into_iter()
                 .map(|((kind, key), object)| Change {
@@ -292,6 +305,7 @@ impl View {
     pub(super) fn nothing_new(&self) -> Delta {
         Delta {
             revision: self.revision,
+            peers_digest: self.peers_digest.to_vec().into(),
             ..Delta::default()
         }
     }
@@ -435,7 +449,7 @@ mod tests {
         let news = News {
             changes: Vec::new(),
             newest: view.told(),
-            has_gap: false,
+            ..News::default()
         };
         view.update_edges(Watched::Pod, world);
         view.update_edges(Watched::Claim, world);
@@ -458,7 +472,7 @@ mod tests {
                 (entry(Watched::PeerNode, "b"), Bytes::from_static(b"1")),
             ],
             newest: 7,
-            has_gap: false,
+            ..News::default()
         };
         assert_eq!(
             shown(view.compose(&world, news, 1, false)),

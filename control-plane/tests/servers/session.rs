@@ -350,6 +350,28 @@ async fn a_node_hears_of_the_others() {
     let told = session.change(Resource::PeerNode, "node-b").await.unwrap();
     assert_eq!(told["spec"]["podCIDR"], "127.78.5.128/25");
     assert_eq!(told["status"]["addresses"][0]["address"], "192.0.2.7");
+
+    // As after a failover: a session that cannot resume.
+    let known = session.deltas.last().unwrap().peers_digest.clone();
+    for (peers_digest, peers) in [(Bytes::new(), 1), (vec![1; 16].into(), 1), (known, 0)] {
+        let hello = Hello {
+            peers_digest,
+            ..hello(control_plane, 0)
+        };
+        session = Session::open(&channel, hello).await.unwrap();
+        session
+            .change(Resource::Service, "default/kubernetes")
+            .await;
+        let first = &session.deltas[0];
+        let sent = first
+            .changes
+            .iter()
+            .filter(|it| it.resource() == Resource::PeerNode);
+        assert_eq!(
+            (first.snapshot, first.keeps_peers, sent.count()),
+            (true, peers == 0, peers)
+        );
+    }
     admin
         .delete::<Node>(None, "node-b", &pintle_client::DeleteParams::default())
         .await
@@ -426,8 +448,10 @@ async fn a_node_joins_hears_of_its_pods_and_reports() {
     let config_map = session.change(Resource::ConfigMap, "default/used").await;
     assert_eq!(config_map.unwrap()["data"]["a"], "1");
 
-    let stored = session.call(status_of(&uid, "Running")).await.unwrap();
-    let stored: Pod = serde_json::from_slice(&stored).unwrap();
+    let response = session.call(status_of(&uid, "Running")).await.unwrap();
+    assert!(response.is_empty());
+    let admin = control_plane.client(UserInfo::apiserver());
+    let stored: Pod = admin.get(Some("default"), "web").await.unwrap();
     let stored = stored.status.unwrap();
     assert_eq!(stored.phase.as_deref(), Some("Running"));
     assert_eq!(stored.qos_class.as_deref(), Some("BestEffort"));
@@ -443,7 +467,6 @@ async fn a_node_joins_hears_of_its_pods_and_reports() {
         }))
         .await
         .unwrap();
-    let admin = control_plane.client(UserInfo::apiserver());
     let lease: Lease = admin.get(Some("kube-node-lease"), "node-a").await.unwrap();
     let spec = lease.spec.unwrap();
     assert_eq!(spec.holder_identity.as_deref(), Some("node-a"));

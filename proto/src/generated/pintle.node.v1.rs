@@ -136,6 +136,9 @@ pub struct Hello {
     /// The agent was refused as a duplicate, and waits until the node is unreachable.
     #[prost(bool, tag = "7")]
     pub standby: bool,
+    /// Delta.peers_digest of the last Delta that this process applied, from any server.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub peers_digest: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
@@ -207,6 +210,12 @@ pub struct Delta {
     pub snapshot: bool,
     #[prost(message, repeated, tag = "3")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
+    /// Identifies the set of peer nodes after this batch. Empty before 0.3.0.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub peers_digest: ::prost::bytes::Bytes,
+    /// A snapshot without peer nodes: the agent keeps those that Hello.peers_digest identifies.
+    #[prost(bool, tag = "5")]
+    pub keeps_peers: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Change {
@@ -403,8 +412,8 @@ pub struct Response {
 pub mod response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// JSON of the object after the write (empty for FinalizePod and RecordEvent;
-        /// authentication.k8s.io/v1 TokenRequest for CreateToken).
+        /// JSON of the object after the write (empty for a status, FinalizePod and RecordEvent; the
+        /// Lease's spec at least for RenewLease; authentication.k8s.io/v1 TokenRequest for CreateToken).
         #[prost(bytes, tag = "2")]
         Object(::prost::bytes::Bytes),
         /// JSON metav1.Status.

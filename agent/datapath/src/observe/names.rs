@@ -455,6 +455,7 @@ pub(super) mod fixtures {
             revision: 1,
             snapshot: true,
             changes,
+            ..Delta::default()
         });
         state
     }

@@ -193,6 +193,7 @@ mod tests {
             revision: 1,
             snapshot: true,
             changes: all,
+            ..Delta::default()
         }));
         let present = [
             "ns d true",
@@ -221,6 +222,7 @@ mod tests {
                 gone(Resource::PeerPod, ""),
                 change(Resource::PeerPod, "d/c"),
             ],
+            ..Delta::default()
         }));
         assert_eq!(
             seen(&mut early),

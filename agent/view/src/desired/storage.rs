@@ -217,6 +217,7 @@ mod tests {
             revision: 1,
             snapshot: true,
             changes,
+            ..Delta::default()
         }
     }
 

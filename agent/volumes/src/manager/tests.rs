@@ -122,6 +122,7 @@ impl Bench {
                 object: node.to_string().into(),
                 ..Change::default()
             }],
+            ..Delta::default()
         });
         Self {
             fake: Arc::default(),

@@ -60,8 +60,23 @@ async fn a_session_chooses_neither_its_pod_cidr_nor_its_pods_claims() {
         .patch::<Pod>(Some("default"), "web", &patch, Some("status"))
         .await
         .unwrap();
-    let pod = session.call(status_of(&uid, "Running")).await.unwrap();
-    let pod: serde_json::Value = serde_json::from_slice(&pod).unwrap();
-    assert_eq!(pod["status"]["extendedResourceClaimStatus"], claim);
+    session.call(status_of(&uid, "Running")).await.unwrap();
+    let pod: Pod = admin.get(Some("default"), "web").await.unwrap();
+    assert_eq!(json!(pod.status)["extendedResourceClaimStatus"], claim);
+
+    // Nor can another node report on the pod.
+    let hello = Hello {
+        node_name: "node-b".to_owned(),
+        ..hello(control_plane, 0)
+    };
+    let (life, now) = (Duration::from_hours(1), std::time::SystemTime::now());
+    let tokens = control_plane.join_tokens();
+    let token = tokens.create(Role::Agent, life, "", now).await.unwrap();
+    let channel = join_with(control_plane, "node-b", token.credential()).await;
+    let mut other = Session::open(&channel, hello).await.unwrap();
+    let refused = other.call(status_of(&uid, "Failed")).await.unwrap_err();
+    assert_eq!(refused["reason"], "Forbidden");
+    let after: Pod = admin.get(Some("default"), "web").await.unwrap();
+    assert_eq!(after.status.unwrap().phase.as_deref(), Some("Running"));
     server.stop().await;
 }

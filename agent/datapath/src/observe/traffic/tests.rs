@@ -127,6 +127,7 @@ fn counts_stay_with_a_pod_whose_address_is_reused() {
             revision: 2,
             snapshot: false,
             changes: vec![removal, change(Resource::Pod, &format!("d/{name}"), &pod)],
+            ..Delta::default()
         });
     };
     let event = opened([10, 244, 0, 9], CLUSTER_IP, 80);
