@@ -7,3 +7,6 @@ pub(crate) mod ranges;
 pub(crate) mod taint_eviction;
 pub(crate) mod uptime;
 mod zones;
+
+/// Workers of each controller. They mostly wait for commits, and many nodes can join or fail at once.
+const WORKERS: usize = 8;

@@ -23,6 +23,7 @@ pub(crate) struct NodeIpam {
     nodes: Informer<Node>,
     ranges: Mutex<NodeRanges>,
     recorder: EventRecorder,
+    queue: WorkQueue,
 }
 
 impl NodeIpam {
@@ -34,18 +35,14 @@ impl NodeIpam {
             nodes: client.informer(),
             ranges: Mutex::new(ranges),
             recorder: host.recorder(NAME, "cidrAllocator"),
+            queue: queue.clone(),
             client,
         });
         {
             let (controller, queue) = (Arc::clone(&this), queue.clone());
             host.watch(&this.nodes, move |event| {
                 if let InformerEvent::Deleted(node) = &event {
-                    let name = objects::name(&node.metadata);
-                    controller.ranges.lock().release(name);
-                    // Perhaps a node has waited for a free range.
-                    for node in controller.nodes.list() {
-                        queue.add(objects::name(&node.metadata).to_owned());
-                    }
+                    controller.release(objects::name(&node.metadata));
                 } else if let Some(node) = objects::latest(&event) {
                     let name = objects::name(&node.metadata);
                     match pod_cidr(node) {
@@ -56,7 +53,7 @@ impl NodeIpam {
             });
         }
         let controller = Arc::clone(&this);
-        host.work(&this, &queue, 1, async move {
+        host.work(&this, &queue, super::WORKERS, async move {
             controller.nodes.synced().await;
             // All ranges in use must be known before the first one is given away.
             let mut ranges = controller.ranges.lock();
@@ -66,6 +63,13 @@ impl NodeIpam {
                 }
             }
         });
+    }
+
+    fn release(&self, node: &str) {
+        let waiting = self.ranges.lock().release(node);
+        for node in waiting {
+            self.queue.add(node);
+        }
     }
 }
 
@@ -109,7 +113,7 @@ impl Reconcile for NodeIpam {
         {
             Ok(_) => Ok(()),
             Err(error) if error.is_not_found() => {
-                self.ranges.lock().release(key);
+                self.release(key);
                 Ok(())
             }
             Err(error) => Err(error.into()),

@@ -94,7 +94,7 @@ impl NodeLifecycle {
             host.watch_settings(move |spec| controller.set_rules(rules.with(spec)));
         }
         let controller = Arc::clone(&this);
-        host.work(&this, &queue, 2, async move {
+        host.work(&this, &queue, super::WORKERS, async move {
             controller.nodes.synced().await;
             controller.pods.synced().await;
             let nodes = controller.nodes.list();
@@ -317,7 +317,7 @@ impl NodeLifecycle {
             });
             let patched = self
                 .client
-                .patch::<Pod>(
+                .patch_raw::<Pod>(
                     pod.metadata.namespace.as_deref(),
                     objects::name(&pod.metadata),
                     &Patch::Strategic(patch),

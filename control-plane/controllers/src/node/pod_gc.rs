@@ -24,6 +24,8 @@ use crate::runtime::queue::WorkQueue;
 use crate::runtime::{objects, pods};
 
 const NAME: &str = "pod-garbage-collector";
+/// A deleted node leaves all its pods at once, and each waits for a read and two commits.
+const WORKERS: usize = 4 * super::WORKERS;
 /// Taint an operator puts on a node that was shut down and will not tell of its pods.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// The key that stands for the finished pods as a whole; no pod has it.
@@ -89,7 +91,7 @@ impl PodGc {
             });
         }
         let controller = Arc::clone(&this);
-        host.work(&this, &queue, 2, async move {
+        host.work(&this, &queue, WORKERS, async move {
             controller.pods.synced().await;
             controller.nodes.synced().await;
         });
@@ -147,7 +149,8 @@ impl PodGc {
 
     /// Removes finished pods beyond the number that is kept.
     async fn prune(&self) -> Result<(), ReconcileError> {
-        let mut finished = self.pods.list();
+        let keys = self.finished.lock().clone();
+        let mut finished: Vec<_> = keys.iter().filter_map(|key| self.pods.get(key)).collect();
         finished.retain(|pod| pods::is_terminal(pod));
         for pod in excess(finished, self.threshold.load(Ordering::Relaxed)) {
             tracing::info!(pod = object_key(&pod.metadata), "deleting a finished pod");
@@ -187,7 +190,7 @@ impl PodGc {
         let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": status});
         let patched = self
             .client
-            .patch::<Pod>(
+            .patch_raw::<Pod>(
                 pod.metadata.namespace.as_deref(),
                 objects::name(&pod.metadata),
                 &Patch::Strategic(patch),

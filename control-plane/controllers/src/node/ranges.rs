@@ -20,6 +20,12 @@ pub(crate) struct NodeRanges {
     /// Of nodes that are gone. One whose object was deleted while it runs comes back within seconds,
     /// and its pods still have the addresses.
     former: BTreeMap<String, u32>,
+    /// The ranges that were released and are free, with their last nodes.
+    released: BTreeMap<u32, String>,
+    /// Every range below this is used or released.
+    fresh: u32,
+    /// The nodes that found no free range.
+    waiting: BTreeSet<String>,
 }
 
 impl NodeRanges {
@@ -66,6 +72,9 @@ impl NodeRanges {
             by_node: BTreeMap::new(),
             used: BTreeSet::new(),
             former: BTreeMap::new(),
+            released: BTreeMap::new(),
+            fresh: 0,
+            waiting: BTreeSet::new(),
         })
     }
 
@@ -94,10 +103,21 @@ impl NodeRanges {
     /// Notes that a node has a range already.
     pub(crate) fn occupy(&mut self, node: &str, cidr: &str) {
         if let Some(index) = self.index(cidr)
-            && self.used.insert(index)
+            && !self.used.contains(&index)
         {
-            self.by_node.insert(node.to_owned(), index);
+            self.assign(node, index);
         }
+    }
+
+    fn assign(&mut self, node: &str, index: u32) {
+        if let Some(last) = self.released.remove(&index)
+            && self.former.get(&last) == Some(&index)
+        {
+            self.former.remove(&last);
+        }
+        self.waiting.remove(node);
+        self.used.insert(index);
+        self.by_node.insert(node.to_owned(), index);
     }
 
     /// A range for a node: the one it has, the one it had, or the first free one, those that
@@ -106,27 +126,31 @@ impl NodeRanges {
         if let Some(index) = self.by_node.get(node) {
             return Some(self.format(*index));
         }
-        let is_free = |index: &u32| !self.used.contains(index);
-        let had = self.former.get(node).copied().filter(is_free);
-        let fresh = || {
-            let taken: BTreeSet<u32> = self.former.values().copied().collect();
-            (0..self.count).find(|index| is_free(index) && !taken.contains(index))
+        while self.used.contains(&self.fresh) || self.released.contains_key(&self.fresh) {
+            self.fresh += 1;
+        }
+        let fresh = (self.fresh < self.count).then_some(&self.fresh);
+        let Some(&index) = self
+            .former
+            .get(node)
+            .or(fresh)
+            .or_else(|| self.released.keys().next())
+        else {
+            self.waiting.insert(node.to_owned());
+            return None;
         };
-        let index = had
-            .or_else(fresh)
-            .or_else(|| (0..self.count).find(is_free))?;
-        self.former.retain(|_, theirs| *theirs != index);
-        self.used.insert(index);
-        self.by_node.insert(node.to_owned(), index);
+        self.assign(node, index);
         Some(self.format(index))
     }
 
-    /// Takes back the range of a node that is gone.
-    pub(crate) fn release(&mut self, node: &str) {
+    /// Takes back the range of a node that is gone. Returns the nodes that should ask again.
+    pub(crate) fn release(&mut self, node: &str) -> BTreeSet<String> {
         if let Some(index) = self.by_node.remove(node) {
             self.used.remove(&index);
             self.former.insert(node.to_owned(), index);
+            self.released.insert(index, node.to_owned());
         }
+        std::mem::take(&mut self.waiting)
     }
 }
 
@@ -219,5 +243,20 @@ mod tests {
                 prop_assert_eq!(distinct.len(), held.len());
             }
         }
+    }
+
+    #[test]
+    fn a_release_concerns_only_the_nodes_that_wait() {
+        let mut ranges = NodeRanges::new("10.0.0.0/8", 24).unwrap();
+        let all: BTreeSet<_> = (0..65_536)
+            .filter_map(|node| ranges.allocate(&node.to_string()))
+            .collect();
+        assert_eq!(all.len(), 65_536);
+        assert_eq!(ranges.allocate("late"), None);
+        assert_eq!(ranges.release("7"), ["late".to_owned()].into());
+        assert!(ranges.release("8").is_empty());
+        ranges.occupy("preset", "10.0.7.0/24");
+        assert_eq!(ranges.allocate("late").unwrap(), "10.0.8.0/24");
+        assert_eq!([ranges.allocate("7"), ranges.allocate("8")], [None, None]);
     }
 }

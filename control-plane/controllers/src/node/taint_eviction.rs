@@ -73,7 +73,7 @@ impl TaintEviction {
             host.watch(&this.pods, move |event| controller.on_pod(&event));
         }
         let controller = Arc::clone(&this);
-        host.work(&this, &queue, 2, async move {
+        host.work(&this, &queue, super::WORKERS, async move {
             controller.nodes.synced().await;
             controller.pods.synced().await;
         });
@@ -185,7 +185,7 @@ impl TaintEviction {
         });
         if !told {
             self.client
-                .patch::<Pod>(namespace, name, &Patch::Strategic(patch), Some("status"))
+                .patch_raw::<Pod>(namespace, name, &Patch::Strategic(patch), Some("status"))
                 .await?;
         }
         let options = DeleteParams {

@@ -50,6 +50,10 @@ enum State {
 
 #[derive(Debug)]
 struct Zone {
+    /// How many of its nodes are ready, have failed, and do not count.
+    ready: usize,
+    failed: usize,
+    excluded: usize,
     /// Taints per second; zero or less is none.
     rate: f64,
     /// When the next one may be given, unless the rate is none.
@@ -109,10 +113,7 @@ impl Zones {
         now: Instant,
     ) {
         for (node, member) in members {
-            self.by_name
-                .entry(member.zone.clone())
-                .or_insert_with(|| Zone::new(self.rules.eviction_rate, now));
-            self.members.insert(node, member);
+            self.insert(&node, member, now);
         }
         self.assess(now);
     }
@@ -122,17 +123,28 @@ impl Zones {
         if self.members.get(node) == Some(&member) {
             return Shift::default();
         }
-        let zone = member.zone.clone();
-        if let Some(before) = self.members.insert(node.to_owned(), member)
-            && before.zone != zone
-        {
-            self.leave(&before.zone, node);
-        }
-        let rate = self.rules.eviction_rate;
-        self.by_name
-            .entry(zone)
-            .or_insert_with(|| Zone::new(rate, now));
+        self.insert(node, member, now);
         self.assess(now)
+    }
+
+    fn insert(&mut self, node: &str, member: Member, now: Instant) {
+        let (name, rate) = (member.zone.clone(), self.rules.eviction_rate);
+        let zone = self.by_name.entry(name.clone());
+        *zone
+            .or_insert_with(|| Zone::new(rate, now))
+            .count_of(&member) += 1;
+        if let Some(before) = self.members.insert(node.to_owned(), member) {
+            self.uncount(&before);
+            if before.zone != name {
+                self.leave(&before.zone, node);
+            }
+        }
+    }
+
+    fn uncount(&mut self, member: &Member) {
+        if let Some(zone) = self.by_name.get_mut(&member.zone) {
+            *zone.count_of(member) -= 1;
+        }
     }
 
     /// Notes that a node is gone.
@@ -140,6 +152,7 @@ impl Zones {
         let Some(member) = self.members.remove(node) else {
             return Shift::default();
         };
+        self.uncount(&member);
         self.leave(&member.zone, node);
         self.assess(now)
     }
@@ -173,21 +186,15 @@ impl Zones {
 
     /// What is left of each zone decides its rate.
     fn assess(&mut self, now: Instant) -> Shift {
-        let members = &self.members;
         self.by_name
-            .retain(|name, _| members.values().any(|member| member.zone == *name));
-        let mut counted: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-        for member in self.members.values().filter(|member| member.counts) {
-            let (ready, failed) = counted.entry(&member.zone).or_default();
-            *(if member.ready { ready } else { failed }) += 1;
-        }
-        let states: BTreeMap<String, (State, usize)> = counted
-            .into_iter()
-            .map(|(zone, (ready, failed))| {
-                (
-                    zone.to_owned(),
-                    (self.state_of(ready, failed), ready + failed),
-                )
+            .retain(|_, zone| zone.ready + zone.failed + zone.excluded > 0);
+        let states: BTreeMap<String, (State, usize)> = self
+            .by_name
+            .iter()
+            .filter(|(_, zone)| zone.ready + zone.failed > 0)
+            .map(|(name, zone)| {
+                let state = self.state_of(zone.ready, zone.failed);
+                (name.clone(), (state, zone.ready + zone.failed))
             })
             .collect();
         let mut shift = Shift::default();
@@ -243,10 +250,21 @@ fn after(now: Instant, pace: Duration, times: usize) -> Option<Instant> {
 impl Zone {
     fn new(rate: f64, now: Instant) -> Self {
         Self {
+            ready: 0,
+            failed: 0,
+            excluded: 0,
             rate,
             next: now,
             waiting: VecDeque::new(),
             granted: BTreeSet::new(),
+        }
+    }
+
+    fn count_of(&mut self, member: &Member) -> &mut usize {
+        match (member.counts, member.ready) {
+            (true, true) => &mut self.ready,
+            (true, false) => &mut self.failed,
+            (false, _) => &mut self.excluded,
         }
     }
 

@@ -36,6 +36,8 @@ use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
 
+/// Index of the Services that this controller serves, all under the empty value.
+const OURS: &str = "load-balanced";
 const NAME: &str = "service-controller";
 /// Index of Services by the fixed addresses that they request.
 const REQUESTED: &str = "requested-address";
@@ -67,6 +69,9 @@ impl LoadBalancers {
             queue: WorkQueue::new(),
             recorder: host.recorder(NAME, NAME),
             client,
+        });
+        this.services.add_index(OURS, |service| {
+            is_ours(service).then(String::new).into_iter().collect()
         });
         this.services.add_index(REQUESTED, |service| {
             let fixed = is_ours(service).then(|| request::fixed(service).unwrap_or_default());
@@ -177,10 +182,8 @@ impl LoadBalancers {
     }
 
     fn look_at_all(&self) {
-        for service in self.services.list() {
-            if is_ours(&service) {
-                self.queue.add(object_key(&service.metadata));
-            }
+        for service in self.services.by_index(OURS, "") {
+            self.queue.add(object_key(&service.metadata));
         }
     }
 

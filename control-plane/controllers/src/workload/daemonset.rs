@@ -103,6 +103,8 @@ impl DaemonSets {
         }
 
         let nodes = self.nodes.list();
+        // Each node costs about as much as five pods of another controller.
+        self.queue.pace(&owner.key, 5 * nodes.len());
         let (placed, mut delete) = by_node(&nodes, &claimed);
         let slots: Vec<Slot> = nodes
             .iter()
