@@ -397,17 +397,20 @@ impl Network {
 
     /// Reconciles the routes to other nodes' pods, and returns them. [`problem`](Self::problem) names those that
     /// cannot be made.
+    ///
+    /// `is_incremental` says that this node's links, addresses and routes are as they were at the last call.
     pub async fn set_peers(
         &self,
         mut peers: Vec<PeerRoute>,
         choices: Choices,
+        is_incremental: bool,
     ) -> Result<Vec<PeerPath>, NetworkError> {
         if self.plugins_in_use().is_some() {
             // Nobody else knows where their pods are.
             peers.clear();
         }
         let node = self.node.clone();
-        blocking(move || node.set_paths(&peers, &choices)).await
+        blocking(move || node.set_paths(&peers, &choices, is_incremental)).await
     }
 
     /// Gives the pods the MTU of the link that has the node's address now.

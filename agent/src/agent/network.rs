@@ -254,6 +254,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
             None
         }
     };
+    let mut is_incremental = false;
     loop {
         peers.borrow_and_update();
         // Before the first delta nothing is known, which is not the same as no peers.
@@ -271,13 +272,17 @@ async fn follow_peers(net: &Networking, network: &Network) {
             if let Err(error) = network.sync_mtu(net.address.known()).await {
                 tracing::debug!(%error, "failed to update the MTU of pods");
             }
-            match network.set_peers(routes, prober.choices()).await {
+            match network
+                .set_peers(routes, prober.choices(), is_incremental)
+                .await
+            {
                 Ok(paths) => prober.set_paths(paths),
                 Err(error) => tracing::error!("routes to other nodes: {}", chain(&error)),
             }
             // There may be an overlay now, or none any more.
             net.services.set_uplink(uplink(net));
         }
+        is_incremental = false;
         let heard = async {
             match &mut links {
                 Some(links) => links.changed().await,
@@ -289,6 +294,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
                 if changed.is_err() {
                     return;
                 }
+                is_incremental = links.is_some();
             }
             () = prober.rerouted() => {}
             Ok(()) = moves.changed() => {}

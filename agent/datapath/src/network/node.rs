@@ -38,7 +38,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage,
 use super::ipam::{self, Ipam};
 use super::overlay::overlay_name;
 use super::paths::{Choices, Path as PeerPath};
-use super::peers::{Peers, Routed};
+use super::peers::{Peers, Routed, Settled};
 use super::pod::{
     Connected, INSIDE, Inside, PodPlan, host_mac, host_route, pod_mac, remove_link, set_ipv6,
 };
@@ -86,6 +86,7 @@ pub(super) struct Node {
     problem: Option<String>,
     /// Of routes to other nodes.
     peer_problems: Mutex<Vec<String>>,
+    settled: Mutex<Settled>,
     reserved: ReservedPorts,
     state: Mutex<State>,
     /// Locked after `state`.
@@ -149,6 +150,7 @@ impl Node {
             has_pods,
             problem,
             peer_problems: Mutex::default(),
+            settled: Mutex::default(),
             state: Mutex::new(State { netlink, ipam }),
             desired: Mutex::new(desired),
         };
@@ -433,15 +435,16 @@ impl Node {
         Ok(remove_link(netlink, name)?)
     }
 
-    /// Brings the routes to other nodes' pods to `peers`.
+    /// Brings the routes to other nodes' pods to `peers`. If `is_incremental`, those of unchanged peers are not written.
     pub(super) fn set_paths(
         &self,
         peers: &[PeerRoute],
         choices: &Choices,
+        is_incremental: bool,
     ) -> Result<Vec<PeerPath>, NetworkError> {
         let mut state = self.state.lock();
         self.desired.lock().peers = Some((peers.to_vec(), choices.clone()));
-        let paths = self.route_peers(&mut state.netlink, peers, choices)?;
+        let paths = self.route_peers(&mut state.netlink, peers, choices, is_incremental)?;
         // With the choices adopted from the kernel, which a repair may no longer find there.
         let choices = paths.iter().map(|path| (path.pods, path.choice)).collect();
         self.desired.lock().peers = Some((peers.to_vec(), choices));
@@ -453,13 +456,24 @@ impl Node {
         netlink: &mut Netlink,
         peers: &[PeerRoute],
         choices: &Choices,
+        is_incremental: bool,
     ) -> Result<Vec<PeerPath>, NetworkError> {
-        let Routed { paths, problems } = Peers {
+        let mut settled = std::mem::take(&mut *self.settled.lock());
+        if !is_incremental {
+            settled.clear();
+        }
+        let Routed {
+            paths,
+            problems,
+            settled,
+        } = Peers {
+            settled,
             config: &self.config,
             mtu: self.mtu(),
             gso_size: self.gso_size,
         }
         .set(netlink, peers, choices)?;
+        *self.settled.lock() = settled;
         let mut known = self.peer_problems.lock();
         for problem in problems.iter().filter(|problem| !known.contains(problem)) {
             tracing::warn!("{problem}");

@@ -26,13 +26,19 @@ pub(super) struct Peers<'a> {
     /// Of the link with the node's address.
     pub(super) mtu: u32,
     pub(super) gso_size: GsoSize,
+    pub(super) settled: Settled,
 }
+
+/// The paths of the last pass that need not be written again while their peer is the same. The kernel compares each
+/// written route with those of all other peers.
+pub(super) type Settled = BTreeMap<IpNet, (PeerRoute, Path)>;
 
 /// The result of a pass.
 #[derive(Default)]
 pub(super) struct Routed {
     pub(super) paths: Vec<Path>,
     pub(super) problems: Vec<String>,
+    pub(super) settled: Settled,
 }
 
 /// One family of a peer.
@@ -86,12 +92,18 @@ impl Peers<'_> {
             neighbours: BTreeSet::new(),
             problems: Vec::new(),
         };
-        let mut paths = Vec::new();
+        let (mut paths, mut settled) = (Vec::new(), Settled::new());
         for target in peers.iter().flat_map(|peer| self.targets(peer)) {
             let choice = choices.get(&target.pods).copied();
             let choice = choice.unwrap_or_else(|| pass.recorded_choice(target.pods));
+            let problems = pass.problems.len();
             match pass.route(target, choice) {
-                Ok(path) => paths.push(path),
+                Ok(path) => {
+                    if choice.mode == Mode::Default && pass.problems.len() == problems {
+                        settled.insert(path.pods, (target.peer.clone(), path.clone()));
+                    }
+                    paths.push(path);
+                }
                 Err(error) => {
                     // The present route may still work.
                     pass.stale.remove(&target.pods);
@@ -103,7 +115,11 @@ impl Peers<'_> {
             path.overlay = pass.overlay.map(|it| it.index);
         }
         let problems = pass.finish()?;
-        Ok(Routed { paths, problems })
+        Ok(Routed {
+            paths,
+            problems,
+            settled,
+        })
     }
 
     fn routes<A: Address>(
@@ -178,6 +194,16 @@ impl Pass<'_> {
             ..
         } = target;
         let before = self.present(pods).map(|(transport, _)| transport);
+        let node = self.node;
+        if let Some((known, path)) = node.settled.get(&pods)
+            && (known, path.choice, Some(path.transport)) == (peer, choice, before)
+        {
+            if path.transport == Transport::Vxlan {
+                self.use_overlay(target)?;
+            }
+            self.stale.remove(&pods);
+            return Ok(path.clone());
+        }
         let mut path = Path {
             node: peer.name.clone(),
             address: peer.address,
@@ -283,8 +309,15 @@ impl Pass<'_> {
         }))
     }
 
-    /// Makes the peer a neighbour on the overlay, which is created at its first use.
+    /// Makes the peer a neighbour on the overlay.
     fn connect(&mut self, target: Target<'_>) -> Result<Overlay, NetworkError> {
+        let overlay = self.use_overlay(target)?;
+        overlay.connect(self.netlink, target.peer, target.pods)?;
+        Ok(overlay)
+    }
+
+    /// Keeps the peer's entries on the overlay, which is created at its first use.
+    fn use_overlay(&mut self, target: Target<'_>) -> Result<Overlay, NetworkError> {
         let node = self.node;
         let overlay = match self.overlay {
             Some(overlay) => overlay,
@@ -293,7 +326,6 @@ impl Pass<'_> {
         self.overlay = Some(overlay);
         self.neighbours
             .extend([target.peer.pods.network().into(), target.pods.network()]);
-        overlay.connect(self.netlink, target.peer, target.pods)?;
         Ok(overlay)
     }
 

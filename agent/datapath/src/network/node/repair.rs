@@ -276,7 +276,7 @@ impl Node {
             }
         }
         if let Some((peers, choices)) = &desired.peers {
-            repair.note(self.route_peers(netlink, peers, choices).map(drop));
+            repair.note(self.route_peers(netlink, peers, choices, false).map(drop));
         }
         let after = Inventory::read(netlink, &self.config)?;
         let restored = after.items.difference(&before.items);

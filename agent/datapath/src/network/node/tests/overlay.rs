@@ -234,3 +234,61 @@ fn the_data_path_leads_through_routers() {
     answer_at_length(&near, 81);
     assert_eq!(pod.ask((near_ip, 81)).unwrap().len(), LONG);
 }
+
+#[test]
+fn an_incremental_pass_equals_a_full_one_and_skips_unchanged_peers() {
+    if !is_root() {
+        return;
+    }
+    let (router, host) = (Namespace::new(), Namespace::new());
+    connect(
+        &router,
+        &host,
+        [192, 0, 2, 1].into(),
+        [192, 0, 2, 254].into(),
+        "to0",
+    );
+    host.run(|| {
+        let state = tempfile::tempdir().unwrap();
+        let node = Node::build(config(state.path()), None).unwrap();
+        let set = |peers: &[PeerRoute], is_incremental| {
+            let paths = node
+                .set_paths(peers, &Choices::new(), is_incremental)
+                .unwrap();
+            let mut netlink = Netlink::open().unwrap();
+            let neighbours = BTreeSet::from_iter(netlink.permanent_neighbours().unwrap());
+            (paths, netlink.routes_of::<Ipv4Addr>().unwrap(), neighbours)
+        };
+        // Absent, on the link, or behind the router at one of two addresses.
+        let peer = |number: u8, place: u8| {
+            let addresses = [
+                [192, 0, 2, number],
+                [198, 51, 100, number],
+                [203, 0, 113, number],
+            ];
+            Some(PeerRoute {
+                name: number.to_string(),
+                pods: format!("10.244.{number}.0/24").parse().unwrap(),
+                address: (*addresses.get(usize::from(place % 4))?).into(),
+                ipv6: None,
+            })
+        };
+        for step in (0..16).chain((0..16).rev()) {
+            let peers: Vec<_> = peer(20, step)
+                .into_iter()
+                .chain(peer(21, step / 4))
+                .collect();
+            assert_eq!(set(&peers, true), set(&peers, false), "{step}");
+        }
+
+        let peers = [peer(20, 1).unwrap()];
+        let whole = set(&peers, false);
+        let (overlay, neighbour) = (whole.0[0].overlay.unwrap(), peers[0].pods.network());
+        Netlink::open()
+            .unwrap()
+            .delete_neighbour(overlay, neighbour)
+            .unwrap();
+        assert_ne!(set(&peers, true), whole);
+        assert_eq!(set(&peers, false), whole);
+    });
+}

@@ -100,7 +100,7 @@ impl Host {
                 let (events, _unsent) = EventSink::new("node", Clock::system());
                 let mut prober = Prober::new(report, ClusterState::new(), events);
                 loop {
-                    prober.set_paths(node.set_paths(&peers, &prober.choices()).unwrap());
+                    prober.set_paths(node.set_paths(&peers, &prober.choices(), true).unwrap());
                     assert_eq!(node.problem(), None);
                     tokio::select! {
                         () = prober.rerouted() => {}
