@@ -217,6 +217,12 @@ impl Remote {
         let mut source = Source::new(view);
         let begin = SnapshotStep::Begin { transfer, vote };
         let mut wanted = self.step(&begin).await?;
+        // Only now: a member that is down is tried many times a second.
+        tracing::info!(
+            member = self.peer.id,
+            snapshot = snapshot.meta.snapshot_id,
+            "sending a snapshot"
+        );
         loop {
             source = source
                 .at(self.number(wanted)?, &self.mail.group.background)
@@ -314,11 +320,6 @@ impl RaftNetwork<TypeConfig> for Remote {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
         self.check_leading(&vote)?;
-        tracing::info!(
-            member = self.peer.id,
-            snapshot = snapshot.meta.snapshot_id,
-            "sending a snapshot"
-        );
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
