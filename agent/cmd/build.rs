@@ -1,14 +1,20 @@
-//! Build script of the `pintle` binary: records the commit and links without PIE.
+//! Build script of the `pintle` binary: records the commit and sets linker options.
 //!
 //! Libraries receive the commit at run time, so that a new commit rebuilds only this package.
 
 use std::path::Path;
 use std::process::Command;
 
+/// Merges identical functions, which generic code leaves in every crate. Most of an idle node's memory is code.
+const FOLD: &str = "-Wl,--icf=all";
+
 fn main() {
     // Each pod's shim is this binary again. The relocations of a PIE of this size would cost every
     // shim megabytes of private memory.
     println!("cargo::rustc-link-arg-bins=-no-pie");
+    if std::env::var("PROFILE").is_ok_and(|it| it == "release") && links_with(FOLD) == Some(true) {
+        println!("cargo::rustc-link-arg-bins={FOLD}");
+    }
 
     println!("cargo::rerun-if-env-changed=PINTLE_COMMIT");
     let given = std::env::var_os("PINTLE_COMMIT").filter(|given| !given.is_empty());
@@ -21,6 +27,22 @@ fn main() {
         None => checked_out().unwrap_or_default(),
     };
     println!("cargo::rustc-env=PINTLE_BUILD_COMMIT={commit}");
+}
+
+/// Whether the target's linker has this option. GNU ld lacks some of LLD's.
+fn links_with(option: &str) -> Option<bool> {
+    let var = |name| std::env::var(name).ok();
+    let out = var("OUT_DIR")?;
+    let source = Path::new(&out).join("probe.rs");
+    std::fs::write(&source, "fn main() {}").ok()?;
+    let output = Command::new(var("RUSTC")?)
+        .args(["--target", &var("TARGET")?, "--out-dir", &out])
+        .args(var("CARGO_ENCODED_RUSTFLAGS")?.split_terminator('\x1f'))
+        .args(var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")))
+        .arg(format!("-Clink-arg={option}"))
+        .arg(source)
+        .output();
+    Some(output.ok()?.status.success())
 }
 
 fn is_hash(text: &str) -> bool {

@@ -240,11 +240,7 @@ fn need_root(command: &str, why: &str) -> Result<()> {
 fn node_runtime() -> Result<tokio::runtime::Runtime> {
     // Before the control plane derives its connection limits from the open-file limit.
     pintle_agent::node::process::protect();
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("pintle")
-        .build()
-        .context("failed to start the async runtime")
+    node::runtime("pintle").context("failed to start the async runtime")
 }
 
 fn command_runtime() -> Result<tokio::runtime::Runtime> {

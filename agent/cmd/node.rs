@@ -122,6 +122,16 @@ impl RunDir {
     }
 }
 
+/// A long-lived runtime whose threads have this name.
+pub(crate) fn runtime(name: &str) -> std::io::Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    #[cfg(feature = "jemalloc")]
+    builder.on_thread_park(pintle_agent::sys::release_idle_memory);
+    // A blocking thread keeps its stack and allocator cache, a few hundred KiB, until it exits.
+    builder.thread_keep_alive(Duration::from_secs(1));
+    builder.enable_all().thread_name(name).build()
+}
+
 /// Runs the parts until a signal or `pintle down`.
 pub(crate) async fn serve(
     settings: Settings,
@@ -132,11 +142,7 @@ pub(crate) async fn serve(
 ) -> Result<()> {
     erase::finish(&settings.data_dir)?;
     // A stalled disk blocks the agent's threads. The control plane and the admin socket must then report it.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("pintle-agent")
-        .build()
-        .context("failed to start the agent's async runtime")?;
+    let runtime = runtime("pintle-agent").context("failed to start the agent's async runtime")?;
     let outcome = supervise(
         settings,
         control_plane,
@@ -212,6 +218,9 @@ async fn supervise(
                 waited.context("the agent exited before the node was ready")?;
                 announced = true;
                 announce(&settings, ready)?;
+                // This thread is no worker, and only waits from here on.
+                #[cfg(feature = "jemalloc")]
+                pintle_agent::sys::release_idle_memory();
             }
             () = &mut delays, if !announced => {}
             _ = terminate.recv() => {

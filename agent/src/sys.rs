@@ -11,5 +11,5 @@ mod allocator;
 mod writeback;
 
 #[cfg(feature = "jemalloc")]
-pub use allocator::keep_memory;
+pub use allocator::{keep_memory, release_idle_memory};
 pub use writeback::write_out;

@@ -4,7 +4,9 @@
 //! a node that shall take little memory. A server among others frees and takes many megabytes a second while
 //! it is written to, for which the kernel would find and clear pages anew: a seventh of its CPU time.
 
-use std::ffi::CString;
+use std::cell::Cell;
+use std::ffi::{CStr, CString};
+use std::time::{Duration, Instant};
 use std::{io, ptr};
 
 use libc::c_void;
@@ -29,6 +31,43 @@ pub fn keep_memory(keep: bool) {
     let millis = if keep { KEPT } else { BUILT_IN };
     if let Err(error) = set_all(millis) {
         tracing::debug!(%error, "failed to set the allocator's decay time");
+    }
+}
+
+/// For a thread that is about to sleep: empties its cache, and returns the pages whose decay time has passed.
+///
+/// jemalloc does both only during allocations, so an idle process would keep what its last burst of work freed.
+pub fn release_idle_memory() {
+    /// A busy thread sleeps thousands of times a second, and needs its cache.
+    const INTERVAL: Duration = Duration::from_millis(100);
+    thread_local!(static LAST: Cell<Option<Instant>> = const { Cell::new(None) });
+    if LAST.get().is_some_and(|last| last.elapsed() < INTERVAL) {
+        return;
+    }
+    LAST.set(Some(Instant::now()));
+    if let Err(error) = release() {
+        tracing::trace!(%error, "failed to release the allocator's unused memory");
+    }
+}
+
+fn release() -> io::Result<()> {
+    // 4096 is `MALLCTL_ARENAS_ALL`.
+    command(c"thread.tcache.flush").and(command(c"arena.4096.decay"))
+}
+
+fn command(name: &CStr) -> io::Result<()> {
+    // SAFETY: the name ends with a NUL, and null pointers tell jemalloc to read and write no value.
+    match unsafe {
+        mallctl(
+            name.as_ptr(),
+            ptr::null_mut(),
+            ptr::null_mut(),
+            ptr::null_mut(),
+            0,
+        )
+    } {
+        0 => Ok(()),
+        error => Err(io::Error::from_raw_os_error(error)),
     }
 }
 
@@ -90,5 +129,14 @@ mod tests {
         is(KEPT);
         set_all(BUILT_IN).unwrap();
         is(BUILT_IN);
+    }
+
+    #[test]
+    fn jemalloc_accepts_the_release_commands() {
+        release().unwrap();
+        assert_eq!(
+            command(c"thread.unknown").unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
     }
 }
