@@ -149,8 +149,9 @@ fn write_rows(base: Arc<Base>, out: &mut Out<'_>) -> Result<u64, StoreError> {
             .map_err(|source| StoreError::io("start thread", "pintle-snapshot", source))?;
         let mut keys = 0;
         for chunk in chunks {
-            keys += count_keys(&chunk).map_err(|error| failed(&error))?;
             out.frame(ROWS, &chunk)?;
+            // After the checksum, which has brought the chunk into this CPU's cache.
+            keys += count_keys(&chunk).map_err(|error| failed(&error))?;
         }
         let read = reading.join().unwrap_or_else(|_panic| {
             Err(StoreError::Failed {

@@ -22,8 +22,8 @@ use crate::recovery::{self, BUILT};
 use crate::request::take_bytes;
 
 const WAY_OUT: &str = "nothing was changed; use another snapshot, or copy this one again";
-/// How many bytes are read at once.
-const READ_BYTES: usize = 256 << 10;
+/// Far smaller than a chunk, so that most of one bypasses the buffer and is copied only once.
+const READ_BYTES: usize = 4 << 10;
 /// Where a database file of etcd's has its own magic number, and the number.
 const ETCD_MAGIC: (usize, [u8; 4]) = (16, 0xED0C_DAED_u32.to_le_bytes());
 
