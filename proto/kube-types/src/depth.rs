@@ -29,6 +29,22 @@ pub fn of_object(object: &Object) -> usize {
     of_container(object.0.values())
 }
 
+/// An upper bound of [`of_text`] that is much cheaper: one more than the number of lists and non-empty maps.
+pub fn bound(json: &str) -> usize {
+    let (bytes, next) = (
+        json.as_bytes(),
+        json.as_bytes().get(1..).unwrap_or_default(),
+    );
+    let opens = |(byte, next): (&u8, &u8)| u8::from(byte | 0x20 == b'{') & u8::from(*next != b'}');
+    let count =
+        |(bytes, next): (&[u8], &[u8])| usize::from(bytes.iter().zip(next).map(opens).sum::<u8>());
+    1 + bytes
+        .chunks(128)
+        .zip(next.chunks(128))
+        .map(count)
+        .sum::<usize>()
+}
+
 /// As [`of_value`], for valid JSON text.
 pub fn of_text(json: &str) -> usize {
     let (mut depth, mut deepest, mut is_quoted) = (0_usize, 0, false);

@@ -150,12 +150,12 @@ async fn write(storage: &Storage, objects: Vec<Object>) -> Result<(), Status> {
         match (storage.read(&key)?, revision) {
             (None, None) => {
                 storage
-                    .insert(None, &key, (&object).into(), Effects::default(), false)
+                    .insert(None, &key, &object, Effects::default(), false)
                     .await
             }
             (Some(current), Some(revision)) if current.revision == revision => {
                 storage
-                    .replace(None, &current, (&object).into(), Effects::default(), false)
+                    .replace(None, &current, &object, Effects::default(), false)
                     .await
             }
             _ => Ok(None),

@@ -131,12 +131,11 @@ impl Core {
                     .is_latest(&current.key, current.revision)
                     .await?
                     .then(|| Deletion::Pending(current.stored().with_warnings(warnings))),
-                Step::Mark(mut marked) => resource
-                    .replace(
+                Step::Mark(marked) => resource
+                    .put(
                         &self.storage,
-                        &current,
-                        &mut marked,
-                        ManagedFields::default(),
+                        (&current.key, Some(&current)),
+                        (*marked, ManagedFields::default()),
                         effects,
                         options.dry_run,
                     )

@@ -169,19 +169,11 @@ impl Core {
                 ManagedFields::default()
             };
             let (storage, dry_run) = (&self.storage, options.dry_run);
-            let written = match &existing {
-                Some(default) => {
-                    resource
-                        .replace(storage, default, &mut new, fields, effects, dry_run)
-                        .await
-                }
-                None => {
-                    resource
-                        .insert(storage, &key, &mut new, fields, effects, dry_run)
-                        .await
-                }
-            };
-            match written {
+            let target = (&key, existing.as_ref());
+            match resource
+                .put(storage, target, (new, fields), effects, dry_run)
+                .await
+            {
                 Ok(Some(stored)) => {
                     return Ok(stored.mark_created().with_warnings(review.warnings));
                 }
@@ -201,7 +193,8 @@ impl Core {
     fn stamp(&self, object: &mut Object) {
         let now = rfc3339(self.clock().now());
         clear_system_fields(object);
-        object.set_uid(Some(&uuid::Uuid::new_v4().to_string()));
+        let uid = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
+        object.set_uid(Some(&uid.to_string()));
         object.set_creation_timestamp(Some(&now));
     }
 
@@ -418,15 +411,10 @@ impl Core {
             } else {
                 ManagedFields::default()
             };
+            drop(old);
+            let (target, dry_run) = ((&key, Some(&current)), options.dry_run);
             match resource
-                .replace(
-                    &self.storage,
-                    &current,
-                    &mut new,
-                    fields,
-                    effects,
-                    options.dry_run,
-                )
+                .put(&self.storage, target, (new, fields), effects, dry_run)
                 .await
             {
                 Ok(Some(stored)) => return Ok(stored.with_warnings(warnings)),

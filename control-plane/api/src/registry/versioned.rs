@@ -10,7 +10,7 @@ use pintle_kube_types::{Object, Status};
 
 use crate::registry::Resource;
 use crate::storage::convert::{Conversion, Converter, Evolution};
-use crate::storage::persist::{Current, Effects, Storage};
+use crate::storage::persist::{Current, Effects, Put, Storage};
 use crate::storage::stored::Stored;
 use crate::storage::value::Draft;
 
@@ -65,48 +65,32 @@ impl Resource {
             .is_some_and(|it| it.is_outdated(&stored.value, stored.revision))
     }
 
-    /// [`Storage::insert`] for an object in this resource's version.
-    pub(crate) async fn insert(
+    /// [`Storage::put`] for an object in this resource's version: a new one, or the successor of `current`.
+    pub(crate) async fn put(
         &self,
         storage: &Storage,
-        key: &Bytes,
-        object: &mut Object,
-        fields: ManagedFields,
+        (key, current): (&Bytes, Option<&Current>),
+        (mut object, fields): (Object, ManagedFields),
         mut effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        let managed = self.detached(object, fields);
-        let converted = self.converted(object, true, &mut effects).await?;
-        let stored = Draft {
-            managed_fields: managed.as_deref(),
-            ..converted.as_ref().unwrap_or(object).into()
+        let put = {
+            let managed = self.detached(&mut object, fields);
+            let converted = self
+                .converted(&object, current.is_none(), &mut effects)
+                .await?;
+            let draft = Draft {
+                managed_fields: managed.as_deref(),
+                ..converted.as_ref().unwrap_or(&object).into()
+            };
+            Put::new(key, draft, current)?
         };
-        let written = storage
-            .insert(self.ttl, key, stored, effects, dry_run)
-            .await?;
-        self.response(object, written).await
-    }
-
-    /// [`Storage::replace`] for an object in this resource's version.
-    pub(crate) async fn replace(
-        &self,
-        storage: &Storage,
-        current: &Current,
-        object: &mut Object,
-        fields: ManagedFields,
-        mut effects: Effects,
-        dry_run: bool,
-    ) -> Result<Option<Stored>, Status> {
-        let managed = self.detached(object, fields);
-        let converted = self.converted(object, false, &mut effects).await?;
-        let stored = Draft {
-            managed_fields: managed.as_deref(),
-            ..converted.as_ref().unwrap_or(object).into()
-        };
-        let written = storage
-            .replace(self.ttl, current, stored, effects, dry_run)
-            .await?;
-        self.response(object, written).await
+        // Only the response of a conversion needs the object.
+        if self.converter.is_none() {
+            object.0.clear();
+        }
+        let written = storage.put(self.ttl, put, effects, dry_run).await?;
+        self.response(&object, written).await
     }
 
     /// The text of the entries. A conversion to another version gets them in the object instead.

@@ -64,6 +64,37 @@ impl Current {
     }
 }
 
+/// An encoded write. Its caller can free the decoded object before the commit, so that the next request reuses that
+/// memory while it is still in the CPU's cache.
+#[derive(Debug)]
+pub struct Put<'a> {
+    key: &'a Bytes,
+    value: Encoded,
+    revision: u64,
+    priority: Priority,
+}
+
+impl<'a> Put<'a> {
+    /// Encodes a new object, or the successor of `current`.
+    pub fn new(
+        key: &'a Bytes,
+        draft: Draft<'_>,
+        current: Option<&Current>,
+    ) -> Result<Self, Status> {
+        check_depth(draft, current)?;
+        let value = Encoded::of(draft);
+        let priority = current.map_or(Priority::Normal, |current| {
+            super::priority::of_update(&current.value, &value, draft.object)
+        });
+        Ok(Self {
+            key,
+            value,
+            revision: current.map_or(0, |current| current.revision),
+            priority,
+        })
+    }
+}
+
 /// Further conditions and operations of an object's transaction.
 #[derive(Debug, Default)]
 pub struct Effects {
@@ -156,12 +187,12 @@ impl Storage {
         &self,
         ttl: Option<Duration>,
         key: &Bytes,
-        draft: Draft<'_>,
+        object: &Object,
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        check_depth(draft, None)?;
-        self.put(ttl, key, draft, None, effects, dry_run).await
+        self.put(ttl, Put::new(key, object.into(), None)?, effects, dry_run)
+            .await
     }
 
     /// Writes an object's next revision. `None` when somebody else wrote in between.
@@ -169,26 +200,28 @@ impl Storage {
         &self,
         ttl: Option<Duration>,
         current: &Current,
-        draft: Draft<'_>,
+        object: &Object,
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        check_depth(draft, Some(current))?;
-        self.put(ttl, &current.key, draft, Some(current), effects, dry_run)
-            .await
+        let put = Put::new(&current.key, object.into(), Some(current))?;
+        self.put(ttl, put, effects, dry_run).await
     }
 
-    async fn put(
+    /// [`insert`](Self::insert) or [`replace`](Self::replace), of an object that is already encoded.
+    pub async fn put(
         &self,
         ttl: Option<Duration>,
-        key: &Bytes,
-        draft: Draft<'_>,
-        current: Option<&Current>,
+        put: Put<'_>,
         effects: Effects,
         dry_run: bool,
     ) -> Result<Option<Stored>, Status> {
-        let value = Encoded::of(draft);
-        let revision = current.map_or(0, |current| current.revision);
+        let Put {
+            key,
+            value,
+            revision,
+            priority,
+        } = put;
         if dry_run {
             let is_latest = self.is_latest(key, revision).await?;
             return Ok(is_latest.then(|| Stored::new(value, revision)));
@@ -211,9 +244,6 @@ impl Storage {
             key: key.clone(),
             value: stored,
             lease,
-        });
-        let priority = current.map_or(Priority::Normal, |current| {
-            super::priority::of_update(&current.value, &value, draft.object)
         });
         let response = self.commit(compares, success, priority).await;
         if lease != 0
@@ -312,7 +342,10 @@ impl Storage {
 /// Refuses an object that nests too deeply to be read again. One that was stored before the limit
 /// existed may keep its depth, so that it can still be updated and finalized.
 fn check_depth(draft: Draft<'_>, current: Option<&Current>) -> Result<(), Status> {
-    let managed = draft.managed_fields.map_or(0, |it| 2 + depth::of_text(it));
+    let managed = draft
+        .managed_fields
+        .filter(|it| 2 + depth::bound(it) > MAX_DEPTH)
+        .map_or(0, |it| 2 + depth::of_text(it));
     let levels = depth::of_object(draft.object).max(managed);
     match current {
         _ if levels <= MAX_DEPTH => Ok(()),

@@ -3,7 +3,7 @@
 //! that its pods use.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
@@ -21,6 +21,26 @@ const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
 /// As Kubernetes: an hour, and seven seconds by which the kubelet's own requests are told apart.
 const TOKEN_SECONDS: i64 = 3607;
+
+/// The volume, without its name.
+static TOKEN_VOLUME: LazyLock<Value> = LazyLock::new(|| {
+    json!({
+        "projected": {
+            "defaultMode": 420,
+            "sources": [
+                {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
+                {"configMap": {
+                    "name": "kube-root-ca.crt",
+                    "items": [{"key": "ca.crt", "path": "ca.crt"}],
+                }},
+                {"downwardAPI": {"items": [{
+                    "path": "namespace",
+                    "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"},
+                }]}},
+            ],
+        },
+    })
+});
 
 pub(crate) struct ServiceAccount(pub(crate) Lister);
 
@@ -183,23 +203,9 @@ fn mount_token(pod: &mut Object) {
     }
     if mounted && existing.is_none() {
         let mut list = volumes(pod);
-        list.push(json!({
-            "name": volume,
-            "projected": {
-                "defaultMode": 420,
-                "sources": [
-                    {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
-                    {"configMap": {
-                        "name": "kube-root-ca.crt",
-                        "items": [{"key": "ca.crt", "path": "ca.crt"}],
-                    }},
-                    {"downwardAPI": {"items": [{
-                        "path": "namespace",
-                        "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"},
-                    }]}},
-                ],
-            },
-        }));
+        let mut token = TOKEN_VOLUME.clone();
+        token["name"] = volume.into();
+        list.push(token);
         pod.set_path(&["spec", "volumes"], Value::Array(list));
     }
 }

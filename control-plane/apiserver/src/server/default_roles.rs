@@ -37,13 +37,13 @@ async fn ensure(storage: &Storage, mut default: Object, now: &str) -> Result<(),
                 return Ok(());
             }
             storage
-                .replace(None, &current, (&new).into(), Effects::default(), false)
+                .replace(None, &current, &new, Effects::default(), false)
                 .await?
         } else {
             default.set_uid(Some(&uuid::Uuid::new_v4().to_string()));
             default.set_creation_timestamp(Some(now));
             storage
-                .insert(None, &key, (&default).into(), Effects::default(), false)
+                .insert(None, &key, &default, Effects::default(), false)
                 .await?
         };
         if written.is_some() {

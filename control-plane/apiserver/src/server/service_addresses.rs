@@ -48,7 +48,7 @@ impl ApiServer {
             // The field is immutable for clients.
             default.set_path(&["spec", "cidrs"], cidrs);
             storage
-                .replace(None, &current, (&default).into(), Effects::default(), false)
+                .replace(None, &current, &default, Effects::default(), false)
                 .await?;
         }
         Ok(())

@@ -155,3 +155,20 @@ async fn modify_is_checked_as_an_update_and_loses_no_concurrent_write() {
     tokio::try_join!(write(), write(), write()).unwrap();
     assert_eq!(stored(&api, "a").label("n"), Some("xxx"));
 }
+
+#[tokio::test]
+async fn one_of_concurrent_bindings_wins() {
+    let api = Api::start().await;
+    let client = api.server.client(UserInfo::apiserver());
+    api.create(PODS, pod("a")).await;
+    // A list waits for the watch cache, from which both then read the unbound pod.
+    api.get(PODS).await;
+    let bind = |node| client.bind("default", "a", "", node);
+    let (first, second) = tokio::join!(bind("x"), bind("y"));
+    let winner = if first.is_ok() { "x" } else { "y" };
+    assert_eq!(first.and(second).unwrap_err().code, 409);
+    assert_eq!(
+        stored(&api, "a").str_at(&["spec", "nodeName"]),
+        Some(winner)
+    );
+}

@@ -76,7 +76,8 @@ fn parse_mode(
             detail,
         ));
     };
-    let mut label = format!("pod-security.kubernetes.io/{mode}");
+    let mut label = String::with_capacity(48);
+    label.extend(["pod-security.kubernetes.io/", mode]);
     if let Some(value) = namespace.label(&label) {
         if let Some((_, level)) = LEVELS.into_iter().find(|(name, _)| *name == value) {
             standard.level = level;

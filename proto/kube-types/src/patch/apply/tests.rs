@@ -447,6 +447,7 @@ proptest! {
             let decoded = attached.pointer("/metadata/managedFields").unwrap();
             prop_assert_eq!(&text, &decoded.to_string());
             prop_assert_eq!(crate::depth::of_text(&text), crate::depth::of_value(decoded));
+            prop_assert!(crate::depth::bound(&text) >= crate::depth::of_text(&text));
             fields = ManagedFields::from_json(&text).unwrap();
         }
     }

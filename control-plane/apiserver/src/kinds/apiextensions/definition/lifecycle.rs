@@ -159,7 +159,7 @@ impl Work {
     async fn replace(&self, definition: &Object, effects: Effects) -> Result<(), Status> {
         let write = self
             .storage
-            .replace(None, &self.stored, definition.into(), effects, false);
+            .replace(None, &self.stored, definition, effects, false);
         write.await.map(drop)
     }
 
@@ -254,7 +254,7 @@ impl Work {
                 .await
                 .map(|_| false),
             Step::Mark(marked) => {
-                let write = storage.replace(None, &current, (&*marked).into(), effects, false);
+                let write = storage.replace(None, &current, &marked, effects, false);
                 write.await.map(|_| true)
             }
             Step::Wait => Ok(true),

@@ -13,7 +13,6 @@ use pintle_api::registry::{Attributes, Context, Handler, Verb};
 use pintle_api::request::options::{DeleteOptions, WriteOptions};
 use pintle_api::storage::key;
 use pintle_api::storage::persist::{Current, Effects};
-use pintle_api::storage::value::Draft;
 use pintle_api::storage::value::Encoded;
 use pintle_kube_types::Object;
 use pintle_kube_types::status::{Reason, Status};
@@ -83,13 +82,7 @@ async fn evict(
         let write = async |object: &Object| {
             context
                 .storage()
-                .replace(
-                    pods.resource.ttl,
-                    &current,
-                    Draft::from(object),
-                    effects,
-                    dry_run,
-                )
+                .replace(pods.resource.ttl, &current, object, effects, dry_run)
                 .await
         };
         match decide(&*pods.resource.strategy, &target, &delete, now) {
