@@ -1,7 +1,7 @@
 //! A substitute for the pod workers that keeps nothing, for more pods than their memory would allow.
 //!
-//! It receives everything that a real node does. For a new pod it sends what an agent sends after a quick start: three
-//! Events and one status.
+//! It receives everything that a real node does. For a new pod it sends three Events and one status, where an
+//! agent sends at least two statuses.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr};
