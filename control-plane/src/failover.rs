@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Failover {
     /// Why agents must use another server.
     pub(crate) outage: watch::Sender<Option<String>>,
-    /// Whether heartbeats can be recorded.
+    /// Whether this server leads and can record heartbeats.
     pub(crate) can_commit: watch::Sender<bool>,
 }
 
@@ -36,15 +36,39 @@ impl Default for Failover {
 
 impl Failover {
     /// Follows the states of the server with the ID `own`.
-    pub(crate) async fn run(
-        self,
+    pub(crate) async fn run(self, states: watch::Receiver<State>, store: Datastore, own: String) {
+        tokio::join!(
+            self.follow_commits(states.clone(), store.leadership()),
+            self.follow_outage(states, store, own),
+        );
+    }
+
+    /// The controllers outlast a short lapse of leadership, which the serving state does not show.
+    async fn follow_commits(
+        &self,
+        mut states: watch::Receiver<State>,
+        mut leads: watch::Receiver<bool>,
+    ) {
+        loop {
+            let is_ready = *states.borrow_and_update() == State::Ready;
+            self.can_commit
+                .send_replace(*leads.borrow_and_update() && is_ready);
+            tokio::select! {
+                Ok(()) = states.changed() => {}
+                Ok(()) = leads.changed() => {}
+                else => return,
+            }
+        }
+    }
+
+    async fn follow_outage(
+        &self,
         mut states: watch::Receiver<State>,
         store: Datastore,
         own: String,
     ) {
         loop {
             let state = states.borrow_and_update().clone();
-            self.can_commit.send_replace(state == State::Ready);
             let outage = outage(&state, &store, &own).await;
             if *self.outage.borrow() != outage {
                 match (self.outage.send_replace(outage.clone()), outage) {
@@ -150,5 +174,24 @@ mod tests {
         assert_eq!(failover.status(&[]).health(), Health::Ok);
         failover.outage.send_replace(Some("no leader".to_owned()));
         assert_eq!(failover.status(&[]).health(), Health::Failed);
+    }
+
+    #[tokio::test]
+    async fn time_counts_against_nodes_only_on_a_ready_leader() {
+        let failover = Failover::default();
+        let (state, leads) = (watch::Sender::new(State::Ready), watch::Sender::new(true));
+        let mut following =
+            std::pin::pin!(failover.follow_commits(state.subscribe(), leads.subscribe()));
+        let mut can_commit = || {
+            assert!(futures_util::FutureExt::now_or_never(&mut following).is_none());
+            *failover.can_commit.borrow()
+        };
+        assert!(can_commit());
+        leads.send_replace(false);
+        assert!(!can_commit());
+        leads.send_replace(true);
+        assert!(can_commit());
+        state.send_replace(State::ReadOnly("the disk is full".to_owned()));
+        assert!(!can_commit());
     }
 }

@@ -20,6 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Pause before work that ended by itself is started again.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// The [grace period](Candidate::grace) of work whose restart reads every pod again and resets its timers.
+pub(crate) const GRACE: Duration = Duration::from_secs(5);
 
 /// Who would do which work.
 pub(crate) struct Candidate {
@@ -31,6 +33,9 @@ pub(crate) struct Candidate {
     pub(crate) work: &'static str,
     /// As whom the work is done.
     pub(crate) client: Client,
+    /// How long the work continues without leadership, unless a new leader's fence ends it first. One slow sync makes the
+    /// quorum lease lapse. Must be zero for work that writes other than through the fenced client.
+    pub(crate) grace: Duration,
 }
 
 /// Keeps `work` running while this server leads, until `shutdown`, with a client behind a fence. The
@@ -47,8 +52,8 @@ pub(crate) async fn while_leading<F, Fut, E>(
     let name = candidate.work;
     let key = pintle_api::storage::key::fence(name);
     let (store, key, own, work) = (&candidate.store, &key, &candidate.server, &work);
-    let client = &candidate.client;
-    follow(store.leadership(), shutdown, name, |stop| async move {
+    let (client, leads) = (&candidate.client, store.leadership());
+    follow(leads, candidate.grace, shutdown, name, |stop| async move {
         let fence = Fence::raise(store, key, own).await;
         let fence = fence.map_err(Ended::Fence)?;
         let replaced = stop.child_token();
@@ -84,8 +89,19 @@ enum Ended<E: std::error::Error + 'static> {
     Work(E),
 }
 
+/// Waits until this server has not led for `grace`, or the store has closed.
+async fn deposed(mut leads: watch::Receiver<bool>, grace: Duration) {
+    while leads.wait_for(|leads| !*leads).await.is_ok() && !grace.is_zero() {
+        let regained = tokio::time::timeout(grace, leads.wait_for(|leads| *leads));
+        if !matches!(regained.await, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
 async fn follow<F, Fut, E>(
     mut leads: watch::Receiver<bool>,
+    grace: Duration,
     shutdown: CancellationToken,
     name: &'static str,
     work: F,
@@ -103,10 +119,8 @@ async fn follow<F, Fut, E>(
             return;
         }
         let stop = shutdown.child_token();
-        let mut deposed = leads.clone();
         let watch_leadership = async {
-            // A closed channel is a closed store: the end as well.
-            let _closed = deposed.wait_for(|leads| !*leads).await.is_err();
+            deposed(leads.clone(), grace).await;
             stop.cancel();
             std::future::pending::<()>().await;
         };
@@ -118,7 +132,7 @@ async fn follow<F, Fut, E>(
         if shutdown.is_cancelled() {
             return;
         }
-        if stop.is_cancelled() {
+        if stop.is_cancelled() || !*leads.borrow() {
             tracing::info!(name, "stopped: this member lost leadership");
             continue;
         }
@@ -159,6 +173,7 @@ mod tests {
             server: "1".to_owned(),
             work: "test",
             client: api.client(),
+            grace: GRACE,
         };
         let namespace = |name: &str| -> Namespace {
             serde_json::from_value(json!({"metadata": {"name": name}})).unwrap()
@@ -206,7 +221,38 @@ mod tests {
             seen.wait_for(|n| *n == 1).await.unwrap();
             shutdown.cancel();
         };
-        tokio::join!(follow(leads, shutdown.clone(), "work", work), drive);
+        tokio::join!(
+            follow(leads, Duration::ZERO, shutdown.clone(), "work", work),
+            drive
+        );
         assert_eq!((*running.borrow(), starts.load(Ordering::Relaxed)), (0, 2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_lapses_of_leadership_do_not_restart_the_work() {
+        let (leader, leads) = watch::channel(true);
+        let shutdown = CancellationToken::new();
+        let (starts, stops) = (&AtomicUsize::new(0), &AtomicUsize::new(0));
+        let work = |stop: CancellationToken| async move {
+            starts.fetch_add(1, Ordering::Relaxed);
+            stop.cancelled().await;
+            stops.fetch_add(1, Ordering::Relaxed);
+            Ok::<(), Infallible>(())
+        };
+        let hold = async |leads, time| {
+            leader.send_replace(leads);
+            tokio::time::sleep(time).await;
+            [starts, stops].map(|it| it.load(Ordering::Relaxed))
+        };
+        let drive = async {
+            for _ in 0..10 {
+                assert_eq!(hold(true, GRACE / 100).await, [1, 0]);
+                assert_eq!(hold(false, GRACE * 3 / 4).await, [1, 0]);
+            }
+            assert_eq!(hold(false, GRACE / 2).await, [1, 1]);
+            assert_eq!(hold(true, GRACE / 100).await, [2, 1]);
+            shutdown.cancel();
+        };
+        tokio::join!(follow(leads, GRACE, shutdown.clone(), "work", work), drive);
     }
 }

@@ -52,7 +52,7 @@ use crate::identity::{BoundTokenVerifier, Minter};
 use crate::join::JoinServer;
 use crate::join_server::ServerJoiner;
 use crate::kubeconfig::KubeconfigError;
-use crate::leader::{Candidate, while_leading};
+use crate::leader::{Candidate, GRACE, while_leading};
 use crate::members::Members;
 use crate::peers::PeerError;
 use crate::server::{self, Services};
@@ -568,18 +568,23 @@ impl ControlPlane {
             server: self.inner.state.server(),
             work: name,
             client: self.client(user),
+            grace: Duration::ZERO,
+        };
+        let with_grace = |name, user| Candidate {
+            grace: GRACE,
+            ..candidate(name, user)
         };
         if let State::Shared(shared) = &*self.inner.state {
             shared.store.stand_for_election(shared.server.clone());
         }
         let server = self.clone();
         tasks.spawn(while_leading(
-            candidate("controllers", UserInfo::apiserver()),
+            with_grace("controllers", UserInfo::apiserver()),
             shutdown.clone(),
             move |stop, client| pintle_controllers::run(server.controllers(client), stop),
         ));
         tasks.spawn(while_leading(
-            candidate("scheduler", UserInfo::scheduler()),
+            with_grace("scheduler", UserInfo::scheduler()),
             shutdown.clone(),
             |stop, client| pintle_scheduler::run(SchedulerConfig::new(client), stop),
         ));
