@@ -121,6 +121,7 @@ impl Host {
         self.spawn(async move {
             while let Some(event) = events.next().await {
                 handle(event);
+                tokio::task::coop::consume_budget().await;
             }
         });
     }
@@ -234,6 +235,8 @@ async fn worker<R: Reconcile>(reconciler: Arc<R>, queue: WorkQueue) {
             }
         }
         queue.done(&key);
+        // Neither a ready key nor a sync without a write suspends the task, and Raft's listener shares its threads.
+        tokio::task::coop::consume_budget().await;
     }
 }
 
@@ -246,4 +249,32 @@ pub(crate) fn is_namespace_terminating(error: &Status) -> bool {
             .iter()
             .any(|cause| cause.reason == "NamespaceTerminating")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    impl Reconcile for AtomicUsize {
+        const NAME: &'static str = "count";
+
+        async fn reconcile(&self, _key: &str) -> Result<(), ReconcileError> {
+            self.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_queue_does_not_starve_other_tasks() {
+        let (synced, queue) = (Arc::new(AtomicUsize::new(0)), WorkQueue::new());
+        for key in 0..10_000 {
+            queue.add(key.to_string());
+        }
+        tokio::spawn(worker(Arc::clone(&synced), queue));
+        let other = tokio::spawn(async move { synced.load(Ordering::Relaxed) });
+        let before_other = other.await.unwrap();
+        assert!((1..1000).contains(&before_other), "{before_other}");
+    }
 }
