@@ -139,7 +139,7 @@ fn replace(cluster: &mut Cluster, at: usize, via: usize) -> Result<()> {
     rejoin(cluster, at, via)
 }
 
-/// The steps of docs/backup-and-upgrade.md, for stopped servers.
+/// The steps of docs/backup.md, for stopped servers.
 fn restore(cluster: &mut Cluster, first: usize, snapshot: &Path) -> Result<()> {
     fs::remove_dir_all(
         cluster.nodes[first]
