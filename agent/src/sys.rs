@@ -8,8 +8,12 @@
 
 #[cfg(feature = "jemalloc")]
 mod allocator;
+#[cfg(target_env = "gnu")]
+mod nss;
 mod writeback;
 
 #[cfg(feature = "jemalloc")]
 pub use allocator::{keep_memory, release_idle_memory};
+#[cfg(target_env = "gnu")]
+pub use nss::use_builtin_nss;
 pub use writeback::write_out;

@@ -1,19 +1,26 @@
-//! `cargo xtask dist`: a Debian package and a tarball, with checksums.
+//! `cargo xtask dist`: per architecture a binary, a tarball, a .deb and an RPM; the install script and checksums.
 //!
-//! Both are made from one staged tree, laid out like /usr/local. The static files are in
+//! The archives are made from one staged tree, laid out like /usr/local. The static files are in
 //! agent/packaging/; the version, completions and man pages come from the binary being packaged.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 
-use crate::command::{output, quiet};
-use crate::setup;
+use crate::command::{self, output, quiet};
+use crate::static_build::{self, Arch, Elf};
+use crate::{build, peers, setup};
 
 const CARGO_DEB_VERSION: &str = "3.8.0";
 const PACKAGING: &str = "agent/packaging";
+const SUMS: &str = "SHA256SUMS";
+const SIGNATURE: &str = "SHA256SUMS.minisig";
+/// The licence of glibc, which a static binary contains.
+const LGPL: &str = "/usr/share/common-licenses/LGPL-2.1";
 const UNITS: [&str; 2] = ["pintle.service", "pintle-agent.service"];
 const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "share/bash-completion/completions/pintle"),
@@ -37,37 +44,96 @@ pub(crate) enum Compression {
     Fast,
 }
 
-/// Packages `pintle` into target/dist/.
-pub(crate) fn run(workspace: &Path, pintle: &Path) -> Result<()> {
-    let out = crate::target_dir(workspace).join("dist");
-    package(workspace, pintle, &out, Compression::Small)
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Build only for this architecture
+    #[arg(long, conflicts_with = "pintle")]
+    arch: Option<Arch>,
+    /// A binary built before, instead of fresh release builds; once per architecture
+    #[arg(long, value_name = "FILE")]
+    pintle: Vec<PathBuf>,
+    /// Sign SHA256SUMS with this minisign secret key
+    #[arg(long, value_name = "FILE")]
+    sign: Option<PathBuf>,
 }
 
-/// Writes the .deb, the tarball and SHA256SUMS into `out`.
+/// Writes a release into target/dist/.
+pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
+    if let Some(key) = &options.sign {
+        fs::metadata(key).with_context(|| format!("failed to read {}", key.display()))?;
+        setup::require(&[("minisign", "minisign")])?;
+    }
+    let mut binaries = options.pintle;
+    if binaries.is_empty() {
+        let all = Arch::value_variants().iter().copied();
+        for arch in all.filter(|it| options.arch.is_none_or(|only| only == *it)) {
+            let binary = static_build::build(workspace, arch, "release")?;
+            build::check_size(&binary)?;
+            binaries.push(binary);
+        }
+    }
+    let out = crate::target_dir(workspace).join("dist");
+    release(workspace, &binaries, &out, Compression::Small)?;
+    if let Some(key) = options.sign {
+        let mut minisign = Command::new("minisign");
+        command::run(minisign.arg("-Sm").arg(out.join(SUMS)).arg("-s").arg(key))?;
+        println!("dist: {}", out.join(SIGNATURE).display());
+    }
+    Ok(())
+}
+
+/// Writes an unsigned release of one binary into `out`.
 pub(crate) fn package(
     workspace: &Path,
     pintle: &Path,
     out: &Path,
     compression: Compression,
 ) -> Result<()> {
-    let version = version(pintle)?;
-    setup::require(&[("dpkg-shlibdeps", "dpkg-dev"), ("xz", "xz-utils")])?;
+    release(workspace, &[pintle.to_owned()], out, compression)
+}
+
+fn release(
+    workspace: &Path,
+    binaries: &[PathBuf],
+    out: &Path,
+    compression: Compression,
+) -> Result<()> {
+    setup::require(&[
+        ("dpkg-shlibdeps", "dpkg-dev"),
+        ("xz", "xz-utils"),
+        ("rpmbuild", "rpm"),
+    ])?;
     fs::create_dir_all(out).with_context(|| format!("failed to create {}", out.display()))?;
     let staging = tempfile::tempdir_in(out)?;
     let staging = staging.path();
-    stage(workspace, pintle, &staging.join("files"))?;
+    let trees = binaries
+        .iter()
+        .map(|it| Tree::stage(workspace, it, staging));
+    let trees = trees.collect::<Result<Vec<_>>>()?;
+    ensure!(
+        trees.windows(2).all(|it| it[0].version == it[1].version),
+        "invalid binaries: expected the same version for each architecture"
+    );
 
-    let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
-    let architecture = architecture.trim();
-    let deb = deb(workspace, staging, &version, architecture, compression)?;
-    let tarball = tarball(staging, &version, architecture, compression)?;
-    let sums = output(
-        Command::new("sha256sum")
-            .args([&deb, &tarball])
-            .current_dir(staging),
-    )?;
-    write(&staging.join("SHA256SUMS"), &sums)?;
-    for name in [deb.as_str(), tarball.as_str(), "SHA256SUMS"] {
+    copy(&workspace.join(PACKAGING), &["install.sh"], staging)?;
+    let mut names = vec!["install.sh".to_owned()];
+    for tree in trees {
+        for name in [
+            tree.binary()?,
+            tree.tarball(compression)?,
+            tree.deb(workspace, compression)?,
+            tree.rpm(compression)?,
+        ] {
+            fs::rename(tree.dir.join(&name), staging.join(&name))?;
+            names.push(name);
+        }
+    }
+    let sums = output(Command::new("sha256sum").args(&names).current_dir(staging))?;
+    write(&staging.join(SUMS), &sums)?;
+    if out.join(SIGNATURE).exists() {
+        fs::remove_file(out.join(SIGNATURE))?;
+    }
+    for name in names.iter().map(String::as_str).chain([SUMS]) {
         fs::rename(staging.join(name), out.join(name))?;
         println!("dist: {}", out.join(name).display());
     }
@@ -80,96 +146,160 @@ pub(crate) fn strip(program: &Path, to: &Path) -> Result<()> {
     quiet(Command::new("strip").arg("-o").arg(to).arg(program))
 }
 
-fn version(pintle: &Path) -> Result<String> {
-    // A bare file name must not be looked up on the PATH.
-    let text = output(Command::new(std::path::absolute(pintle)?).arg("--version"))?;
-    let version = text.trim().strip_prefix("pintle ").map(str::to_owned);
-    version.with_context(|| format!("invalid binary {}: expected pintle", pintle.display()))
+/// The staged files of one architecture. Each method builds a file in `dir` and returns its name.
+struct Tree {
+    dir: PathBuf,
+    version: String,
+    elf: Elf,
 }
 
-fn stage(workspace: &Path, pintle: &Path, files: &Path) -> Result<()> {
-    let binary = files.join("bin/pintle");
-    fs::create_dir_all(files.join("bin"))?;
-    strip(pintle, &binary)?;
-    let packaging = workspace.join(PACKAGING);
-    copy(&packaging, &UNITS, &files.join("lib/systemd/system"))?;
-    copy(&packaging, &["config.yaml"], &files.join("etc/pintle"))?;
-    copy(workspace, &DOCUMENTS, &files.join("share/doc/pintle"))?;
-    for (shell, path) in COMPLETIONS {
-        let script = output(Command::new(&binary).args(["completion", shell]))?;
-        write(&files.join(path), &script)?;
-    }
-    let pages = files.join("share/man/man1");
-    quiet(Command::new(&binary).arg("man").arg(&pages))?;
-    quiet(
-        Command::new("gzip")
-            .args(["--best", "--no-name", "--recursive"])
-            .arg(&pages),
-    )
-}
+impl Tree {
+    fn stage(workspace: &Path, pintle: &Path, staging: &Path) -> Result<Self> {
+        let elf = static_build::inspect(pintle)?;
+        let dir = staging.join(elf.arch.debian());
+        ensure!(
+            !dir.exists(),
+            "more than one binary for {}",
+            elf.arch.debian()
+        );
+        let files = dir.join("files");
+        let binary = files.join("bin/pintle");
+        fs::create_dir_all(files.join("bin"))?;
+        let mut words = vec![binary.clone()];
+        if elf.arch == Arch::HOST {
+            strip(pintle, &binary)?;
+        } else {
+            fs::copy(pintle, &binary)?;
+            let qemu = format!("usr/bin/qemu-{}-static", elf.arch.gnu());
+            words.insert(0, peers::unpacked(workspace, "qemu-user-static", &qemu)?);
+        }
+        fs::set_permissions(&binary, fs::Permissions::from_mode(0o755))?;
+        let run = |args: &[&str]| output(Command::new(&words[0]).args(&words[1..]).args(args));
+        let version = run(&["--version"])?;
+        let version = version.trim().strip_prefix("pintle ").map(str::to_owned);
+        let version = version
+            .with_context(|| format!("invalid binary {}: expected pintle", pintle.display()))?;
+        for (shell, path) in COMPLETIONS {
+            write(&files.join(path), &run(&["completion", shell])?)?;
+        }
+        let pages = files.join("share/man/man1");
+        run(&["man", &pages.to_string_lossy()])?;
+        quiet(
+            Command::new("gzip")
+                .args(["--best", "--no-name", "--recursive"])
+                .arg(&pages),
+        )?;
 
-/// Builds the package in `staging` and returns its file name.
-fn deb(
-    workspace: &Path,
-    staging: &Path,
-    version: &str,
-    architecture: &str,
-    compression: Compression,
-) -> Result<String> {
-    let packaging = workspace.join(PACKAGING);
-    copy(&packaging, &["debian"], staging)?;
-    fs::rename(
-        staging.join("debian/manifest.toml"),
-        staging.join("Cargo.toml"),
-    )?;
-    for unit in UNITS {
-        let text = fs::read_to_string(packaging.join(unit))?;
-        let text = text.replace("/usr/local/bin/", "/usr/bin/");
-        write(&staging.join("debian").join(unit), &text)?;
+        let packaging = workspace.join(PACKAGING);
+        copy(&packaging, &UNITS, &files.join("lib/systemd/system"))?;
+        copy(&packaging, &["config.yaml"], &files.join("etc/pintle"))?;
+        copy(workspace, &DOCUMENTS, &files.join("share/doc/pintle"))?;
+        if elf.is_static {
+            fs::copy(LGPL, files.join("share/doc/pintle/LICENSE-glibc"))
+                .with_context(|| format!("failed to copy {LGPL}"))?;
+        } else {
+            println!(
+                "dist: {} is dynamically linked and needs the host's glibc",
+                pintle.display()
+            );
+        }
+        copy(&packaging, &["debian", "pintle.spec"], &dir)?;
+        for unit in UNITS {
+            let text = fs::read_to_string(packaging.join(unit))?;
+            let text = text.replace("/usr/local/bin/", "/usr/bin/");
+            write(&dir.join("debian").join(unit), &text)?;
+        }
+        Ok(Self { dir, version, elf })
     }
-    // In Debian's ordering, `~` puts a pre-release before its release.
-    let version = format!("{}-1", version.replace('-', "~"));
-    let name = format!("pintle_{version}_{architecture}.deb");
-    let mut command = Command::new(cargo_deb(workspace)?);
-    command
-        .args(["--no-build", "--no-strip", "--compress-system"])
-        .args(["--deb-version", &version, "--output"])
-        .arg(staging.join(&name))
-        .env("CARGO_TARGET_DIR", staging.join("target"))
-        .current_dir(staging);
-    if matches!(compression, Compression::Fast) {
-        command.args(["--fast", "--compress-type", "gz"]);
-    }
-    quiet(&mut command)?;
-    Ok(name)
-}
 
-/// Builds the tarball in `staging` and returns its file name.
-fn tarball(
-    staging: &Path,
-    version: &str,
-    architecture: &str,
-    compression: Compression,
-) -> Result<String> {
-    let top = format!("pintle-{version}-linux-{architecture}");
-    let name = format!("{top}.tar.gz");
-    let gzip = match compression {
-        Compression::Small => "gzip",
-        Compression::Fast => "gzip --fast",
-    };
-    quiet(
-        Command::new("tar")
-            .args(["--create", "--file", &name, "--use-compress-program", gzip])
-            .args([
-                "--sort=name",
-                "--owner=0",
-                "--group=0",
-                "--mode=u=rwX,go=rX",
-            ])
-            .args(["--transform", &format!("s/^files/{top}/"), "files"])
-            .current_dir(staging),
-    )?;
-    Ok(name)
+    fn stem(&self) -> String {
+        format!("pintle-{}-linux-{}", self.version, self.elf.arch.debian())
+    }
+
+    /// For dpkg and rpm, `~` puts a pre-release before its release.
+    fn package_version(&self) -> String {
+        self.version.replace('-', "~")
+    }
+
+    fn binary(&self) -> Result<String> {
+        fs::hard_link(
+            self.dir.join("files/bin/pintle"),
+            self.dir.join(self.stem()),
+        )?;
+        Ok(self.stem())
+    }
+
+    fn tarball(&self, compression: Compression) -> Result<String> {
+        let top = self.stem();
+        let name = format!("{top}.tar.gz");
+        let gzip = match compression {
+            Compression::Small => "gzip",
+            Compression::Fast => "gzip --fast",
+        };
+        quiet(
+            Command::new("tar")
+                .args(["--create", "--file", &name, "--use-compress-program", gzip])
+                .args([
+                    "--sort=name",
+                    "--owner=0",
+                    "--group=0",
+                    "--mode=u=rwX,go=rX",
+                ])
+                .args(["--transform", &format!("s/^files/{top}/"), "files"])
+                .current_dir(&self.dir),
+        )?;
+        Ok(name)
+    }
+
+    fn deb(&self, workspace: &Path, compression: Compression) -> Result<String> {
+        let mut manifest = fs::read_to_string(self.dir.join("debian/manifest.toml"))?;
+        if self.elf.is_static {
+            manifest = manifest.replace("$auto", "");
+        }
+        write(&self.dir.join("Cargo.toml"), &manifest)?;
+        let version = format!("{}-1", self.package_version());
+        let name = format!("pintle_{version}_{}.deb", self.elf.arch.debian());
+        let mut command = Command::new(cargo_deb(workspace)?);
+        command
+            .args(["--no-build", "--no-strip", "--compress-system"])
+            .args(["--target", &self.elf.arch.triple()])
+            .args(["--deb-version", &version, "--output"])
+            .arg(self.dir.join(&name))
+            .env("CARGO_TARGET_DIR", self.dir.join("target"))
+            .current_dir(&self.dir);
+        if matches!(compression, Compression::Fast) {
+            command.args(["--fast", "--compress-type", "gz"]);
+        }
+        quiet(&mut command)?;
+        Ok(name)
+    }
+
+    fn rpm(&self, compression: Compression) -> Result<String> {
+        let (version, arch) = (self.package_version(), self.elf.arch.gnu());
+        let name = format!("pintle-{version}-1.{arch}.rpm");
+        let dir = self.dir.to_string_lossy();
+        let payload = match compression {
+            Compression::Small => "w12.zstdio",
+            Compression::Fast => "w1.zstdio",
+        };
+        let macros = [
+            ("version", version.as_str()),
+            ("staging", &dir),
+            ("_topdir", &dir),
+            ("_dbpath", &dir),
+            ("_rpmdir", &dir),
+            ("_rpmfilename", &name),
+            ("_binary_payload", payload),
+            ("_buildhost", "localhost"),
+        ];
+        quiet(
+            Command::new("rpmbuild")
+                .args(["-bb", "--target", &format!("{arch}-linux")])
+                .args(macros.map(|(name, value)| format!("--define={name} {value}")))
+                .arg(self.dir.join("pintle.spec")),
+        )?;
+        Ok(name)
+    }
 }
 
 /// cargo-deb, installed under target/tools on first use. It is built unoptimized and without its

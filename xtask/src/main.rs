@@ -28,6 +28,7 @@ mod programs;
 mod released;
 mod setup;
 mod sim;
+mod static_build;
 mod test;
 mod tidy;
 mod vm;
@@ -57,12 +58,8 @@ enum Task {
     BuildEbpf,
     /// Build target/release/pintle with the BPF programs inside
     Build,
-    /// Build a .deb, a tarball and their checksums into target/dist/
-    Dist {
-        /// A binary built before, instead of a fresh release build
-        #[arg(long, value_name = "FILE")]
-        pintle: Option<PathBuf>,
-    },
+    /// Build static binaries, tarballs, packages, the install script and checksums into target/dist/
+    Dist(dist::Options),
     /// Install, build, start a node, apply web.yaml and show it reachable
     Demo {
         /// Use the fully optimised build, which takes longer to compile
@@ -86,6 +83,9 @@ enum Task {
         /// Test the package on Debian with systemd instead: these parts, or all
         #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "kernel")]
         systemd: Option<Vec<vm::Part>>,
+        /// Test the static arm64 binary instead: on these boards, or all
+        #[arg(long, value_name = "BOARD", num_args = 0.., conflicts_with_all = ["kernel", "limits", "systemd"])]
+        arm64: Option<Vec<vm::Board>>,
         /// A binary built before, instead of a fresh release build
         #[arg(long, value_name = "FILE")]
         pintle: Option<PathBuf>,
@@ -296,7 +296,12 @@ fn run(task: Task) -> Result<()> {
         Task::Test(options) => test::run_tests(&workspace, &options),
         Task::Conformance(options) => conformance::run(&workspace, &options),
         Task::Programs(options) => programs::run(&workspace, options),
-        Task::Dist { pintle } => dist::run(&workspace, &binary(&workspace, pintle)?),
+        Task::Dist(options) => dist::run(&workspace, options),
+        Task::Vm {
+            arm64: Some(boards),
+            pintle,
+            ..
+        } => vm::run_arm64(&workspace, pintle.as_deref(), &boards),
         Task::Vm {
             systemd: Some(parts),
             pintle,

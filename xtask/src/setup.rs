@@ -163,6 +163,23 @@ pub(crate) fn suite_with(workspace: &Path, name: &str, types: &[&str]) -> Result
     Ok(options.to_vec())
 }
 
+/// Reads the machine's sources for an architecture into package lists under target/, and returns the options that make
+/// apt act as on an empty machine of that architecture.
+pub(crate) fn foreign(workspace: &Path, architecture: &str) -> Result<Vec<String>> {
+    let dir = std::path::absolute(crate::target_dir(workspace).join("apt").join(architecture))?;
+    std::fs::create_dir_all(dir.join("lists/partial"))?;
+    std::fs::create_dir_all(dir.join("archives/partial"))?;
+    let options = vec![
+        format!("-oAPT::Architecture={architecture}"),
+        format!("-oAPT::Architectures={architecture}"),
+        format!("-oDir::State::lists={}/lists", dir.display()),
+        format!("-oDir::Cache={}", dir.display()),
+        "-oDir::State::status=/dev/null".to_owned(),
+    ];
+    update(&options)?;
+    Ok(options)
+}
+
 /// Installs Debian packages. Fails rather than remove one that conflicts.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
     if packages.is_empty() {

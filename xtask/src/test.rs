@@ -17,7 +17,10 @@ use anyhow::{Context, Result, ensure};
 use cargo_metadata::Message;
 use clap::ValueEnum;
 
-use crate::{build, build_ebpf, chaos, images, operators, released, setup, target_dir, tidy, vm};
+use crate::static_build::{self, Arch};
+use crate::{
+    build, build_ebpf, chaos, dist, images, operators, released, setup, target_dir, tidy, vm,
+};
 use parts::Part;
 use report::Report;
 
@@ -86,6 +89,7 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
     if selection.is_none() && options.includes(Part::Default) {
         step("house rules", || tidy::run(workspace))?;
         step("rustfmt", || lint::rustfmt(workspace))?;
+        step("shellcheck", || lint::shellcheck(workspace))?;
         step("licences and bans", || lint::deny(workspace))?;
         step("web page", || page::check(workspace))?;
         step("clippy and build", || {
@@ -98,15 +102,29 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
 
     let mut pintle = target_dir(workspace).join("debug/pintle");
     let mut env = vec![("PINTLE_XTASK", target_dir(workspace).join("debug/xtask"))];
+    // The other tests need the dynamic build, for libfaketime. That comes second, as both write the same file.
+    let mut packaged = pintle.clone();
     if options.full {
+        packaged = step("static build", || {
+            static_build::build(workspace, Arch::HOST, "release")
+        })?;
+        build::check_size(&packaged)?;
         pintle = step("release build", || build::run_build(workspace))?;
         build::check_size(&pintle)?;
         env.push(("PINTLE_BIN", pintle.clone()));
+    }
+    if options.full && options.includes(Part::Package) {
+        step("packages", || {
+            setup::require(&[("minisign", "minisign")])?;
+            let out = target_dir(workspace).join("dist-test");
+            dist::package(workspace, &packaged, &out, dist::Compression::Fast)
+        })?;
     }
     if options.full && options.includes(Part::Programs) {
         step("alert rules", || crate::alerts::check(workspace))?;
         step("operators", || operators::prepare(workspace))?;
         step("browser", || page::install_browser(workspace))?;
+        step("restic and S3", || crate::peers::backup_tools(workspace))?;
         step("PostgreSQL image", || {
             images::build_if_missing(workspace, &images::postgres::RECIPE)
         })?;
@@ -151,8 +169,11 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         scripts.retain(|it| options.full && options.includes(Part::of(*it)));
         if !scripts.is_empty() {
             step("VM with systemd", || {
-                vm::run_systemd(workspace, &pintle, &scripts)
+                vm::run_systemd(workspace, &packaged, &scripts)
             })?;
+        }
+        if options.full && options.includes(Part::Arm64) {
+            step("arm64 VMs", || vm::run_arm64(workspace, None, &[]))?;
         }
         Ok(())
     };

@@ -63,7 +63,9 @@ boot_2() {
     check purge-deletes-the-config test ! -e /etc/pintle/config.yaml
 
     # The same objects and images come back, so removal kept the data.
-    check tarball-installs install_tarball
+    check tarball-installs timeout 600 sh install.sh pintle-*.tar.gz
+    check install-script-enables-the-unit systemctl is-enabled pintle
+    check install-script-runs-again timeout 600 sh install.sh pintle-*.tar.gz
     eventually web-reachable-from-the-kept-data web_reachable
     check removal-keeps-the-cluster prints "$(<identity)" identity
     eventually removal-keeps-every-committed-row rows_are_kept
@@ -164,11 +166,4 @@ leftovers() {
     ip -o link | grep ': pt'
     grep pintle /proc/mounts
     find /usr/bin /sys/fs/{cgroup,bpf} /etc/systemd/system/multi-user.target.wants -maxdepth 1 -name 'pintle*'
-}
-
-# As in docs/install.md.
-install_tarball() {
-    tar -xzf pintle-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir &&
-        mkdir -p /etc/pintle && cp -n /usr/local/etc/pintle/config.yaml /etc/pintle/ &&
-        systemctl daemon-reload && timeout 400 systemctl enable --now pintle
 }

@@ -1,4 +1,4 @@
-//! The static checks of `cargo xtask test`: rustfmt, cargo-deny and clippy.
+//! The static checks of `cargo xtask test`: rustfmt, shellcheck, cargo-deny and clippy.
 
 use std::io::BufReader;
 use std::path::Path;
@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use cargo_metadata::Message;
 
-use crate::command::run;
-use crate::{operators, setup, target_dir};
+use crate::command::{find, run};
+use crate::{operators, peers, setup, target_dir};
 
 /// Makes clippy the compiler of Pintle's crates, which saves a second pass over them and their dependencies.
 pub(super) const CLIPPY: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
@@ -32,6 +32,19 @@ pub(super) fn rustfmt(workspace: &Path) -> Result<()> {
     EXCLUDED
         .iter()
         .try_for_each(|dir| check(&workspace.join(dir), None))
+}
+
+/// Checks the scripts that users run.
+pub(super) fn shellcheck(workspace: &Path) -> Result<()> {
+    let unpacked = || peers::unpacked(workspace, "shellcheck", "usr/bin/shellcheck");
+    let scripts = [
+        "install.sh",
+        "debian/postinst",
+        "debian/postrm",
+        "debian/prerm",
+    ];
+    run(Command::new(find("shellcheck").map_or_else(unpacked, Ok)?)
+        .args(scripts.map(|it| workspace.join("agent/packaging").join(it))))
 }
 
 pub(super) fn deny(workspace: &Path) -> Result<()> {

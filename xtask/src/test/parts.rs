@@ -2,8 +2,9 @@
 
 use crate::vm;
 
-const PROGRAMS: &str = "test(/^(operators|ui|metrics|local_volumes)::|::differential::/)";
+const PROGRAMS: &str = "test(/^(operators|ui|metrics|drill|local_volumes)::|::differential::/)";
 const UPGRADE: &str = "test(/^upgrade::/)";
+const PACKAGE: &str = "test(/^install::/)";
 const NETWORKS: &str = "test(/^topologies::/)";
 
 /// A part of `--full`.
@@ -13,9 +14,9 @@ pub(crate) enum Part {
     Default,
     /// Soaks, kill loops and the other long tests
     Long,
-    /// Operators, Prometheus, PostgreSQL, Chromium and the comparison with kube-apiserver
+    /// Operators, Prometheus, PostgreSQL, the restore drill, Chromium and the comparison with kube-apiserver
     Programs,
-    /// Upgrades from the last and the first release
+    /// Upgrades from the last and the first release, and `pintle upgrade`
     Upgrade,
     /// The traffic matrix over all topologies, some of them in a VM
     Networks,
@@ -23,9 +24,11 @@ pub(crate) enum Part {
     Chaos,
     /// The data path, isolation and limits on both kernels
     Kernels,
+    /// The static arm64 binary with 4 and 16 KiB pages, with and without BTF
+    Arm64,
     /// cgroups, workloads and the upgrade under systemd
     Systemd,
-    /// The tests of pods, memory figures and the package's life cycle under systemd
+    /// The static binary and the install script; the tests of pods, memory figures and the package's life cycle under systemd
     Package,
 }
 
@@ -40,11 +43,14 @@ impl Part {
         };
         match self {
             Self::Default => Some(Vec::new()),
-            Self::Long => ignored(&format!("not ({PROGRAMS} | {UPGRADE} | {NETWORKS})")),
+            Self::Long => ignored(&format!(
+                "not ({PROGRAMS} | {UPGRADE} | {NETWORKS} | {PACKAGE})"
+            )),
             Self::Programs => ignored(PROGRAMS),
             Self::Upgrade => ignored(UPGRADE),
             Self::Networks => ignored(NETWORKS),
-            Self::Chaos | Self::Kernels | Self::Systemd | Self::Package => None,
+            Self::Package => ignored(PACKAGE),
+            Self::Chaos | Self::Kernels | Self::Arm64 | Self::Systemd => None,
         }
     }
 
@@ -52,7 +58,9 @@ impl Part {
     pub(super) fn of(script: vm::Part) -> Self {
         match script {
             vm::Part::Networks => Self::Networks,
-            vm::Part::Cgroups | vm::Part::Workloads | vm::Part::Upgrade => Self::Systemd,
+            vm::Part::Cgroups | vm::Part::Workloads | vm::Part::Storage | vm::Part::Upgrade => {
+                Self::Systemd
+            }
             vm::Part::Pods | vm::Part::Memory | vm::Part::Package => Self::Package,
         }
     }

@@ -1,0 +1,152 @@
+//! The statically linked binary, for this machine's architecture or the other one.
+
+mod toolchain;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail, ensure};
+use object::read::elf::{ElfFile64, ProgramHeader};
+use object::{Architecture, Endianness, Object};
+
+use crate::command::{output, run};
+use crate::{build_ebpf, setup, target_dir};
+
+/// Only the last crate gets these, so a native build shares all others with the dynamic one. A static PIE would
+/// conflict with the `-no-pie` of the build script.
+const RUSTC_FLAGS: [&str; 3] = [
+    "-Ctarget-feature=+crt-static",
+    "-Crelocation-model=static",
+    "-Cstrip=symbols",
+];
+
+/// An architecture that Pintle runs on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Arch {
+    Amd64,
+    Arm64,
+}
+
+impl Arch {
+    pub(crate) const HOST: Self = if cfg!(target_arch = "aarch64") {
+        Self::Arm64
+    } else {
+        Self::Amd64
+    };
+
+    /// Its name in Debian and in Kubernetes.
+    pub(crate) fn debian(self) -> &'static str {
+        match self {
+            Self::Amd64 => "amd64",
+            Self::Arm64 => "arm64",
+        }
+    }
+
+    /// Its name in `uname`, QEMU and RPM.
+    pub(crate) fn gnu(self) -> &'static str {
+        match self {
+            Self::Amd64 => "x86_64",
+            Self::Arm64 => "aarch64",
+        }
+    }
+
+    /// Rust's target.
+    pub(crate) fn triple(self) -> String {
+        format!("{}-unknown-linux-gnu", self.gnu())
+    }
+}
+
+/// What a program's headers say.
+#[derive(Clone, Copy)]
+pub(crate) struct Elf {
+    pub(crate) arch: Arch,
+    pub(crate) is_static: bool,
+}
+
+pub(crate) fn inspect(program: &Path) -> Result<Elf> {
+    let name = program.display();
+    let bytes = fs::read(program).with_context(|| format!("failed to read {name}"))?;
+    let file = ElfFile64::<Endianness>::parse(bytes.as_slice())
+        .ok()
+        .with_context(|| format!("invalid binary {name}: expected a complete 64-bit ELF file"))?;
+    let arch = match file.architecture() {
+        Architecture::X86_64 => Arch::Amd64,
+        Architecture::Aarch64 => Arch::Arm64,
+        other => bail!("invalid binary {name}: expected x86-64 or arm64, found {other:?}"),
+    };
+    let mut segments = file.elf_program_headers().iter();
+    let is_static = segments.all(|it| it.p_type(file.endian()) != object::elf::PT_INTERP);
+    Ok(Elf { arch, is_static })
+}
+
+/// Builds `target/static/ARCH-PROFILE/pintle` and returns its path. A native build also replaces
+/// `target/PROFILE/pintle`, until the next `cargo build`.
+pub(crate) fn build(workspace: &Path, arch: Arch, profile: &str) -> Result<PathBuf> {
+    build_ebpf::refresh(workspace)?;
+    check_glibc(&output(Command::new("getconf").arg("GNU_LIBC_VERSION"))?)?;
+    run(cargo(workspace, arch)?
+        .args(["rustc", "--package", "pintle", "--bin", "pintle"])
+        .args(["--profile", profile, "--"])
+        .args(RUSTC_FLAGS))?;
+
+    let mut built = target_dir(workspace);
+    if arch != Arch::HOST {
+        built.push(arch.triple());
+    }
+    built.extend([if profile == "dev" { "debug" } else { profile }, "pintle"]);
+    let dir = target_dir(workspace).join(format!("static/{}-{profile}", arch.debian()));
+    fs::create_dir_all(&dir)?;
+    let (partial, binary) = (dir.join("pintle.partial"), dir.join("pintle"));
+    fs::copy(&built, &partial).with_context(|| format!("failed to copy {}", built.display()))?;
+    ensure!(
+        inspect(&partial)?.is_static,
+        "failed to link {} statically",
+        built.display()
+    );
+    fs::rename(partial, &binary)?;
+    Ok(binary)
+}
+
+/// Cargo, set up to compile for `arch`.
+pub(crate) fn cargo(workspace: &Path, arch: Arch) -> Result<Command> {
+    setup::require(&setup::BUILD_NEEDS)?;
+    let mut cargo = Command::new("cargo");
+    cargo.current_dir(workspace);
+    if arch != Arch::HOST {
+        toolchain::configure(workspace, arch, &mut cargo)?;
+    }
+    Ok(cargo)
+}
+
+/// Before 2.34, a static glibc resolves no name without shared libraries of the same version.
+fn check_glibc(version: &str) -> Result<()> {
+    let version = version.trim();
+    let numbers = version.split([' ', '.']).filter_map(|it| it.parse().ok());
+    ensure!(
+        numbers.collect::<Vec<u32>>() >= vec![2, 34],
+        "a static binary needs glibc 2.34 or newer; this machine has {version}"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dynamic_program_is_recognised_and_a_truncated_one_refused() {
+        let elf = inspect(Path::new("/bin/sh")).unwrap();
+        assert_eq!((elf.arch, elf.is_static), (Arch::HOST, false));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, &fs::read("/bin/sh").unwrap()[..8192]).unwrap();
+        assert!(inspect(file.path()).is_err());
+    }
+
+    #[test]
+    fn a_glibc_without_a_built_in_resolver_is_refused() {
+        let versions = ["", "glibc 2.9", "glibc 2.33", "glibc 2.34\n", "glibc 3.0"];
+        let accepted = versions.map(|it| check_glibc(it).is_ok());
+        assert_eq!(accepted, [false, false, false, true, true]);
+    }
+}
