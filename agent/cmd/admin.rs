@@ -14,9 +14,10 @@ use hyper_util::rt::TokioIo;
 use pintle_proto::admin::admin_client::AdminClient;
 use pintle_proto::admin::admin_server::{Admin, AdminServer};
 use pintle_proto::admin::{
-    CheckNetworkRequest, CheckNetworkResponse, CreateKubeconfigRequest, CreateKubeconfigResponse,
-    CreateTokenRequest, CreateTokenResponse, Drop, FlowNews, FollowFlowsRequest, Image,
-    ImageProgress, ImportImageRequest, ListDropsRequest, ListImagesRequest, ListImagesResponse,
+    BackupRequest, BackupResponse, CaRequest, CaResponse, CheckNetworkRequest,
+    CheckNetworkResponse, CreateKubeconfigRequest, CreateKubeconfigResponse, CreateTokenRequest,
+    CreateTokenResponse, Drop, FlowNews, FollowFlowsRequest, Image, ImageProgress,
+    ImportImageRequest, ListDropsRequest, ListImagesRequest, ListImagesResponse,
     ListMembersRequest, ListMembersResponse, ListTokensRequest, ListTokensResponse,
     PullImageRequest, RemoveImageRequest, RemoveImageResponse, RemoveMemberRequest,
     RemoveMemberResponse, RevokeTokenRequest, RevokeTokenResponse, SaveSnapshotRequest,
@@ -120,6 +121,7 @@ pub(crate) async fn serve(
     let containers = Containers::new(running.network());
     Server::builder()
         .add_service(ContainerNetworkServer::new(containers))
+        .add_service(crate::upgrade_service::server(running.clone()))
         .add_service(AdminServer::new(AdminService { running, disk }))
         .serve_with_incoming_shutdown(
             UnixListenerStream::new(listener),
@@ -214,6 +216,16 @@ impl Admin for AdminService {
         let progress = self.running.save_snapshot(file).await.map_err(failed)?;
         let progress = progress.map(|step| step.map_err(failed));
         Ok(Response::new(Box::pin(progress)))
+    }
+
+    async fn backup(&self, _: Request<BackupRequest>) -> Result<Response<BackupResponse>, Status> {
+        let outcome = self.running.back_up().await.map_err(failed)?;
+        Ok(Response::new(BackupResponse {
+            name: outcome.backup.name,
+            location: outcome.location,
+            bytes: outcome.backup.bytes,
+            errors: outcome.errors,
+        }))
     }
 
     async fn import_image(
@@ -331,6 +343,11 @@ impl Admin for AdminService {
         request: Request<SecretsRequest>,
     ) -> Result<Response<SecretsResponse>, Status> {
         let report = self.running.secrets(request.into_inner().action).await;
+        report.map(Response::new).map_err(failed)
+    }
+
+    async fn ca(&self, request: Request<CaRequest>) -> Result<Response<CaResponse>, Status> {
+        let report = self.running.ca(request.into_inner().action).await;
         report.map(Response::new).map_err(failed)
     }
 

@@ -84,6 +84,13 @@ pub(crate) enum Command {
         pintle journey statefulset db -n shop --follow --timeout 5m\n  \
         pintle journey pod/web-api-5d4f-x2 -o json")]
     Journey(crate::journey::JourneyArgs),
+    /// Take, list, verify and restore backups
+    ///
+    /// The leader takes backups on a schedule. With `backup.destination` and `backup.keyFile` in the
+    /// servers' config file, they are encrypted and stored in a directory or S3. Without, up to
+    /// 1 GiB of them is kept in DATA_DIR/backups. `pintle status` shows the age of the last one.
+    #[command(subcommand)]
+    Backup(crate::backup::BackupCommand),
     /// Save, verify and restore cluster snapshots
     ///
     /// A snapshot contains all API objects and the cluster's private keys (the CA and the service
@@ -91,6 +98,7 @@ pub(crate) enum Command {
     /// encrypted: store it as a secret. It contains no images or volume data.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    Upgrade(crate::upgrade::Upgrade),
     /// Import, pull, list and remove this node's container images
     #[command(subcommand)]
     Image(ImageCommand),
@@ -122,6 +130,9 @@ pub(crate) enum Command {
     /// Show or change how Secrets are encrypted at rest
     #[command(subcommand)]
     Secrets(crate::secrets::SecretsCommand),
+    /// Show or rotate the cluster CA
+    #[command(subcommand)]
+    Ca(crate::ca::CaCommand),
     /// Create, list and revoke join tokens
     #[command(subcommand)]
     Token(TokenCommand),
@@ -141,7 +152,7 @@ pub(crate) enum Command {
     /// Print a kubeconfig with a new client certificate for the administrator or a user
     ///
     /// Members of system:masters have full access; other users need RBAC role bindings. A
-    /// certificate cannot be revoked, so keep --ttl short.
+    /// certificate is revoked only with all others, by `pintle ca rotate`, so keep --ttl short.
     Kubeconfig(Kubeconfig),
     /// Print a completion script for a shell
     ///

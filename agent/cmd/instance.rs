@@ -20,8 +20,8 @@ use pintle_control_plane::members::Members;
 use pintle_control_plane::token::Role;
 use pintle_datapath::observe::FlowStream;
 use pintle_proto::admin::{
-    Check, CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop, Image,
-    SecretsResponse, SnapshotProgress, SnapshotSummary, StatusResponse, Token,
+    CaResponse, Check, CreateKubeconfigRequest, CreateTokenRequest, CreateTokenResponse, Drop,
+    Image, SecretsResponse, SnapshotProgress, SnapshotSummary, StatusResponse, Token,
 };
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -84,6 +84,7 @@ impl Running {
             checks.retain(|it| !is_api_address(it));
         }
         checks.extend(of_node);
+        checks.extend(crate::staged::Slot::of(&settings.data_dir).check());
         let started = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -100,6 +101,7 @@ impl Running {
             started_at_unix_ms: i64::try_from(started.as_millis()).unwrap_or(i64::MAX),
             checks,
             pods: agent.pods(),
+            ready: *agent.ready().borrow() && server.iter().all(|it| it.started.is_cancelled()),
         }
     }
 
@@ -191,7 +193,7 @@ impl Running {
 
 /// What only a server does.
 impl Running {
-    fn control_plane(&self) -> Result<&ControlPlane> {
+    pub(crate) fn control_plane(&self) -> Result<&ControlPlane> {
         self.inner
             .server
             .as_ref()
@@ -240,6 +242,12 @@ impl Running {
         Ok(ReceiverStream::new(receive))
     }
 
+    pub(crate) async fn back_up(&self) -> Result<pintle_control_plane::backup::Outcome> {
+        let refusal = "the cluster state is stored in etcd; use `etcdctl snapshot save`";
+        let backups = self.control_plane()?.backups().context(refusal)?;
+        Ok(backups.now().await?)
+    }
+
     pub(crate) async fn create_token(
         &self,
         request: CreateTokenRequest,
@@ -279,6 +287,10 @@ impl Running {
 
     pub(crate) async fn revoke_token(&self, id: &str) -> Result<()> {
         Ok(self.control_plane()?.join_tokens().revoke(id).await?)
+    }
+
+    pub(crate) async fn ca(&self, action: i32) -> Result<CaResponse> {
+        Ok(self.control_plane()?.ca(action.try_into()?).await?)
     }
 
     pub(crate) async fn secrets(&self, action: i32) -> Result<SecretsResponse> {

@@ -18,6 +18,7 @@ mod addresses;
 mod config;
 mod erase;
 mod ranges;
+mod staged;
 
 // Layer: the running instance
 mod admin;
@@ -29,9 +30,12 @@ mod node;
 mod server;
 mod shutdown;
 mod systemd;
+mod upgrade_service;
 
 // Layer: commands
 mod agent;
+mod backup;
+mod ca;
 mod cni;
 mod cri;
 mod down;
@@ -47,6 +51,8 @@ mod status;
 mod token;
 mod ui;
 mod up;
+mod upgrade;
+mod watchdog;
 mod why;
 
 // Layer: the command line
@@ -58,8 +64,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser};
 
+use crate::backup::BackupCommand;
 use crate::cli::{Cli, Command};
 use crate::snapshot::SnapshotCommand;
+use crate::staged::restart::Mode;
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -73,7 +81,18 @@ fn main() -> ExitCode {
     match args.next() {
         Some(word) if word == "shim" => return pintle_shim::main(args),
         Some(word) if word == "keep-sockets" => return pintle_shim::keep(args),
+        Some(word) if word == staged::build::DESCRIBE => return staged::build::describe(),
+        Some(word) if word == pintle_volumes::freeze::WATCHDOG_COMMAND => {
+            return pintle_volumes::freeze::watchdog(args);
+        }
         _ => {}
+    }
+    #[cfg(target_env = "gnu")]
+    if cfg!(target_feature = "crt-static")
+        && let Err(error) = pintle_agent::sys::use_builtin_nss()
+    {
+        eprintln!("pintle: failed to configure name resolution: {error}");
+        return ExitCode::FAILURE;
     }
     let cli = Cli::parse();
     if matches!(cli.command, Command::Cni { command: None }) && cni::is_called() {
@@ -128,9 +147,15 @@ fn run(cli: Cli) -> Result<()> {
                 let settings = config::Settings::resolve(&cli.instance, &up, None, &stored)?;
                 return notify::detach(&settings.data_dir.join("pintle.log"));
             }
-            let _log = telemetry::install();
-            let ready = notify::Ready::from_environment();
-            node_runtime()?.block_on(Box::pin(up::run(cli.instance, *up, ready)))
+            if Mode::current() == Some(Mode::Check) {
+                let joined = pintle_control_plane::joined::Joined::load(&cli.instance.data_dir)?;
+                let stored = config::stored::Stored::load(&cli.instance)?;
+                config::Settings::resolve(&cli.instance, &up, joined, &stored)?;
+                return Ok(());
+            }
+            watchdog::launch(&cli.instance, |ready| {
+                node_runtime()?.block_on(Box::pin(up::run(cli.instance.clone(), *up, ready)))
+            })
         }
         Command::Agent(agent) => {
             need_root(
@@ -144,9 +169,14 @@ fn run(cli: Cli) -> Result<()> {
                 let data_dir = std::path::absolute(&cli.instance.data_dir)?;
                 return notify::detach(&data_dir.join("pintle.log"));
             }
-            let _log = telemetry::install();
-            let ready = notify::Ready::from_environment();
-            node_runtime()?.block_on(Box::pin(agent::run(cli.instance, *agent, ready)))
+            if Mode::current() == Some(Mode::Check) {
+                let stored = config::stored::Stored::load(&cli.instance)?;
+                config::check::before_join(&cli.instance, &agent, &stored)?;
+                return Ok(());
+            }
+            watchdog::launch(&cli.instance, |ready| {
+                node_runtime()?.block_on(Box::pin(agent::run(cli.instance.clone(), *agent, ready)))
+            })
         }
         Command::Cri(cri) => {
             need_root(
@@ -176,11 +206,21 @@ fn run(cli: Cli) -> Result<()> {
         Command::Journey(args) => {
             command_runtime()?.block_on(Box::pin(journey::run(&cli.instance, args)))
         }
+        Command::Backup(command) => {
+            if let BackupCommand::Now { .. } | BackupCommand::Restore { .. } = command {
+                need_root("backup", "a backup contains the cluster's private keys")?;
+            }
+            backup::run(&cli.instance, command, &command_runtime()?)
+        }
         Command::Snapshot(command) => {
             if !matches!(command, SnapshotCommand::Status { .. }) {
                 need_root("snapshot", "a snapshot contains the cluster's private keys")?;
             }
             command_runtime()?.block_on(snapshot::run(&cli.instance, command))
+        }
+        Command::Upgrade(args) => {
+            need_root("upgrade", "only root may access the admin socket")?;
+            command_runtime()?.block_on(Box::pin(upgrade::run(&cli.instance, args)))
         }
         Command::Why(args) => {
             let status = command_runtime()?.block_on(Box::pin(why::run(&cli.instance, args)))?;
@@ -204,6 +244,10 @@ fn run(cli: Cli) -> Result<()> {
         Command::Secrets(command) => {
             need_root("secrets", "only root may access the admin socket")?;
             command_runtime()?.block_on(secrets::run(&cli.instance.run_dir, command))
+        }
+        Command::Ca(command) => {
+            need_root("ca", "only root may access the admin socket")?;
+            command_runtime()?.block_on(ca::run(&cli.instance.run_dir, command))
         }
         Command::Token(command) => {
             need_root("token", "only root may access the admin socket")?;

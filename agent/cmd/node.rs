@@ -200,6 +200,13 @@ async fn supervise(
         let (agent, stop) = (agent.clone(), shutdown.clone());
         async move { agent.run(stop).await.context("the agent exited") }
     };
+    let upgrades = crate::upgrade_service::machine::serve(
+        running.clone(),
+        crate::staged::Slot::of(&settings.data_dir),
+        agent.upgrade_calls(),
+    );
+    let upgrades = shutdown.clone().run_until_cancelled_owned(upgrades);
+    node.spawn(async { upgrades.await.unwrap_or(Ok(())) });
     node.spawn_on(run_agent, agent_runtime);
     node.spawn({
         let (run_dir, stop) = (settings.run_dir.clone(), shutdown.clone());

@@ -65,7 +65,7 @@ use crate::session::{Link, LinkBuildError, LinkConfig, SessionHandle};
 use crate::static_pod::mirror::Mirrors;
 use crate::stats::{Metrics, Pages, Sources};
 use crate::status::StatusPublisher;
-use crate::stream::Streams;
+use crate::stream::{Streams, upgrade};
 use crate::supervisor::{Kind, Supervisor, follow};
 use crate::worker::{Backends, Cluster, Directories, Handles, Settings};
 use network::Networking;
@@ -163,6 +163,7 @@ struct Inner {
     table: PodTable,
     status: StatusPublisher,
     pages: Pages,
+    upgrades: upgrade::Handler,
     ready: watch::Sender<bool>,
     host: HostInfo,
     session: SessionHandle,
@@ -250,7 +251,12 @@ impl Agent {
             health: Health::default(),
         };
         let devices = Devices::build(devices::config(&config), state.clone(), view.health.clone())?;
-        let storage = Storage::build(&config, view.clone(), Arc::new(session.clone()))?;
+        let storage = Storage::build(
+            &config,
+            view.clone(),
+            Arc::new(session.clone()),
+            runtime.cgroups().clone(),
+        )?;
         let address = config.node_address();
         let host = HostInfo::read(&config.data_dir, address.known());
         let (table, status) = (PodTable::default(), StatusPublisher::new());
@@ -325,6 +331,7 @@ impl Agent {
                 storage,
                 table,
                 pages,
+                upgrades: upgrade::Handler::default(),
                 devices,
                 ready: watch::Sender::new(false),
                 host,
@@ -471,6 +478,8 @@ impl Agent {
             inner.table.clone(),
             inner.session.clone(),
             inner.pages.clone(),
+            inner.upgrades.clone(),
+            inner.storage.local.clone(),
             clock.clone(),
         );
         supervisor.spawn(
@@ -488,7 +497,13 @@ impl Agent {
             return Ok(());
         };
         let (session, pages) = (Arc::new(inner.session.clone()), inner.pages.clone());
-        let server = Server::bind(port, &config.node_name, &config.ca_pem, session, pages)?;
+        let server = Server::bind(
+            port,
+            &config.node_name,
+            inner.session.trust.clone(),
+            session,
+            pages,
+        )?;
         let server = Arc::new(server);
         *inner.server.lock() = Arc::downgrade(&server);
         let serve = server.run(inner.view.state.clone());
@@ -649,6 +664,11 @@ impl Agent {
     /// True while the Node is Ready.
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.inner.ready.subscribe()
+    }
+
+    /// The servers' requests for `pintle upgrade`. Only the first caller receives them.
+    pub fn upgrade_calls(&self) -> mpsc::Receiver<upgrade::Call> {
+        self.inner.upgrades.subscribe()
     }
 
     /// The node's images.

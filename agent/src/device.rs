@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 pub use allocate::AllocateError;
-pub use checkpoint::CheckpointError;
+pub use checkpoint::{CheckpointError, VERSION as CHECKPOINT_VERSION};
 pub use edits::StartError;
 
 use crate::device::server::Server;

@@ -10,6 +10,7 @@
 mod backlog;
 pub mod follow;
 pub mod logs;
+pub mod upgrade;
 
 use bytes::Bytes;
 use pintle_cri::streaming::{exec, port_forward};
@@ -19,6 +20,7 @@ use pintle_proto::node::{Channel, MetricsTarget, OpenStream, StreamFrame};
 use pintle_streaming::{Outcome, Sender};
 use pintle_util::error::chain;
 use pintle_view::Clock;
+use pintle_volumes::local::Local;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -34,12 +36,14 @@ use crate::stats::{PageError, Pages};
 const CHUNK: usize = 64 << 10;
 
 /// The room.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Streams {
     runtime: Runtime,
     table: PodTable,
     session: SessionHandle,
     pages: Pages,
+    upgrades: upgrade::Handler,
+    volumes: Local,
     clock: Clock,
 }
 
@@ -50,6 +54,8 @@ impl Streams {
         table: PodTable,
         session: SessionHandle,
         pages: Pages,
+        upgrades: upgrade::Handler,
+        volumes: Local,
         clock: Clock,
     ) -> Self {
         Self {
@@ -57,6 +63,8 @@ impl Streams {
             table,
             session,
             pages,
+            upgrades,
+            volumes,
             clock,
         }
     }
@@ -179,6 +187,17 @@ impl Streams {
                 port_forward::serve(&self.runtime, &target, &uid, incoming, sender).await
             }
             Target::Metrics(target) => self.page(&target, sender).await,
+            Target::Upgrade(target) => self.upgrades.serve(target, incoming, sender).await,
+            Target::Volume(target) => tokio::select! {
+                served = Box::pin(self.volumes.serve(target)) => match served {
+                    Ok(snapshot) => {
+                        let _hangup = sender.data(Channel::Stdout, snapshot).await;
+                        Outcome::Success
+                    }
+                    Err(error) => Outcome::Internal(error.to_string()),
+                },
+                _end = incoming.message() => Outcome::Internal("cancelled".to_owned()),
+            },
         }
     }
 

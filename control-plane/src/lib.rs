@@ -27,8 +27,10 @@ mod etcd_listener;
 pub mod peers;
 mod probe;
 mod server;
+mod trust;
 
 // Layer: the cluster's state and its servers
+mod addons;
 mod api_servers;
 mod cluster_config;
 mod conventions;
@@ -40,9 +42,12 @@ pub mod joined;
 mod leader;
 pub mod members;
 pub mod snapshot;
+pub mod upgrade;
+pub mod volume_backups;
 
 // Layer: credentials
 mod api_address;
+pub mod ca;
 mod certificates;
 mod identity;
 mod join;
@@ -68,6 +73,7 @@ pub use config::{ControlPlaneConfig, DatastoreConfig, GivenRange, Joins};
 pub use error::{BuildError, MoveError, RunError};
 pub use pintle_api::audit;
 pub use pintle_api::auth::jwt::JwtAuthenticators;
+pub use pintle_backup as backup;
 pub use pintle_datastore::{EtcdAddress, EtcdTls};
 pub use pintle_etcd::EtcdListen;
 pub use pintle_kube_types::balancing::Forwarding;

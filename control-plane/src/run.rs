@@ -4,11 +4,13 @@
 //! and the API, then serves and lets controllers and the scheduler react to what is stored.
 //! Nothing on the machine is changed before everything that could be refused was checked.
 
+mod backups;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
@@ -17,13 +19,14 @@ use pintle_api::auth::front_proxy::FrontProxy;
 use pintle_api::clock::SystemClock;
 use pintle_api::config::{ApiConfig, VersionInfo};
 use pintle_apiserver::ApiServer;
+use pintle_backup::Backups;
 use pintle_client::Client;
 use pintle_controllers::ControllersConfig;
 use pintle_datastore::Datastore;
 use pintle_etcd::{Etcd, EtcdListen};
 use pintle_pki::service_account::ServiceAccountTokens;
 use pintle_pki::{MemberTls, Pki, ServingNames, clock, files};
-use pintle_proto::admin::{Check, SecretsAction, SecretsResponse};
+use pintle_proto::admin::{CaAction, CaResponse, Check, SecretsAction, SecretsResponse};
 use pintle_proto::node::ClusterSettings;
 use pintle_proto::node::join_server::JoinServer as JoinService;
 use pintle_proto::node::server_join_server::ServerJoinServer;
@@ -36,8 +39,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::addons::Addons;
 use crate::api_address::ApiAddress;
 use crate::api_servers::{Announced, Publishing};
+use crate::ca::{Ca, CaError};
 use crate::certificates::Certificates;
 use crate::cluster_config::ConfigFile;
 use crate::config::{ControlPlaneConfig, Joins};
@@ -60,6 +65,8 @@ use crate::signer::ClusterSigner;
 use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
 use crate::token::JoinTokens;
+use crate::upgrade::Upgrades;
+use crate::volume_backups::VolumeBackups;
 use crate::{api_servers, conventions, etcd_listener, guards, kubeconfig, standby};
 
 /// The Kubernetes version that is served.
@@ -80,9 +87,14 @@ struct Inner {
     state: Arc<State>,
     api: ApiServer,
     config_file: ConfigFile,
+    addons: Option<Addons>,
     api_address: ApiAddress,
+    /// `None` on an external etcd.
+    backups: Option<Backups>,
+    volume_backups: OnceLock<VolumeBackups>,
     encryption: Encryption,
     pki: Arc<Pki>,
+    ca: Arc<Ca>,
     /// What this server shows to the others, and asks them for.
     member_tls: MemberTls,
     certificates: Certificates,
@@ -195,7 +207,10 @@ impl ControlPlane {
             path: config.data_dir.clone(),
             source,
         })?;
-        let front_proxy = FrontProxy::derive(ca_key.secret_der(), pki.ca_pem())?;
+        let pki = Arc::new(pki);
+        let ca = Ca::open(&pki, &store)?;
+        let mut front_proxy = FrontProxy::derive(ca_key.secret_der(), "")?;
+        front_proxy.client_ca_pem = ca.client_bundle.subscribe();
         let sessions = Sessions::default();
         let server = state.server();
         let encryption = Box::pin(Encryption::open(&config, &pki, store.clone(), &server)).await;
@@ -234,11 +249,11 @@ impl ControlPlane {
             claimed.await.map_err(DatastoreError::Name)?;
         }
 
+        let addons = Addons::new(&config, &store, &server);
         let config_file = Box::pin(ConfigFile::open(&config, &system, &store, server)).await;
         let applied = Box::pin(config_file.apply_flags(&config.startup.cluster_flags)).await;
         applied.map_err(|status| BuildError::ClusterFlags(status.into()))?;
         let api_address = ApiAddress::new(&config, address.port(), &system).await;
-        let pki = Arc::new(pki);
         let certificates = Certificates {
             pki: Arc::clone(&pki),
             member: Arc::clone(&member_tls.certificate),
@@ -264,6 +279,7 @@ impl ControlPlane {
             JoinTokens::new(system, pki.ca_hash()).with_own(config.startup.own_token());
         let public = config.public_endpoint(address.port());
         let servers = api_servers::in_order(public, endpoint, &known);
+        let backups = backups::open(&config, &store).map_err(refused)?;
         Ok(Self {
             inner: Arc::new(Inner {
                 config,
@@ -273,9 +289,13 @@ impl ControlPlane {
                 state: Arc::new(state),
                 api,
                 config_file,
+                addons,
                 api_address,
+                backups,
+                volume_backups: OnceLock::new(),
                 encryption,
                 pki,
+                ca,
                 member_tls,
                 certificates,
                 join_tokens: Arc::new(join_tokens),
@@ -297,7 +317,6 @@ impl ControlPlane {
     pub async fn run(&self, shutdown: CancellationToken) -> Result<(), RunError> {
         let inner = &self.inner;
         let listeners = inner.listeners.lock().take().ok_or(RunError::Started)?;
-        let tls = Arc::new(inner.pki.server_tls().map_err(RunError::Tls)?);
         let tasks = TaskTracker::new();
         let services = Services {
             rest: inner.api.router(),
@@ -306,6 +325,8 @@ impl ControlPlane {
         };
         let (api, stop) = (inner.api.clone(), shutdown.clone());
         tasks.spawn(async move { api.run(stop).await });
+        let follow = Arc::clone(&inner.ca).follow(inner.state.server());
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(follow));
         tasks.spawn(renew_certificates(self.clone(), shutdown.clone()));
         tasks.spawn(follow_api_address(self.clone(), shutdown.clone()));
         tasks.spawn(take_part(self.clone(), shutdown.clone()));
@@ -338,11 +359,19 @@ impl ControlPlane {
             shutdown.clone(),
         ));
         tasks.spawn(inner.config_file.clone().run(shutdown.clone()));
+        if let Some(addons) = inner.addons.clone() {
+            let run = addons.run(
+                self.client(UserInfo::apiserver()),
+                inner.config_file.clone(),
+            );
+            tasks.spawn(shutdown.clone().run_until_cancelled_owned(run));
+        }
+        tasks.spawn(backups::run(self.clone(), shutdown.clone()));
         self.spawn_leader_work(&shutdown, &tasks);
-        self.spawn_etcd(&tls, services.connections.clone(), &shutdown, &tasks);
+        self.spawn_etcd(services.connections.clone(), &shutdown, &tasks);
         inner.ready.send_replace(true);
         tracing::info!(address = %inner.address, "serving the API");
-        server::serve(listeners, tls, services, shutdown).await;
+        server::serve(listeners, inner.ca.tls.clone(), services, shutdown).await;
         inner.ready.send_replace(false);
         tasks.close();
         tasks.wait().await;
@@ -371,9 +400,14 @@ impl ControlPlane {
         self.inner.etcd
     }
 
-    /// The cluster's CA certificate, PEM.
-    pub fn ca_pem(&self) -> &str {
-        self.inner.pki.ca_pem()
+    /// The cluster's CA certificate, PEM. During a rotation there are several.
+    pub fn ca_pem(&self) -> String {
+        self.inner.ca.root_bundle.borrow().clone()
+    }
+
+    /// Starts, continues or reports a CA rotation.
+    pub async fn ca(&self, action: CaAction) -> Result<CaResponse, CaError> {
+        Box::pin(self.inner.ca.act(action)).await
     }
 
     /// What the agent of this process joins with.
@@ -480,6 +514,16 @@ impl ControlPlane {
         Ok(store.write_snapshot(now, &files, out)?)
     }
 
+    /// This server's part in `pintle upgrade`.
+    pub fn upgrades(&self) -> Upgrades {
+        Upgrades {
+            store: self.inner.store.clone(),
+            sessions: self.inner.sessions.clone(),
+            client: self.client(UserInfo::apiserver()),
+            node: self.inner.config.node_name.clone(),
+        }
+    }
+
     /// What a node needs to know of the cluster.
     pub fn settings(&self) -> &ClusterSettings {
         &self.inner.settings
@@ -502,14 +546,19 @@ impl ControlPlane {
         let sessions = self.inner.failover.status(&self.connected_nodes());
         let mut checks = vec![api, store, sessions];
         checks.push(self.inner.certificates.status(clock::now()));
+        checks.extend(self.inner.ca.status());
         checks.push(self.inner.encryption.status());
+        checks.extend(self.inner.backups.as_ref().map(Backups::status));
+        checks.extend(self.volume_backups().status(jiff::Timestamp::now()));
         let mut addresses = BTreeSet::from([self.inner.endpoint.to_string()]);
         addresses.extend(self.inner.servers.borrow().iter().cloned());
         let registration = |address: &String| api_servers::registration(&self.inner.store, address);
         let servers: Vec<_> = addresses.iter().filter_map(registration).collect();
         checks.push(self.inner.config_file.status(&servers));
         checks.extend(self.inner.api_address.status());
+        checks.extend(self.inner.addons.as_ref().and_then(Addons::status));
         checks.extend(guards::check(&servers));
+        checks.extend(self.upgrades().status());
         if let Some(etcd) = self.inner.etcd {
             checks.push(check(
                 "control plane",
@@ -529,13 +578,7 @@ impl ControlPlane {
     }
 
     /// The etcd API, where it is wanted.
-    fn spawn_etcd(
-        &self,
-        tls: &Arc<rustls::ServerConfig>,
-        clients: Connections,
-        shutdown: &CancellationToken,
-        tasks: &TaskTracker,
-    ) {
+    fn spawn_etcd(&self, clients: Connections, shutdown: &CancellationToken, tasks: &TaskTracker) {
         let inner = &self.inner;
         let listener = inner.etcd_listener.lock().take();
         let (Some(listen), Some(listener), Some(store)) = (inner.etcd, listener, inner.store.own())
@@ -550,7 +593,7 @@ impl ControlPlane {
             tasks.clone(),
             shutdown.clone(),
         );
-        let tls = (!listen.plain).then(|| Arc::clone(tls));
+        let tls = (!listen.plain).then(|| inner.ca.tls.clone());
         tracing::info!(address = %listen, "serving the etcd API");
         tasks.spawn(etcd_listener::serve(
             listener,
@@ -600,6 +643,12 @@ impl ControlPlane {
                 }
             },
         ));
+        let ca = Arc::clone(&self.inner.ca);
+        tasks.spawn(while_leading(
+            candidate("ca", UserInfo::apiserver()),
+            shutdown.clone(),
+            move |stop, _client| Arc::clone(&ca).lead(stop),
+        ));
         let encryption = self.inner.encryption.clone();
         tasks.spawn(while_leading(
             candidate("secrets", UserInfo::apiserver()),
@@ -643,7 +692,9 @@ impl ControlPlane {
         ControllersConfig {
             node_cidr_mask: config.node_cidr_mask(),
             can_commit: self.inner.failover.can_commit.subscribe(),
+            root_ca_pem: self.inner.ca.root_bundle.subscribe(),
             signer: Some(Arc::new(ClusterSigner {
+                ca: Arc::clone(&self.inner.ca),
                 pki: Arc::clone(&self.inner.pki),
                 tokens: Arc::clone(&self.inner.tokens),
                 node_keys: self.inner.node_keys.clone(),
@@ -658,6 +709,7 @@ impl ControlPlane {
 
     fn grpc(&self, shutdown: &CancellationToken, tasks: &TaskTracker) -> axum::Router {
         let join = JoinServer {
+            ca: Arc::clone(&self.inner.ca),
             pki: Arc::clone(&self.inner.pki),
             tokens: Arc::clone(&self.inner.join_tokens),
             keys: self.inner.node_keys.clone(),
@@ -669,6 +721,7 @@ impl ControlPlane {
         };
         let config = &self.inner.config;
         let sessions = pintle_session::serve(SessionConfig {
+            trust: self.inner.ca.node_trust.subscribe(),
             client: self.client(UserInfo::apiserver()),
             sessions: self.inner.sessions.clone(),
             strict_dns: config.strict_network_policy.then(|| config.dns_peer()),
@@ -685,6 +738,7 @@ impl ControlPlane {
             tasks: tasks.clone(),
         });
         let server_join = ServerJoiner {
+            ca: Arc::clone(&self.inner.ca),
             state: Arc::clone(&self.inner.state),
             encryption: self.inner.encryption.clone(),
             is_loopback_only: self.is_loopback_only(),
@@ -848,9 +902,12 @@ fn check_creatable(path: &Path) -> io::Result<()> {
 
 async fn renew_certificates(control_plane: ControlPlane, shutdown: CancellationToken) {
     let inner = &control_plane.inner;
-    let renewal = inner
-        .certificates
-        .run(&inner.api, inner.store.own(), &inner.member_tls);
+    let renewal = inner.certificates.run(
+        &inner.api,
+        inner.store.own(),
+        &inner.member_tls,
+        inner.ca.admin_bundle.subscribe(),
+    );
     shutdown.run_until_cancelled(renewal).await;
 }
 

@@ -6,7 +6,9 @@
 //! that change the cluster in [`Cluster::assert_manageable`].
 
 mod addresses;
+mod ca;
 mod inventory;
+mod rolling;
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};

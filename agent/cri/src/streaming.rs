@@ -122,7 +122,7 @@ impl Streaming {
                 Target::PortForward(it) => {
                     port_forward::serve(runtime, it, &sandbox, frames, &sender).await
                 }
-                Target::Logs(_) | Target::Metrics(_) => {
+                Target::Logs(_) | Target::Metrics(_) | Target::Upgrade(_) | Target::Volume(_) => {
                     Outcome::BadRequest("invalid target: expected a CRI stream".to_owned())
                 }
             };

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::Devices;
 use super::ledger::Ledger;
 
-const VERSION: u64 = 1;
+/// The version of the stored format.
+pub const VERSION: u64 = 1;
 
 /// Why the checkpoint cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -27,8 +27,8 @@ use serde::Deserialize;
 
 const FILE: &str = "formats.json";
 
-/// The versions that this build writes, by their key in [`FILE`].
-const CURRENT: [(&str, u64); 3] = [("checkpoint", 1), ("ipam", 1), ("podRecords", 1)];
+/// The versions that this build writes, by their key in `formats.json`.
+pub const CURRENT: [(&str, u64); 3] = [("checkpoint", 1), ("ipam", 1), ("podRecords", 1)];
 
 /// Why the node's state must not be used.
 #[derive(Debug, thiserror::Error)]

@@ -38,6 +38,7 @@ use tokio::time::{Instant, timeout_at};
 
 pub use self::aliases::remove_aliases;
 use self::machine::{Machine, Obstacle, Operation};
+pub use self::record::VERSION as RECORD_VERSION;
 use self::record::{Progress, RecordedUse, Records};
 pub use self::resolve::is_managed;
 use self::task::Task;
@@ -549,6 +550,14 @@ impl VolumeManager {
     /// Whether a volume is wanted by a pod of this node, or may still be staged.
     pub fn is_in_use(&self, unique_name: &str) -> bool {
         self.0.state.lock().volumes.contains_key(unique_name)
+    }
+
+    /// The UIDs of the pods that have a volume or wait for it.
+    pub fn users(&self, unique_name: &str) -> Vec<String> {
+        let state = self.0.state.lock();
+        let entry = state.volumes.get(unique_name).into_iter();
+        let uses = entry.flat_map(|entry| entry.machine.uses());
+        uses.map(|it| it.publication.pod_uid.clone()).collect()
     }
 
     /// Changes whenever [`Self::is_in_use`] becomes false for a volume, and at other times.

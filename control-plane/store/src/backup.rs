@@ -36,7 +36,7 @@ use crate::request::{DecodeError, put_bytes, skip_bytes, take_byte};
 
 const MAGIC: &[u8; 8] = b"PINTLESN";
 /// Newest format of a snapshot.
-const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 2;
 /// A longer frame is none of ours: a chunk is closed at 256 KiB, and no row is this long.
 const MAX_FRAME: usize = 64 << 20;
 /// Chunks that are read while one is written.
@@ -47,6 +47,8 @@ const ROWS: u8 = 3;
 const END: u8 = 4;
 /// The number, in a chunk of rows, of the table with the newest version of every key.
 const NEWEST_VERSIONS: u8 = 0;
+/// The number of the table with the values.
+const VERSIONS: u8 = 2;
 
 /// A file that belongs to the state.
 #[derive(Clone, PartialEq, Eq)]

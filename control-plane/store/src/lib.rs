@@ -90,7 +90,7 @@ pub mod fuzzing;
 mod simulation;
 
 pub use backup::read::{
-    Restored, read_snapshot, restore_snapshot, verify_snapshot, verify_snapshot_from,
+    Restored, read_snapshot, restore_snapshot, scan_snapshot, verify_snapshot, verify_snapshot_from,
 };
 pub use backup::{SnapshotFile, SnapshotInfo};
 pub use config::{KeepMemory, StoreConfig, WriteOut};
@@ -113,3 +113,11 @@ pub use store::condition::Condition;
 pub use watch::{
     EventKind, Said, WatchBatch, WatchError, WatchEvent, WatchRequest, WatchSet, Watcher,
 };
+
+/// The versions of the formats that the store writes.
+pub const FORMATS: [(&str, u64); 4] = [
+    ("storeIdentity", data_dir::FORMAT),
+    ("wal", wal::frame::FORMAT as u64),
+    ("state", mvcc::FORMAT),
+    ("snapshot", backup::FORMAT as u64),
+];

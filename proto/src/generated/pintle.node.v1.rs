@@ -73,6 +73,26 @@ pub struct RenewResponse {
     #[prost(string, tag = "1")]
     pub certificate_pem: ::prost::alloc::string::String,
 }
+/// The CAs in use. All fields are empty until the first CA rotation.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Trust {
+    /// The CAs whose client certificates are valid, PEM.
+    #[prost(string, tag = "1")]
+    pub client_ca_pem: ::prost::alloc::string::String,
+    /// The CA that signs nodes' certificates, cross-signed by the original CA. Empty: the original CA.
+    #[prost(string, tag = "2")]
+    pub issuer_pem: ::prost::alloc::string::String,
+    /// The number of that CA; 0 is the original.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmTrustRequest {
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmTrustResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterSettings {
     #[prost(string, tag = "1")]
@@ -142,7 +162,7 @@ pub struct Hello {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
-    #[prost(oneof = "server_message::Message", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "server_message::Message", tags = "1, 2, 3, 4, 5, 6, 20")]
     pub message: ::core::option::Option<server_message::Message>,
 }
 /// Nested message and enum types in `ServerMessage`.
@@ -162,6 +182,9 @@ pub mod server_message {
         Servers(super::Servers),
         #[prost(message, tag = "6")]
         Piece(super::Piece),
+        /// After the Welcome, whenever it has changed.
+        #[prost(message, tag = "20")]
+        Trust(super::Trust),
     }
 }
 /// Part of the encoding of a ServerMessage that is too long to be sent as one. Its pieces follow
@@ -198,6 +221,8 @@ pub struct Welcome {
     /// from a server that predates them.
     #[prost(bytes = "bytes", tag = "6")]
     pub election_key: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "20")]
+    pub trust: ::core::option::Option<Trust>,
 }
 /// A batch of changes, applied together. The first of a session brings the node up to date; it comes
 /// also when there is nothing to change.
@@ -426,7 +451,7 @@ pub struct OpenStream {
     /// Unguessable; the agent presents it as the first frame of Stream.
     #[prost(string, tag = "1")]
     pub stream_id: ::prost::alloc::string::String,
-    #[prost(oneof = "open_stream::Target", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "open_stream::Target", tags = "2, 3, 4, 5, 6, 10, 9")]
     pub target: ::core::option::Option<open_stream::Target>,
 }
 /// Nested message and enum types in `OpenStream`.
@@ -443,6 +468,10 @@ pub mod open_stream {
         PortForward(super::PortForwardTarget),
         #[prost(message, tag = "6")]
         Metrics(super::MetricsTarget),
+        #[prost(message, tag = "10")]
+        Upgrade(super::UpgradeTarget),
+        #[prost(message, tag = "9")]
+        Volume(super::VolumeTarget),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -537,6 +566,95 @@ pub struct MetricsTarget {
     /// Without the "?".
     #[prost(string, tag = "2")]
     pub query: ::prost::alloc::string::String,
+}
+/// Runs restic for a built-in volume. The ID of the snapshot that was created or restored comes on stdout.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeTarget {
+    #[prost(enumeration = "volume_target::Action", tag = "1")]
+    pub action: i32,
+    /// Name of the PersistentVolume.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub repository: ::core::option::Option<ResticRepository>,
+    /// The repository does not exist yet.
+    #[prost(bool, tag = "4")]
+    pub create: bool,
+    #[prost(string, repeated, tag = "5")]
+    pub snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Nested message and enum types in `VolumeTarget`.
+pub mod volume_target {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        Unspecified = 0,
+        Backup = 1,
+        /// Keeps `snapshots`.
+        Prune = 2,
+        /// Restores the only entry of `snapshots`, unless the volume has data.
+        Restore = 3,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ACTION_UNSPECIFIED",
+                Self::Backup => "ACTION_BACKUP",
+                Self::Prune => "ACTION_PRUNE",
+                Self::Restore => "ACTION_RESTORE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+                "ACTION_BACKUP" => Some(Self::Backup),
+                "ACTION_PRUNE" => Some(Self::Prune),
+                "ACTION_RESTORE" => Some(Self::Restore),
+                _ => None,
+            }
+        }
+    }
+}
+/// Holds secrets: never log it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResticRepository {
+    /// An absolute path, or `s3:URL`.
+    #[prost(string, tag = "1")]
+    pub location: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub password: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub access_key_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub secret_access_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub session_token: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub ca_pem: ::prost::bytes::Bytes,
+}
+/// A step of `pintle upgrade`. No API route leads here. A binary follows on stdin, and the response is on stdout.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeTarget {
+    /// JSON; see agent/cmd/staged/protocol.rs.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamFrame {
@@ -806,6 +924,31 @@ pub mod join_client {
             req.extensions_mut().insert(GrpcMethod::new("pintle.node.v1.Join", "Renew"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reports that all the node's certificates are from the CA of a Trust.
+        pub async fn confirm_trust(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfirmTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmTrustResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.node.v1.Join/ConfirmTrust",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.node.v1.Join", "ConfirmTrust"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -831,6 +974,14 @@ pub mod join_server {
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
+        /// Reports that all the node's certificates are from the CA of a Trust.
+        async fn confirm_trust(
+            &self,
+            request: tonic::Request<super::ConfirmTrustRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmTrustResponse>,
+            tonic::Status,
+        >;
     }
     /// Turns a bootstrap token and a key made on the node into a client certificate.
     #[derive(Debug)]
@@ -980,6 +1131,49 @@ pub mod join_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RenewSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pintle.node.v1.Join/ConfirmTrust" => {
+                    #[allow(non_camel_case_types)]
+                    struct ConfirmTrustSvc<T: Join>(pub Arc<T>);
+                    impl<T: Join> tonic::server::UnaryService<super::ConfirmTrustRequest>
+                    for ConfirmTrustSvc<T> {
+                        type Response = super::ConfirmTrustResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ConfirmTrustRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Join>::confirm_trust(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ConfirmTrustSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -91,9 +91,11 @@ impl Wanted {
         let (stdin, stdout, stderr, tty) = match target {
             Target::Exec(exec) => (exec.stdin, exec.stdout, exec.stderr, exec.tty),
             Target::Attach(attach) => (attach.stdin, attach.stdout, attach.stderr, attach.tty),
-            Target::Logs(_) | Target::PortForward(_) | Target::Metrics(_) => {
-                (false, false, false, false)
-            }
+            Target::Logs(_)
+            | Target::PortForward(_)
+            | Target::Metrics(_)
+            | Target::Upgrade(_)
+            | Target::Volume(_) => (false, false, false, false),
         };
         Self {
             stdin,

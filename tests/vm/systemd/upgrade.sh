@@ -1,4 +1,5 @@
-# The upgrade from the last release corrects the cgroups of running pods. Sourced by guest.sh.
+# The upgrade from the last release corrects the cgroups of running pods, and `pintle upgrade` works under
+# systemd. Sourced by guest.sh.
 
 boot_1() {
     local pods=(sidecar pod-level guaranteed besteffort) pod before server
@@ -18,6 +19,8 @@ boot_1() {
         verify "$pod-shim-is-outside-the-pod" shim_is_outside "$pod"
     done
     verify upgrade-keeps-every-process prints "$before" processes
+    roll
+    verify roll-keeps-every-process prints "$before" processes
 
     # The shims are still those of the last release.
     inside guaranteed 'dd if=/dev/zero of=/dev/null bs=64M count=1' >/dev/null 2>&1
@@ -26,6 +29,17 @@ boot_1() {
     within 60 adopted-shim-restarts-the-container prints 33554432 container_values guaranteed memory.max
     check pods-are-deleted kubectl delete pods --all --timeout=200s
     within 30 no-cgroup-is-left prints '' find /sys/fs/cgroup/pintle-* -type d -name '*-*-*-*-*'
+}
+
+roll() {
+    local staged=/var/lib/pintle/upgrade/pintle
+    cat /usr/bin/pintle - <<<next >/next && (cd / && sha256sum next >SHA256SUMS)
+    check roll-succeeds pintle upgrade /next --timeout 10m
+    check unit-restarts-before-finalizing timeout 400 systemctl restart pintle
+    verify staged-binary-runs test "/proc/$(head -n 1 /run/pintle/pintle.lock)/exe" -ef "$staged"
+    verify finalize-explains-the-package sh -c 'pintle upgrade --finalize 2>&1 | grep "package manager"'
+    check rollback-succeeds pintle upgrade --rollback --timeout 10m
+    verify unit-never-failed prints 0 systemctl show -P NRestarts pintle
 }
 
 # The PIDs of the containers and shims, and the restart counts.

@@ -15,7 +15,8 @@ use sha2::{Digest, Sha256};
 use crate::VolumeError;
 use crate::plugin::{Publication, Volume};
 
-const VERSION: u64 = 1;
+/// The version of the stored format.
+pub const VERSION: u64 = 1;
 
 /// How far the staging or a publication has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,7 +25,8 @@ pub const SECRETS: &str = "/registry/secrets/";
 /// Storage key of the [`KeyId`] for new writes.
 pub const ACTIVE_KEY: &str = "/pintle/encryption/key";
 
-const FORMAT: u8 = 2;
+/// The first byte of an encrypted value.
+pub const FORMAT: u8 = 2;
 const HKDF_SALT: &[u8] = b"pintle secrets v1";
 
 /// Identifies a root key without revealing it.

@@ -19,7 +19,8 @@ use serde_json::Value;
 
 use super::scan::Scanner;
 
-const FORMAT: u8 = 1;
+/// The first byte of a plain value.
+pub const FORMAT: u8 = 1;
 const HEADER: usize = 5;
 const MANAGED_FIELDS: &str = "managedFields";
 

@@ -1,0 +1,122 @@
+//! The binary of an unfinished upgrade, and its record, in `DATA_DIR/upgrade`.
+//!
+//! ```text
+//! Staged ─▶ Trial ─▶ Healthy ─▶ Installed
+//!             └─▶ Failed ◀─┘
+//! ```
+//!
+//! The installed binary is untouched until the last step, and it decides at every start which of the two runs.
+//! Going back is the deletion of the staged one, which also works on a full disk.
+
+pub(crate) mod build;
+pub(crate) mod installed;
+pub(crate) mod protocol;
+pub(crate) mod restart;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use pintle_proto::admin::{Check, Health};
+use pintle_util::atomic::{self, Durability};
+
+use self::protocol::{Phase, Record};
+
+const RECORD: &str = "record.json";
+const STOPPING: &str = "stopping";
+
+/// The directory, which exists only during an upgrade.
+#[derive(Clone, Debug)]
+pub(crate) struct Slot {
+    pub(crate) dir: PathBuf,
+}
+
+impl Slot {
+    pub(crate) fn of(data_dir: &Path) -> Self {
+        Self {
+            dir: data_dir.join("upgrade"),
+        }
+    }
+
+    pub(crate) fn binary(&self) -> PathBuf {
+        self.dir.join("pintle")
+    }
+
+    pub(crate) fn load(&self) -> Result<Option<Record>> {
+        let path = self.dir.join(RECORD);
+        let read = fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<Record>(&json)?));
+        let record = if_present(read).with_context(|| format!("failed to read {}", path.display()));
+        Ok(record?.map(|mut record| {
+            let needs_binary = !matches!(record.phase, Phase::Failed(_) | Phase::Installed);
+            if needs_binary && !self.binary().exists() {
+                record.phase = Phase::Failed("its binary was deleted; see the log".to_owned());
+            }
+            record
+        }))
+    }
+
+    pub(crate) fn save(&self, record: &Record, phase: Phase) -> Result<()> {
+        let path = self.dir.join(RECORD);
+        let json = serde_json::to_vec(&Record {
+            phase,
+            ..record.clone()
+        })?;
+        atomic::write(&path, &json, 0o600, Durability::Full)
+            .with_context(|| format!("failed to write {}", path.display()))
+    }
+
+    /// Makes the installed binary the one to run, and records why.
+    pub(crate) fn fail(&self, record: &Record, reason: String) -> Result<()> {
+        if_present(fs::remove_file(self.binary())).context("failed to delete the new binary")?;
+        self.save(record, Phase::Failed(reason))
+    }
+
+    /// Ends the upgrade on this machine. A watchdog then restarts the node from the installed binary.
+    pub(crate) fn clear(&self) -> Result<()> {
+        // Any order of deletions is safe: without either file, the installed binary runs.
+        if_present(fs::remove_dir_all(&self.dir))
+            .and_then(|_| self.sync_parent())
+            .with_context(|| format!("failed to remove {}", self.dir.display()))
+    }
+
+    pub(crate) fn sync_parent(&self) -> io::Result<()> {
+        File::open(self.dir.with_file_name("."))?.sync_all()
+    }
+
+    /// Lets the watchdog tell `pintle down` from a failure.
+    pub(crate) fn set_stopping(&self, is_stopping: bool) {
+        let path = self.dir.join(STOPPING);
+        let changed = if is_stopping {
+            fs::write(&path, "")
+        } else {
+            fs::remove_file(&path)
+        };
+        if let Err(error) = if_present(changed) {
+            eprintln!("failed to update {}: {error}", path.display());
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.dir.join(STOPPING).exists()
+    }
+
+    /// The line of `pintle status`.
+    pub(crate) fn check(&self) -> Option<Check> {
+        let record = self.load().transpose()?;
+        Some(Check {
+            component: "node".to_owned(),
+            name: "upgrade".to_owned(),
+            health: Health::Degraded.into(),
+            detail: record.map_or_else(|error| format!("{error:#}"), |it| it.to_string()),
+            hint: "run `pintle upgrade --status` on a server".to_owned(),
+        })
+    }
+}
+
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,107 @@
+//! Runs a binary with this node's command line, in this process or as its child.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+
+pub(crate) const OWN_BINARY: &str = "/proc/self/exe";
+const VARIABLE: &str = "PINTLE_UPGRADE_MODE";
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The node is stopping so that this process can become the watchdog of a trial.
+pub(crate) static TRIAL_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Why one binary started another. The names are shared between releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Mode {
+    /// Validate the settings and exit.
+    Check,
+    /// Become the watchdog of a trial.
+    Trial,
+    /// Tie this process to the watchdog's life and execute the staged binary.
+    Child,
+    /// Run the node, as the staged binary.
+    Watched,
+    /// Run the node, whatever the record says.
+    Installed,
+}
+
+impl Mode {
+    pub(crate) fn current() -> Option<Self> {
+        Self::from_str(&std::env::var(VARIABLE).ok()?, true).ok()
+    }
+
+    pub(crate) fn command(self, binary: &Path) -> Command {
+        let mut command = Command::new(binary);
+        let mut args = std::env::args_os();
+        command.arg0(args.next().unwrap_or_default());
+        command.env(VARIABLE, format!("{self:?}"));
+        if matches!(self, Self::Child | Self::Watched) {
+            command.args(args);
+        } else {
+            command.args(without_join(args)).env_remove("PINTLE_TOKEN");
+        }
+        command
+    }
+
+    /// Returns only if it fails.
+    pub(crate) fn exec(self, binary: &Path) -> anyhow::Error {
+        let error = anyhow::Error::new(self.command(binary).exec());
+        error.context(format!("failed to execute {}", binary.display()))
+    }
+}
+
+/// A restart needs neither flag, and their values may have become invalid since the first start.
+fn without_join(mut args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut kept = Vec::new();
+    while let Some(arg) = args.next() {
+        let text = arg.to_string_lossy();
+        if !matches!(text.split('=').next(), Some("--join" | "--token")) {
+            kept.push(arg);
+        } else if !text.contains('=') {
+            args.next();
+        }
+    }
+    kept
+}
+
+/// Fails if the config file was edited so that `binary` would not start.
+pub(crate) async fn check_settings(binary: &Path) -> Result<()> {
+    let checked = output(Mode::Check.command(binary)).await.map(drop);
+    checked.with_context(|| format!("{} would not start again", binary.display()))
+}
+
+/// The standard output of a command that succeeds in time.
+pub(crate) async fn output(command: Command) -> Result<Vec<u8>> {
+    let program = command.get_program().display().to_string();
+    let mut command = tokio::process::Command::from(command);
+    command.stdin(Stdio::null()).env_remove("NOTIFY_SOCKET");
+    let output = tokio::time::timeout(OUTPUT_TIMEOUT, command.kill_on_drop(true).output())
+        .await
+        .with_context(|| format!("{program} did not exit"))?
+        .with_context(|| format!("failed to execute {program}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let first = errors.lines().next().unwrap_or_default();
+    ensure!(output.status.success(), "{}: {first:.500}", output.status);
+    Ok(output.stdout)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restart_drops_only_the_join_flags() {
+        let args = "agent --join h:1 --config c --token=a=b --node-name=n".split(' ');
+        assert_eq!(
+            without_join(args.map(OsString::from)),
+            ["agent", "--config", "c", "--node-name=n"]
+        );
+    }
+}

@@ -1,0 +1,162 @@
+//! The I/O of `pintle upgrade`: the local server, which restarts meanwhile, and the terminal.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use indicatif::{ProgressBar, ProgressFinish};
+use pintle_explain::text;
+use pintle_proto::admin::upgrades_client::UpgradesClient;
+use pintle_proto::admin::{
+    CallNodeRequest, LockRequest, SurveyRequest, SurveyResponse, UpgradeState,
+};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use crate::admin;
+use crate::flags::{Instance, Output};
+use crate::snapshot::{self, SnapshotCommand};
+use crate::staged::protocol::{Report, Request};
+
+const SNAPSHOT: &str = "before-upgrade.pintle";
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// For requests that copy a binary.
+const WRITE_TIMEOUT: Duration = Duration::from_mins(30);
+
+/// A failure that may pass. The request may have taken effect.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Transient(pub(super) String);
+
+/// Tests replace this with machines in memory.
+pub(super) trait Cluster {
+    async fn survey(&self) -> Result<SurveyResponse>;
+    async fn lock(&self, state: Option<UpgradeState>) -> Result<()>;
+    /// `file` is a path, or empty.
+    async fn call(&self, node: &str, request: &Request, file: &str) -> Result<Report>;
+    async fn snapshot(&self) -> Result<()>;
+    /// Prints a finished step.
+    fn say(&self, line: &str);
+    /// Shows the current step on a terminal.
+    fn progress(&self, line: &str);
+}
+
+pub(super) struct Link<'a> {
+    instance: &'a Instance,
+    saves_snapshot: bool,
+    spinner: ProgressBar,
+}
+
+impl<'a> Link<'a> {
+    pub(super) fn new(instance: &'a Instance, saves_snapshot: bool) -> Self {
+        Self {
+            instance,
+            saves_snapshot,
+            spinner: ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear),
+        }
+    }
+
+    /// Each request has its own connection, since an open one would delay the server's restart.
+    async fn request<T>(
+        &self,
+        limit: Duration,
+        send: impl AsyncFnOnce(UpgradesClient<Channel>) -> Result<Response<T>, Status>,
+    ) -> Result<T> {
+        let response = tokio::time::timeout(limit, async {
+            match admin::channel(&self.instance.run_dir).await {
+                Ok(Some(channel)) => send(UpgradesClient::new(channel)).await,
+                _ => Err(Status::unavailable("this server is not running")),
+            }
+        });
+        let response = Box::pin(response).await;
+        let response = response.unwrap_or_else(|_| Err(Status::unavailable("timed out")));
+        response.map(Response::into_inner).map_err(|status| {
+            let message = text::line(status.message()).into_owned();
+            match status.code() {
+                Code::FailedPrecondition | Code::Aborted | Code::DataLoss => anyhow!(message),
+                Code::Unimplemented => anyhow!("this server {TOO_OLD}"),
+                _ => Transient(message).into(),
+            }
+        })
+    }
+
+    /// Returns only if another server has taken the lock.
+    pub(super) async fn keep_lock(&self) -> anyhow::Error {
+        loop {
+            tokio::time::sleep(RENEW_INTERVAL).await;
+            match self.lock(None).await {
+                Err(error) if !error.is::<Transient>() => return error,
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) async fn unlock(&self) {
+        let request = LockRequest {
+            state: None,
+            release: true,
+        };
+        let send = async |mut it: UpgradesClient<_>| it.lock(request).await;
+        let _expires = self.request(crate::node::ANSWER, send).await;
+    }
+}
+
+pub(super) const TOO_OLD: &str = "runs a release before 0.3.0, which lacks `pintle upgrade`; install the new release there and restart Pintle, one machine at a time and servers first";
+
+impl Cluster for Link<'_> {
+    async fn survey(&self) -> Result<SurveyResponse> {
+        self.request(READ_TIMEOUT, async |mut it| {
+            it.survey(SurveyRequest {}).await
+        })
+        .await
+    }
+
+    async fn lock(&self, state: Option<UpgradeState>) -> Result<()> {
+        let request = LockRequest {
+            state,
+            release: false,
+        };
+        self.request(READ_TIMEOUT, async |mut it| it.lock(request).await)
+            .await?;
+        Ok(())
+    }
+
+    async fn call(&self, node: &str, request: &Request, file: &str) -> Result<Report> {
+        let limit = match request {
+            Request::Stage { .. } | Request::CheckInstall | Request::Install => WRITE_TIMEOUT,
+            _ => READ_TIMEOUT,
+        };
+        let call = CallNodeRequest {
+            node: node.to_owned(),
+            request: serde_json::to_vec(request)?.into(),
+            file: file.to_owned(),
+        };
+        let response = self.request(limit, async |mut it| it.call_node(call).await);
+        Ok(serde_json::from_slice(&response.await?.response)?)
+    }
+
+    async fn snapshot(&self) -> Result<()> {
+        if !self.saves_snapshot {
+            return Ok(());
+        }
+        let (file, output) = (self.instance.data_dir.join(SNAPSHOT), Output::Text);
+        Box::pin(snapshot::run(
+            self.instance,
+            SnapshotCommand::Save { file, output },
+        ))
+        .await
+    }
+
+    fn say(&self, line: &str) {
+        self.spinner.finish_and_clear();
+        // A closed pipe must neither stop the upgrade nor pass for its success.
+        let _closed = writeln!(std::io::stdout(), "{}", text::line(line));
+    }
+
+    fn progress(&self, line: &str) {
+        self.spinner.reset();
+        self.spinner.set_message(text::line(line).into_owned());
+        self.spinner.enable_steady_tick(Duration::from_millis(120));
+    }
+}

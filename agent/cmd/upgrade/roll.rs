@@ -1,0 +1,484 @@
+//! The order of an upgrade, a rollback and a finalization.
+//!
+//! Each starts from what the machines report, so repeating it finishes it. Whatever can be refused is refused before
+//! the first restart.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use pintle_control_plane::upgrade::minor;
+use pintle_explain::text;
+use pintle_proto::admin::{Machine, SurveyResponse, UpgradeState};
+use tokio::time::{Instant, sleep};
+
+use super::link::{Cluster, TOO_OLD, Transient};
+use super::release::Binary;
+use crate::staged::build::{Build, check_skew};
+use crate::staged::protocol::{Phase, Report, Request};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Covers an election, and agents that move to another server.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const RESUME: &str =
+    "if `pintle upgrade FILE` is not running, repeat it or run `pintle upgrade --rollback`";
+const DECIDE: &str = "run `pintle upgrade --finalize` to keep it, or `pintle upgrade --rollback`";
+
+pub(super) struct Roll<'a, C> {
+    pub(super) cluster: &'a C,
+    pub(super) skip: &'a [String],
+    pub(super) timeout: Duration,
+}
+
+type Reports = Vec<(Machine, Report)>;
+
+async fn retry<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        match Box::pin(attempt()).await {
+            Err(it) if it.is::<Transient>() && started.elapsed() < limit => {
+                sleep(POLL_INTERVAL).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+fn require_healthy(report: &Report) -> Result<()> {
+    match &report.problem {
+        Some(problem) => bail!(Transient(problem.clone())),
+        None => Ok(()),
+    }
+}
+
+fn refuse(problems: &[String]) -> Result<()> {
+    let lines: Vec<_> = problems.iter().map(|it| text::line(it)).collect();
+    ensure!(lines.is_empty(), "{}", lines.join("\n"));
+    Ok(())
+}
+
+fn is_finalizing(survey: &SurveyResponse) -> bool {
+    survey.state.as_ref().is_some_and(|it| it.finalizing)
+}
+
+impl<C: Cluster> Roll<'_, C> {
+    pub(super) async fn status(&self) -> Result<Vec<[String; 4]>> {
+        let mut rows = vec![["NODE", "ROLE", "VERSION", "UPGRADE"].map(str::to_owned)];
+        for machine in self.cluster.survey().await?.machines {
+            let (version, state) = match self.report(&machine).await {
+                Ok(it) => (it.build.to_string(), it.record.map(|it| it.to_string())),
+                Err(error) => (machine.version, Some(format!("unknown: {error:#}"))),
+            };
+            let role = if machine.server { "server" } else { "worker" };
+            let row = [
+                machine.name.as_str(),
+                role,
+                &version,
+                state.as_deref().unwrap_or("none"),
+            ];
+            rows.push(row.map(|cell| text::line(cell).into_owned()));
+        }
+        Ok(rows)
+    }
+
+    /// Returns a summary, as `rollback` and `finalize` do.
+    pub(super) async fn upgrade(&self, binaries: &[Binary]) -> Result<String> {
+        // Later passes find the machines that joined meanwhile.
+        let mut upgraded = std::collections::BTreeSet::new();
+        loop {
+            let (survey, reports) = self.inspect(true).await?;
+            let finalizing = is_finalizing(&survey);
+            let pending = pending(&reports, binaries)?;
+            if pending.is_empty() {
+                let build = &reports
+                    .first()
+                    .context("the cluster has no machines")?
+                    .1
+                    .build;
+                let summary = format!("{} {build}", self.all_run());
+                if reports.iter().all(|(_, it)| it.record.is_none()) {
+                    return Ok(summary);
+                }
+                self.record(format!("{summary}, not finalized"), DECIDE, finalizing)
+                    .await?;
+                return Ok(format!("{summary}; {DECIDE}"));
+            }
+            for (machine, report, _) in &pending {
+                if !upgraded.insert(machine.name.clone()) {
+                    let state = report.record.as_ref().map(ToString::to_string);
+                    let state = state.unwrap_or_else(|| "was rolled back".to_owned());
+                    return self.stop(machine, &anyhow!(state), finalizing).await;
+                }
+            }
+            let is_first = !finalizing && reports.iter().all(|(_, it)| !it.is_watched);
+            let to = match self.prepare(&survey, &pending, is_first).await {
+                Ok(to) => to,
+                Err(error) => {
+                    for (machine, ..) in &pending {
+                        // A machine that misses this reports its staged binary, which never starts by itself.
+                        drop(self.cluster.call(&machine.name, &Request::Clear, "").await);
+                    }
+                    return Err(error);
+                }
+            };
+            for (index, (machine, _, binary)) in pending.iter().enumerate() {
+                let step = format!("[{}/{}] {}", index + 1, pending.len(), machine.name);
+                self.record(format!("upgrading to {to}: {step}"), RESUME, finalizing)
+                    .await?;
+                self.cluster.progress(&format!("{step}: restarting"));
+                if let Err(error) = self.activate(machine, binary).await {
+                    return self.stop(machine, &error, finalizing).await;
+                }
+                self.cluster.say(&format!("{step}: healthy on {to}"));
+            }
+        }
+    }
+
+    async fn stop(&self, at: &Machine, error: &anyhow::Error, finalizing: bool) -> Result<String> {
+        let summary = format!("the upgrade stopped at {}: {error:#}", at.name);
+        let summary = text::line(&summary).into_owned();
+        // The first error matters more, and the stored state already says that the upgrade is incomplete.
+        drop(self.record(summary.clone(), RESUME, finalizing).await);
+        bail!(
+            "{summary}\nsee that machine's log, then repeat the command or run `pintle upgrade --rollback`"
+        )
+    }
+
+    /// Stages the binaries everywhere and saves the snapshot.
+    async fn prepare(
+        &self,
+        survey: &SurveyResponse,
+        pending: &[(&Machine, &Report, &Binary)],
+        saves_snapshot: bool,
+    ) -> Result<Build> {
+        let mut release: Option<Build> = None;
+        for (index, (machine, report, binary)) in pending.iter().enumerate() {
+            let step = format!("[{}/{}] {}", index + 1, pending.len(), machine.name);
+            self.cluster.progress(&format!("{step}: copying"));
+            let (sha256, bytes) = (binary.sha256.clone(), binary.bytes);
+            let mut record = report.record.clone();
+            if !matches!(&record, Some(it) if it.phase == Phase::Staged && it.sha256 == sha256) {
+                let request = Request::Stage { sha256, bytes };
+                record = self.send(machine, &request, &binary.path).await?.record;
+            }
+            let to = record.context("the binary was not staged")?.to;
+            let first = release.get_or_insert_with(|| to.clone());
+            ensure!(
+                first.is_same_release(&to),
+                "the files are different releases: {first} and {to}"
+            );
+            self.cluster.say(&format!("{step}: staged {to}"));
+        }
+        let to = release.context("nothing was staged")?;
+        // The servers would refuse a skipped node that falls too far behind.
+        for machine in survey.machines.iter().filter(|it| !it.version.is_empty()) {
+            check_skew(&machine.version, &to.version)
+                .with_context(|| format!("first upgrade or delete the node {}", machine.name))?;
+        }
+        if saves_snapshot {
+            self.cluster
+                .snapshot()
+                .await
+                .context("failed to save a snapshot")?;
+        }
+        let servers = survey.machines.iter().filter(|it| it.server).count();
+        if servers < 3 && pending.iter().any(|(it, ..)| it.server) {
+            self.cluster.say(
+                "with fewer than three servers, the API can be unavailable while one restarts",
+            );
+        }
+        Ok(to)
+    }
+
+    async fn activate(&self, machine: &Machine, binary: &Binary) -> Result<()> {
+        self.wait_for_other_servers(machine).await?;
+        let request = Request::Activate {
+            sha256: binary.sha256.clone(),
+            timeout: self.timeout,
+        };
+        retry(self.restart_timeout(), async || {
+            let report = self.cluster.call(&machine.name, &request, "").await?;
+            let record = report.record.as_ref().context("it was rolled back")?;
+            match record.phase {
+                Phase::Healthy | Phase::Installed => require_healthy(&report),
+                Phase::Failed(_) if !report.is_watched => bail!("{record}"),
+                _ => bail!(Transient(record.to_string())),
+            }
+        })
+        .await
+    }
+
+    pub(super) async fn rollback(&self) -> Result<String> {
+        let (survey, mut reports) = self.inspect(false).await?;
+        ensure!(
+            !is_finalizing(&survey),
+            "too late for a rollback; finish with `pintle upgrade --finalize`"
+        );
+        let mut records = reports.iter().filter_map(|(_, it)| it.record.as_ref());
+        let from = records.next().map(|it| it.from.clone());
+        let is_open = survey.state.is_some_and(|it| !it.summary.is_empty());
+        ensure!(
+            from.is_some() || is_open,
+            "there is no upgrade to roll back"
+        );
+        let installed = reports.iter().filter_map(|(machine, report)| {
+            let record = report
+                .record
+                .as_ref()
+                .filter(|it| it.phase == Phase::Installed)?;
+            Some(format!(
+                "{}: {record}; reinstall {} there first",
+                machine.name, record.from
+            ))
+        });
+        refuse(&installed.collect::<Vec<_>>())?;
+        let hint = "if `pintle upgrade --rollback` is not running, repeat it";
+        self.record("rolling back".to_owned(), hint, false).await?;
+        reports.reverse();
+        // An unhealthy server would hold up the others.
+        reports.sort_by_key(|(machine, it)| !(machine.server && it.problem.is_some()));
+        self.clear(&reports).await?;
+        for (machine, Report { build, record, .. }) in &reports {
+            if record.is_none() && from.as_ref().is_some_and(|it| !it.is_same_release(build)) {
+                self.cluster.say(&format!(
+                    "{}: stays on {build}, which is installed there",
+                    machine.name
+                ));
+            }
+        }
+        Ok(format!(
+            "rolled back: {} the installed binary",
+            self.all_run()
+        ))
+    }
+
+    pub(super) async fn finalize(&self) -> Result<String> {
+        let (survey, reports) = self.inspect(true).await?;
+        let (_, first) = reports.first().context("the cluster has no machines")?;
+        let mut records = reports.iter().filter_map(|(_, it)| it.record.as_ref());
+        let to = records.next().map_or(&first.build, |it| &it.to);
+        let mut problems = Vec::new();
+        for (machine, Report { build, record, .. }) in &reports {
+            let name = &machine.name;
+            self.cluster.progress(&format!("{name}: checking"));
+            if !build.is_same_release(to) {
+                problems.push(format!(
+                    "{name}: runs {build}, not {to}; run `pintle upgrade FILE` first"
+                ));
+            } else if record.is_some()
+                && let Err(error) = self.send(machine, &Request::CheckInstall, "").await
+            {
+                problems.push(format!("{error:#}"));
+            }
+        }
+        refuse(&problems)?;
+        let is_open = survey.state.is_some_and(|it| !it.summary.is_empty());
+        if !is_open && reports.iter().all(|(_, it)| it.record.is_none()) {
+            return Ok(format!("nothing to finalize: {} {to}", self.all_run()));
+        }
+        let hint = "if `pintle upgrade --finalize` is not running, repeat it";
+        self.record(format!("finalizing {to}"), hint, true).await?;
+        // No machine may write a new format while another could still go back.
+        for (machine, _) in &reports {
+            self.cluster
+                .progress(&format!("{}: installing", machine.name));
+            let Report { build, .. } = self.send(machine, &Request::Install, "").await?;
+            ensure!(
+                build.is_same_release(to),
+                "{} went back to {build}; repeat `pintle upgrade FILE` first",
+                machine.name
+            );
+        }
+        self.clear(&reports).await?;
+        Ok(format!("finalized: {} {to}", self.all_run()))
+    }
+
+    /// Restarts each machine from its installed binary, and ends the upgrade.
+    async fn clear(&self, reports: &Reports) -> Result<()> {
+        for (index, (machine, before)) in reports.iter().enumerate() {
+            let step = format!("[{}/{}] {}", index + 1, reports.len(), machine.name);
+            if before.is_watched {
+                self.cluster.progress(&format!("{step}: restarting"));
+                if before.problem.is_none() {
+                    self.wait_for_other_servers(machine).await?;
+                }
+                self.lock(None).await?;
+            }
+            let cleared = retry(self.restart_timeout(), async || {
+                let report = self
+                    .cluster
+                    .call(&machine.name, &Request::Clear, "")
+                    .await?;
+                ensure!(
+                    !report.is_watched,
+                    Transient("it has not restarted".to_owned())
+                );
+                if before.is_watched {
+                    require_healthy(&report)?;
+                }
+                Ok(report.build)
+            });
+            let build = cleared.await.with_context(|| machine.name.clone())?;
+            self.cluster
+                .say(&format!("{step}: runs the installed {build}"));
+        }
+        self.lock(Some(UpgradeState::default())).await
+    }
+
+    /// The report of each machine that is not skipped, once none is restarting.
+    async fn inspect(&self, needs_health: bool) -> Result<(SurveyResponse, Reports)> {
+        self.cluster.progress("checking the machines");
+        let survey = retry(self.timeout, async || self.survey().await).await?;
+        for name in self.skip {
+            let is_worker = survey
+                .machines
+                .iter()
+                .any(|it| it.name == *name && !it.server);
+            ensure!(
+                is_worker,
+                "invalid --skip {name}: expected the name of a worker"
+            );
+        }
+        // An interrupted command may have left a machine restarting. All machines share this time.
+        let is_open = survey
+            .state
+            .as_ref()
+            .is_some_and(|it| !it.summary.is_empty());
+        let mut left = if is_open {
+            self.restart_timeout()
+        } else {
+            RETRY_TIMEOUT
+        };
+        let (mut reports, mut problems) = (Vec::new(), Vec::new());
+        for machine in survey
+            .machines
+            .iter()
+            .filter(|it| !self.skip.contains(&it.name))
+        {
+            let (name, started) = (&machine.name, Instant::now());
+            self.cluster
+                .progress(&format!("{name}: waiting for its report"));
+            let report = retry(left, async || {
+                let report = self.report(machine).await?;
+                let is_settled = match report.phase() {
+                    Some(Phase::Trial) => false,
+                    Some(Phase::Healthy | Phase::Installed) => true,
+                    _ => !report.is_watched,
+                };
+                ensure!(is_settled, Transient("it is restarting".to_owned()));
+                if needs_health {
+                    require_healthy(&report)?;
+                }
+                Ok(report)
+            });
+            match report.await {
+                Ok(report) => reports.push((machine.clone(), report)),
+                Err(error) => {
+                    left = left.saturating_sub(started.elapsed());
+                    let hint =
+                        (!machine.server).then(|| format!("; `--skip {name}` leaves it out"));
+                    problems.push(format!("{name}: {error:#}{}", hint.unwrap_or_default()));
+                }
+            }
+        }
+        refuse(&problems).map_err(|it| Transient(it.to_string()))?;
+        Ok((survey, reports))
+    }
+
+    /// Keeps a restart from costing the quorum, and stops the roll if an upgraded server has become unhealthy.
+    async fn wait_for_other_servers(&self, machine: &Machine) -> Result<()> {
+        retry(self.timeout, async || {
+            for other in self.survey().await?.machines {
+                if other.server && other.name != machine.name {
+                    let health = self
+                        .report(&other)
+                        .await
+                        .and_then(|it| require_healthy(&it));
+                    health.with_context(|| format!("server {} is not healthy", other.name))?;
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn survey(&self) -> Result<SurveyResponse> {
+        let survey = self.cluster.survey().await?;
+        if let Some(server) = survey.absent_servers.first() {
+            bail!(Transient(format!(
+                "server {server} is not running; start it or remove it from the cluster"
+            )));
+        }
+        Ok(survey)
+    }
+
+    async fn report(&self, machine: &Machine) -> Result<Report> {
+        ensure!(
+            minor(&machine.version).is_none_or(|it| it >= (0, 3)),
+            TOO_OLD
+        );
+        self.cluster.call(&machine.name, &Request::Report, "").await
+    }
+
+    async fn send(&self, machine: &Machine, request: &Request, file: &str) -> Result<Report> {
+        let call = async || self.cluster.call(&machine.name, request, file).await;
+        retry(RETRY_TIMEOUT, call)
+            .await
+            .with_context(|| machine.name.clone())
+    }
+
+    pub(super) async fn lock(&self, state: Option<UpgradeState>) -> Result<()> {
+        retry(RETRY_TIMEOUT, async || {
+            self.cluster.lock(state.clone()).await
+        })
+        .await
+    }
+
+    async fn record(&self, summary: String, hint: &str, finalizing: bool) -> Result<()> {
+        let hint = hint.to_owned();
+        self.lock(Some(UpgradeState {
+            summary,
+            hint,
+            finalizing,
+        }))
+        .await
+    }
+
+    /// Enough to stop, fail a trial and start again.
+    fn restart_timeout(&self) -> Duration {
+        2 * self.timeout + RETRY_TIMEOUT
+    }
+
+    fn all_run(&self) -> String {
+        match self.skip {
+            [] => "all machines run".to_owned(),
+            skip => format!("all machines except {} run", skip.join(", ")),
+        }
+    }
+}
+
+/// The machines that do not run their binary yet.
+fn pending<'a>(
+    reports: &'a Reports,
+    binaries: &'a [Binary],
+) -> Result<Vec<(&'a Machine, &'a Report, &'a Binary)>> {
+    let (mut pending, mut problems) = (Vec::new(), Vec::new());
+    for (machine, report) in reports {
+        let (name, arch) = (&machine.name, &report.build.arch);
+        let record = report.record.as_ref();
+        let record = record.filter(|it| matches!(it.phase, Phase::Healthy | Phase::Installed));
+        match binaries.iter().find(|it| it.arch == arch) {
+            None => problems.push(format!(
+                "{name}: no file is for {arch}; pass one for each architecture"
+            )),
+            Some(binary) if binary.sha256 == *record.map_or(&report.sha256, |it| &it.sha256) => {}
+            Some(_) if record.is_some() => {
+                problems.push(format!(
+                    "{name}: another upgrade is not finalized; {DECIDE}"
+                ));
+            }
+            Some(binary) => pending.push((machine, report, binary)),
+        }
+    }
+    refuse(&problems)?;
+    Ok(pending)
+}
