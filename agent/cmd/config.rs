@@ -6,6 +6,7 @@
 
 mod audit;
 mod authentication;
+pub(crate) mod backup;
 pub(crate) mod bind;
 pub(crate) mod check;
 mod cidr_text;
@@ -25,6 +26,7 @@ use pintle_agent::config::{KubeletDir, LogDir, PodPlugins, ResourceConfig, Sysct
 use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
+use pintle_control_plane::backup::BackupConfig;
 use pintle_control_plane::cidr::{CidrParseError, IpNet};
 use pintle_control_plane::config::{ClusterSpec, Scoring};
 use pintle_control_plane::joined::Joined;
@@ -119,6 +121,7 @@ pub(crate) struct ConfigFile {
     cdi_spec_dirs: Option<Vec<PathBuf>>,
     container_log_dir: Option<PathBuf>,
     static_pod_path: Option<PathBuf>,
+    addon_path: Option<PathBuf>,
     data_path_memory: Option<String>,
     #[serde(default, deserialize_with = "duration_text")]
     node_monitor_grace_period: Option<Duration>,
@@ -135,6 +138,7 @@ pub(crate) struct ConfigFile {
     default_unreachable_toleration_seconds: Option<i64>,
     anonymous_auth: Option<bool>,
     audit: Option<audit::Audit>,
+    backup: Option<backup::Backup>,
     pod_network: Option<PodNetwork>,
     cni_conf_dir: Option<PathBuf>,
     #[serde(default)]
@@ -305,6 +309,9 @@ pub(crate) struct Settings {
     /// As configured; see [`Self::static_pod_path`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) static_pod_path: Option<PathBuf>,
+    /// As configured; see [`Self::addon_path`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) addon_path: Option<PathBuf>,
     /// Not saved: it may hold passwords.
     #[serde(skip)]
     pub(crate) images: ImageConfig,
@@ -339,6 +346,9 @@ pub(crate) struct Settings {
     /// The audit log, with its policy as read at startup.
     #[serde(skip)]
     pub(crate) audit: Option<AuditConfig>,
+    /// Saved for `pintle backup`. It holds no secrets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) backup: Option<BackupConfig>,
 }
 
 /// Why settings cannot be used. Each names the option to change.
@@ -418,6 +428,7 @@ impl Settings {
             tls_sans: [up.tls_sans.clone(), file.tls_sans.unwrap_or_default()].concat(),
             node_certificate_life: life.transpose()?,
             secrets_key_file: file.secrets_key_file,
+            addon_path: file.addon_path,
             port: up.port.or(file.port).unwrap_or(defaults.port),
             node_name,
             node_ip: up.node_ip.or(file.node_ip),
@@ -475,6 +486,7 @@ impl Settings {
             deny_external_ips: file.deny_external_ips.unwrap_or_default(),
             jwt: authentication::load(file.authentication.as_deref())?,
             audit: file.audit.map(|audit| audit.resolve()).transpose()?,
+            backup: file.backup.map(|it| it.resolve(instance)).transpose()?,
         };
         settings.check()?;
         Ok(settings)
@@ -510,6 +522,7 @@ impl Settings {
             tls_sans: Vec::new(),
             node_certificate_life: None,
             secrets_key_file: None,
+            addon_path: None,
             port: defaults.port,
             node_name: membership.node_name.clone(),
             node_ip: agent.node_ip.or(file.node_ip),
@@ -534,6 +547,7 @@ impl Settings {
             deny_external_ips: false,
             jwt: JwtAuthenticators::default(),
             audit: None,
+            backup: None,
             pod_plugins,
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
@@ -572,6 +586,7 @@ impl Settings {
                 .unwrap_or(defaults.node_certificate_life),
             approves_node_serving: self.kubelet_port.is_some_and(|port| port != 0),
             secrets_key_file: self.secrets_key_file.clone(),
+            addon_path: Some(self.addon_path()),
             data_dir: self.data_dir.clone(),
             bind: self.bind,
             port: self.port,
@@ -583,6 +598,7 @@ impl Settings {
             deny_external_ips: self.deny_external_ips,
             jwt: self.jwt.clone(),
             audit: self.audit.clone(),
+            backup: self.backup.clone(),
             cluster_domain: self.cluster_domain.clone(),
             node_name: self.node_name.clone(),
             kubeconfig: self.kubeconfig.clone(),
@@ -659,12 +675,21 @@ impl Settings {
         instance_id(&self.run_dir)
     }
 
+    /// The directory of the manifests that a server applies.
+    fn addon_path(&self) -> PathBuf {
+        self.manifest_dir(self.addon_path.as_deref(), "addons")
+    }
+
     /// The directory of static pod manifests. The kubelet's is not the default: it may hold kubeadm's control plane.
     pub(crate) fn static_pod_path(&self) -> PathBuf {
-        match &self.static_pod_path {
+        self.manifest_dir(self.static_pod_path.as_deref(), "manifests")
+    }
+
+    fn manifest_dir(&self, configured: Option<&Path>, name: &str) -> PathBuf {
+        match configured {
             Some(path) => path.components().collect(),
-            None if self.run_dir == Path::new(RUN_DIR) => "/etc/pintle/manifests".into(),
-            None => self.data_dir.join("manifests"),
+            None if self.run_dir == Path::new(RUN_DIR) => Path::new("/etc/pintle").join(name),
+            None => self.data_dir.join(name),
         }
     }
 
@@ -802,6 +827,7 @@ impl ConfigFile {
             ("advertise", file.advertise.is_some()),
             ("tlsSans", file.tls_sans.iter().any(|it| !it.is_empty())),
             ("nodeCertificateLife", file.node_certificate_life.is_some()),
+            ("addonPath", file.addon_path.is_some()),
             ("secretsKeyFile", file.secrets_key_file.is_some()),
             ("port", file.port.is_some()),
             ("podCidr", file.pod_cidr.is_some()),
@@ -813,6 +839,7 @@ impl ConfigFile {
             ("denyServiceExternalIPs", file.deny_external_ips.is_some()),
             ("authenticationConfigFile", file.authentication.is_some()),
             ("audit", file.audit.is_some()),
+            ("backup", file.backup.is_some()),
             ("clusterDomain", file.cluster_domain.is_some()),
             ("etcdListen", file.etcd_listen.is_some()),
             ("datastore", file.datastore.is_some()),
@@ -878,11 +905,6 @@ impl ConfigFile {
     /// The name somebody asked for.
     pub(crate) fn given_node_name<'a>(&'a self, flag: Option<&'a str>) -> Option<&'a str> {
         flag.or(self.node_name.as_deref())
-    }
-
-    /// Where cgroups go.
-    pub(crate) fn cgroup_parent(&self) -> Option<&Path> {
-        self.cgroup_parent.as_deref()
     }
 }
 

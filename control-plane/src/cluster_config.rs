@@ -125,7 +125,9 @@ impl ConfigFile {
         if !recorded.contains(&self.own) {
             let mut files = Vec::new();
             for file in recorded {
-                if file.server == self.own.server || self.is_member(&file).await? {
+                if file.server == self.own.server
+                    || self.is_member(&file.server, &file.node).await?
+                {
                     files.push(file);
                 }
             }
@@ -145,19 +147,19 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Whether a file's server still belongs to the cluster. On an external etcd it does while it runs or has a Node.
-    async fn is_member(&self, file: &File) -> Result<bool, Status> {
+    /// Whether a server still belongs to the cluster. On an external etcd it does while it runs or has a Node.
+    pub(crate) async fn is_member(&self, server: &str, node: &str) -> Result<bool, Status> {
         if let Some(store) = self.store.own() {
-            let id = file.server.parse().ok();
+            let id = server.parse().ok();
             return Ok(store.members().iter().any(|it| Some(it.id) == id));
         }
-        match self.client.get::<Node>(None, &file.node).await {
+        match self.client.get::<Node>(None, node).await {
             Err(status) if status.is_not_found() => {
                 let running = api_servers::others(&self.store, &self.own.server).await;
                 let running = running.map_err(Status::internal_error)?;
-                Ok(running.iter().any(|(_, it)| it.server == file.server))
+                Ok(running.iter().any(|(_, it)| it.server == server))
             }
-            found => found.map(|_| file.node != self.own.node),
+            found => found.map(|_| node != self.own.node),
         }
     }
 

@@ -76,10 +76,14 @@ pub struct ControlPlaneConfig {
     pub approves_node_serving: bool,
     /// `secretsKeyFile`: root keys for the encryption of Secrets; `None`: the CA's key is the root.
     pub secrets_key_file: Option<PathBuf>,
+    /// `addonPath`: the directory of manifests that this server applies.
+    pub addon_path: Option<PathBuf>,
     /// `authenticationConfigFile`: the OIDC issuers.
     pub jwt: crate::JwtAuthenticators,
     /// `audit`: the audit log.
     pub audit: Option<pintle_api::audit::AuditConfig>,
+    /// `backup`; without it, local snapshots.
+    pub backup: Option<pintle_backup::BackupConfig>,
     /// `--etcd-listen`: where the etcd API is served; port 0 takes a free one.
     pub etcd_listen: Option<EtcdListen>,
     /// How the state is written to the disk before it is synced, which takes a call of the kernel's.
@@ -121,8 +125,10 @@ impl Default for ControlPlaneConfig {
             node_certificate_life: NODE_CERTIFICATE_LIFE,
             approves_node_serving: false,
             secrets_key_file: None,
+            addon_path: None,
             jwt: crate::JwtAuthenticators::default(),
             audit: None,
+            backup: None,
             etcd_listen: None,
             write_out: None,
             keep_memory: None,
@@ -334,6 +340,9 @@ impl ControlPlaneConfig {
         }
         if self.datastore.is_some() {
             let refuse = |option, reason| Err(ConfigError::NotWithDatastore { option, reason });
+            if self.backup.is_some() {
+                return refuse("backup", "whose data `etcdctl snapshot save` backs up");
+            }
             if self.etcd_listen.is_some() {
                 return refuse(
                     "--etcd-listen",

@@ -84,6 +84,10 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("pintle-pki", &[]),
+    (
+        "pintle-backup",
+        &["pintle-store", "pintle-proto", "pintle-metrics"],
+    ),
     ("pintle-etcd", &["pintle-store", "pintle-proto"]),
     (
         "pintle-session",
@@ -101,6 +105,9 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-control-plane",
         &[
+            "pintle-backup",
+            "pintle-metrics",
+            "pintle-host",
             "pintle-pki",
             "pintle-etcd",
             "pintle-session",

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use pintle_agent::node::object::{label_error, name_error};
+use pintle_agent::preflight::{self, Host, PreflightError};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::ControlPlaneConfig;
 use pintle_control_plane::cidr::{self, IpNet};
@@ -43,6 +44,13 @@ pub(crate) fn before_join(
     Settings::of_member(instance, agent, file, &membership)
 }
 
+impl Settings {
+    /// Refuses a kernel that cannot run a node with these settings.
+    pub(crate) fn check_host(&self) -> Result<Host, PreflightError> {
+        preflight::check(self.cgroup_parent.as_deref(), self.pod_plugins.is_none())
+    }
+}
+
 pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
     labels(settings)?;
     addresses(settings)?;
@@ -57,6 +65,7 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
         ("kubeletDir", &settings.kubelet_dir),
         ("containerLogDir", &settings.container_log_dir),
         ("staticPodPath", &settings.static_pod_path),
+        ("addonPath", &settings.addon_path),
     ] {
         if let Some(path) = path
             && (path.is_relative() || path.file_name().is_none())
@@ -67,6 +76,12 @@ pub(super) fn all(settings: &Settings) -> Result<(), ConfigError> {
             );
             return invalid(field, reason);
         }
+    }
+    if settings.role == super::Role::Server && settings.addon_path() == settings.static_pod_path() {
+        return invalid(
+            "addonPath",
+            "invalid path: expected another directory than staticPodPath".to_owned(),
+        );
     }
     let mut cdi_dirs = settings.cdi_spec_dirs.iter().flatten();
     if let Some(path) = cdi_dirs.find(|path| path.is_relative()) {

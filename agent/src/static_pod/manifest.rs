@@ -38,7 +38,8 @@ pub(super) fn parse(
     node: &str,
     now: Timestamp,
 ) -> Result<Pod, ManifestError> {
-    let (mut value, duplicates) = decode(&text(bytes).ok_or(ManifestError::Encoding)?)?;
+    let text = pintle_util::text::decode(bytes).ok_or(ManifestError::Encoding)?;
+    let (mut value, duplicates) = decode(&text)?;
     if value["apiVersion"] != "v1" || value["kind"] != "Pod" {
         return Err(ManifestError::Kind);
     }
@@ -73,26 +74,6 @@ pub(super) fn parse(
     }
     complete_spec(object_entry(&mut object.0, "spec"), node);
     validate(&object)
-}
-
-fn text(bytes: &[u8]) -> Option<String> {
-    let (unit, units): (fn([u8; 2]) -> u16, _) = match bytes {
-        [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
-        [0xfe, 0xff, rest @ ..] => (u16::from_be_bytes, rest),
-        _ => {
-            return Some(
-                str::from_utf8(bytes)
-                    .ok()?
-                    .trim_start_matches('\u{feff}')
-                    .to_owned(),
-            );
-        }
-    };
-    let (units, []) = units.as_chunks::<2>() else {
-        return None;
-    };
-    let units = char::decode_utf16(units.iter().copied().map(unit));
-    units.map(Result::ok).collect()
 }
 
 /// The document, and the fields that it has twice.

@@ -17,7 +17,8 @@ use crate::audit::{self, Record};
 use crate::pipeline::{Core, Deletion, PatchBody};
 use crate::registry::{Attributes, Verb};
 use crate::request::options::{
-    DeleteOptions, ListOptions, PatchKind, VersionMatch, WatchOptions, WriteOptions,
+    DeleteOptions, FieldValidation, ListOptions, PatchKind, VersionMatch, WatchOptions,
+    WriteOptions,
 };
 use crate::storage::fence::Fence;
 use crate::storage::stored::Stored;
@@ -169,14 +170,23 @@ impl Transport for InProcess {
 
     async fn patch(&self, request: Request<'_>, patch: &Patch) -> Result<Bytes, Status> {
         let attributes = self.attributes(&request, Verb::Patch).await?;
+        let mut options = options_of(&attributes);
         let (kind, body) = match patch {
             Patch::Json(value) => (PatchKind::Json, value),
             Patch::Merge(value) => (PatchKind::Merge, value),
             Patch::Strategic(value) => (PatchKind::Strategic, value),
+            Patch::Apply {
+                manager,
+                configuration,
+            } => {
+                (*manager).clone_into(&mut options.field_manager);
+                options.field_validation = FieldValidation::Strict;
+                options.force = true;
+                (PatchKind::Apply, configuration)
+            }
         };
         let record = self.audit(&attributes, |it| it.request_body(|| Some(body.clone())));
         let body = PatchBody::Value(body);
-        let options = options_of(&attributes);
         let work = pin!(self.0.patch(&attributes, &options, kind, body));
         let stored = write(&request, record, work, |stored| Some(stored)).await?;
         Ok(stored.json_unmanaged())

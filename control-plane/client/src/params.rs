@@ -43,6 +43,13 @@ pub enum Patch {
     Merge(Value),
     /// Kubernetes' strategic merge.
     Strategic(Value),
+    /// Server-side apply. It takes over conflicting fields and refuses unknown ones.
+    Apply {
+        /// The field manager.
+        manager: &'static str,
+        /// The fields that it wants.
+        configuration: Value,
+    },
 }
 
 /// What happens to dependents of a deleted object.

@@ -2,6 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed test may panic")]
 
+mod addons;
+mod backup;
+mod ca;
 mod cluster_config;
 mod datastore;
 mod encryption;

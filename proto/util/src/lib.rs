@@ -4,3 +4,4 @@ pub mod atomic;
 pub mod backoff;
 pub mod error;
 pub mod mountinfo;
+pub mod text;

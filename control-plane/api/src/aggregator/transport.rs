@@ -169,13 +169,21 @@ impl Transport for Aggregated {
         let Some(remote) = self.remote(&request) else {
             return self.local.patch(request, patch).await;
         };
+        let mut query = String::new();
         let (media_type, body) = match patch {
             Patch::Json(body) => ("application/json-patch+json", body),
             Patch::Merge(body) => ("application/merge-patch+json", body),
             Patch::Strategic(body) => ("application/strategic-merge-patch+json", body),
+            Patch::Apply {
+                manager,
+                configuration,
+            } => {
+                query = format!("fieldManager={manager}&force=true&fieldValidation=Strict");
+                ("application/apply-patch+yaml", configuration)
+            }
         };
         let body = body.to_string().into_bytes();
-        remote.call(Method::PATCH, "", media_type, body).await
+        remote.call(Method::PATCH, &query, media_type, body).await
     }
 
     async fn delete(&self, request: Request<'_>, params: &DeleteParams) -> Result<(), Status> {
