@@ -63,7 +63,11 @@ pub(crate) async fn run(instance: &Instance, command: SnapshotCommand) -> Result
     match command {
         SnapshotCommand::Save { file, output } => save(&instance.run_dir, &file, output).await,
         SnapshotCommand::Status { file, output } => show(&snapshot::verify(&file)?, output),
-        SnapshotCommand::Restore { file } => restore(&file, &instance.data_dir),
+        SnapshotCommand::Restore { file } => {
+            restore(&file, &file.to_string_lossy(), &instance.data_dir, |_| {
+                Ok(())
+            })
+        }
     }
 }
 
@@ -298,7 +302,7 @@ impl Progress {
     }
 }
 
-fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
+pub(crate) fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
     let created = i64::try_from(info.created_unix).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_second(created)
         .map_or_else(|_too_far| created.to_string(), |time| time.to_string());
@@ -326,7 +330,13 @@ fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
     }
 }
 
-fn restore(file: &Path, data_dir: &Path) -> Result<()> {
+/// Errors call the snapshot `name`.
+pub(crate) fn restore(
+    file: &Path,
+    name: &str,
+    data_dir: &Path,
+    edit: impl FnOnce(&Path) -> Result<(), SnapshotError>,
+) -> Result<()> {
     let data_dir = std::path::absolute(data_dir)?;
     if let Some(membership) = Membership::load(&data_dir.join("agent"))? {
         bail!(
@@ -335,8 +345,8 @@ fn restore(file: &Path, data_dir: &Path) -> Result<()> {
             membership.joined_at
         );
     }
-    let restored = snapshot::restore(file, &data_dir, SystemTime::now())
-        .with_context(|| format!("failed to restore {}", file.display()))?;
+    let restored = snapshot::restore_with(file, &data_dir, SystemTime::now(), edit)
+        .with_context(|| format!("failed to restore {name}"))?;
     say(&format!(
         "restored {} keys of cluster {} as of revision {}; the cluster resumes at revision {}\n\
          Start it with `pintle up` and the previous settings, without --join. On the other \

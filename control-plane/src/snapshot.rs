@@ -126,6 +126,14 @@ pub enum SnapshotError {
         /// What the parser said.
         reason: String,
     },
+    /// A node cannot be replaced as requested.
+    #[error("invalid --replace {node:?}: expected {expected}")]
+    Replace {
+        /// Its name in the backup.
+        node: String,
+        /// A valid value.
+        expected: String,
+    },
     /// What this server remembers of its cluster cannot be read or written.
     #[error(transparent)]
     Joined(#[from] JoinedError),
@@ -206,6 +214,16 @@ pub fn verify_from(path: &Path, source: &mut dyn io::Read) -> Result<SnapshotInf
 /// Makes `data_dir`, which holds no cluster, that of a server that is alone, with the cluster of
 /// the snapshot at `path`. Keys that lie there already must be that cluster's.
 pub fn restore(path: &Path, data_dir: &Path, now: SystemTime) -> Result<Restored, SnapshotError> {
+    restore_with(path, data_dir, now, |_| Ok(()))
+}
+
+/// As [`restore`]; `edit` gets the directory of the new state before that is put in place.
+pub fn restore_with(
+    path: &Path,
+    data_dir: &Path,
+    now: SystemTime,
+    edit: impl FnOnce(&Path) -> Result<(), SnapshotError>,
+) -> Result<Restored, SnapshotError> {
     let (info, held) = read_snapshot(path)?;
     let held = Held::sort(held)?;
     let place = Place::take(data_dir)?;
@@ -217,6 +235,7 @@ pub fn restore(path: &Path, data_dir: &Path, now: SystemTime) -> Result<Restored
     let new = place.begin(now)?;
     let built = held.put(&new).and_then(|()| {
         let restored = restore_snapshot(path, &new, raise(info.created_unix, now))?;
+        edit(&new)?;
         Joined {
             joined_at: None,
             cluster_id: restored.info.cluster_id.clone(),

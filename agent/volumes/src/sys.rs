@@ -6,4 +6,5 @@
     reason = "kernel calls need it; nothing outside this module does"
 )]
 
+pub(crate) mod child;
 pub(crate) mod quota;

@@ -7,6 +7,7 @@
 //! ```text
 //! keys        hashes of public keys, newest last: one, or more while a certificate is renewed;
 //!             `server:ADDRESS:PORT` while a server joins, whose agent has no key yet
+//!             `vacant` after a restore onto new machines, until one joins with the name
 //! server      where the servers share an etcd: the one in whose process the node runs, by its id
 //! joined      when the first of them joined
 //! node-uid    the Node object, once it was registered
@@ -43,6 +44,7 @@ const KEYS: &str = "keys";
 const SERVER: &str = "server";
 const JOINED: &str = "joined";
 const NODE_UID: &str = "node-uid";
+const VACANT: &str = "vacant";
 /// A machine that joined has this long to register its Node before its name is free again.
 pub const REGISTRATION: Duration = Duration::from_mins(2);
 /// How often a change that lost a race is tried again.
@@ -79,6 +81,19 @@ pub enum ClaimError {
 /// Where a node's record is in an informer of ConfigMaps.
 pub fn record_key(node: &str) -> String {
     format!("{NAMESPACE}/{NAME_PREFIX}{node}")
+}
+
+/// A record that refuses all keys, and lets the next machine that joins with the name take over the Node.
+pub fn vacant(node: &str, uid: &str) -> ConfigMap {
+    let record = Record {
+        node_uid: Some(uid.to_owned()),
+        ..Record::of_key(VACANT.to_owned())
+    };
+    let mut object = ConfigMap::default();
+    object.metadata.name = Some(format!("{NAME_PREFIX}{node}"));
+    object.metadata.namespace = Some(NAMESPACE.to_owned());
+    record.write(node, &mut object);
+    object
 }
 
 /// The node whose record an object is, if it is one.
@@ -226,6 +241,7 @@ impl NodeKeys {
                     // It joins once more, and has as long again to register its Node.
                     record
                 }
+                Some(record) if record.keys == [VACANT] => wanted.clone(),
                 None if has_unrecorded => wanted.clone(),
                 _ if uid.is_some() => return Err(ClaimError::Taken(node.to_owned())),
                 Some(record) if record.is_joining(now) => {
@@ -288,6 +304,9 @@ impl NodeKeys {
     pub async fn add(&self, node: &str, current: &KeyHash, new: &KeyHash) -> Result<(), Status> {
         let (current, new) = (text(current), text(new));
         self.change(node, |record| {
+            if record.keys.contains(&new) {
+                return false;
+            }
             if record.keys.len() >= MOST_KEYS
                 && let Some(oldest) = record.keys.iter().position(|key| *key != current)
             {

@@ -52,6 +52,8 @@ pub const LOCAL_DISK: &str = "local.pintle.io/disk";
 pub const SHARED_DISK: &str = "shared";
 /// Annotation of a class whose built-in volumes may exceed the disk.
 pub const LOCAL_OVERCOMMIT: &str = "local.pintle.io/overcommit";
+/// Annotation of a built-in volume whose data is to be restored from its backup if it is missing.
+pub const RESTORE_REQUESTED: &str = "backup.pintle.io/restore";
 
 /// The disk that holds a node's built-in volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +130,20 @@ pub fn default_class<'a>(
 /// Whether a class binds its claims only once a pod uses them.
 pub fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
+}
+
+/// Whether a class may provision volumes for a node with these labels.
+pub fn allows_topology(class: &StorageClass, labels: Option<&BTreeMap<String, String>>) -> bool {
+    let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
+    let allowed = topologies.iter().any(|term| {
+        let expressions = term.match_label_expressions.as_deref().unwrap_or_default();
+        !expressions.is_empty()
+            && expressions.iter().all(|wanted| {
+                let value = labels.and_then(|labels| labels.get(&wanted.key));
+                value.is_some_and(|value| wanted.values.contains(value))
+            })
+    });
+    allowed || topologies.is_empty()
 }
 
 /// The name of the claim behind one volume of a pod, if there is one.

@@ -3,6 +3,7 @@
 //! Watches nothing; [`restore_snapshot`] fills a directory that the caller has made for it, and
 //! that becomes a member's data directory only when the caller puts it in its place.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read};
 use std::path::Path;
@@ -11,15 +12,16 @@ use bytes::{Bytes, BytesMut};
 use serde::Deserialize;
 
 use super::{
-    END, EndBody, FILE, FORMAT, HEADER, HeaderBody, MAGIC, MAX_FRAME, ROWS, SnapshotFile,
-    SnapshotInfo, count_keys, preamble,
+    END, EndBody, FILE, FORMAT, HEADER, HeaderBody, MAGIC, MAX_FRAME, NEWEST_VERSIONS, ROWS,
+    SnapshotFile, SnapshotInfo, VERSIONS, count_keys, preamble,
 };
 use crate::disk::RealDisk;
 use crate::error::StoreError;
 use crate::key_value::Revision;
+use crate::mvcc::tables::VersionRow;
 use crate::raft::snapshot::Sink;
 use crate::recovery::{self, BUILT};
-use crate::request::take_bytes;
+use crate::request::{take_byte, take_bytes};
 
 const WAY_OUT: &str = "nothing was changed; use another snapshot, or copy this one again";
 /// Far smaller than a chunk, so that most of one bypasses the buffer and is copied only once.
@@ -67,6 +69,41 @@ pub fn read_snapshot(path: &Path) -> Result<(SnapshotInfo, Vec<SnapshotFile>), S
         Ok(())
     })?;
     Ok((info, files))
+}
+
+/// As [`verify_snapshot_from`], and returns the keys that start with `prefix`, with their values.
+pub fn scan_snapshot(
+    path: &Path,
+    source: &mut dyn Read,
+    prefix: &[u8],
+) -> Result<BTreeMap<Vec<u8>, Bytes>, StoreError> {
+    let mut found = BTreeMap::new();
+    // The keys that exist come first, and later all versions from the oldest on.
+    let mut scan = |mut rows: Bytes| {
+        while !rows.is_empty() {
+            let table = take_byte(&mut rows).ok()?;
+            let (key, row) = (take_bytes(&mut rows).ok()?, take_bytes(&mut rows).ok()?);
+            if table == NEWEST_VERSIONS && key.starts_with(prefix) {
+                found.insert(key.to_vec(), Bytes::new());
+            } else if table == VERSIONS {
+                let version = VersionRow::decode(0, &row).ok()?;
+                if let Some(value) = found.get_mut(version.key) {
+                    *value = Bytes::copy_from_slice(version.value);
+                }
+            }
+        }
+        Some(())
+    };
+    read_from(path, source, &mut |part| match part {
+        Part::File(_) => Ok(()),
+        Part::Rows(rows) => scan(rows).ok_or_else(|| StoreError::Corrupt {
+            path: path.to_owned(),
+            offset: None,
+            detail: "a row is malformed".to_owned(),
+            way_out: WAY_OUT,
+        }),
+    })?;
+    Ok(found)
 }
 
 /// Makes the data of one new member, that is alone in its group, from a snapshot, in `data_dir`,

@@ -1,0 +1,102 @@
+//! The volumes in `pintle backup verify` and `restore`.
+
+use std::io::{Write, stdout};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use pintle_control_plane::backup::{Backup, BackupConfig, Repository};
+use pintle_control_plane::volume_backups::{Replacements, Saved, Volume, volumes_in};
+use pintle_volumes::restic::Restic;
+use tokio_util::sync::CancellationToken;
+
+use crate::table;
+
+/// The nodes whose machines are lost.
+#[derive(Debug, Args)]
+pub(crate) struct Lost {
+    /// Give a node, with its labels and volumes, to the machine that joins as NEW [default: OLD]; repeatable
+    #[arg(long, value_name = "OLD[=NEW]", value_delimiter = ',')]
+    replace: Vec<String>,
+    /// Replace every node; those without --replace keep their names
+    #[arg(long)]
+    replace_all: bool,
+}
+
+impl Lost {
+    pub(super) fn replacements(&self) -> Replacements {
+        let pairs = self
+            .replace
+            .iter()
+            .map(|it| it.split_once('=').unwrap_or((it, it)));
+        Replacements {
+            all: self.replace_all,
+            names: pairs
+                .map(|(old, new)| (old.to_owned(), new.to_owned()))
+                .collect(),
+        }
+    }
+}
+
+/// Reads all volume data of a backup, with the credentials that nodes get.
+pub(super) fn verify(repository: &Repository, backup: &Backup) -> Result<()> {
+    let read = |volume: &Volume, saved: &Saved| {
+        let (_, access) =
+            repository
+                .config()
+                .restic(&backup.cluster, &volume.name, Some(&saved.repository))?;
+        let scratch = tempfile::tempdir()?;
+        Restic::new(
+            access,
+            scratch.path().join("restic"),
+            CancellationToken::new(),
+        )?
+        .verify(&saved.snapshot)?;
+        anyhow::Ok(saved.time)
+    };
+    let mut failures = 0;
+    for volume in volumes_in(repository, backup)? {
+        match volume.saved.as_ref().map(|saved| read(&volume, saved)) {
+            None => eprintln!("{volume}: no backup"),
+            Some(Ok(time)) => eprintln!("{volume}: verified, as of {time:.0}"),
+            Some(Err(error)) => {
+                eprintln!("{volume}: {error:#}");
+                failures += 1;
+            }
+        }
+    }
+    ensure!(
+        failures == 0,
+        "failed to verify {failures} of the backup's volumes"
+    );
+    Ok(())
+}
+
+/// Says what becomes of the volumes of a restored backup.
+pub(super) fn show(config: &BackupConfig, backup: &Backup, volumes: &[Volume]) -> Result<()> {
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    let mut rows = vec![["VOLUME", "CLAIM", "NODE", "BACKUP"].map(str::to_owned)];
+    for volume in volumes {
+        let state = volume.saved.as_ref().map(|saved| {
+            match config.restic(&backup.cluster, &volume.name, Some(&saved.repository)) {
+                Ok(_) => format!("{:.0}", saved.time),
+                Err(error) => error.to_string(),
+            }
+        });
+        let [claim, state] =
+            [volume.claim.clone(), state].map(|it| it.unwrap_or_else(|| "<none>".to_owned()));
+        rows.push([
+            volume.name.clone(),
+            claim,
+            volume.node.escape_debug().to_string(),
+            state,
+        ]);
+    }
+    writeln!(
+        stdout(),
+        "\nA node that lacks a volume's data fetches its backup once it has joined under the name below \
+         (see --replace). Without data, the volume's pods do not start."
+    )?;
+    table::print(&rows)
+}

@@ -1,0 +1,148 @@
+//! Backs up, prunes and restores a volume with restic, at a server's request.
+//!
+//! The node stores nothing of it: the request has the credentials, and the server records the result.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use pintle_kube_types::storage::{self, RESTORE_REQUESTED};
+use pintle_proto::node::VolumeTarget;
+use pintle_proto::node::volume_target::Action;
+use pintle_util::error::chain;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use super::capture::CAPTURE;
+use super::{Local, Lock, Store, StoreError, request_failed};
+use crate::locks::Held;
+use crate::plugin::{PluginError, blocking};
+use crate::restic::Restic;
+
+impl Local {
+    /// Serves a request, and returns the ID of the snapshot that it created or restored, if any. Dropping the future
+    /// cancels all but a restore, which a change of leader must not restart.
+    pub async fn serve(&self, request: VolumeTarget) -> Result<String, PluginError> {
+        let volume = self
+            .control_plane
+            .get::<PersistentVolume>(None, &request.volume);
+        self.directory_name(&volume.await.map_err(request_failed("read"))?)?;
+        let (this, runtime, cancel) = (self.clone(), Handle::current(), CancellationToken::new());
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        blocking(move || match (request.action(), &request.snapshots[..]) {
+            (Action::Backup, []) => this.back_up(&request, &runtime, &cancel),
+            (Action::Prune, kept) => {
+                let (_turn, restic) = this.restic("backup", &request, cancel)?;
+                restic.prune(kept)?;
+                Ok(String::new())
+            }
+            (Action::Restore, [snapshot]) => this.restore(&request, snapshot),
+            _ => Err(PluginError::Failed(
+                "unsupported volume request: upgrade this node".to_owned(),
+            )),
+        })
+        .await
+    }
+
+    /// Explains to a pod why a volume has no data yet. The missing directory alone keeps it from starting.
+    pub(super) async fn await_restore(&self, name: &str) -> Result<(), PluginError> {
+        let volume = self.state.persistent_volume(name);
+        if volume
+            .is_some_and(|it| storage::annotation(&it.metadata, RESTORE_REQUESTED) == Some("true"))
+            && !self.on_disk(name, Store::has_data).await?
+        {
+            return Err(PluginError::Waiting(format!(
+                "volume {name} is being restored from its backup; see the Events of its claim"
+            )));
+        }
+        Ok(())
+    }
+
+    /// A node runs one restic for each `purpose` at a time.
+    fn restic(
+        &self,
+        purpose: &str,
+        request: &VolumeTarget,
+        cancel: CancellationToken,
+    ) -> Result<(Held, Restic), PluginError> {
+        let scratch = format!("agent/restic/{purpose}");
+        let path = self.store.root().with_file_name(&scratch);
+        let turn = self.locks.lock(vec![scratch]);
+        let repository = request.repository.clone().unwrap_or_default();
+        Ok((turn, Restic::new(repository, path, cancel)?))
+    }
+
+    fn back_up(
+        &self,
+        request: &VolumeTarget,
+        runtime: &Handle,
+        cancel: &CancellationToken,
+    ) -> Result<String, PluginError> {
+        let name = &request.volume;
+        let (_turn, restic) = self.restic("backup", request, cancel.clone())?;
+        // First, so that no pod is frozen for a backup that cannot be stored.
+        restic.prepare(request.create)?;
+        let capture = runtime.block_on(cancel.run_until_cancelled(self.capture(name)));
+        let capture = capture.ok_or_else(|| PluginError::Failed("cancelled".to_owned()))??;
+        let snapshot = restic.back_up(capture.path(), &self.node_name);
+        drop(capture);
+        // Waits until it is deleted: the next volume's copy may need the space.
+        drop(self.locks.lock(vec![Lock::Capture.of(name)]));
+        let snapshot = snapshot?;
+        restic.check()?;
+        Ok(snapshot)
+    }
+
+    fn restore(&self, request: &VolumeTarget, snapshot: &str) -> Result<String, PluginError> {
+        let name = &request.volume;
+        let failed = |error: StoreError| PluginError::Failed(chain(&error));
+        if self.store.has_data(name).map_err(failed)? {
+            return Ok(String::new());
+        }
+        let _held = self.locks.lock(vec![Lock::Data.of(name)]);
+        let (_turn, restic) = self.restic("restore", request, CancellationToken::new())?;
+        let write = |empty: &Path| {
+            let staging = empty.parent().unwrap_or(empty);
+            restic
+                .restore(snapshot, staging)
+                .map_err(io::Error::other)?;
+            adopt(&staging.join(CAPTURE), empty)
+        };
+        self.store.fill(name, write).map_err(failed)?;
+        Ok(snapshot.to_owned())
+    }
+}
+
+/// Replaces the empty directory, so that the volume's root has its owner, mode and xattrs too.
+fn adopt(restored: &Path, empty: &Path) -> io::Result<()> {
+    // Another node wrote the snapshot. A symlink here would give the pod a directory of the host.
+    if !fs::symlink_metadata(restored).is_ok_and(|it| it.is_dir()) {
+        return Err(io::Error::other(format!(
+            "invalid snapshot: expected the directory /{CAPTURE}"
+        )));
+    }
+    fs::rename(restored, empty)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_without_the_directory_leaves_no_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::new(dir.path());
+        for is_symlink in [false, true] {
+            let filled = store.fill("pv", |empty| {
+                let restored = empty.with_file_name(CAPTURE);
+                if is_symlink {
+                    std::os::unix::fs::symlink(dir.path(), &restored)?;
+                }
+                adopt(&restored, empty)
+            });
+            assert!(chain(&filled.unwrap_err()).contains("invalid snapshot"));
+            assert!(store.list().unwrap().is_empty());
+        }
+    }
+}

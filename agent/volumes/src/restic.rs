@@ -1,0 +1,327 @@
+//! Runs `restic` on the repository of one volume. Every call blocks.
+//!
+//! restic gets an environment of its own, so no setting or credential of the host applies. Without S3 keys it would
+//! query a cloud metadata service, so it is never started without them.
+
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pintle_host::remove;
+use pintle_proto::node::ResticRepository;
+use pintle_util::error::chain;
+use serde::Deserialize;
+use tokio_util::sync::CancellationToken;
+
+use crate::helper::Helper;
+use crate::plugin::PluginError;
+use crate::sys::child;
+
+const MIN_VERSION: (u32, u32) = (0, 17);
+/// For the first request. By itself, restic retries an unreachable endpoint for 15 minutes.
+const OPEN_TIMEOUT: Duration = Duration::from_mins(1);
+const POLL: Duration = Duration::from_millis(50);
+const MAX_OUTPUT: u64 = 16 << 20;
+/// Characters of restic's messages that go into an error, from their start and from their end.
+const EXCERPT: usize = 250;
+const INHERITED: [&str; 8] = [
+    "HTTPS_PROXY",
+    "HTTP_PROXY",
+    "NO_PROXY",
+    "https_proxy",
+    "http_proxy",
+    "no_proxy",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+];
+
+/// Why restic failed or was not started.
+#[derive(Debug, thiserror::Error)]
+pub enum ResticError {
+    /// It is not on the `PATH`.
+    #[error(transparent)]
+    Missing(PluginError),
+    /// It is too old, or another program.
+    #[error("unsupported restic version {0:?}: expected 0.17 or later")]
+    Version(String),
+    /// The request names another backend, or lacks the keys.
+    #[error(
+        "invalid restic repository: expected an absolute path, or S3 with an access key and a secret key"
+    )]
+    Repository,
+    /// The server has created the directory, so this machine has another file system there.
+    #[error(
+        "{0} does not exist on this machine: mount the backup directory on every node, or use S3"
+    )]
+    NotShared(String),
+    /// A command failed.
+    #[error("restic {command} failed ({outcome}): {output}")]
+    Command {
+        /// Its name.
+        command: String,
+        /// Its exit status, or why it was killed.
+        outcome: String,
+        /// An excerpt of its messages.
+        output: String,
+    },
+    /// A command printed something unexpected.
+    #[error("failed to decode the output of restic")]
+    Output(#[from] serde_json::Error),
+    /// A system call failed.
+    #[error("failed to run restic")]
+    Io(#[from] io::Error),
+}
+
+impl From<ResticError> for PluginError {
+    fn from(error: ResticError) -> Self {
+        Self::Failed(chain(&error))
+    }
+}
+
+#[derive(Deserialize)]
+struct Snapshot {
+    id: String,
+    time: Time,
+}
+
+/// restic and one repository.
+pub struct Restic {
+    program: PathBuf,
+    repository: ResticRepository,
+    scratch: PathBuf,
+    cancel: CancellationToken,
+}
+
+impl Restic {
+    /// `scratch` holds the cache and temporary files. It is emptied now and deleted with this.
+    pub fn new(
+        repository: ResticRepository,
+        scratch: PathBuf,
+        cancel: CancellationToken,
+    ) -> Result<Self, ResticError> {
+        let program =
+            Helper::find("restic", "restic 0.17 or later").map_err(ResticError::Missing)?;
+        Self::with_program(program.0, repository, scratch, cancel)
+    }
+
+    fn with_program(
+        program: PathBuf,
+        repository: ResticRepository,
+        scratch: PathBuf,
+        cancel: CancellationToken,
+    ) -> Result<Self, ResticError> {
+        let location = &repository.location;
+        if location.starts_with('/') {
+            if !Path::new(location).is_dir() {
+                return Err(ResticError::NotShared(repository.location));
+            }
+        } else if !location.starts_with("s3:")
+            || repository.access_key_id.is_empty()
+            || repository.secret_access_key.is_empty()
+        {
+            return Err(ResticError::Repository);
+        }
+        remove::tree(&scratch)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&scratch)?;
+        let this = Self {
+            program,
+            repository,
+            scratch,
+            cancel,
+        };
+        fs::write(this.scratch.join("ca.pem"), &this.repository.ca_pem)?;
+        let printed = this.run(&mut this.command(&["version"]), OPEN_TIMEOUT)?;
+        let version = printed.split_whitespace().nth(1).unwrap_or_default();
+        let mut numbers = version.split('.').map_while(|number| number.parse().ok());
+        if numbers.next().zip(numbers.next()) < Some(MIN_VERSION) {
+            return Err(ResticError::Version(excerpt(version)));
+        }
+        Ok(this)
+    }
+
+    /// Creates the repository, or removes the locks of processes that were killed.
+    pub(crate) fn prepare(&self, is_new: bool) -> Result<(), ResticError> {
+        let mut command = self.command(&[if is_new { "init" } else { "unlock" }]);
+        self.run(&mut command, OPEN_TIMEOUT).map(drop)
+    }
+
+    /// Stores a directory under its file name, and returns the snapshot's ID.
+    pub(crate) fn back_up(&self, directory: &Path, host: &str) -> Result<String, ResticError> {
+        #[derive(Deserialize)]
+        struct Summary {
+            snapshot_id: String,
+        }
+        // A copy has new inode numbers and ctimes, and size and mtime alone can miss a change: read every file.
+        let mut command =
+            self.command(&["backup", "--force", "--no-scan", "--json", "--host", host]);
+        command.current_dir(directory.parent().unwrap_or(directory));
+        command.args(directory.file_name());
+        let printed = self.run(&mut command, Duration::MAX)?;
+        let summary: Summary = serde_json::from_str(printed.lines().last().unwrap_or_default())?;
+        Ok(summary.snapshot_id)
+    }
+
+    /// Checks that all data of every snapshot exists, and reads a random sample of it.
+    pub(crate) fn check(&self) -> Result<(), ResticError> {
+        let mut command = self.command(&["check", "--read-data-subset=5%"]);
+        self.run(&mut command, Duration::MAX).map(drop)
+    }
+
+    /// Deletes the snapshots that are older than all of `kept`.
+    pub(crate) fn prune(&self, kept: &[String]) -> Result<(), ResticError> {
+        let listed = self.run(&mut self.command(&["snapshots", "--json"]), Duration::MAX)?;
+        let all: Vec<Snapshot> = serde_json::from_str(&listed)?;
+        let expired = expired(&all, kept);
+        if !expired.is_empty() {
+            self.run(
+                self.command(&["forget", "--prune", "--"]).args(expired),
+                Duration::MAX,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Extracts a snapshot into `target`.
+    pub(crate) fn restore(&self, snapshot: &str, target: &Path) -> Result<(), ResticError> {
+        self.find(snapshot)?;
+        // Without a lock, neither one of a lost machine nor read-only credentials are in the way.
+        let mut command = self.command(&["restore", "--no-lock", "--sparse", "--target"]);
+        self.run(command.arg(target).args(["--", snapshot]), Duration::MAX)
+            .map(drop)
+    }
+
+    /// Reads and authenticates all data of a snapshot.
+    pub fn verify(&self, snapshot: &str) -> Result<(), ResticError> {
+        self.find(snapshot)?;
+        let mut command = self.command(&["dump", "--no-lock", "--", snapshot, "/"]);
+        self.run(command.stdout(Stdio::null()), Duration::MAX)
+            .map(drop)
+    }
+
+    fn find(&self, snapshot: &str) -> Result<(), ResticError> {
+        let mut command = self.command(&["cat", "--no-lock", "--", "snapshot", snapshot]);
+        self.run(&mut command, OPEN_TIMEOUT).map(drop)
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let repository = &self.repository;
+        let mut command = Command::new(&self.program);
+        command
+            .args(args.first())
+            .arg("--quiet")
+            .args(args.iter().skip(1))
+            .env_clear()
+            .envs(std::env::vars_os().filter(|(name, _)| INHERITED.iter().any(|it| name == it)))
+            .envs(["HOME", "TMPDIR", "RESTIC_CACHE_DIR"].map(|name| (name, &self.scratch)))
+            .env("RESTIC_REPOSITORY", &repository.location)
+            .env("RESTIC_PASSWORD", &repository.password)
+            .env("AWS_ACCESS_KEY_ID", &repository.access_key_id)
+            .env("AWS_SECRET_ACCESS_KEY", &repository.secret_access_key)
+            .env("AWS_SESSION_TOKEN", &repository.session_token)
+            .env("AWS_DEFAULT_REGION", &repository.region)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        if !repository.ca_pem.is_empty() {
+            command.env("RESTIC_CACERT", self.scratch.join("ca.pem"));
+        }
+        // An orphan would write into the directory of the next restore.
+        child::tie_to_thread(&mut command);
+        command
+    }
+
+    /// Returns the standard output of a command that succeeded.
+    fn run(&self, command: &mut Command, timeout: Duration) -> Result<String, ResticError> {
+        let mut child = command.spawn()?;
+        // It must not inherit the agent's protection from the OOM killer.
+        let _exited = fs::write(format!("/proc/{}/oom_score_adj", child.id()), "1000");
+        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+        let (mut printed, mut messages) = (Vec::new(), Vec::new());
+        let status = thread::scope(|scope| {
+            let first = thread::Builder::new().spawn_scoped(scope, || drain(stdout, &mut printed));
+            let second =
+                thread::Builder::new().spawn_scoped(scope, || drain(stderr, &mut messages));
+            let status = first
+                .and(second)
+                .and_then(|_| self.wait(&mut child, timeout));
+            child.kill().and_then(|()| child.wait()).and(status)
+        })?;
+        let outcome = match status {
+            Some(status) if status.success() => {
+                return Ok(String::from_utf8_lossy(&printed).into_owned());
+            }
+            Some(status) => status.to_string(),
+            None if self.cancel.is_cancelled() => "cancelled".to_owned(),
+            None => format!("timed out after {timeout:?}"),
+        };
+        Err(ResticError::Command {
+            command: command
+                .get_args()
+                .next()
+                .unwrap_or_default()
+                .display()
+                .to_string(),
+            outcome,
+            output: excerpt(&String::from_utf8_lossy(&messages)),
+        })
+    }
+
+    fn wait(&self, child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+        let began = Instant::now();
+        loop {
+            let status = child.try_wait()?;
+            if status.is_some() || self.cancel.is_cancelled() || began.elapsed() > timeout {
+                return Ok(status);
+            }
+            thread::sleep(POLL);
+        }
+    }
+}
+
+impl Drop for Restic {
+    fn drop(&mut self) {
+        if let Err(error) = remove::tree(&self.scratch) {
+            tracing::warn!(%error, "failed to delete restic's cache");
+        }
+    }
+}
+
+/// A newer snapshot that is not kept may belong to a backup in progress, so it expires later.
+fn expired<'a>(all: &'a [Snapshot], kept: &[String]) -> Vec<&'a str> {
+    let oldest = all
+        .iter()
+        .filter(|it| kept.contains(&it.id))
+        .map(|it| it.time.0)
+        .min();
+    let older = all.iter().filter(|it| Some(it.time.0) < oldest);
+    older.map(|it| it.id.as_str()).collect()
+}
+
+fn drain(pipe: Option<impl Read>, into: &mut Vec<u8>) -> io::Result<()> {
+    if let Some(mut pipe) = pipe {
+        pipe.by_ref().take(MAX_OUTPUT).read_to_end(into)?;
+        io::copy(&mut pipe, &mut io::sink())?;
+    }
+    Ok(())
+}
+
+/// One short line. restic quotes file names, which tenants choose.
+fn excerpt(text: &str) -> String {
+    let mut text = text.trim().replace(char::is_control, " ");
+    let mut offsets = text.char_indices().map(|(offset, _)| offset);
+    if let (Some(start), Some(end)) = (offsets.nth(EXCERPT), offsets.nth_back(EXCERPT)) {
+        text.replace_range(start..end, " … ");
+    }
+    text
+}

@@ -1,0 +1,140 @@
+//! A script stands in for restic. `tests/cluster/drill.rs` runs the real one.
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn s3() -> ResticRepository {
+    ResticRepository {
+        location: "s3:http://127.0.0.1:1/bucket".to_owned(),
+        password: "secret-password".to_owned(),
+        access_key_id: "id".to_owned(),
+        secret_access_key: "secret-key".to_owned(),
+        ..ResticRepository::default()
+    }
+}
+
+fn fake(
+    dir: &Path,
+    version: &str,
+    body: &str,
+    repository: ResticRepository,
+) -> Result<Restic, ResticError> {
+    let script = format!("#!/bin/sh\n[ $1 = version ] && exec echo restic {version}\n{body}\n");
+    fs::write(dir.join("script"), script).unwrap();
+    // Written by another process: a concurrent fork of this one could keep the file busy.
+    let mut install = Command::new("install");
+    assert!(
+        install
+            .args(["script", "restic"])
+            .current_dir(dir)
+            .status()
+            .unwrap()
+            .success()
+    );
+    Restic::with_program(
+        dir.join("restic"),
+        repository,
+        dir.join("scratch"),
+        CancellationToken::new(),
+    )
+}
+
+#[test]
+fn restic_needs_explicit_keys_a_shared_directory_and_a_recent_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |location: String| ResticRepository { location, ..s3() };
+    for (version, repository, expected) in [
+        (
+            "0.18.0",
+            ResticRepository {
+                access_key_id: String::new(),
+                ..s3()
+            },
+            "an access key",
+        ),
+        (
+            "0.18.0",
+            ResticRepository {
+                secret_access_key: String::new(),
+                ..s3()
+            },
+            "a secret key",
+        ),
+        (
+            "0.18.0",
+            at("rclone:remote".to_owned()),
+            "invalid restic repository",
+        ),
+        (
+            "0.18.0",
+            at(format!("{}/absent", dir.path().display())),
+            "mount the backup directory",
+        ),
+        ("0.9.6", s3(), "expected 0.17"),
+        ("", s3(), "expected 0.17"),
+    ] {
+        let error = fake(dir.path(), version, "", repository).err().unwrap();
+        assert!(error.to_string().contains(expected), "{error}");
+        assert!(!dir.path().join("scratch").exists());
+    }
+}
+
+#[test]
+fn secrets_are_passed_in_an_environment_of_their_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let restic = fake(dir.path(), "1.0.0-dev", "echo \"$@\"; env", s3()).unwrap();
+    let printed = restic
+        .run(&mut restic.command(&["init"]), Duration::MAX)
+        .unwrap();
+    assert!(printed.starts_with("init --quiet\n"));
+    assert!(printed.contains("AWS_SECRET_ACCESS_KEY=secret-key\n"));
+    assert!(!printed.contains("CARGO_"));
+}
+
+#[test]
+fn an_incomplete_snapshot_is_a_failure_with_a_short_message() {
+    let dir = tempfile::tempdir().unwrap();
+    let body = r#"echo '{"snapshot_id":"a"}'; printf 'é\033[2J' >&2; seq 99999 >&2; exit 3"#;
+    let restic = fake(dir.path(), "0.17.0", body, s3()).unwrap();
+    let error = restic.back_up(dir.path(), "node").unwrap_err().to_string();
+    assert!(
+        error.starts_with("restic backup failed (exit status: 3): é [2J1 2"),
+        "{error}"
+    );
+    assert!(error.ends_with("99999") && error.len() < 600, "{error}");
+}
+
+#[test]
+fn a_hung_command_is_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let restic = fake(dir.path(), "0.18.0", "exec sleep 1000", s3()).unwrap();
+    let error = restic
+        .run(&mut restic.command(&["init"]), POLL)
+        .unwrap_err();
+    assert!(error.to_string().contains("timed out"), "{error}");
+    restic.cancel.cancel();
+    assert!(
+        restic
+            .check()
+            .unwrap_err()
+            .to_string()
+            .contains("cancelled")
+    );
+}
+
+proptest! {
+    #[test]
+    fn a_kept_snapshot_never_expires_whatever_the_clock_did(history in prop::collection::vec((0..9, any::<bool>()), 0..9)) {
+        let snapshot = |(id, (year, _)): (usize, &(i32, bool))| Snapshot {
+            id: id.to_string(),
+            time: Time(format!("202{year}-01-01T00:00:00.5+02:00").parse().unwrap()),
+        };
+        let all: Vec<_> = history.iter().enumerate().map(snapshot).collect();
+        let kept = (0..all.len()).filter(|id| history[*id].1);
+        let kept: Vec<_> = kept.map(|id| id.to_string()).collect();
+        let expired = expired(&all, &kept);
+        prop_assert!(kept.iter().all(|id| !expired.contains(&id.as_str())));
+        prop_assert!(!kept.is_empty() || expired.is_empty());
+    }
+}

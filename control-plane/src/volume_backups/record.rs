@@ -1,0 +1,121 @@
+//! What a PersistentVolume says about its backup.
+
+use std::fmt;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
+use pintle_api::storage::key;
+use pintle_api::storage::value::Encoded;
+use pintle_backup::{Backup, BackupError, Repository};
+use pintle_client::from_object;
+use pintle_kube_types::snapshot::{is_snapshot, is_unpopulated};
+use pintle_kube_types::storage::{self, LOCAL_CREATED, RESTORE_REQUESTED};
+use serde::{Deserialize, Serialize};
+
+/// Annotation of a volume: a [`Saved`] as JSON.
+pub(super) const LAST_BACKUP: &str = "backup.pintle.io/last";
+
+/// A volume's last good backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Saved {
+    /// The name of the restic repository.
+    pub repository: String,
+    /// The ID of the restic snapshot.
+    pub snapshot: String,
+    /// When it began, by the server's clock.
+    pub time: Timestamp,
+}
+
+/// A built-in volume that has data. It displays as its claim and node.
+#[derive(Clone, Debug)]
+pub struct Volume {
+    /// The name of the PersistentVolume.
+    pub name: String,
+    /// The node that holds it.
+    pub node: String,
+    /// `namespace/name`.
+    pub claim: Option<String>,
+    /// Its backup.
+    pub saved: Option<Saved>,
+    pub(super) uid: Option<String>,
+    /// The object that gets its Events.
+    pub(super) regarding: ObjectReference,
+    pub(super) capacity: i64,
+    pub(super) created: Timestamp,
+    pub(super) is_snapshot: bool,
+    pub(super) is_restoring: bool,
+}
+
+impl Volume {
+    /// `None` for a volume of another class, one that no pod has used, and one that is being reclaimed.
+    pub(super) fn of(volume: &PersistentVolume) -> Option<Self> {
+        let meta = &volume.metadata;
+        let annotation = |key| storage::annotation(meta, key);
+        let is_bound = volume.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound");
+        let is_empty = annotation(LOCAL_CREATED).is_none() || is_unpopulated(volume);
+        if (is_empty && annotation(LAST_BACKUP).is_none())
+            || (meta.deletion_timestamp.is_some() && !is_bound)
+        {
+            return None;
+        }
+        let claim = volume
+            .spec
+            .as_ref()?
+            .claim_ref
+            .clone()
+            .filter(|_| is_bound && !is_snapshot(volume));
+        Some(Self {
+            name: meta.name.clone()?,
+            node: storage::local_node(volume)?.to_owned(),
+            claim: claim
+                .as_ref()
+                .and_then(|it| Some(format!("{}/{}", it.namespace.as_ref()?, it.name.as_ref()?))),
+            saved: annotation(LAST_BACKUP).and_then(|text| serde_json::from_str(text).ok()),
+            uid: meta.uid.clone(),
+            regarding: claim.unwrap_or_else(|| ObjectReference {
+                api_version: Some("v1".to_owned()),
+                kind: Some("PersistentVolume".to_owned()),
+                name: meta.name.clone(),
+                uid: meta.uid.clone(),
+                ..ObjectReference::default()
+            }),
+            capacity: storage::capacity(volume),
+            created: meta
+                .creation_timestamp
+                .as_ref()
+                .map(|it| it.0)
+                .unwrap_or_default(),
+            is_snapshot: is_snapshot(volume),
+            is_restoring: annotation(RESTORE_REQUESTED) == Some("true"),
+        })
+    }
+
+    /// The time from which its writes are in no backup.
+    pub(super) fn unprotected_since(&self) -> Timestamp {
+        self.saved.as_ref().map_or(self.created, |it| it.time)
+    }
+}
+
+impl fmt::Display for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let node = self.node.escape_debug();
+        match &self.claim {
+            Some(claim) => write!(f, "claim {claim} on node {node}"),
+            None => write!(f, "volume {} on node {node}", self.name),
+        }
+    }
+}
+
+/// Downloads a backup and returns its volumes. Blocks.
+pub fn volumes_in(repository: &Repository, backup: &Backup) -> Result<Vec<Volume>, BackupError> {
+    let mut volumes = Vec::new();
+    for value in repository.scan(backup, &key::resource("", "persistentvolumes"))? {
+        let object = Encoded::from_stored(value).and_then(|it| it.object()).ok();
+        let volume = object.and_then(|it| from_object(&it).ok());
+        volumes.extend(Volume::of(&volume.ok_or_else(|| BackupError::Corrupt {
+            location: repository.location(backup),
+            reason: "failed to decode a PersistentVolume".to_owned(),
+        })?));
+    }
+    Ok(volumes)
+}
