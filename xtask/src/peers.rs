@@ -62,6 +62,17 @@ pub(crate) fn coredns(workspace: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
+/// Installs the programs of the restore drill.
+pub(crate) fn backup_tools(workspace: &Path) -> Result<()> {
+    for (package, program) in [("restic", "bin/restic"), ("seaweedfs", "bin/weed")] {
+        let dir = target_dir(workspace).join("tools").join(package);
+        if !dir.join(program).exists() {
+            setup::conda(&dir, package)?;
+        }
+    }
+    setup::require(&[("openssl", "openssl")])
+}
+
 /// The path of a program of a Debian package, which is unpacked on first use. Installing a server's package would
 /// start it on the machine.
 pub(crate) fn unpacked(workspace: &Path, package: &str, program: &str) -> Result<PathBuf> {
