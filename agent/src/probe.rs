@@ -89,7 +89,16 @@ pub async fn run(
     let mut first = initial < period;
     loop {
         ticks.tick().await;
+        // A pod that is frozen for a copy of its volume cannot respond.
+        let began = std::time::Instant::now();
+        let was_frozen = || target.freezer.was_frozen(&target.pod_uid, began);
+        if was_frozen() {
+            continue;
+        }
         let attempt = check::attempt(&probe, &target, timeout).await;
+        if was_frozen() {
+            continue;
+        }
         // The first attempt comes sooner than the kubelet's, often before the program listens.
         // It must neither use up the failure threshold nor delay readiness by a whole period.
         if std::mem::take(&mut first) && attempt.healthy() == Some(false) {

@@ -51,12 +51,12 @@ fn wait_for_starts(node: &Node, name: &str, starts: usize) {
     });
 }
 
-fn wait_for_event(node: &Node, words: &str) {
+pub(crate) fn wait_for_event(node: &Node, words: &str) {
     node.wait(words, |node| node.kubectl("get events").contains(words));
 }
 
 /// The name of a claim's volume, and its directory.
-fn volume(node: &Node, claim: &str) -> (String, PathBuf) {
+pub(crate) fn volume(node: &Node, claim: &str) -> (String, PathBuf) {
     let name = node.field(&format!("pvc/{claim}"), "{.spec.volumeName}");
     assert!(name.starts_with("pvc-"), "{name}");
     let path = node.path(&format!("data/volumes/{name}"));

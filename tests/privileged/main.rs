@@ -55,6 +55,7 @@ mod settings;
 mod shutdown;
 mod starts;
 mod ui;
+mod volume_snapshots;
 mod volumes;
 mod why;
 

@@ -2,20 +2,23 @@
 
 use std::sync::Arc;
 
+use pintle_kube_types::storage::{LOCAL_DRIVER, unique_name};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
 use pintle_view::{Clock, ControlPlane};
 use pintle_volumes::csi::Csi;
 use pintle_volumes::disk::Disk;
 use pintle_volumes::host_path::HostPath;
-use pintle_volumes::local::{Local, Store};
+use pintle_volumes::local::{CopyHost, KeepFree, Local, Store};
 use pintle_volumes::manager::{ManagerConfig, VolumeManager};
 use pintle_volumes::nfs::Nfs;
 use pintle_volumes::plugin::VolumePlugin;
-use pintle_volumes::{VolumeError, Volumes};
+use pintle_volumes::{VolumeError, Volumes, freeze};
 
 use super::{View, volume_config};
+use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
+use crate::eviction::threshold::Signal;
 use crate::supervisor::{Kind, Supervisor};
 
 /// The plugins; the first that supports a volume provides it.
@@ -40,12 +43,24 @@ pub(super) fn manager_config(config: &AgentConfig) -> ManagerConfig {
     }
 }
 
+/// A copy stops 1 % of the disk short of the eviction thresholds.
+fn keep_free(config: &AgentConfig) -> KeepFree {
+    let thresholds = config.resources.eviction.thresholds.clone();
+    Arc::new(move |[bytes, inodes]| {
+        [(Signal::NodeFs, bytes), (Signal::NodeFsInodes, inodes)].map(|(signal, capacity)| {
+            let own = thresholds.iter().filter(|it| it.signal == signal);
+            let highest = own.map(|it| it.amount.of(capacity)).max();
+            highest.unwrap_or(0).saturating_add(capacity / 100)
+        })
+    })
+}
+
 /// The node's volumes, and the plugins that have tasks of their own.
 pub(super) struct Storage {
     pub(super) volumes: Volumes,
     pub(super) manager: VolumeManager,
     pub(super) csi: Arc<Csi>,
-    local: Local,
+    pub(super) local: Local,
 }
 
 impl Storage {
@@ -53,6 +68,7 @@ impl Storage {
         config: &AgentConfig,
         view: View,
         api: Arc<dyn ControlPlane>,
+        cgroups: CgroupTree,
     ) -> Result<Self, VolumeError> {
         let View {
             state,
@@ -73,6 +89,19 @@ impl Storage {
             health,
         )?;
         let volumes = Volumes::build(volume_config(config), state, api, clock)?;
+        for cgroup in cgroups.pods().iter().filter_map(|it| cgroups.find_pod(it)) {
+            freeze::thaw(&cgroup);
+        }
+        let uses = manager.clone();
+        let local = local.with_host(CopyHost {
+            freezer: volumes.freezer.clone(),
+            keep_free: keep_free(config),
+            users: Arc::new(move |volume| {
+                let pods = uses.users(&unique_name(LOCAL_DRIVER, volume));
+                let with_cgroup = |uid: &String| (uid.clone(), cgroups.find_pod(uid));
+                pods.iter().map(with_cgroup).collect()
+            }),
+        });
         Ok(Self {
             volumes: volumes.with_manager(manager.clone()),
             manager,
@@ -86,6 +115,8 @@ impl Storage {
         supervisor.spawn("csi", Kind::Essential, node_info);
         let (manager, local) = (self.manager.clone(), self.local.clone());
         supervisor.spawn_cancellable("volumes", Kind::Essential, manager.clone().run());
+        let populate = Box::pin(local.clone().populate());
+        supervisor.spawn_cancellable("populate", Kind::Essential, populate);
         let uses = manager.changes();
         supervisor.spawn_cancellable("reclaim", Kind::Essential, async move {
             Box::pin(local.reclaim(|name| manager.is_in_use(name), uses)).await;

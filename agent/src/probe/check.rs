@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{Container, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_util::error::chain;
 use pintle_view::clock::go_seconds;
+use pintle_volumes::freeze::Freezer;
 
 use super::http::{self, HttpRequest, Response};
 use super::{dial, grpc};
@@ -36,6 +37,8 @@ pub struct Target {
     pub pod_ip: Option<IpAddr>,
     /// Replaces `pod_ip` in the host's network, where the address may change.
     pub node: Option<NodeAddress>,
+    /// Knows when the pod was frozen.
+    pub freezer: Freezer,
 }
 
 impl std::fmt::Debug for Target {

@@ -94,6 +94,7 @@ fn target(commands: Arc<Commands>) -> Target {
         container: serde_json::from_value(json!({"name": "c", "env": env})).unwrap(),
         pod_ip: Some([127, 0, 0, 1].into()),
         node: None,
+        freezer: pintle_volumes::freeze::Freezer::default(),
     }
 }
 

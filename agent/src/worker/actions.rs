@@ -186,6 +186,7 @@ impl Worker {
             pod_ip: self.machine.facts().ips.first().copied(),
             node: is_host_network(self.machine.pod())
                 .then(|| self.handles.settings.address.clone()),
+            freezer: self.handles.backends.volumes.freezer.clone(),
         }))
     }
 

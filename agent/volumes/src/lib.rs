@@ -8,6 +8,7 @@
 // Layer: directories of the host, kernel calls and the plugin interface
 pub mod downward;
 pub mod kubelet_dir;
+mod locks;
 pub mod logs;
 mod ownership;
 pub mod plugin;
@@ -18,11 +19,13 @@ mod token;
 mod bind;
 mod directory;
 mod error;
+pub mod freeze;
 mod helper;
 mod hugetlbfs;
 pub mod labelling;
 pub mod mounted;
 pub mod propagation;
+pub mod restic;
 pub mod subpath;
 
 // Layer: the kubelet's plugin protocol, which device plugins use too

@@ -4,6 +4,10 @@
 //! it. From then on a missing directory is an error. [`Local::reclaim`] deletes the data. Who reacts
 //! next: the pod, and the provisioner, which reads the annotation.
 
+mod backup;
+mod capture;
+mod copy;
+mod populate;
 mod project;
 mod reclaim;
 mod store;
@@ -19,10 +23,14 @@ use pintle_util::error::chain;
 use pintle_view::{ClusterState, ControlPlane, EventSink, RequestError};
 use serde_json::json;
 
+use crate::locks::Locks;
 use crate::plugin::{
     Plan, PluginError, Publication, Published, Source, Stats, Target, Volume, VolumePlugin,
     blocking,
 };
+use capture::Lock;
+pub use capture::{Capture, CopyHost, Users};
+pub use copy::{KeepFree, Method};
 use store::Limit;
 pub use store::{Entry, Store, StoreError};
 
@@ -34,6 +42,8 @@ pub struct Local {
     state: ClusterState,
     control_plane: Arc<dyn ControlPlane>,
     events: EventSink,
+    host: CopyHost,
+    locks: Locks,
 }
 
 impl Local {
@@ -51,7 +61,15 @@ impl Local {
             state,
             control_plane,
             events,
+            host: CopyHost::default(),
+            locks: Locks::default(),
         }
+    }
+
+    /// The same plugin, which can also copy the volumes of running pods.
+    #[must_use]
+    pub fn with_host(self, host: CopyHost) -> Self {
+        Self { host, ..self }
     }
 
     /// The name of the volume's directory, if this node can provide the volume.
@@ -122,6 +140,7 @@ impl Local {
             return Err(PluginError::Failed(message));
         };
         let name = self.directory_name(recorded)?;
+        self.await_restore(name).await?;
         let cached = self.state.persistent_volume(name);
         let known = || std::iter::once(&**recorded).chain(cached.as_deref());
         let bytes = known().map(storage::capacity).max().unwrap_or_default();
@@ -132,7 +151,9 @@ impl Local {
         };
         let claim = user.claim.as_deref().unwrap_or_default();
         let key = format!("{}/{claim}", user.namespace);
+        let locks = self.locks.clone();
         let prepare = move |store: &Store, name: &str| {
+            let _held = locks.lock(vec![Lock::Publish.of(name)]);
             store.prepare(name, &key, bytes.unsigned_abs(), is_new)
         };
         let limit = self.on_disk(name, prepare).await?;

@@ -25,6 +25,7 @@ use pintle_view::{Clock, ClusterState, ControlPlane, resources};
 
 use crate::directory::{make_directory, make_empty};
 use crate::downward::{Downward, expand};
+use crate::freeze::Freezer;
 use crate::host_path::host_path;
 use crate::kubelet_dir::KubeletDir;
 use crate::logs::LogDir;
@@ -67,6 +68,8 @@ pub struct Volumes {
     control_plane: Arc<dyn ControlPlane>,
     clock: Clock,
     manager: Option<VolumeManager>,
+    /// Knows which pods are frozen for a copy of their volume.
+    pub freezer: Freezer,
 }
 
 impl std::fmt::Debug for Volumes {
@@ -100,6 +103,7 @@ impl Volumes {
             control_plane,
             clock,
             manager: None,
+            freezer: Freezer::default(),
         })
     }
 

@@ -29,6 +29,7 @@ use crate::storage::persist::Storage;
 mod conversion;
 mod definition;
 mod descriptor;
+mod fallback;
 mod jsonpath;
 mod strategy;
 mod table;
@@ -250,6 +251,7 @@ impl Definitions {
     fn relist(&self, state: &mut State, changes: &mut Changes) {
         state.pending.clear();
         let mut gone: HashSet<String> = state.served.keys().cloned().collect();
+        gone.extend(fallback::DEFINITIONS.map(|(name, _)| name.to_owned()));
         for entry in state.cursor.snapshot().entries {
             let name = entry.object_key();
             gone.remove(name);
@@ -270,7 +272,10 @@ impl Definitions {
         entry: Option<&Arc<Entry>>,
         changes: &mut Changes,
     ) {
-        let new = entry.and_then(|entry| Some((entry, Parsed::established(entry)?)));
+        let parse = |entry: Arc<Entry>| Parsed::established(&entry).map(|crd| (entry, crd));
+        let revision = entry.map_or(0, |entry| entry.revision());
+        let new = (entry.cloned().and_then(parse))
+            .or_else(|| fallback::entry(name, revision).and_then(parse));
         let new = new.filter(|(_, crd)| {
             !self
                 .registry
@@ -280,7 +285,7 @@ impl Definitions {
         if let (Some(known), Some((entry, crd))) = (state.served.get_mut(name), &new)
             && known.definition.adopt(crd, entry)
         {
-            known.entry = (*entry).clone();
+            known.entry = entry.clone();
             return;
         }
         if let Some(old) = state.served.remove(name) {
@@ -297,7 +302,7 @@ impl Definitions {
             );
         }
         let Some((entry, crd)) = new else { return };
-        let definition = Arc::new(Definition::new(crd, entry, &self.outbound));
+        let definition = Arc::new(Definition::new(crd, &entry, &self.outbound));
         // The empty version is not in the registry, but its subscribers must be notified of it too.
         changes.push((definition.gvr(""), None));
         for version in definition
@@ -311,7 +316,7 @@ impl Definitions {
         let served = Served {
             as_stored: Arc::new(descriptor::as_stored(&definition)),
             definition,
-            entry: entry.clone(),
+            entry,
         };
         state.served.insert(name.to_owned(), served);
     }

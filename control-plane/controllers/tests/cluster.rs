@@ -86,6 +86,8 @@ mod storage;
 mod upgrade;
 #[path = "cluster/volume_binding.rs"]
 mod volume_binding;
+#[path = "cluster/volume_snapshots.rs"]
+mod volume_snapshots;
 #[path = "cluster/wakeups.rs"]
 mod wakeups;
 

@@ -38,6 +38,7 @@ mod refusal;
 mod report;
 mod scheduling;
 mod service;
+mod snapshot;
 mod storage;
 mod survey;
 mod symptom;
@@ -100,6 +101,7 @@ fn explain<'a>(inquiry: &'a mut Inquiry<'_>, object: &'a Document) -> BoxFuture<
             ("", "Node") => node::explain(inquiry, object).await,
             ("", "PersistentVolumeClaim") => storage::claim(inquiry, object).await,
             ("", "PersistentVolume") => storage::volume(inquiry, object).await,
+            ("snapshot.storage.k8s.io", "VolumeSnapshot") => snapshot::explain(inquiry, object),
             ("apps", "Deployment") => workload::deployment(inquiry, object).await,
             ("apps", "ReplicaSet") | ("", "ReplicationController") => {
                 workload::replica_set(inquiry, object).await

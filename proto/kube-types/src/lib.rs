@@ -54,6 +54,7 @@ pub mod quota;
 pub mod resize;
 pub mod resource_list;
 pub mod scheduling;
+pub mod snapshot;
 pub mod storage;
 
 // Layer: the steps of a write

@@ -8,11 +8,14 @@ pub const RESIZE: &str = "InPlacePodVerticalScaling";
 pub const RESIZE_INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainers";
 /// Resizes pod-level resources.
 pub const RESIZE_POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
+/// Copies built-in volumes, for snapshots and clones.
+pub const VOLUME_COPIES: &str = "LocalVolumeCopies";
 
 /// What this version's agent declares, sorted.
-pub const DECLARED: [&str; 4] = [
+pub const DECLARED: [&str; 5] = [
     EPHEMERAL_CONTAINERS,
     RESIZE_POD_LEVEL,
     RESIZE,
     RESIZE_INIT_CONTAINERS,
+    VOLUME_COPIES,
 ];

@@ -50,6 +50,15 @@ impl Inventory {
             {
                 new.truncate(old.len());
             }
+            // `view`, and so `edit` and `admin`, gain read access to VolumeSnapshots.
+            if let Some(rules) = after.get_mut("rules").and_then(Value::as_array_mut) {
+                rules.retain(|rule| {
+                    rule["resources"] != json!(["volumesnapshots"])
+                        || before["rules"]
+                            .as_array()
+                            .is_some_and(|old| old.contains(rule))
+                });
+            }
             assert_contains(key, before, &after);
         }
         for (key, object) in &now {

@@ -21,6 +21,9 @@ use crate::{images, released, setup, test};
 const PACKAGES: &str = "apparmor,busybox,ca-certificates,dbus,docker.io,e2fsprogs,iproute2,kmod,\
     openjdk-17-jre-headless,systemd-sysv,udev,xfsprogs";
 
+/// The NFS server and client, with the libraries that the base system lacks.
+const NFS_PACKAGES: &str = "libwrap0,netbase,nfs-common,nfs-kernel-server,rpcbind";
+
 /// Debian's cloud kernel has NVMe and ext4 built in, so it needs no initramfs. Docker runs only
 /// in a pod. With `norandmaps`, QEMU reuses its translation of a program at the next start.
 const KERNEL_PARAMETERS: &str = "root=/dev/nvme0n1 rootwait rw systemd.show_status=false \
@@ -45,6 +48,8 @@ pub(crate) enum Part {
     Package,
     /// The traffic matrix over netkit, bonds, VLANs and WireGuard, on the backports kernel
     Networks,
+    /// Snapshots by reflink, and `nfs` volumes on the kernel's server
+    Storage,
 }
 
 /// Packages `pintle` and runs these parts, or all if none is named. Fails unless every check passed.
@@ -142,6 +147,12 @@ fn add_inputs(workspace: &Path, pintle: &Path, parts: &[Part], root: &Path) -> R
         let debs = crate::target_dir(workspace).join("debs");
         let wireguard = setup::download(&debs, "wireguard-tools")?;
         setup::unpack(&wireguard, &inputs.join("wireguard"))?;
+    }
+    if parts.contains(&Part::Storage) {
+        let debs = crate::target_dir(workspace).join("debs");
+        for package in NFS_PACKAGES.split(',') {
+            setup::unpack(&setup::download(&debs, package)?, &inputs.join("nfs"))?;
+        }
     }
     let mut archives = images::run(workspace)?;
     if parts.contains(&Part::Package) {

@@ -34,6 +34,13 @@ pub(super) fn allocate(directory: &File, name: &str) -> io::Result<(u32, MutexGu
     }
 }
 
+/// The project that a volume's directory got before it had a record.
+pub(super) fn own(directory: &File, root: &Path) -> io::Result<Option<u32>> {
+    let id = quota::project(directory.as_fd())?;
+    let inherited = quota::project(File::open(root)?.as_fd())?;
+    Ok((id >= FIRST_ID && id != inherited).then_some(id))
+}
+
 /// Moves a directory into a project, with the files it had before quotas were enabled. The directory
 /// itself is last, so an interrupted walk is repeated.
 pub(super) fn assign(directory: &File, path: &Path, id: u32) -> io::Result<()> {

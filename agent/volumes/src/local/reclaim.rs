@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Entry, Local, Store, StoreError};
+use super::{Entry, Local, Lock, Store, StoreError};
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -131,6 +131,15 @@ impl Local {
                 return Outcome::Retry;
             }
             _ => return Outcome::Done,
+        };
+        if let Some(copy) = self.dependent(name) {
+            let message = format!("The data is kept until it has been copied to volume {copy}");
+            self.events.warning(&volume, "VolumeFailedDelete", message);
+            return Outcome::Retry;
+        }
+        let locks = vec![Lock::Data.of(name), Lock::Capture.of(name)];
+        let Some(_held) = self.locks.try_lock(locks) else {
+            return Outcome::Retry;
         };
         // A volume with an invalid handle has never had a directory.
         if self.directory_name(&volume).is_ok()

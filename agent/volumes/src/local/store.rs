@@ -4,6 +4,9 @@
 //! DATA_DIR/volumes/NAME/volume.json   the record, written after `data` is durable
 //!                       data/         what pods see
 //!                       deleted/      `data` while it is being deleted, so no pod sees half of it
+//!                       incoming/     holds `data` until it is complete, if it starts as a copy
+//!                       copy.json     how and when that copy was made
+//!                       capture/      a temporary copy of `data`, for a backup
 //! DATA_DIR/agent/volumes-disk         exists if `volumes` has been a disk of its own
 //! ```
 
@@ -26,6 +29,7 @@ use crate::sys::quota;
 const RECORD: &str = "volume.json";
 const DATA: &str = "data";
 const DELETED: &str = "deleted";
+const INCOMING: &str = "incoming";
 
 /// Why an operation on a volume's directory failed.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +63,7 @@ pub enum StoreError {
     },
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     move |source| StoreError::File {
         action,
         path: path.to_owned(),
@@ -102,6 +106,9 @@ impl std::fmt::Display for Entry {
         let path = self.path.to_string_lossy();
         let path = path.escape_debug();
         let Some(record) = &self.record else {
+            if self.name.starts_with("snapshot-") {
+                return write!(out, "a volume snapshot at {path}");
+            }
             return write!(out, "unknown claim at {path}");
         };
         let bytes = i64::try_from(record.bytes).unwrap_or(i64::MAX);
@@ -151,7 +158,7 @@ impl Store {
     /// One volume, unless nothing of it is on disk.
     pub(super) fn entry(&self, name: &str) -> Option<Entry> {
         let path = self.root.join(name);
-        let parts = [RECORD, DATA, DELETED];
+        let parts = [RECORD, DATA, DELETED, INCOMING];
         parts
             .iter()
             .any(|part| path.join(part).exists())
@@ -223,7 +230,7 @@ impl Store {
         self.check_disk()?;
         let (data, old) = (self.data(name), self.record(name)?);
         if is_new && old.is_none() {
-            self.create(name).map_err(failed("create", &data))?;
+            Self::create(&data).map_err(failed("create", &data))?;
         }
         let directory = match File::open(&data) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -239,6 +246,9 @@ impl Store {
             bytes,
             project: old.as_ref().and_then(|old| old.project),
         };
+        if is_enforced && record.project.is_none() {
+            record.project = project::own(&directory, &self.root).map_err(quota_failed())?;
+        }
         // Held until the limit marks the ID as taken.
         let mut reservation = None;
         if is_enforced && record.project.is_none() {
@@ -260,15 +270,47 @@ impl Store {
         }
     }
 
-    fn create(&self, name: &str) -> io::Result<()> {
-        let data = self.data(name);
+    fn create(data: &Path) -> io::Result<()> {
         // The parents keep other users of the host out; any user of a pod may write.
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&data)?;
-        fs::set_permissions(&data, Permissions::from_mode(0o777))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(data)?;
+        fs::set_permissions(data, Permissions::from_mode(0o777))?;
         (data.ancestors().take(4)).try_for_each(|directory| File::open(directory)?.sync_all())
+    }
+
+    /// Whether the directory that pods see exists.
+    pub(super) fn has_data(&self, name: &str) -> Result<bool, StoreError> {
+        self.check_disk()?;
+        let data = self.data(name);
+        data.try_exists().map_err(failed("inspect", &data))
+    }
+
+    /// Creates a volume's data from what `write` puts into an empty directory, durably and all at once. Does nothing
+    /// if the data exists.
+    pub fn fill(
+        &self,
+        name: &str,
+        write: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<(), StoreError> {
+        if self.has_data(name)? {
+            return Ok(());
+        }
+        let (path, data) = (self.root.join(name), self.data(name));
+        let incoming = path.join(INCOMING);
+        let steps = || {
+            remove::tree(&incoming)?;
+            Self::create(&incoming.join(DATA))?;
+            let directory = File::open(&incoming)?;
+            // Symlinks and special files get a project only at their creation, and cannot be renamed without it.
+            if quota::is_enforced(directory.as_fd())? {
+                let (id, _reservation) = project::allocate(&directory, name)?;
+                project::assign(&directory, &incoming, id)?;
+            }
+            write(&incoming.join(DATA))?;
+            rustix::fs::syncfs(&directory)?;
+            fs::rename(incoming.join(DATA), &data)?;
+            File::open(&path)?.sync_all()
+        };
+        (steps().and(remove::tree(&incoming))).map_err(failed("populate", &data))
     }
 
     /// Deletes a volume durably. Succeeds if nothing of it is left.

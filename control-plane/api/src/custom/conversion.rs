@@ -101,7 +101,7 @@ impl Evolution for Versions {
             .ok_or_else(Status::no_such_resource)?;
         let latest = definitions.latest(&self.definition.name)?;
         let definition = &latest.definition;
-        if definition.uid != self.definition.uid {
+        if definition.uid != self.definition.uid && self.definition.uid != super::fallback::UID {
             return Err(Status::no_such_resource());
         }
         if is_new && definition.is_terminating() {

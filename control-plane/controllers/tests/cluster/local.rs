@@ -9,7 +9,7 @@ use pintle_kube_types::storage::{
 use super::storage::{merge, until_event};
 use super::*;
 
-async fn start() -> Cluster {
+pub(super) async fn start() -> Cluster {
     let cluster = Cluster::start().await;
     until_default(&cluster, true).await;
     cluster
@@ -21,13 +21,13 @@ async fn until_default(cluster: &Cluster, expected: bool) {
     cluster.until("the default mark", holds).await;
 }
 
-async fn delete<K: Kind>(cluster: &Cluster, namespace: Option<&str>, name: &str) {
+pub(super) async fn delete<K: Kind>(cluster: &Cluster, namespace: Option<&str>, name: &str) {
     let params = DeleteParams::default();
     let deleted = cluster.client.delete::<K>(namespace, name, &params);
     deleted.await.unwrap();
 }
 
-fn claim(name: &str, node: &str) -> Value {
+pub(super) fn claim(name: &str, node: &str) -> Value {
     json!({
         "metadata": {"name": name, "namespace": "default", "annotations": {SELECTED_NODE: node}},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
@@ -35,7 +35,7 @@ fn claim(name: &str, node: &str) -> Value {
 }
 
 /// The name of the volume that the claim was bound to.
-async fn bound(cluster: &Cluster, name: &str, node: &str) -> String {
+pub(super) async fn bound(cluster: &Cluster, name: &str, node: &str) -> String {
     let claim: PersistentVolumeClaim = cluster.create(claim(name, node)).await;
     let volume = format!("pvc-{}", claim.metadata.uid.unwrap());
     let is_bound = || {
@@ -146,11 +146,11 @@ async fn what_a_directory_cannot_provide_is_refused() {
         let class = json!({"metadata": {"name": name}, "provisioner": LOCAL_DRIVER, field: value});
         cluster.create::<StorageClass>(class).await;
     }
-    let source = json!({"kind": "PersistentVolumeClaim", "name": "other"});
+    let source = json!({"apiGroup": "example.com", "kind": "Populator", "name": "other"});
     let cases = [
         ("volumeMode", json!("Block"), "volumeMode Block"),
         ("accessModes", json!(["ReadWriteMany"]), "ReadWriteMany"),
-        ("dataSource", source, "dataSource is not"),
+        ("dataSourceRef", source, "dataSource is not"),
         ("selector", json!({"matchLabels": {"a": "b"}}), "selector"),
         ("storageClassName", json!("parameters"), "\"fsType\""),
         ("storageClassName", json!("options"), "mountOptions"),

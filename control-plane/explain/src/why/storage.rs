@@ -85,7 +85,13 @@ pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Findin
                 .advise("Recreate the PersistentVolume, or replace the claim to start with an empty one");
             Finding::new("Lost", [cause])
         }
-        _ => Finding::new("Pending", [pending(inquiry, claim).await]),
+        _ => {
+            let mut causes = super::snapshot::of_claim(inquiry, claim).await;
+            if causes.is_empty() {
+                causes.push(pending(inquiry, claim).await);
+            }
+            Finding::new("Pending", causes)
+        }
     }
 }
 

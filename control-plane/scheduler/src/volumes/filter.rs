@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use pintle_kube_types::storage;
+use pintle_kube_types::{snapshot, storage};
 
 use super::cache::{Cache, Choice, Labels, bound_volume, claim_key};
 use super::disks::NO_SPACE;
@@ -75,6 +75,7 @@ impl Cache {
             let class = storage::claim_class(claim).and_then(|name| self.classes.get(name));
             if storage::volume_name(claim).is_some()
                 || !class.is_some_and(|class| storage::waits_for_consumer(class))
+                || class.is_some_and(|class| snapshot::follows_source(claim, class))
             {
                 return Err(IMMEDIATE.to_owned());
             }
@@ -244,16 +245,8 @@ impl Cache {
     ) -> Result<(), &'static str> {
         let name = storage::claim_class(claim).unwrap_or_default();
         let class = self.classes.get(name).ok_or(NO_VOLUME)?;
-        let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
-        let allowed = topologies.iter().any(|term| {
-            let expressions = term.match_label_expressions.as_deref().unwrap_or_default();
-            !expressions.is_empty()
-                && expressions.iter().all(|wanted| {
-                    let value = labels.and_then(|labels| labels.get(&wanted.key));
-                    value.is_some_and(|value| wanted.values.contains(value))
-                })
-        });
-        if class.provisioner == storage::NO_PROVISIONER || !(allowed || topologies.is_empty()) {
+        if class.provisioner == storage::NO_PROVISIONER || !storage::allows_topology(class, labels)
+        {
             return Err(NO_VOLUME);
         }
         let driver = self.drivers.get(&class.provisioner);

@@ -7,11 +7,11 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::object_key;
-use pintle_kube_types::Quantity;
 use pintle_kube_types::storage::{
     self, BETA_STORAGE_PROVISIONER, BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONED_BY,
     SELECTED_NODE, STORAGE_PROVISIONER, annotation,
 };
+use pintle_kube_types::{Quantity, snapshot};
 
 use super::cache::{Cache, is_claim};
 use crate::runtime::objects;
@@ -129,6 +129,10 @@ fn for_unbound_claim(
         return DONE;
     }
     if let Some(volume) = cache.reserved_for(key, claim) {
+        // Users take Bound to mean that they may change or delete the data source.
+        if snapshot::is_unpopulated(volume) {
+            return DONE;
+        }
         return bind(volume, claim);
     }
     let (name, class) = (storage::claim_class(claim), cache.class_of(claim));
@@ -151,6 +155,7 @@ fn for_unbound_claim(
     let notice = match (class, missing) {
         (Some(class), _)
             if storage::waits_for_consumer(class)
+                && !snapshot::follows_source(claim, class)
                 && annotation(&claim.metadata, SELECTED_NODE).is_none() =>
         {
             waiting_for(claim, &consumers())

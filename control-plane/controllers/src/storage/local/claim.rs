@@ -3,6 +3,8 @@
 //! Watches: claims and classes. Changes: PersistentVolumes, and the resize status of claims. Who
 //! reacts next: the binder, which binds a new volume, and the node, which finishes an expansion.
 
+mod copy;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +21,14 @@ use pintle_client::{
     Client, EventRecorder, Informer, InformerEvent, ListParams, Patch, object_key,
 };
 use pintle_kube_types::Quantity;
+use pintle_kube_types::snapshot::DataSource;
 use pintle_kube_types::storage::{
     self, LOCAL_DRIVER, LOCAL_FINALIZER, LOCAL_NODE, PROVISIONED_BY, SELECTED_NODE,
     STORAGE_PROVISIONER,
 };
 use serde_json::json;
 
+use super::snapshot_api::SnapshotApi;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
@@ -41,18 +45,19 @@ type Resources = BTreeMap<String, resource::Quantity>;
 
 pub(super) struct Provisioner {
     client: Client,
+    snapshots: SnapshotApi,
     reporter: Reporter,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
     queue: WorkQueue,
-    /// Held while a volume grows, so that two expansions do not take the same room.
+    /// Held while a volume grows or a copy is created, so that two do not take the same room.
     expanding: tokio::sync::Mutex<()>,
 }
 
 impl Provisioner {
-    pub(super) fn start(host: &mut Host, recorder: EventRecorder) {
+    pub(super) fn start(host: &mut Host, recorder: EventRecorder, snapshots: SnapshotApi) {
         let client = host.client(super::NAME);
         let queue = WorkQueue::new();
         let this = Arc::new(Self {
@@ -63,6 +68,7 @@ impl Provisioner {
             queue: queue.clone(),
             expanding: tokio::sync::Mutex::default(),
             client,
+            snapshots,
             reporter: Reporter::new(recorder, &queue),
         });
         {
@@ -87,6 +93,7 @@ impl Provisioner {
                 }
             });
         }
+        this.watch_sources(host);
         let controller = Arc::clone(&this);
         host.work(&this, &queue, 8, async move {
             controller.claims.synced().await;
@@ -102,7 +109,8 @@ impl Provisioner {
             return Ok(());
         };
         let name = storage::local_volume_name(claim);
-        if self.volumes.get(&name).is_some() {
+        let source = DataSource::of(claim);
+        if source.is_none() && self.volumes.get(&name).is_some() {
             return Ok(());
         }
         let fail = |why: &str| {
@@ -115,6 +123,9 @@ impl Provisioner {
         if let Some(why) = unsupported(claim, &class) {
             fail(&why);
             return Ok(());
+        }
+        if let Some(source) = source {
+            return Box::pin(self.provision_copy(claim, &class, source)).await;
         }
         let Some(selected) = storage::annotation(&claim.metadata, SELECTED_NODE) else {
             if !storage::waits_for_consumer(&class) {
@@ -170,8 +181,23 @@ impl Provisioner {
         let is_limited = class.is_none_or(|class| storage::reserves_disk(&class));
         (is_limited && storage::requested(claim) > room).then(|| {
             let room = room.max(0) >> 20;
-            format!("failed to expand the volume: the disk of node {node} has room for a size of {room}Mi")
+            format!("the disk of node {node} has room for a size of {room}Mi")
         })
+    }
+
+    /// As [`Self::exceeds_disk`], for a caller that holds `expanding`.
+    async fn lacks_room(
+        &self,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+    ) -> Result<Option<String>, ReconcileError> {
+        if let Some(why) = self.exceeds_disk(claim, volume, &self.volumes.list()) {
+            return Ok(Some(why));
+        }
+        // The cache may lack the previous holder's write.
+        let (all, _) = self.client.list(None, &ListParams::default()).await?;
+        let all: Vec<Arc<PersistentVolume>> = all.into_iter().map(Arc::new).collect();
+        Ok(self.exceeds_disk(claim, volume, &all))
     }
 
     /// Grows the volume, then hands the claim to the node as external-resizer does.
@@ -186,14 +212,8 @@ impl Provisioner {
         let mut volume = Arc::unwrap_or_clone(volume);
         if storage::capacity(&volume) < storage::requested(claim) {
             let _expanding = self.expanding.lock().await;
-            let mut refusal = self.exceeds_disk(claim, &volume, &self.volumes.list());
-            if refusal.is_none() {
-                // The cache may lack the previous expansion.
-                let (all, _) = self.client.list(None, &ListParams::default()).await?;
-                let all: Vec<Arc<PersistentVolume>> = all.into_iter().map(Arc::new).collect();
-                refusal = self.exceeds_disk(claim, &volume, &all);
-            }
-            if let Some(message) = refusal {
+            if let Some(why) = self.lacks_room(claim, &volume).await? {
+                let message = format!("failed to expand the volume: {why}");
                 let key = object_key(&claim.metadata);
                 let notice = Notice::warning(claim, "VolumeResizeFailed", message);
                 self.reporter.set(&key, vec![notice]);
@@ -294,7 +314,10 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
     let is_block = spec.volume_mode.as_deref() == Some("Block");
     let features = [
         (is_block, "volumeMode Block"),
-        (has_source, "dataSource"),
+        (
+            has_source && DataSource::of(claim).is_none(),
+            "this kind of dataSource",
+        ),
         (spec.selector.is_some(), "selector"),
         (has_options, "mountOptions"),
         (
@@ -335,32 +358,44 @@ fn volume_for(
             match_fields: Some(is("metadata.name", node_name)),
         }
     };
+    let spec = PersistentVolumeSpec {
+        access_modes: (claim.spec.as_ref()).and_then(|spec| spec.access_modes.clone()),
+        capacity: requests(claim),
+        claim_ref: Some(objects::reference(claim)),
+        node_affinity: Some(VolumeNodeAffinity {
+            required: Some(NodeSelector {
+                node_selector_terms: vec![term],
+            }),
+        }),
+        persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
+        storage_class_name: class.metadata.name.clone(),
+        ..PersistentVolumeSpec::default()
+    };
+    built_in(&name, node_name, spec)
+}
+
+/// A volume of the built-in driver on a node.
+pub(super) fn built_in(
+    name: &str,
+    node_name: &str,
+    spec: PersistentVolumeSpec,
+) -> PersistentVolume {
     let annotations = [(PROVISIONED_BY, LOCAL_DRIVER), (LOCAL_NODE, node_name)]
         .map(|(key, value)| (key.to_owned(), value.to_owned()));
     PersistentVolume {
         metadata: ObjectMeta {
-            name: Some(name.clone()),
+            name: Some(name.to_owned()),
             annotations: Some(annotations.into()),
             finalizers: Some(vec![LOCAL_FINALIZER.to_owned()]),
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeSpec {
-            access_modes: (claim.spec.as_ref()).and_then(|spec| spec.access_modes.clone()),
-            capacity: requests(claim),
-            claim_ref: Some(objects::reference(claim)),
             csi: Some(CSIPersistentVolumeSource {
                 driver: LOCAL_DRIVER.to_owned(),
-                volume_handle: name,
+                volume_handle: name.to_owned(),
                 ..CSIPersistentVolumeSource::default()
             }),
-            node_affinity: Some(VolumeNodeAffinity {
-                required: Some(NodeSelector {
-                    node_selector_terms: vec![term],
-                }),
-            }),
-            persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
-            storage_class_name: class.metadata.name.clone(),
-            ..PersistentVolumeSpec::default()
+            ..spec
         }),
         status: None,
     }

@@ -22,7 +22,7 @@ use crate::runtime::queue::WorkQueue;
 /// decided, and this annotation is removed for good.
 const MANAGED: &str = "local.pintle.io/managed-default";
 /// Lets `kubectl replace --force` put another class in the place of the deleted one.
-const RECREATE_DELAY: Duration = Duration::from_secs(5);
+pub(super) const RECREATE_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct DefaultClass {
     client: Client,

@@ -1,0 +1,182 @@
+//! Mirrors of real directories. tests/vm/systemd/storage.sh has reflinks.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileExt, lchown, symlink};
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use rustix::fs::{CWD, XattrFlags};
+
+use super::*;
+use crate::mounted::in_mount_namespace;
+
+/// Mirrors `from` to `to`.
+fn mirror(root: &Path, keep_free: [u64; 2]) -> Result<Mirror, CopyError> {
+    let [from, to] = ["from", "to"].map(|name| root.join(name));
+    remove::tree(&scratch(&to))?;
+    fs::create_dir_all(&from).and(fs::create_dir_all(&to))?;
+    Mirror::new(
+        &from,
+        &to,
+        Arc::new(move |_| keep_free),
+        CancellationToken::new(),
+    )
+}
+
+/// All that a copy must keep, by path. Hard links show as the first path of their inode.
+fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
+    let (mut all, mut inodes) = (BTreeMap::new(), HashMap::new());
+    for entry in walkdir::WalkDir::new(root).sort_by_file_name() {
+        let path = entry.unwrap().into_path();
+        let (it, name) = (
+            path.symlink_metadata().unwrap(),
+            path.strip_prefix(root).unwrap(),
+        );
+        let first = inodes.entry(it.ino()).or_insert_with(|| name.to_owned());
+        let content = (
+            it.is_file().then(|| fs::read(&path).unwrap()),
+            fs::read_link(&path).ok(),
+        );
+        let xattrs = [
+            "trusted.a",
+            "user.a",
+            "security.capability",
+            "system.posix_acl_access",
+        ]
+        .map(|name| {
+            let mut value = [0_u8; 64];
+            sys::lgetxattr(&path, name, &mut value).map(|size| value[..size].to_vec())
+        });
+        let stat = (
+            it.mode(),
+            it.uid(),
+            it.gid(),
+            it.rdev(),
+            it.mtime(),
+            it.mtime_nsec(),
+        );
+        all.insert(
+            name.to_owned(),
+            format!("{:?}", (first, stat, content, xattrs)),
+        );
+    }
+    all
+}
+
+#[test]
+fn every_kind_of_file_is_kept_and_nothing_outside_is_touched() {
+    in_mount_namespace(|root| {
+        let mut mirror = mirror(root, [0, 0]).unwrap();
+        let path = |name: &str| root.join("from").join(name);
+        let set = |name, key: &str, value: &[u8]| {
+            sys::lsetxattr(path(name), key, value, XattrFlags::empty()).unwrap();
+        };
+        for directory in ["../outside", "d", "mount"] {
+            fs::create_dir(path(directory)).unwrap();
+        }
+        fs::write(path("../outside/marker"), "host").unwrap();
+        let outside = describe(&path("../outside"));
+        symlink(path("../outside"), path("swapped")).unwrap();
+        symlink(path("../outside/marker"), path("link")).unwrap();
+        for (name, kind) in [
+            ("fifo", FileType::Fifo),
+            ("socket", FileType::Socket),
+            ("whiteout", FileType::CharacterDevice),
+        ] {
+            sys::mknodat(CWD, path(name), kind, Mode::RUSR, 0).unwrap();
+        }
+        let sparse = File::create(path("d/sparse")).unwrap();
+        sparse
+            .write_all_at(b"data", 100_000)
+            .and(sparse.set_len(300_000))
+            .unwrap();
+        fs::hard_link(path("d/sparse"), path("hard")).unwrap();
+        for name in ["", "link", "fifo", "hard"] {
+            lchown(path(name), Some(7), Some(8)).unwrap();
+            set(name, "trusted.a", name.as_bytes());
+        }
+        sys::chmod(path("hard"), Mode::from_raw_mode(0o6751)).unwrap();
+        let words = |all: &[u32]| {
+            all.iter()
+                .flat_map(|it| it.to_le_bytes())
+                .collect::<Vec<_>>()
+        };
+        set(
+            "hard",
+            "security.capability",
+            &words(&[2 << 24, 1 << 10, 0, 0, 0]),
+        );
+        // A default ACL for user 9, which the files that a later pass creates must not inherit.
+        let acl = [
+            2, 0x7_0001, !0, 0x7_0002, 9, 0x7_0004, !0, 0x7_0010, !0, 0x7_0020, !0,
+        ];
+        set("", "system.posix_acl_default", &words(&acl));
+        rustix::mount::mount_bind(path("../outside"), path("mount")).unwrap();
+        mirror.live_pass().unwrap();
+
+        fs::remove_file(path("swapped"))
+            .and(fs::create_dir(path("swapped")))
+            .unwrap();
+        fs::write(path("swapped/marker"), "pod").unwrap();
+        mirror.final_pass(None).unwrap();
+        let mut expected = describe(&path(""));
+        expected.retain(|name, _| !name.starts_with("mount"));
+        assert_eq!(describe(&root.join("to")), expected);
+        assert_eq!(describe(&path("../outside")), outside);
+        let blocks = root.join("to/hard").metadata().unwrap().blocks();
+        assert_eq!(blocks, sparse.metadata().unwrap().blocks());
+        assert_eq!(mirror.method, Method::Copy);
+    });
+}
+
+#[test]
+fn a_pass_catches_up_with_any_changes_and_skips_the_rest() {
+    for seed in 0..12 {
+        let (root, mut random) = (tempfile::tempdir().unwrap(), StdRng::seed_from_u64(seed));
+        let [from, to] = ["from", "to"].map(|name| root.path().join(name));
+        let mut mirror = mirror(root.path(), [0, 0]).unwrap();
+        mirror.trusted_before = i64::MAX;
+        fs::write(from.join("cold"), "").unwrap();
+        mirror.live_pass().unwrap();
+        let cold = File::open(to.join("cold")).unwrap();
+        for round in 0..6 {
+            // Longer than a tick of the kernel's clock.
+            std::thread::sleep(std::time::Duration::from_millis(11));
+            for _ in 0..15 {
+                let names = ["a", "b", "c", "a/a", "a/b", "b/a", "a/a/a"];
+                let [one, two] =
+                    [(); 2].map(|()| from.join(names[random.random_range(0..names.len())]));
+                let _may_fail = match random.random_range(0..9) {
+                    0 | 1 => fs::write(one, round.to_string()),
+                    2 | 3 => fs::create_dir(one),
+                    4 => fs::rename(one, two),
+                    5 => fs::hard_link(one, two),
+                    6 => symlink("c", one),
+                    7 => sys::lsetxattr(one, "user.a", &[round], XattrFlags::empty())
+                        .map_err(Into::into),
+                    _ => remove::tree(&one),
+                };
+            }
+            mirror.final_pass(None).unwrap();
+            assert_eq!(describe(&to), describe(&from), "seed {seed}, round {round}");
+        }
+        assert_eq!(cold.metadata().unwrap().nlink(), 1);
+    }
+}
+
+#[test]
+fn a_copy_ends_at_its_limits() {
+    let root = tempfile::tempdir().unwrap();
+    let refused = mirror(root.path(), [u64::MAX, 0]).map(drop);
+    assert!(matches!(refused, Err(CopyError::NoSpace(_))));
+    let mut mirror = mirror(root.path(), [0, 0]).unwrap();
+    let deepest = root.path().join("from").join("d/".repeat(MAX_DEPTH));
+    fs::create_dir_all(&deepest).unwrap();
+    mirror.live_pass().unwrap();
+    let late = mirror.final_pass(Some(Instant::now()));
+    assert!(matches!(late, Err(CopyError::Deadline)));
+    fs::create_dir(deepest.join("d")).unwrap();
+    assert!(matches!(mirror.live_pass(), Err(CopyError::TooDeep)));
+    mirror.cancel.cancel();
+    assert!(matches!(mirror.live_pass(), Err(CopyError::Cancelled)));
+}
