@@ -30,6 +30,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
+use crate::session::trust::NodeTrust;
 use crate::stats::{PageError, Pages};
 use access::{Access, Refusal, User};
 use certificate::ServingCertificate;
@@ -62,7 +63,7 @@ pub enum ServerError {
 pub(crate) struct Server {
     port: u16,
     listener: TcpListener,
-    tls: TlsAcceptor,
+    trust: Arc<NodeTrust>,
     certificate: Arc<ServingCertificate>,
     access: Access,
     pages: Pages,
@@ -73,10 +74,28 @@ impl Server {
     pub(crate) fn bind(
         port: u16,
         node_name: &str,
-        ca_pem: &str,
+        trust: Arc<NodeTrust>,
         control_plane: Arc<dyn ControlPlane>,
         pages: Pages,
     ) -> Result<Self, ServerError> {
+        let certificate = Arc::new(ServingCertificate::new(
+            node_name,
+            trust.clone(),
+            control_plane.clone(),
+        ));
+        Ok(Self {
+            port,
+            listener: listen(port).map_err(|error| ServerError::Listen(port, error))?,
+            trust,
+            certificate,
+            access: Access::new(node_name, control_plane),
+            pages,
+        })
+    }
+
+    /// Built for each connection, because the CA may be rotated.
+    fn tls(&self) -> Result<TlsAcceptor, ServerError> {
+        let ca_pem = self.trust.client_cas();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = rustls::RootCertStore::empty();
         roots
@@ -85,22 +104,14 @@ impl Server {
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
                 .allow_unauthenticated()
                 .build()?;
-        let certificate = Arc::new(ServingCertificate::new(node_name, control_plane.clone()));
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(certificate.clone());
+            .with_cert_resolver(self.certificate.clone());
         // A resumed session would skip the check of the client certificate's expiry.
         tls.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Self {
-            port,
-            listener: listen(port).map_err(|error| ServerError::Listen(port, error))?,
-            tls: TlsAcceptor::from(Arc::new(tls)),
-            certificate,
-            access: Access::new(node_name, control_plane),
-            pages,
-        })
+        Ok(Arc::new(tls).into())
     }
 
     /// For `pintle status`.
@@ -140,15 +151,19 @@ impl Server {
     async fn connection(self: Arc<Self>, socket: TcpStream) -> io::Result<()> {
         let deadline = tokio::time::Instant::now() + HANDSHAKE_TIMEOUT;
         socket.set_nodelay(true)?;
-        let stream = tokio::time::timeout_at(deadline, self.tls.accept(socket)).await??;
+        let tls = self.tls().map_err(io::Error::other)?;
+        let stream = tokio::time::timeout_at(deadline, tls.accept(socket)).await??;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let client = chain.first().map(|it| it.to_vec());
         let requested = Arc::new(tokio::sync::Notify::new());
         let notify = requested.clone();
         let service = hyper::service::service_fn(move |request: Request<Incoming>| {
             notify.notify_one();
-            // For each request, because the certificate may expire while the connection is open.
-            let client = client.as_deref().and_then(User::of_certificate);
+            // For each request, because the certificate may expire or be revoked while the connection is open.
+            let client = client
+                .as_deref()
+                .filter(|it| self.trust.accepts(it))
+                .and_then(User::of_certificate);
             let (this, (request, _)) = (self.clone(), request.into_parts());
             Box::pin(
                 async move { Ok::<_, Infallible>(this.respond(&request, client.as_ref()).await) },

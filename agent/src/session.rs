@@ -22,6 +22,7 @@ pub mod pin;
 mod renewal;
 pub mod requests;
 mod servers;
+pub(crate) mod trust;
 mod watchdog;
 
 pub use link::{DeltaFilter, Link, LinkBuildError, LinkConfig};

@@ -1,7 +1,7 @@
 //! Renewal of a server's own certificates, and their expiry in `pintle status` and the metrics.
 //!
-//! Watches the clock. Replaces the serving, Raft member and admin certificates, and rewrites the
-//! admin kubeconfig. The CA's key is never replaced: every node and kubeconfig pins it.
+//! Watches the clock and the CA. Replaces the serving, Raft member and admin certificates, and rewrites the
+//! admin kubeconfig.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -16,6 +16,7 @@ use pintle_pki::{ADMIN_USER, CA_RENEW_BEFORE, MemberCertificate, MemberTls, Pki,
 use pintle_proto::admin::{Check, Health};
 use pintle_store::Store;
 use pintle_util::error::chain;
+use tokio::sync::watch;
 
 use crate::{kubeconfig, probe};
 
@@ -46,18 +47,32 @@ impl Certificates {
         let pki = &self.pki;
         // Held until the file is written, because two tasks write it.
         let server = self.server.lock();
-        let text = kubeconfig::render(&server.to_string(), pki.ca_pem(), ADMIN_USER, &pki.admin());
+        let text = kubeconfig::render(
+            &server.to_string(),
+            &pki.kubeconfig_ca(),
+            ADMIN_USER,
+            &pki.admin(),
+        );
         kubeconfig::write(&self.kubeconfig, &text)
     }
 
     /// Renews what is due. Never returns.
-    pub(crate) async fn run(&self, api: &ApiServer, store: Option<&Store>, tls: &MemberTls) {
+    pub(crate) async fn run(
+        &self,
+        api: &ApiServer,
+        store: Option<&Store>,
+        tls: &MemberTls,
+        mut ca: watch::Receiver<String>,
+    ) {
         let mut is_kubeconfig_stale = false;
         loop {
             for (name, validity) in self.validities() {
                 api.set_certificate_expiry(name, validity.end);
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::select! {
+                () = tokio::time::sleep(INTERVAL) => {}
+                Ok(()) = ca.changed() => {}
+            }
             let before = self.member.validity();
             self.renew(clock::now(), &mut is_kubeconfig_stale);
             // A wrong clock causes a renewal too, and open connections hide that.

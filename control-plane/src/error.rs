@@ -82,6 +82,9 @@ pub enum BuildError {
     /// The identity for extension API servers cannot be created.
     #[error(transparent)]
     FrontProxy(#[from] FrontProxyError),
+    /// This server could not apply the CA rotation.
+    #[error(transparent)]
+    Ca(#[from] crate::ca::CaError),
     /// This server could not read the Secrets.
     #[error(transparent)]
     Secrets(#[from] SecretsError),
@@ -152,9 +155,6 @@ pub enum MoveError {
 /// Why a control plane stopped by itself.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// TLS could not be set up.
-    #[error("failed to set up TLS")]
-    Tls(#[source] PkiError),
     /// The control plane runs already, or ran.
     #[error("the control plane was started twice")]
     Started,

@@ -5,7 +5,6 @@
 //! by every answer.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -19,7 +18,6 @@ use pintle_etcd::{Calls, Etcd};
 use pintle_pki::ADMIN_GROUP;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
@@ -27,7 +25,8 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 
 use crate::connections::{Connection, Connections};
-use crate::server::{is_grpc, peer_certificate};
+use crate::server::is_grpc;
+use crate::trust::ListenerTls;
 
 /// A client that does not finish its handshake in this time is cut off.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,14 +42,14 @@ const STREAMS: u32 = 16_384;
 struct Services {
     etcd: Etcd,
     http: Router,
-    tls: Option<TlsAcceptor>,
+    tls: Option<ListenerTls>,
 }
 
 /// Serves until `shutdown`, then lets requests finish for a moment. Without `tls` everybody who
 /// can connect is an administrator.
 pub(crate) async fn serve(
     listener: TcpListener,
-    tls: Option<Arc<rustls::ServerConfig>>,
+    tls: Option<ListenerTls>,
     etcd: Etcd,
     clients: Connections,
     shutdown: CancellationToken,
@@ -58,7 +57,7 @@ pub(crate) async fn serve(
     let services = Services {
         http: etcd.http(),
         etcd,
-        tls: tls.map(TlsAcceptor::from),
+        tls,
     };
     let connections = TaskTracker::new();
     while let Some((stream, peer, client)) = shutdown
@@ -88,15 +87,16 @@ async fn connection(
     let Some(acceptor) = services.tls.clone() else {
         return answer(stream, client, services, None, shutdown).await;
     };
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => stream,
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
+    let (stream, credential) = match handshake.await {
+        Ok(Ok(accepted)) => accepted,
         Ok(Err(error)) => {
             tracing::debug!(%peer, %error, "TLS handshake with an etcd API client failed");
             return;
         }
         Err(_) => return,
     };
-    let certificate = peer_certificate(stream.get_ref().1);
+    let certificate = credential.valid();
     let refusal = refusal(certificate.as_ref());
     if let Some(refusal) = &refusal {
         tracing::info!(%peer, reason = refusal.message(), "rejected an etcd API client");

@@ -12,14 +12,18 @@ use pintle_api::auth::{GROUP_NODES, NODE_USER_PREFIX};
 use pintle_datastore::Datastore;
 use pintle_pki::{Pki, PkiError, SignedClient, clock};
 use pintle_proto::node::join_server::Join;
-use pintle_proto::node::{ClusterSettings, JoinRequest, JoinResponse, RenewRequest, RenewResponse};
+use pintle_proto::node::{
+    ClusterSettings, ConfirmTrustRequest, ConfirmTrustResponse, JoinRequest, JoinResponse,
+    RenewRequest, RenewResponse,
+};
 use pintle_session::caller::{admits, peer_node, replaced, unavailable};
-use pintle_session::node_keys::{ClaimError, NodeKeys};
+use pintle_session::node_keys::{ClaimError, KeyHash, NodeKeys};
 use pintle_session::version_skew;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use crate::api_servers;
+use crate::ca::Ca;
 use crate::config::is_dns_subdomain;
 use crate::token::{JoinTokens, Role, TokenRefusal};
 
@@ -28,6 +32,8 @@ use crate::token::{JoinTokens, Role, TokenRefusal};
 pub(crate) struct JoinServer {
     /// Signs the certificates.
     pub(crate) pki: Arc<Pki>,
+    /// Decides with which CA.
+    pub(crate) ca: Arc<Ca>,
     /// Decides who may join.
     pub(crate) tokens: Arc<JoinTokens>,
     /// Who has which name.
@@ -51,6 +57,7 @@ impl Join for JoinServer {
         let now = clock::now();
         let is_own = self.tokens.is_own(&request.token);
         if !is_own {
+            self.ca.check_join(&request.agent_version).await?;
             let id = self
                 .tokens
                 .check(&request.token, Role::Agent, now)
@@ -98,10 +105,8 @@ impl Join for JoinServer {
         &self,
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let (node, current) = peer_node(&request)?;
-        if !admits(&self.keys, &node, &current).await? {
-            return Err(replaced(&node));
-        }
+        let (node, current) = self.caller(&request).await?;
+        self.ca.catch_up().await?;
         let signed = self.sign(&request.into_inner().csr_pem, &node, clock::now())?;
         self.keys
             .add(&node, &current, &signed.key_hash)
@@ -112,9 +117,29 @@ impl Join for JoinServer {
             certificate_pem: signed.certificate_pem,
         }))
     }
+
+    async fn confirm_trust(
+        &self,
+        request: Request<ConfirmTrustRequest>,
+    ) -> Result<Response<ConfirmTrustResponse>, Status> {
+        let node = self.caller(&request).await?.0;
+        self.ca
+            .confirm(&node, request.into_inner().generation)
+            .await?;
+        Ok(Response::new(ConfirmTrustResponse {}))
+    }
 }
 
 impl JoinServer {
+    async fn caller<T: Sync>(&self, request: &Request<T>) -> Result<(String, KeyHash), Status> {
+        let (node, key) = peer_node(request)?;
+        if admits(&self.keys, &node, &key).await? {
+            Ok((node, key))
+        } else {
+            Err(replaced(&node))
+        }
+    }
+
     /// Also while its Node is deleted: a server's node may have a certificate for the API's names.
     async fn is_server(&self, node: &str) -> Result<bool, Status> {
         let servers = api_servers::others(&self.store, "").await;
@@ -182,9 +207,11 @@ mod tests {
     fn server(api: &TestApi) -> JoinServer {
         let names = ServingNames::new("cluster.local", "own", &[], &[]);
         let pki = Pki::open(&api.directory().join("pki"), names, clock::now()).unwrap();
+        let pki = Arc::new(pki);
         JoinServer {
+            ca: Ca::open(&pki, &api.store().clone().into()).unwrap(),
             tokens: Arc::new(JoinTokens::new(api.client(), pki.ca_hash()).with_own("own")),
-            pki: Arc::new(pki),
+            pki,
             keys: api.node_keys(),
             own_node: "own".to_owned(),
             store: api.store().clone().into(),

@@ -20,6 +20,7 @@ use pintle_util::error::chain;
 use tonic::{Request, Response, Status};
 
 use crate::api_servers;
+use crate::ca::Ca;
 use crate::cidr::ClusterCidr;
 use crate::config::is_dns_subdomain;
 use crate::encryption::{self, Encryption};
@@ -39,6 +40,8 @@ pub(crate) struct ServerJoiner {
     pub(crate) is_loopback_only: bool,
     /// Has the keys that are handed over.
     pub(crate) pki: Arc<Pki>,
+    /// Refuses joins during a rotation.
+    pub(crate) ca: Arc<Ca>,
     /// Decides who may join.
     pub(crate) tokens: Arc<JoinTokens>,
     /// Who has which name.
@@ -58,6 +61,7 @@ impl ServerJoin for ServerJoiner {
         request: Request<JoinServerRequest>,
     ) -> Result<Response<JoinServerResponse>, Status> {
         let request = request.into_inner();
+        self.ca.check_join(&request.version).await?;
         let token = self
             .tokens
             .check(&request.token, Role::Server, clock::now())

@@ -13,7 +13,7 @@ use pintle_api::auth::NODE_USER_PREFIX;
 pub use pintle_pki::{ADMIN_GROUP, ADMIN_USER};
 use pintle_pki::{Identity, Pki, PkiError, files};
 
-/// Longest life of a user's certificate: there is no way to revoke one.
+/// Longest life of a user's certificate: only a CA rotation revokes one.
 pub const LONGEST_LIFE: Duration = Duration::from_hours(365 * 24);
 /// Starts a comment line that `pintle kubeconfig` repeats on standard error.
 pub const WARNING: &str = "# warning: ";
@@ -71,7 +71,7 @@ pub fn for_user(
     }
     let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
     let identity = pki.issue_client(user, &groups, life, now)?;
-    Ok(render(server, pki.ca_pem(), user, &identity))
+    Ok(render(server, &pki.kubeconfig_ca(), user, &identity))
 }
 
 /// The kubeconfig's text: YAML, with certificates inside so that the file works on its own.

@@ -1,7 +1,7 @@
 //! The API's listeners: TLS, then HTTP/1.1 or HTTP/2, then REST or gRPC by content type.
 //!
 //! Watches connections; changes no state itself. Each request carries, as an extension, the
-//! [`PeerCertificate`] its connection was verified with: the REST authenticator and the node
+//! `PeerCertificate` its connection was verified with: the REST authenticator and the node
 //! session read it.
 
 use std::io;
@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use http::Request;
 use http::header::CONTENT_TYPE;
@@ -19,18 +18,17 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use pintle_api::audit::PeerAddress;
-use pintle_api::auth::authenticate::PeerCertificate;
 use pintle_api::auth::impersonate;
 use pintle_api::http::Reconnect;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
 use crate::connections::{Connection, Connections};
+use crate::trust::{Credential, ListenerTls};
 
 /// A client that does not finish its handshake in this time is cut off.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,6 +36,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// HTTP/2 pings find peers that vanished, nodes above all.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
+const REVOKED_NODE: &str = "a CA rotation has revoked this certificate; to rejoin with the node's pods and volumes, delete DATA_DIR/agent/cluster.json and start the agent with --join, a new --token and the same --node-name";
 const BACKLOG: i32 = 1024;
 /// Requests at one time on one connection.
 const STREAMS: u32 = 1024;
@@ -79,11 +78,10 @@ pub(crate) struct Services {
 /// Serves every listener until `shutdown`, then lets requests finish for a moment.
 pub(crate) async fn serve(
     listeners: Vec<TcpListener>,
-    tls: Arc<rustls::ServerConfig>,
+    acceptor: ListenerTls,
     services: Services,
     shutdown: CancellationToken,
 ) {
-    let acceptor = TlsAcceptor::from(tls);
     let connections = TaskTracker::new();
     let accepting = TaskTracker::new();
     for listener in listeners {
@@ -108,7 +106,7 @@ pub(crate) async fn serve(
 
 async fn accept(
     listener: TcpListener,
-    acceptor: TlsAcceptor,
+    acceptor: ListenerTls,
     services: Services,
     connections: TaskTracker,
     shutdown: CancellationToken,
@@ -135,19 +133,21 @@ async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: SocketAddr,
     client: Connection,
-    acceptor: TlsAcceptor,
+    acceptor: ListenerTls,
     services: Services,
     shutdown: CancellationToken,
 ) {
-    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => stream,
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
+    let (stream, credential) = match handshake.await {
+        Ok(Ok(accepted)) => accepted,
         Ok(Err(error)) => {
             tracing::debug!(%error, "TLS handshake failed");
             return;
         }
         Err(_) => return,
     };
-    let certificate = peer_certificate(stream.get_ref().1);
+    let is_revoked = matches!(credential, Credential::Revoked);
+    let certificate = credential.valid();
 
     // Over the limit, its requests are refused: gRPC here, REST by the authenticator.
     if certificate.is_some()
@@ -168,6 +168,8 @@ async fn connection(
                 // The gRPC services identify a caller by its own key or token.
                 let message = "impersonation is not supported on gRPC routes";
                 refuse(tonic::Status::permission_denied(message))
+            } else if is_revoked {
+                refuse(tonic::Status::unauthenticated(REVOKED_NODE))
             } else if let Some(Err(error)) = certificate.as_ref().map(|_| client.authenticate()) {
                 refuse(error.into())
             } else {
@@ -223,12 +225,6 @@ fn refuse(status: tonic::Status) -> Router {
     Router::new().fallback(|| std::future::ready(status.into_http::<Body>()))
 }
 
-/// The client's certificate, which the handshake has verified.
-pub(crate) fn peer_certificate(tls: &rustls::ServerConnection) -> Option<PeerCertificate> {
-    let der = Bytes::copy_from_slice(tls.peer_certificates()?.first()?);
-    Some(PeerCertificate { der })
-}
-
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     request
         .headers()
@@ -244,6 +240,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use axum::routing::post;
+    use bytes::Bytes;
     use hyper::client::conn::http2;
     use pintle_pki::{Pki, ServingNames, clock};
     use rustls_pki_types::pem::PemObject as _;
@@ -281,7 +278,7 @@ mod tests {
             grpc: Router::new(),
             connections: Connections::default(),
         };
-        let tls = Arc::new(pki.server_tls().unwrap());
+        let tls = ListenerTls::new(&pki).unwrap();
         tokio::spawn(serve(vec![listener], tls, services, stop.clone()));
 
         let mut tls = trusting(&pki).with_no_client_auth();

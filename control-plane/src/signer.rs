@@ -26,11 +26,13 @@ use pintle_store::MEMBER_NAME;
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
 
 use crate::api_servers;
+use crate::ca::Ca;
 use crate::cidr::ClusterCidr;
 
 #[derive(Debug)]
 pub(crate) struct ClusterSigner {
     pub(crate) pki: Arc<Pki>,
+    pub(crate) ca: Arc<Ca>,
     pub(crate) tokens: Arc<ServiceAccountTokens>,
     pub(crate) node_keys: NodeKeys,
     pub(crate) store: Datastore,
@@ -195,6 +197,7 @@ impl ClusterSigner {
         if let Some(name) = names.iter().find_map(|name| conflict(name, &reserved)) {
             return Err(SignError::Reserved(name));
         }
+        self.ca.catch_up().await.map_err(Status::internal_error)?;
         let request = Requested {
             subject: request.subject,
             public_key: request.public_key,

@@ -4,7 +4,6 @@
 //! because the clock may be corrected meanwhile.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -21,6 +20,7 @@ use crate::certificates::INTERVAL;
 use crate::connections::Connections;
 use crate::server::{self, Services};
 use crate::startup::Startup;
+use crate::trust::ListenerTls;
 
 /// During a normal restart, clients wait in the listen backlog instead.
 const DELAY: Duration = Duration::from_secs(3);
@@ -43,9 +43,9 @@ pub(crate) async fn during<T>(
     }
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();
-    if let Ok(tls) = pki.server_tls() {
+    if let Ok(tls) = ListenerTls::new(pki) {
         let listeners = listeners.iter().flat_map(duplicate).collect();
-        tokio::spawn(server::serve(listeners, Arc::new(tls), services(), stop));
+        tokio::spawn(server::serve(listeners, tls, services(), stop));
     }
     loop {
         if let Ok(done) = tokio::time::timeout(INTERVAL, &mut work).await {

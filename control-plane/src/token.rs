@@ -26,6 +26,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
+use pintle_api::storage::key;
 use pintle_client::{Client, DeleteParams, ListParams};
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
@@ -311,6 +312,11 @@ impl JoinTokens {
         }
         Ok(())
     }
+}
+
+/// The prefix of all tokens' keys in the store.
+pub(crate) fn store_prefix() -> bytes::Bytes {
+    key::object(&key::resource("", "secrets"), Some(NAMESPACE), NAME_PREFIX)
 }
 
 fn random_text(length: usize) -> String {

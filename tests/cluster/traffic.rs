@@ -55,17 +55,15 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn step(&self) {
+    pub(crate) fn step(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
         thread::park_timeout(PACE);
     }
 }
-
-type Work = fn(SocketAddr, &Progress) -> io::Result<()>;
 
 struct Flow {
     name: String,
@@ -114,7 +112,13 @@ impl Traffic {
     }
 
     /// Starts a flow.
-    pub(crate) fn add(&mut self, name: &str, from: &Netns, work: Work, to: SocketAddr) {
+    pub(crate) fn add(
+        &mut self,
+        name: &str,
+        from: &Netns,
+        work: impl FnOnce(SocketAddr, &Progress) -> io::Result<()> + Send + 'static,
+        to: SocketAddr,
+    ) {
         let progress = Progress::default();
         let own = progress.clone();
         self.flows.push(Flow {

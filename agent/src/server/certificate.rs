@@ -1,7 +1,7 @@
 //! The port's serving certificate.
 //!
 //! Watches the addresses in this node's status, and creates a `kubelet-serving` CertificateSigningRequest for them at
-//! startup, when they change and when the certificate is due. The certificate controller approves and signs it. The key
+//! startup, when they or the CA change and when the certificate is due. The certificate controller approves and signs it. The key
 //! is never stored.
 
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::time::Instant;
 
 use crate::session::identity::{self, Validity};
+use crate::session::trust::NodeTrust;
 
 /// The longest validity that is approved automatically.
 const TTL_SECONDS: i32 = 24 * 60 * 60;
@@ -57,6 +58,7 @@ struct State {
 
 pub(super) struct ServingCertificate {
     node_name: String,
+    trust: Arc<NodeTrust>,
     control_plane: Arc<dyn ControlPlane>,
     state: RwLock<State>,
 }
@@ -80,9 +82,14 @@ impl ResolvesServerCert for ServingCertificate {
 }
 
 impl ServingCertificate {
-    pub(super) fn new(node_name: &str, control_plane: Arc<dyn ControlPlane>) -> Self {
+    pub(super) fn new(
+        node_name: &str,
+        trust: Arc<NodeTrust>,
+        control_plane: Arc<dyn ControlPlane>,
+    ) -> Self {
         Self {
             node_name: node_name.to_owned(),
+            trust,
             control_plane,
             state: RwLock::default(),
         }
@@ -141,20 +148,27 @@ impl ServingCertificate {
         let mut retry = RETRY.first;
         loop {
             self.control_plane.connected().await;
+            let mut rotated = self.trust.subscribe();
             match Box::pin(self.issue(names)).await {
                 Ok((key, validity)) => {
                     tracing::info!(?names, until = %validity.until, "serving certificate issued");
+                    let leaf = key.cert.first().cloned();
                     *self.state.write() = State {
                         current: Some((key, validity)),
                         problem: None,
                     };
+                    self.trust.serving.send_replace(leaf.clone());
                     retry = RETRY.first;
                     let due = validity.part(rand::random_range(DUE));
                     // At least once, or a clock that is ahead would flood the API with requests. The timer stands
                     // still while the machine is suspended.
                     loop {
-                        tokio::time::sleep(RETRY.max).await;
-                        if !(validity.from..due).contains(&Clock::system().now()) {
+                        tokio::select! {
+                            () = tokio::time::sleep(RETRY.max) => {}
+                            Ok(()) = rotated.changed() => {}
+                        }
+                        let is_current = leaf.as_ref().is_some_and(|it| self.trust.is_current(it));
+                        if !is_current || !(validity.from..due).contains(&Clock::system().now()) {
                             break;
                         }
                     }

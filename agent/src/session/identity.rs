@@ -132,6 +132,21 @@ impl IdentityStore {
         write(&self.directory.join(FILE), text.as_bytes())
     }
 
+    /// The cross-signed CA that follows the certificate in its chain, PEM; empty for the original CA.
+    pub(super) fn issuer(&self) -> String {
+        let stored = read(&self.directory.join(ISSUER)).ok().flatten();
+        stored
+            .filter(|it| parse_x509_pem(it.as_bytes()).is_ok())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn save_issuer(&self, pem: &str) -> Result<(), IdentityError> {
+        if self.issuer() == pem {
+            return Ok(());
+        }
+        write(&self.directory.join(ISSUER), pem.as_bytes())
+    }
+
     /// Forgets the identity, after the control plane refused it.
     pub fn forget(&self) -> Result<(), IdentityError> {
         remove(self.directory.join(FILE))
@@ -178,6 +193,7 @@ impl UnsignedKey {
 }
 
 const FILE: &str = "node.pem";
+const ISSUER: &str = "issuer.pem";
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
 struct Stored {

@@ -38,6 +38,7 @@ use super::membership::{Membership, MembershipError};
 use super::renewal;
 use super::requests::{Pending, SessionHandle, StreamRequests};
 use super::servers::Servers;
+use super::trust::NodeTrust;
 use super::watchdog::{RENEWAL_TIMEOUT, Watchdog};
 
 const BACKOFF: Backoff = Backoff::from_millis(50, 5_000);
@@ -145,6 +146,7 @@ pub struct Link {
     is_standby: bool,
     refusal: watch::Sender<Option<String>>,
     election_key: Arc<ElectionKey>,
+    trust: Arc<NodeTrust>,
     known: watch::Sender<Vec<String>>,
     /// The servers that the cluster listed last; empty before the first session.
     listed: Vec<String>,
@@ -198,6 +200,7 @@ impl Link {
             channel: channel.subscribe(),
             refusal: refusal.subscribe(),
             election_key: election_key.clone(),
+            trust: Arc::new(NodeTrust::new(config.ca_pem.clone())),
             address_changed: Arc::default(),
             servers: known.subscribe(),
         };
@@ -218,6 +221,7 @@ impl Link {
             is_standby: false,
             refusal,
             election_key,
+            trust: handle.trust.clone(),
             known,
             listed: Vec::new(),
             watchdog: Watchdog::default(),
@@ -280,7 +284,8 @@ impl Link {
         outgoing: &mpsc::UnboundedSender<AgentMessage>,
         messages: mpsc::UnboundedReceiver<AgentMessage>,
     ) -> Result<(Channel, Incoming, Validity), LinkError> {
-        let (identity, validity) = self.identify().await?;
+        let (mut identity, validity) = self.identify().await?;
+        identity.certificate_pem += &self.identity.issuer();
         let server = self.servers.current().to_owned();
         let channel = channel::connect(&server, &self.config.ca_pem, Some(&identity)).await?;
         let hello = Hello {
@@ -363,6 +368,7 @@ impl Link {
         *began = Some(Instant::now());
         self.channel.send_replace(Some(channel.clone()));
         let mut renewed = Box::pin(self.renewal(validity, &channel));
+        let mut trust = self.trust.subscribe();
         let mut waiting = HashMap::new();
         let mut address_changed = Box::pin(self.address_changed.clone().notified_owned());
         loop {
@@ -376,6 +382,7 @@ impl Link {
                     Some(message) => self.received(message, &mut waiting),
                     None => return Err(LinkError::Closed),
                 },
+                Ok(()) = trust.changed() => renewed = Box::pin(self.renewal(validity, &channel)),
                 validity = &mut renewed => {
                     let validity = validity.map_err(LinkError::Ended)?;
                     renewed = Box::pin(self.renewal(validity, &channel));
@@ -399,14 +406,26 @@ impl Link {
         validity: Validity,
         channel: &Channel,
     ) -> impl Future<Output = Result<Validity, Validity>> + Send + use<> {
-        renewal::renew(
-            self.identity.clone(),
-            self.config.node_name.clone(),
-            validity,
-            channel.clone(),
-            self.clock.clone(),
+        let (store, name) = (self.identity.clone(), self.config.node_name.clone());
+        let (trust, channel, clock) = (self.trust.clone(), channel.clone(), self.clock.clone());
+        let (generation, can_rejoin) = (
+            trust.subscribe().borrow().generation,
             self.config.bootstrap_token.is_some(),
-        )
+        );
+        async move {
+            let validity = trust
+                .reissue(&store, &name, &channel, &clock)
+                .await
+                .unwrap_or(validity);
+            let confirm = Box::pin(trust.confirm(generation, channel.clone()));
+            let mut renew = Box::pin(renewal::renew(
+                store, name, validity, channel, clock, can_rejoin,
+            ));
+            tokio::select! {
+                renewed = &mut renew => renewed,
+                () = confirm => renew.await,
+            }
+        }
     }
 
     /// The stored identity, or one got with the bootstrap token.
@@ -488,6 +507,7 @@ impl Link {
 
     fn welcome(&mut self, welcome: &Welcome) {
         self.state.set_served(&welcome.resources);
+        self.trust.set(welcome.trust.clone().unwrap_or_default());
         self.election_key.set(&welcome.election_key);
         if let Some(settings) = &welcome.settings {
             self.cluster_id.set(&settings.cluster_id);
@@ -537,6 +557,7 @@ impl Link {
             }
             server_message::Message::Welcome(welcome) => self.welcome(&welcome),
             server_message::Message::Servers(servers) => self.set_servers(&servers),
+            server_message::Message::Trust(trust) => self.trust.set(trust),
             server_message::Message::Piece(_) => {
                 tracing::debug!("ignoring a nested message fragment");
             }

@@ -26,7 +26,7 @@ const RETRY_MOST: Duration = Duration::from_mins(10);
 
 /// Why there is no new certificate.
 #[derive(Debug, thiserror::Error)]
-enum RenewalError {
+pub(super) enum RenewalError {
     /// The key cannot be made or the identity not be kept.
     #[error("failed to create or save the new identity")]
     Identity(#[from] IdentityError),
@@ -36,6 +36,9 @@ enum RenewalError {
     /// The answer is no certificate of this node.
     #[error("the control plane returned a certificate for another node")]
     Foreign,
+    /// The server signs with another CA than it has announced.
+    #[error("the control plane returned a certificate from an unexpected CA")]
+    OtherCa,
     /// The new certificate is not yet valid, or already due.
     #[error("ignoring a new certificate that is valid from {}: this machine's clock or the server's is wrong", .0.from)]
     Skew(Validity),
@@ -66,7 +69,7 @@ pub(super) async fn renew(
     let life = validity.until.duration_since(validity.from).unsigned_abs();
     let retry = (life / 100).clamp(RETRY_LEAST, RETRY_MOST);
     loop {
-        match attempt(&store, &node_name, channel.clone(), &clock).await {
+        match attempt(&store, &node_name, None, channel.clone(), &clock).await {
             Ok(validity) => {
                 tracing::info!(node = node_name, until = %validity.until, "certificate renewed");
                 return Ok(validity);
@@ -78,13 +81,15 @@ pub(super) async fn renew(
     }
 }
 
-async fn attempt(
+/// Has `key_pem`, or else a new key, signed and stores the result.
+pub(super) async fn attempt(
     store: &IdentityStore,
     node_name: &str,
+    key_pem: Option<String>,
     channel: Channel,
     clock: &Clock,
 ) -> Result<Validity, RenewalError> {
-    let key_pem = identity::new_key()?;
+    let key_pem = key_pem.map_or_else(identity::new_key, Ok)?;
     let csr_pem = identity::signing_request(&key_pem, node_name)?;
     let response = JoinClient::new(channel)
         .renew(RenewRequest { csr_pem })

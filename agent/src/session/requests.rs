@@ -11,6 +11,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::transport::Channel;
 
 use super::election_key::{ElectionKey, Key};
+use super::trust::NodeTrust;
 
 /// A request on its way, and who waits for the answer.
 pub(super) type Pending = (
@@ -25,6 +26,7 @@ pub struct SessionHandle {
     pub(super) channel: watch::Receiver<Option<Channel>>,
     pub(super) refusal: watch::Receiver<Option<String>>,
     pub(super) election_key: Arc<ElectionKey>,
+    pub(crate) trust: Arc<NodeTrust>,
     pub(super) address_changed: Arc<Notify>,
     pub(super) servers: watch::Receiver<Vec<String>>,
 }

@@ -51,7 +51,7 @@ pub struct ControllersConfig {
     /// The prefix length of one node's share of it.
     pub node_cidr_mask: u8,
     /// The certificate authority pods verify the API server with, PEM.
-    pub root_ca_pem: String,
+    pub root_ca_pem: watch::Receiver<String>,
     /// Without one, the controllers of token Secrets and certificate requests do not run.
     pub signer: Option<Arc<dyn Signer>>,
     /// The defaults of the node-failure settings that the ClusterConfig leaves unset.
@@ -135,7 +135,7 @@ impl ControllersConfig {
             client,
             pod_cidr: pod_cidr.into(),
             node_cidr_mask: 24,
-            root_ca_pem: root_ca_pem.into(),
+            root_ca_pem: watch::channel(root_ca_pem.into()).1,
             signer: None,
             node_life: NodeLife::default(),
             can_commit: watch::channel(true).1,

@@ -10,6 +10,7 @@
 
 pub(crate) mod member;
 pub(crate) mod request;
+pub mod rotation;
 mod sec1;
 pub(crate) mod subject;
 mod virtual_ip;
@@ -36,6 +37,7 @@ use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::files;
+use rotation::{Authorities, IssuedBy, Phase};
 
 const CA_NAME: &str = "pintle-cluster-ca";
 const DAY: Duration = Duration::from_hours(24);
@@ -97,6 +99,14 @@ pub enum PkiError {
     /// A certificate made just now cannot be read.
     #[error("failed to read a new certificate")]
     Pem(#[source] rustls_pki_types::pem::Error),
+    /// The key of a rotated CA does not belong to this `ca.pem`.
+    #[error(
+        "failed to decrypt the rotated CA's key; restore the original control-plane/pki/ca.pem"
+    )]
+    Sealed,
+    /// The operator's CA may not sign other CAs.
+    #[error("the cluster's CA has a path length constraint, so it cannot cross-sign a successor")]
+    PathLength,
     /// The TLS library refuses the keys.
     #[error("failed to build the TLS configuration")]
     Tls(#[source] rustls::Error),
@@ -187,7 +197,7 @@ pub struct Pki {
     directory: PathBuf,
     ca_pem: String,
     ca_hash: [u8; 32],
-    issuer: Issuer<'static, KeyPair>,
+    authorities: RwLock<Arc<Authorities>>,
     names: ServingNames,
     /// Also locked while the serving certificate is replaced.
     virtual_ip: Mutex<Option<IpAddr>>,
@@ -220,6 +230,9 @@ impl Pki {
             write(&ca_path, &ca)?;
             ca
         };
+        let secret = PrivateKeyDer::from_pem_slice(ca.key_pem.as_bytes())
+            .ok()
+            .ok_or(damaged(&ca_path, "invalid private key"))?;
         let ca_key = KeyPair::from_pem(&ca.key_pem)
             .ok()
             .ok_or(damaged(&ca_path, "invalid private key"))?;
@@ -237,13 +250,23 @@ impl Pki {
             .ok()
             .ok_or(damaged(&ca_path, "the certificate is not a CA"))?;
 
-        let admin = RwLock::new(open_admin(directory, &issuer, &ca_der, now)?);
+        let authorities =
+            Authorities::open(directory, issuer, &ca.certificate_pem, secret.secret_der());
+        let is_rotated = authorities.rotation.generation() > 0;
+
+        let admin = match open_admin(directory, &authorities, now) {
+            // The disk filled up during a rotation. The renewal keeps trying.
+            Err(error @ PkiError::Access { .. }) if is_rotated => {
+                read(&directory.join("admin.pem"))?.ok_or(error)?
+            }
+            opened => opened?,
+        };
 
         let serving_path = directory.join("serving.pem");
         let serving = match read(&serving_path)? {
             Some(serving) if serves(&serving_path, &serving, &ca_der, &names, now)? => serving,
             _ => {
-                let serving = issue(&issuer, &serving_params(&names, now)?)?;
+                let serving = issue(&authorities.original, &serving_params(&names, now)?)?;
                 write(&serving_path, &serving)?;
                 serving
             }
@@ -263,17 +286,21 @@ impl Pki {
             key
         };
 
-        Ok(Self {
+        let pki = Self {
             directory: directory.to_owned(),
             ca_pem: ca.certificate_pem,
             ca_hash,
-            issuer,
+            authorities: RwLock::new(Arc::new(authorities)),
             names,
             virtual_ip: Mutex::default(),
             serving,
-            admin,
+            admin: RwLock::new(admin),
             service_account_key,
-        })
+        };
+        if is_rotated {
+            pki.reissue_serving(None, now)?;
+        }
+        Ok(pki)
     }
 
     /// The CA certificate as stored in `directory`, if there is one. Unlike [`Self::ca_pem`], it never changes.
@@ -281,7 +308,7 @@ impl Pki {
         Ok(read(&directory.join("ca.pem"))?.map(|ca| ca.certificate_pem))
     }
 
-    /// The CA certificate, PEM.
+    /// The original CA's certificate, PEM, which nodes and join tokens pin.
     pub fn ca_pem(&self) -> &str {
         &self.ca_pem
     }
@@ -308,13 +335,20 @@ impl Pki {
         self.admin.read().clone()
     }
 
-    /// Renews the administrator's certificate when it is near its end or not yet valid; true if it changed.
+    /// Renews the administrator's certificate when it is near its end, not yet valid or from a former CA; true if it changed.
     pub fn renew_admin(&self, now: SystemTime) -> Result<bool, PkiError> {
-        if lasts(&self.admin_validity(), now, RENEW_BEFORE) {
+        let authorities = self.authorities();
+        let expected = IssuedBy::Known(authorities.rotation.reached(Phase::Reissue));
+        let certificate = der(
+            &self.directory.join("admin.pem"),
+            &self.admin().certificate_pem,
+        )?;
+        if lasts(&self.admin_validity(), now, RENEW_BEFORE)
+            && self.issued_by(&certificate) == expected
+        {
             return Ok(false);
         }
-        let ca_der = der(&self.directory.join("ca.pem"), &self.ca_pem)?;
-        let admin = open_admin(&self.directory, &self.issuer, &ca_der, now)?;
+        let admin = open_admin(&self.directory, &authorities, now)?;
         let mut current = self.admin.write();
         let is_new = admin.certificate_pem != current.certificate_pem;
         *current = admin;
@@ -357,7 +391,10 @@ impl Pki {
         }
         // Served even if the disk is full.
         self.reissue_serving(*self.virtual_ip.lock(), now)?;
-        let stored = issue(&self.issuer, &serving_params(&self.names, now)?)?;
+        let stored = issue(
+            &self.authorities().original,
+            &serving_params(&self.names, now)?,
+        )?;
         write(&self.directory.join("serving.pem"), &stored)?;
         Ok(true)
     }
@@ -377,7 +414,7 @@ impl Pki {
         request.params = client_params(common_name, organizations, life, now);
         let key_hash = key_hash(&request.public_key.subject_public_key_info());
         request
-            .signed_by(&self.issuer)
+            .signed_by(self.authorities().signer(Phase::Active))
             .map(|certificate| SignedClient {
                 certificate_pem: certificate.pem(),
                 key_hash,
@@ -396,13 +433,17 @@ impl Pki {
         life: Duration,
         now: SystemTime,
     ) -> Result<Identity, PkiError> {
-        let identity = issue(&self.issuer, &client_params(common_name, &[], life, now))?;
+        let authorities = self.authorities();
+        let issuer = authorities.signer(Phase::Reissue);
+        let identity = issue(issuer, &client_params(common_name, &[], life, now))?;
         let plain = CertificateDer::from_pem_slice(identity.certificate_pem.as_bytes())
             .map_err(PkiError::Pem)?;
-        let certificate = subject::replace(&plain, common_name, groups, self.issuer.key())
-            .map_err(|source| PkiError::Subject {
-                subject: common_name.to_owned(),
-                source,
+        let certificate =
+            subject::replace(&plain, common_name, groups, issuer.key()).map_err(|source| {
+                PkiError::Subject {
+                    subject: common_name.to_owned(),
+                    source,
+                }
             })?;
         Ok(Identity {
             certificate_pem: pem("CERTIFICATE", &certificate),
@@ -411,13 +452,18 @@ impl Pki {
     }
 
     /// TLS for the API's listeners: the serving certificate, client certificates verified
-    /// against the CA where one is shown, HTTP/2 preferred.
+    /// against every CA so far where one is shown, HTTP/2 preferred. The caller rejects those of revoked CAs.
     pub fn server_tls(&self) -> Result<rustls::ServerConfig, PkiError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = rustls::RootCertStore::empty();
-        roots
-            .add(der(&self.directory.join("ca.pem"), &self.ca_pem)?)
-            .map_err(PkiError::Tls)?;
+        let authorities = self.authorities();
+        for generation in 0..=authorities.rotation.generation() {
+            let ca = der(
+                &self.directory.join("ca.pem"),
+                authorities.certificate(generation),
+            )?;
+            roots.add(ca).map_err(PkiError::Tls)?;
+        }
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
                 .allow_unauthenticated()
@@ -451,18 +497,19 @@ impl ResolvesServerCert for ServingCertificate {
 /// The stored identity of the administrator, or a new one if that is missing or near its end.
 fn open_admin(
     directory: &Path,
-    issuer: &Issuer<'static, KeyPair>,
-    ca: &CertificateDer<'_>,
+    authorities: &Authorities,
     now: SystemTime,
 ) -> Result<Identity, PkiError> {
+    let ca = authorities.certificate(authorities.rotation.reached(Phase::Reissue));
+    let ca = der(&directory.join("ca.pem"), ca)?;
     let path = directory.join("admin.pem");
     if let Some(admin) = read(&path)?
-        && usable(&der(&path, &admin.certificate_pem)?, ca, now)
+        && usable(&der(&path, &admin.certificate_pem)?, &ca, now)
     {
         return Ok(admin);
     }
     let params = client_params(ADMIN_USER, &[ADMIN_GROUP], LEAF_VALIDITY, now);
-    let admin = issue(issuer, &params)?;
+    let admin = issue(authorities.signer(Phase::Reissue), &params)?;
     write(&path, &admin)?;
     Ok(admin)
 }
@@ -550,8 +597,8 @@ fn reissue_ca(ca: &CertificateDer<'_>, key: &KeyPair) -> Result<Option<Identity>
 }
 
 /// Valid at any time: every client pins it, and the clock may be wrong at the first start.
-fn make_ca(key: &KeyPair) -> Result<Identity, PkiError> {
-    let mut params = base_params(CA_NAME, Duration::ZERO, SystemTime::UNIX_EPOCH);
+fn ca_params(name: &str) -> CertificateParams {
+    let mut params = base_params(name, Duration::ZERO, SystemTime::UNIX_EPOCH);
     params.not_after = rcgen::date_time_ymd(9999, 1, 1);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![
@@ -559,10 +606,16 @@ fn make_ca(key: &KeyPair) -> Result<Identity, PkiError> {
         KeyUsagePurpose::KeyCertSign,
         KeyUsagePurpose::CrlSign,
     ];
-    let certificate = params.self_signed(key).map_err(|source| PkiError::Sign {
-        subject: "the cluster CA".to_owned(),
-        source,
-    })?;
+    params
+}
+
+fn make_ca(key: &KeyPair) -> Result<Identity, PkiError> {
+    let certificate = ca_params(CA_NAME)
+        .self_signed(key)
+        .map_err(|source| PkiError::Sign {
+            subject: "the cluster CA".to_owned(),
+            source,
+        })?;
     Ok(Identity {
         certificate_pem: certificate.pem(),
         key_pem: key.serialize_pem(),
@@ -663,13 +716,16 @@ fn certified_key(
     let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes())
         .ok()
         .ok_or(damaged(path, "invalid private key"))?;
-    CertifiedKey::from_der(
-        vec![der(path, &identity.certificate_pem)?, ca.clone()],
-        key,
-        &rustls::crypto::aws_lc_rs::default_provider(),
-    )
-    .map(Arc::new)
-    .map_err(PkiError::Tls)
+    let mut chain = vec![der(path, &identity.certificate_pem)?];
+    chain.extend(
+        CertificateDer::pem_slice_iter(identity.certificate_pem.as_bytes())
+            .skip(1)
+            .flatten(),
+    );
+    chain.push(ca.clone());
+    CertifiedKey::from_der(chain, key, &rustls::crypto::aws_lc_rs::default_provider())
+        .map(Arc::new)
+        .map_err(PkiError::Tls)
 }
 
 fn der(path: &Path, pem: &str) -> Result<CertificateDer<'static>, PkiError> {

@@ -10,8 +10,9 @@ pub mod files;
 mod ca;
 pub mod service_account;
 
-pub use ca::member::{MemberCertificate, MemberTls};
+pub use ca::member::{MEMBER_USER, MemberCertificate, MemberTls};
 pub use ca::request::Requested;
+pub use ca::rotation;
 pub use ca::subject::SubjectError;
 pub use ca::{
     ADMIN_GROUP, ADMIN_USER, CA_RENEW_BEFORE, Identity, Pki, PkiError, ServingNames, SignedClient,

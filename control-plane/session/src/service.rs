@@ -18,7 +18,7 @@ use pintle_proto::node::node_relay_server::NodeRelayServer;
 use pintle_proto::node::node_session_server::{NodeSession, NodeSessionServer};
 use pintle_proto::node::server_message::Message as ToAgent;
 use pintle_proto::node::{
-    AgentMessage, ClusterSettings, Hello, ServerMessage, Servers, StreamFrame, Welcome,
+    AgentMessage, ClusterSettings, Hello, ServerMessage, Servers, StreamFrame, Trust, Welcome,
     agent_message,
 };
 use pintle_proto::pieces::Pieces;
@@ -67,6 +67,8 @@ pub struct SessionConfig {
     pub keys: NodeKeys,
     /// Where agents reach the API servers.
     pub servers: watch::Receiver<Vec<String>>,
+    /// The CAs in use.
+    pub trust: watch::Receiver<Trust>,
     /// Why agents must use another server, while that is so.
     pub outage: watch::Receiver<Option<String>>,
     /// The cluster's state.
@@ -191,7 +193,7 @@ impl NodeSession for SessionServer {
             agent_version = hello.agent_version,
             "node session started"
         );
-        let mut servers = config.servers.clone();
+        let (mut servers, mut trust) = (config.servers.clone(), config.trust.clone());
         let addresses = servers.borrow_and_update().clone();
         let welcome = message(ToAgent::Welcome(Welcome {
             settings: Some(config.settings.clone()),
@@ -200,6 +202,7 @@ impl NodeSession for SessionServer {
             servers: Some(Servers { addresses }),
             resources: resources.names(),
             election_key: config.election_key.to_vec().into(),
+            trust: Some(trust.borrow_and_update().clone()),
         }));
         if outbound.send(welcome).await.is_err() {
             return Err(Status::cancelled("the agent disconnected"));
@@ -227,7 +230,7 @@ impl NodeSession for SessionServer {
         tasks.spawn(async move {
             let start = Feed::start(&board, &hello, resumed, resources);
             if let Some(feed) = stop.run_until_cancelled(start).await {
-                place.told = send_deltas(feed, servers, &outbound, &stop).await;
+                place.told = send_deltas(feed, servers, trust, &outbound, &stop).await;
                 place.told.agent_version = hello.agent_version;
             }
             drop(place);
@@ -287,6 +290,7 @@ async fn read_hello(inbound: &mut Streaming<AgentMessage>, node: &str) -> Result
 async fn send_deltas(
     mut feed: Feed,
     mut servers: watch::Receiver<Vec<String>>,
+    mut trust: watch::Receiver<Trust>,
     outbound: &Outbox,
     stop: &CancellationToken,
 ) -> View {
@@ -297,6 +301,13 @@ async fn send_deltas(
                 let addresses = servers.borrow_and_update().clone();
                 let list = message(ToAgent::Servers(Servers { addresses }));
                 if outbound.send(list).await.is_err() {
+                    return feed.into_view();
+                }
+                continue;
+            }
+            Ok(()) = trust.changed() => {
+                let rotated = message(ToAgent::Trust(trust.borrow_and_update().clone()));
+                if outbound.send(rotated).await.is_err() {
                     return feed.into_view();
                 }
                 continue;

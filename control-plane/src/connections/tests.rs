@@ -117,7 +117,7 @@ impl Listener {
             grpc: Router::new(),
             connections: Connections::new(limits),
         };
-        let tls = Arc::new(pki.server_tls().unwrap());
+        let tls = crate::trust::ListenerTls::new(&pki).unwrap();
         let stop = CancellationToken::new();
         tokio::spawn(server::serve(vec![listener], tls, services, stop));
         Self {

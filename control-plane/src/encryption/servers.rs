@@ -4,6 +4,7 @@
 //! has no lease, so a rotation can also account for servers that are down. 0.1.0 writes none.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use pintle_api::storage::encryption::{Fingerprint, Keyring};
 use pintle_datastore::Datastore;
@@ -11,7 +12,7 @@ use pintle_session::{node_keys, version_skew};
 use pintle_store::{Compare, Op, StoreError, Txn};
 
 use super::SecretsError;
-use crate::api_servers;
+use crate::api_servers::{self, Announced};
 
 fn record_key(server: &str) -> String {
     format!("/pintle/encryption/servers/{server}")
@@ -43,13 +44,11 @@ pub(super) async fn register(
     store.txn(txn).await.map(drop)
 }
 
-/// Checks that every server, running or not, has `root`. Returns the conditions that it stays so.
-pub(super) async fn ready_for(
+/// Every server, running or not, by ID: its name, and the command that removes it.
+pub(crate) async fn all_servers(
     store: &Datastore,
-    root: Fingerprint,
-) -> Result<Vec<Compare>, SecretsError> {
-    let running = api_servers::others(store, "").await?;
-    // By ID: its name, and how to remove it if it is gone for good.
+    running: &[(SocketAddr, Announced)],
+) -> Result<BTreeMap<String, (String, String)>, StoreError> {
     let mut servers = BTreeMap::new();
     if let Some(group) = store.own() {
         for member in group.members() {
@@ -72,6 +71,16 @@ pub(super) async fn ready_for(
             servers.insert(id, (format!("server {node}"), removal));
         }
     }
+    Ok(servers)
+}
+
+/// Checks that every server, running or not, has `root`. Returns the conditions that it stays so.
+pub(super) async fn ready_for(
+    store: &Datastore,
+    root: Fingerprint,
+) -> Result<Vec<Compare>, SecretsError> {
+    let running = api_servers::others(store, "").await?;
+    let servers = all_servers(store, &running).await?;
     let (mut compares, mut problems) = (Vec::new(), Vec::new());
     for (id, (name, removal)) in servers {
         // A server that was rolled back still has its record.

@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 use super::{Etcd, serve};
 use crate::api_servers::registrations;
 use crate::server;
+use crate::trust::ListenerTls;
 
 /// A served store on a listener of its own.
 struct Server {
@@ -50,7 +51,7 @@ impl Server {
             TaskTracker::new(),
             stop.clone(),
         );
-        let tls = (scheme == "https").then(|| Arc::new(pki.server_tls().unwrap()));
+        let tls = (scheme == "https").then(|| ListenerTls::new(&pki).unwrap());
         let clients = crate::connections::Connections::default();
         tokio::spawn(serve(listener, tls, etcd, clients, stop.clone()));
         Self {

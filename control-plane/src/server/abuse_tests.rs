@@ -1,6 +1,6 @@
 //! HTTP/2 floods and misleading client certificates, on connections in memory.
 
-use pintle_api::auth::authenticate::certificate_user;
+use pintle_api::auth::authenticate::{PeerCertificate, certificate_user};
 use pintle_pki::{Pki, ServingNames, clock};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -19,7 +19,7 @@ const GET: &[u8] = b"\x82\x87\x84\x01\x01a";
 
 /// A server that responds with the user's name. Its client is jane, who appends the administrator's certificate to
 /// her own.
-struct Peers(TlsAcceptor, tokio_rustls::TlsConnector);
+struct Peers(ListenerTls, tokio_rustls::TlsConnector);
 
 impl Peers {
     fn new() -> Self {
@@ -38,7 +38,7 @@ impl Peers {
         let key = PrivateKeyDer::from_pem_slice(jane.key_pem.as_bytes()).unwrap();
         let client = tests::trusting(&pki).with_client_auth_cert(chain.into(), key);
         Self(
-            Arc::new(pki.server_tls().unwrap()).into(),
+            ListenerTls::new(&pki).unwrap(),
             Arc::new(client.unwrap()).into(),
         )
     }

@@ -49,7 +49,11 @@ use crate::harness::{Server, until};
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A connection to the API port, with a client certificate or without.
-async fn connect(address: SocketAddr, ca_pem: &str, identity: Option<(String, String)>) -> Channel {
+pub(crate) async fn connect(
+    address: SocketAddr,
+    ca_pem: &str,
+    identity: Option<(String, String)>,
+) -> Channel {
     let mut roots = rustls::RootCertStore::empty();
     roots
         .add(CertificateDer::from_pem_slice(ca_pem.as_bytes()).unwrap())
@@ -90,7 +94,7 @@ async fn join(control_plane: &ControlPlane, node: &str) -> Channel {
 }
 
 async fn join_with(control_plane: &ControlPlane, node: &str, token: String) -> Channel {
-    let (address, ca) = (control_plane.address(), control_plane.ca_pem());
+    let (address, ca) = (control_plane.address(), &*control_plane.ca_pem());
     let key = rcgen::KeyPair::generate().unwrap();
     let csr = rcgen::CertificateParams::default()
         .serialize_request(&key)
@@ -169,7 +173,7 @@ impl Session {
                 self.deltas.push(delta);
             }
             FromServer::OpenStream(stream) => self.streams.push(stream),
-            FromServer::Servers(_) => {}
+            FromServer::Servers(_) | FromServer::Trust(_) => {}
             FromServer::Welcome(_) => panic!("a second greeting"),
             FromServer::Piece(_) => panic!("a piece within a message"),
         }
@@ -907,7 +911,7 @@ async fn only_a_server_may_ask_for_a_stream_to_a_node() {
     let server = Server::start(dir.path(), [78, 8]).await;
     let control_plane = &server.control_plane;
     let node = join(control_plane, "node-a").await;
-    let anonymous = connect(control_plane.address(), control_plane.ca_pem(), None).await;
+    let anonymous = connect(control_plane.address(), &control_plane.ca_pem(), None).await;
     for channel in [node, anonymous] {
         let request = RelayRequest {
             cluster_id: control_plane.settings().cluster_id.clone(),

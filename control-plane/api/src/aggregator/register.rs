@@ -53,12 +53,19 @@ impl Aggregator {
         let gvr = GroupVersionResource::of("", "v1", "configmaps");
         let params = ListParams::default().fields(format!("metadata.name={CONFIG_MAP}"));
         let mut events = client.watch_raw(&gvr, Some(NAMESPACE), &params).await?;
-        while let Some(event) = events.next().await {
-            if event?.kind != ObjectEventKind::Bookmark {
+        let mut client_ca = self.core.config.front_proxy.client_ca_pem.clone();
+        loop {
+            let is_due = tokio::select! {
+                event = events.next() => match event {
+                    Some(event) => event?.kind != ObjectEventKind::Bookmark,
+                    None => return Ok(()),
+                },
+                Ok(()) = client_ca.changed() => true,
+            };
+            if is_due {
                 tolerate_races(self.write_config_map(client).await)?;
             }
         }
-        Ok(())
     }
 
     async fn write_config_map(&self, client: &Client) -> Result<(), Status> {

@@ -14,6 +14,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
 };
+use tokio::sync::watch;
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::client::ResolvesClientCert;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
@@ -45,7 +46,8 @@ pub enum FrontProxyError {
 /// The client certificate of the proxy, and the CAs that extension servers are told to trust.
 #[derive(Clone, Debug)]
 pub struct FrontProxy {
-    client_ca_pem: String,
+    /// The CAs of users' certificates.
+    pub client_ca_pem: watch::Receiver<String>,
     ca_pem: String,
     pub(crate) identity: Arc<dyn ResolvesClientCert>,
 }
@@ -71,7 +73,7 @@ impl FrontProxy {
             &rustls::crypto::aws_lc_rs::default_provider(),
         )?;
         Ok(Self {
-            client_ca_pem: client_ca_pem.to_owned(),
+            client_ca_pem: watch::channel(client_ca_pem.to_owned()).1,
             ca_pem,
             identity: Arc::new(SingleCertAndKey::from(identity)),
         })
@@ -81,7 +83,7 @@ impl FrontProxy {
     pub(crate) fn trust(&self) -> BTreeMap<String, String> {
         let list = |item: &str| format!("[\"{item}\"]");
         [
-            ("client-ca-file", self.client_ca_pem.clone()),
+            ("client-ca-file", self.client_ca_pem.borrow().clone()),
             ("requestheader-client-ca-file", self.ca_pem.clone()),
             ("requestheader-allowed-names", list(CLIENT_NAME)),
             ("requestheader-username-headers", list("X-Remote-User")),

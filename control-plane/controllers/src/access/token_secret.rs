@@ -9,6 +9,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use pintle_client::user::GROUP_AUTHENTICATED;
 use pintle_client::{Client, DeleteParams, Informer, UserInfo, object_key};
+use tokio::sync::watch;
 
 use super::Signer;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
@@ -23,11 +24,15 @@ pub(crate) struct TokenSecrets {
     client: Client,
     secrets: Informer<Secret>,
     signer: Arc<dyn Signer>,
-    root_ca: String,
+    root_ca: watch::Receiver<String>,
 }
 
 impl TokenSecrets {
-    pub(crate) fn start(host: &mut Host, signer: Arc<dyn Signer>, root_ca: String) {
+    pub(crate) fn start(
+        host: &mut Host,
+        signer: Arc<dyn Signer>,
+        root_ca: watch::Receiver<String>,
+    ) {
         // As in Kubernetes, the controller that issues tokens has no service account.
         let user = UserInfo::new("system:kube-controller-manager", &[GROUP_AUTHENTICATED]);
         let client = host.client(Self::NAME).impersonate(user);
@@ -55,6 +60,14 @@ impl TokenSecrets {
                 }
             }
         });
+        let (mut rotated, keys, all) = (root_ca.clone(), queue.clone(), secrets.clone());
+        host.spawn(async move {
+            while rotated.changed().await.is_ok() {
+                for secret in all.list().iter().filter(|it| account_name(it).is_some()) {
+                    keys.add(object_key(&secret.metadata));
+                }
+            }
+        });
         let this = Arc::new(Self {
             client,
             secrets: secrets.clone(),
@@ -70,7 +83,7 @@ impl TokenSecrets {
         let data = next.data.get_or_insert_default();
         data.insert(
             "ca.crt".to_owned(),
-            ByteString(self.root_ca.clone().into_bytes()),
+            ByteString(self.root_ca.borrow().clone().into_bytes()),
         );
         let namespace = data.entry("namespace".to_owned()).or_default();
         if namespace.0.is_empty() {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, Informer};
+use tokio::sync::watch;
 
 use super::namespace::is_active;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
@@ -30,12 +31,12 @@ pub(crate) struct RootCa {
     client: Client,
     namespaces: Informer<Namespace>,
     config_maps: Informer<ConfigMap>,
-    pem: String,
+    pem: watch::Receiver<String>,
 }
 
 impl RootCa {
     /// Starts the controller's tasks.
-    pub(crate) fn start(host: &mut Host, pem: String) {
+    pub(crate) fn start(host: &mut Host, pem: watch::Receiver<String>) {
         let client = host.client(NAME);
         let queue = WorkQueue::new();
         let this = Arc::new(Self {
@@ -62,6 +63,15 @@ impl RootCa {
                 }
             });
         }
+        let (mut pem, keys, namespaces) =
+            (this.pem.clone(), queue.clone(), this.namespaces.clone());
+        host.spawn(async move {
+            while pem.changed().await.is_ok() {
+                for namespace in namespaces.list() {
+                    keys.add(objects::name(&namespace.metadata).to_owned());
+                }
+            }
+        });
         let controller = Arc::clone(&this);
         host.work(&this, &queue, 2, async move {
             controller.namespaces.synced().await;
@@ -70,7 +80,7 @@ impl RootCa {
     }
 
     fn data(&self) -> BTreeMap<String, String> {
-        [("ca.crt".to_owned(), self.pem.clone())].into()
+        [("ca.crt".to_owned(), self.pem.borrow().clone())].into()
     }
 }
 

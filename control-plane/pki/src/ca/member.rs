@@ -1,7 +1,7 @@
 //! Certificates of the store's members, for their connections to each other.
 //!
 //! Watches nothing; makes a certificate in memory at start and, when the control plane asks for
-//! renewal, before it ends. It is signed by the cluster's CA and carries the one DNS name that
+//! renewal, before it ends. It is signed by the original CA and carries the one DNS name that
 //! only members have, so that no node's or user's certificate passes for it.
 
 use std::ops::Range;
@@ -18,6 +18,9 @@ use rustls::sign::CertifiedKey;
 use super::{
     LEAF_VALIDITY, Pki, PkiError, base_params, certified_key, der, issue, lasts, validity,
 };
+
+/// The common name of every member's certificate.
+pub const MEMBER_USER: &str = "pintle-store-member";
 
 /// The certificate in use by both sides; replaced in place.
 #[derive(Debug)]
@@ -112,7 +115,7 @@ impl Pki {
     }
 
     fn issue_member(&self, name: &str, now: SystemTime) -> Result<Arc<CertifiedKey>, PkiError> {
-        let mut params = base_params("pintle-store-member", LEAF_VALIDITY, now);
+        let mut params = base_params(MEMBER_USER, LEAF_VALIDITY, now);
         let name = name.try_into().map_err(|source| PkiError::Sign {
             subject: name.to_owned(),
             source,
@@ -124,7 +127,7 @@ impl Pki {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         params.use_authority_key_identifier_extension = true;
-        let identity = issue(&self.issuer, &params)?;
+        let identity = issue(&self.authorities().original, &params)?;
         let ca = self.directory.join("ca.pem");
         certified_key(&ca, &identity, &der(&ca, &self.ca_pem)?)
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType, SubjectPublicKeyInfo};
 
+use super::rotation::Phase;
 use super::subject::{self, SubjectError};
 use super::{LEAF_VALIDITY, Pki, base_params, pem};
 
@@ -23,7 +24,8 @@ pub struct Requested {
 }
 
 impl Pki {
-    /// A leaf certificate with the request's subject, key and alternative names, valid for at most a year.
+    /// A leaf certificate with the request's subject, key and alternative names, valid for at most a year. A serving
+    /// certificate is followed by its chain to the former CAs.
     pub fn sign_request(
         &self,
         request: Requested,
@@ -39,15 +41,22 @@ impl Pki {
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = usages;
+        let authorities = self.authorities();
+        let (issuer, rotation) = (authorities.signer(Phase::Active), &authorities.rotation);
+        let chain = if purpose == ExtendedKeyUsagePurpose::ServerAuth {
+            rotation.chain(rotation.reached(Phase::Active))
+        } else {
+            String::new()
+        };
         params.extended_key_usages = vec![purpose];
         params.subject_alt_names = request.alternative_names;
         params.use_authority_key_identifier_extension = true;
         let key = SubjectPublicKeyInfo::from_der(&request.public_key)?;
-        let unnamed = params.signed_by(&key, &self.issuer)?;
+        let unnamed = params.signed_by(&key, issuer)?;
         Ok(pem(
             "CERTIFICATE",
-            &subject::replace_der(unnamed.der(), &request.subject, self.issuer.key())?,
-        ))
+            &subject::replace_der(unnamed.der(), &request.subject, issuer.key())?,
+        ) + &chain)
     }
 }
 

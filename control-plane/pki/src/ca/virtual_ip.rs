@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use super::rotation::Phase;
 use super::{Pki, PkiError, ServingNames, certified_key, der, issue, serving_params};
 
 impl Pki {
@@ -43,10 +44,13 @@ impl Pki {
         now: SystemTime,
     ) -> Result<(), PkiError> {
         let ca = der(&self.directory.join("ca.pem"), &self.ca_pem)?;
-        let serving = issue(
-            &self.issuer,
+        let authorities = self.authorities();
+        let mut serving = issue(
+            authorities.signer(Phase::Trust),
             &serving_params(&self.names_with(address), now)?,
         )?;
+        let rotation = &authorities.rotation;
+        serving.certificate_pem += &rotation.chain(rotation.generation());
         *self.serving.current.write() =
             certified_key(&self.directory.join("serving.pem"), &serving, &ca)?;
         Ok(())

@@ -1,0 +1,371 @@
+//! CA rotation: the stored record, and each server's part in it.
+//!
+//! ```text
+//! /pintle/ca/rotation     the Record; absent until the first rotation
+//! /pintle/ca/servers/ID   the step that a server has applied
+//! /pintle/ca/nodes/NAME   the generation that a node has confirmed
+//! ```
+//!
+//! Every server watches the record, applies it to its PKI and listeners, and publishes the CA bundles to its
+//! controllers and node sessions. The leader advances the record (`advance`), each time by one compare-and-swap, so any
+//! server can take over at any step.
+
+mod advance;
+mod report;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use pintle_api::storage::key;
+use pintle_datastore::{Datastore, Watcher};
+pub use pintle_pki::rotation::FORMAT;
+use pintle_pki::rotation::{Phase, Rotation};
+use pintle_pki::{Pki, PkiError, clock};
+use pintle_proto::admin::{CaAction, CaResponse};
+use pintle_proto::node::Trust;
+use pintle_session::version_skew::{self, PROGRAM_VERSION};
+use pintle_store::{
+    Compare, Op, Priority, RangeRequest, Revision, StoreError, Txn, WatchError, WatchRequest,
+    prefix_end,
+};
+use pintle_util::error::chain;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tonic::Status;
+
+use crate::trust::{ListenerTls, Policy};
+
+const PREFIX: &str = "/pintle/ca/";
+const RECORD: &str = "/pintle/ca/rotation";
+const SERVERS: &str = "/pintle/ca/servers/";
+const NODES: &str = "/pintle/ca/nodes/";
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Why the CA cannot be rotated, or a rotation not be applied.
+#[derive(Debug, thiserror::Error)]
+pub enum CaError {
+    /// A server would keep accepting the revoked certificates.
+    #[error("not every server supports CA rotation, so nothing was changed: {}", .0.join("; "))]
+    ServersNotReady(Vec<String>),
+    /// The release that a rollback returns to might accept the revoked certificates.
+    #[error(
+        "cannot rotate the CA during an upgrade ({0}); run `pintle upgrade --finalize` or `pintle upgrade --rollback` first"
+    )]
+    Upgrade(String),
+    /// It is too late to pause.
+    #[error("--hold: the rotation in progress has already revoked the previous CA")]
+    Revoked,
+    /// The record is not JSON of this format.
+    #[error("failed to decode {RECORD}")]
+    Decode(#[from] serde_json::Error),
+    /// A newer release wrote the record.
+    #[error("{RECORD} has format {0}, which this version does not support; use a newer pintle")]
+    Format(u32),
+    /// A key or certificate cannot be created or read.
+    #[error(transparent)]
+    Pki(#[from] PkiError),
+    /// The store failed.
+    #[error("failed to access the state of the CA rotation")]
+    Store(#[from] StoreError),
+    /// The watch ended.
+    #[error("failed to watch the CA rotation")]
+    Watch(#[from] WatchError),
+}
+
+impl From<CaError> for Status {
+    fn from(error: CaError) -> Self {
+        Self::unavailable(chain(&error))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    format: u32,
+    rotation: Rotation,
+    /// Pauses before [`Phase::Revoke`].
+    hold: bool,
+    /// See [`Policy::nodes`].
+    nodes: BTreeMap<String, usize>,
+    /// Of the stored record.
+    #[serde(skip)]
+    revision: Option<Revision>,
+}
+
+impl Record {
+    /// What a server stores once it has applied this record.
+    fn step(&self) -> String {
+        format!(
+            "{}/{}",
+            self.rotation.generation(),
+            self.rotation.phase as u8
+        )
+    }
+
+    /// The nodes that have not confirmed the newest CA.
+    fn pending_nodes(&self) -> impl Iterator<Item = &str> {
+        let pending = self
+            .nodes
+            .iter()
+            .filter(|(_, ca)| **ca < self.rotation.generation());
+        pending.map(|(name, _)| name.as_str())
+    }
+
+    fn is_held(&self) -> bool {
+        self.hold && self.rotation.phase == Phase::Reissue
+    }
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Ca {
+    store: Datastore,
+    pki: Arc<Pki>,
+    applied: Mutex<Arc<Record>>,
+    pub(crate) tls: ListenerTls,
+    /// The CAs that verify servers and nodes, for pods.
+    pub(crate) root_bundle: watch::Sender<String>,
+    /// The CAs of valid user certificates, for extension servers.
+    pub(crate) client_bundle: watch::Sender<String>,
+    /// The CA of the admin kubeconfig.
+    pub(crate) admin_bundle: watch::Sender<String>,
+    pub(crate) node_trust: watch::Sender<Trust>,
+}
+
+impl Ca {
+    /// Applies the stored record, so a server that missed a rotation never accepts a revoked certificate.
+    pub(crate) fn open(pki: &Arc<Pki>, store: &Datastore) -> Result<Arc<Self>, CaError> {
+        let ca = Self {
+            store: store.clone(),
+            pki: Arc::clone(pki),
+            applied: Mutex::default(),
+            tls: ListenerTls::new(pki)?,
+            root_bundle: watch::Sender::default(),
+            client_bundle: watch::Sender::default(),
+            admin_bundle: watch::Sender::default(),
+            node_trust: watch::Sender::default(),
+        };
+        if ca.sync()?.revision.is_none() {
+            ca.apply(&Record::default())?;
+        }
+        if let Err(error) = pki.renew_admin(clock::now()) {
+            tracing::warn!(
+                error = chain(&error),
+                "failed to renew the admin certificate"
+            );
+        }
+        Ok(Arc::new(ca))
+    }
+
+    /// Applies the record in the local store, and returns it.
+    fn sync(&self) -> Result<Arc<Record>, CaError> {
+        let mut applied = self.applied.lock();
+        let stored = self.store.get(RECORD.as_bytes())?;
+        if let Some(stored) = stored.filter(|it| Some(it.mod_revision) != applied.revision) {
+            let mut record: Record = serde_json::from_slice(&stored.value)?;
+            if record.format != FORMAT {
+                return Err(CaError::Format(record.format));
+            }
+            record.revision = Some(stored.mod_revision);
+            self.apply(&record)?;
+            *applied = Arc::new(record);
+        }
+        Ok(Arc::clone(&applied))
+    }
+
+    fn apply(&self, record: &Record) -> Result<(), PkiError> {
+        let (pki, rotation) = (&self.pki, &record.rotation);
+        let is_new = pki.set_rotation(rotation, clock::now())?;
+        let (oldest, active) = (
+            rotation.reached(Phase::Revoke),
+            rotation.reached(Phase::Active),
+        );
+        self.tls.update(
+            pki,
+            Policy {
+                oldest,
+                nodes: record.nodes.clone(),
+            },
+        )?;
+        let in_use = record.nodes.values().copied().fold(active, usize::min);
+        publish(&self.root_bundle, pki.bundle(in_use));
+        publish(&self.client_bundle, pki.bundle(oldest));
+        publish(&self.admin_bundle, pki.kubeconfig_ca());
+        if rotation.generation() > 0 {
+            let trust = Trust {
+                client_ca_pem: pki.bundle(oldest),
+                issuer_pem: rotation.cross_signed(active).unwrap_or_default().to_owned(),
+                generation: active as u64,
+            };
+            publish(&self.node_trust, trust);
+        }
+        if is_new {
+            tracing::info!(generation = rotation.generation(), phase = ?rotation.phase, "applied a step of the CA rotation");
+            if let Err(error) = pki.save_rotation() {
+                tracing::warn!(error = chain(&error), "failed to cache the rotated CA");
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the latest committed record. Precedes signing, or a lagging server would use a former CA.
+    pub(crate) async fn catch_up(&self) -> Result<(), CaError> {
+        self.store.linearizable().await?;
+        self.sync().map(drop)
+    }
+
+    /// Applies and acknowledges each change as `server`. Never returns.
+    pub(crate) async fn follow(self: Arc<Self>, server: String) {
+        let mut logged = String::new();
+        loop {
+            let Err(error) = Box::pin(self.try_follow(&server)).await;
+            let error = chain(&error);
+            if error != logged {
+                tracing::warn!("{error}; retrying");
+            }
+            logged = error;
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn try_follow(&self, server: &str) -> Result<std::convert::Infallible, CaError> {
+        let mut changes = self.watch(RECORD)?;
+        loop {
+            let step = self.sync()?.step();
+            self.acknowledge(format!("{SERVERS}{server}"), step).await?;
+            changes.next().await.ok_or(WatchError::Closed)??;
+        }
+    }
+
+    /// Refuses a joining machine of this version. Until the revocation, a leaked certificate can create join tokens.
+    pub(crate) async fn check_join(&self, version: &str) -> Result<(), Status> {
+        self.catch_up().await?;
+        let record = self.sync()?;
+        if record.rotation.phase != Phase::Active {
+            return Err(Status::failed_precondition(
+                "a CA rotation is in progress; finish it with `pintle ca rotate`, then create a new join token",
+            ));
+        }
+        if record.rotation.generation() > 0 && !supports_rotation(version) {
+            return Err(Status::failed_precondition(format!(
+                "this cluster's CA was rotated, which that version does not support; join with pintle {PROGRAM_VERSION}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Records that a node has switched to a CA.
+    pub(crate) async fn confirm(&self, node: &str, generation: u64) -> Result<(), CaError> {
+        let record = self.sync()?;
+        let active = record.rotation.reached(Phase::Active);
+        if generation == active as u64 && record.nodes.get(node).is_some_and(|ca| *ca < active) {
+            self.acknowledge(format!("{NODES}{node}"), active.to_string())
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Does what `pintle ca` asks for, and reports the state afterwards.
+    pub(crate) async fn act(&self, action: CaAction) -> Result<CaResponse, CaError> {
+        self.store.linearizable().await?;
+        if action != CaAction::Status {
+            let last = self.sync()?.rotation.reached(Phase::Active);
+            while !self.rotate(last, action == CaAction::Hold).await? {
+                self.store.linearizable().await?;
+            }
+        }
+        self.report().await
+    }
+
+    /// Starts or continues the replacement of the generation `last`; false if the record changed meanwhile.
+    async fn rotate(&self, last: usize, hold: bool) -> Result<bool, CaError> {
+        let mut next = Record {
+            format: FORMAT,
+            hold,
+            ..Arc::unwrap_or_clone(self.sync()?)
+        };
+        if next.rotation.generation() == last {
+            if let Some(upgrade) = crate::upgrade::unfinalized(&self.store)? {
+                return Err(CaError::Upgrade(upgrade));
+            }
+            self.check_servers().await?;
+            let prefix = key::resource("", "nodes");
+            let request = RangeRequest {
+                keys_only: true,
+                ..RangeRequest::prefix(prefix.clone())
+            };
+            let before = std::mem::take(&mut next.nodes);
+            for node in self.store.range(&request).await?.kvs {
+                let name = String::from_utf8_lossy(&node.key[prefix.len()..]).into_owned();
+                let oldest = before.get(&name).copied().unwrap_or(last);
+                next.nodes.insert(name, oldest);
+            }
+            next.rotation = self.pki.rotate(next.rotation)?;
+        } else if hold && next.rotation.phase >= Phase::Revoke {
+            return Err(CaError::Revoked);
+        }
+        self.commit(&next, Vec::new()).await
+    }
+
+    /// Stores `record` along with `ops`, unless the stored one has changed since it was read.
+    async fn commit(&self, record: &Record, mut ops: Vec<Op>) -> Result<bool, CaError> {
+        ops.push(Op::put(RECORD, serde_json::to_vec(record)?));
+        Ok(self.write(Some(record), ops).await?)
+    }
+
+    /// Works on a full disk too: a client could otherwise prevent its revocation.
+    async fn write(
+        &self,
+        unchanged: Option<&Record>,
+        success: Vec<Op>,
+    ) -> Result<bool, StoreError> {
+        let compare = unchanged.map(|record| match record.revision {
+            Some(revision) => Compare::mod_revision(RECORD, revision),
+            None => Compare::absent(RECORD),
+        });
+        let txn = Txn {
+            compares: compare.into_iter().collect(),
+            success,
+            failure: Vec::new(),
+        };
+        Ok(self.store.txn_with(txn, Priority::Cleanup).await?.succeeded)
+    }
+
+    async fn acknowledge(&self, key: String, value: String) -> Result<(), StoreError> {
+        if !self.has(&key, &value)? {
+            self.write(None, vec![Op::put(key, value)]).await?;
+        }
+        Ok(())
+    }
+
+    fn has(&self, key: &str, value: &str) -> Result<bool, StoreError> {
+        Ok(self
+            .store
+            .get(key.as_bytes())?
+            .is_some_and(|it| it.value == value))
+    }
+
+    fn watch(&self, prefix: &'static str) -> Result<Watcher, StoreError> {
+        self.store.watch(WatchRequest {
+            start: prefix.into(),
+            end: prefix_end(prefix.as_bytes()),
+            from_revision: Some(self.store.revision() + 1),
+            ..WatchRequest::default()
+        })
+    }
+}
+
+fn supports_rotation(version: &str) -> bool {
+    version_skew::minor(version) >= Some((0, 3))
+}
+
+fn node_key(name: &str) -> bytes::Bytes {
+    key::object(&key::resource("", "nodes"), None, name)
+}
+
+fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    if *sender.borrow() != value {
+        sender.send_replace(value);
+    }
+}

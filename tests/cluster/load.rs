@@ -1,0 +1,130 @@
+//! Pods and clients that must not notice maintenance: no request fails, and no container restarts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use http::{Request, header};
+use serde_json::json;
+
+use crate::harness::node::{Node, PATIENCE};
+use crate::harness::rest::Rest;
+use crate::joining::page;
+use crate::survival::start_pod;
+use crate::traffic::{Progress, STREAMS, Traffic, pages, stream};
+
+const API_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) struct Load {
+    traffic: Traffic,
+    containers: String,
+}
+
+impl Load {
+    /// Runs nginx on every node behind one Service. Each pod requests pages from it and keeps one connection open.
+    /// The first node is a server.
+    pub(crate) fn start(nodes: &[&Node]) -> Self {
+        let server = nodes[0];
+        server.enter();
+        server.kubectl(&format!("create service clusterip load --tcp=80,{STREAMS}"));
+        let nginx = json!({
+            "name": "main",
+            "image": "nginx:1.27",
+            "readinessProbe": {"httpGet": {"port": 80}, "periodSeconds": 1, "timeoutSeconds": 10},
+        });
+        for node in nodes {
+            node.import(&["nginx-1.27"]);
+            start_pod(
+                server,
+                &format!("load-{}", node.name()),
+                node.name(),
+                &nginx,
+            );
+        }
+        server.kubectl("wait --for=condition=Ready pod -l app=load --timeout=120s");
+        let service = server.field("service/load", "{.spec.clusterIP}");
+        let at = |port| SocketAddr::new(service.parse().unwrap(), port);
+        let (mut traffic, mut pods) = (Traffic::default(), Vec::new());
+        for node in nodes {
+            let uid = server.field(&format!("pod/load-{}", node.name()), "{.metadata.uid}");
+            let pod = node.pod_netns(&uid);
+            traffic.serve(&pod);
+            pods.push((node.name(), pod));
+        }
+        // Services are attached to a cgroup, so the test's sockets use those of the node that it has entered last.
+        server.wait("the Service responds", |_| page(&service, 80).is_ok());
+        for (name, pod) in &pods {
+            traffic.add(name, pod, pages, at(80));
+            traffic.add(name, pod, stream, at(STREAMS));
+        }
+        traffic.goes_on();
+        Self {
+            traffic,
+            containers: containers(server),
+        }
+    }
+
+    /// Adds a client on `server`'s machine that, like a pod, has a token and reads the CA only once. Each request makes
+    /// a new connection, and fails unless one of `addresses` serves it.
+    pub(crate) fn add_api_client(&mut self, server: &Node, addresses: &[String]) {
+        server.enter();
+        let request =
+            r#"{"apiVersion":"authentication.k8s.io/v1","kind":"TokenRequest","spec":{}}"#;
+        let issued = server.kubectl_stdin(
+            "create --raw /api/v1/namespaces/default/serviceaccounts/default/token -f -",
+            request,
+        );
+        let issued: serde_json::Value = serde_json::from_slice(&issued.stdout).unwrap();
+        let token = issued["status"]["token"].as_str().unwrap().to_owned();
+        let kubeconfig = tempfile::NamedTempFile::new().unwrap();
+        std::fs::copy(server.path("kubeconfig"), &kubeconfig).unwrap();
+        let addresses: Vec<SocketAddr> = addresses.iter().map(|it| it.parse().unwrap()).collect();
+        let first = addresses[0];
+        let work = move |_first: SocketAddr, progress: &Progress| {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            while !progress.is_over() {
+                runtime.block_on(discover(kubeconfig.path(), &token, &addresses))?;
+                progress.step();
+                std::thread::park_timeout(API_INTERVAL);
+            }
+            Ok(())
+        };
+        self.traffic
+            .add("API client", server.machine().netns(), work, first);
+    }
+
+    /// Waits until every client has made more requests, and panics if one has failed.
+    pub(crate) fn goes_on(&mut self) {
+        self.traffic.goes_on();
+    }
+
+    /// Stops the clients, and panics if a request failed or a container was replaced.
+    pub(crate) fn finish(mut self, server: &Node) {
+        self.goes_on();
+        let (clients, requests) = self.traffic.end();
+        println!("{requests} requests of {clients} clients, none failed");
+        assert_eq!(containers(server), self.containers);
+    }
+}
+
+fn containers(server: &Node) -> String {
+    server.enter();
+    server.kubectl("get pods -l app=load -o jsonpath={..containerID}{..restartCount}")
+}
+
+async fn discover(kubeconfig: &Path, token: &str, addresses: &[SocketAddr]) -> io::Result<()> {
+    let mut failures = Vec::new();
+    for address in addresses {
+        let request = Request::get("/api").header(header::AUTHORIZATION, format!("Bearer {token}"));
+        let mut client = Rest::anonymous(kubeconfig, *address);
+        let response = client.send(request.body(String::new()).unwrap());
+        match tokio::time::timeout(PATIENCE / 4, response).await {
+            Ok(Ok((status, _))) if status.is_success() => return Ok(()),
+            failure => failures.push(format!("{address}: {failure:?}")),
+        }
+    }
+    Err(io::Error::other(failures.join("; ")))
+}
