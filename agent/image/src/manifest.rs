@@ -196,14 +196,30 @@ impl Platform {
 }
 
 impl Index {
-    /// The manifest for this machine, of the lowest variant. Without one,
-    /// the first that names no platform, as with containerd.
+    /// The manifest for this machine, of the lowest variant. Without one, as with containerd, the highest variant of
+    /// its 32-bit architecture, and then the first that names no platform.
     pub(super) fn select(&self) -> Option<&Descriptor> {
-        self.manifests
-            .iter()
-            .filter_map(|descriptor| Some((descriptor, descriptor.platform.as_ref()?)))
-            .filter(|(_, platform)| platform.is_native())
-            .min_by(|(_, a), (_, b)| a.variant.cmp(&b.variant))
+        self.select_for(architecture())
+    }
+
+    fn select_for(&self, architecture: &'static str) -> Option<&Descriptor> {
+        let variants = |architecture: &'static str| {
+            self.manifests.iter().filter_map(move |descriptor| {
+                let platform = descriptor.platform.as_ref()?;
+                let default = if architecture == "arm" { "v7" } else { "" };
+                let variant = platform.variant.as_deref().unwrap_or(default);
+                (platform.os == "linux" && platform.architecture == architecture)
+                    .then_some((descriptor, variant))
+            })
+        };
+        let compat = match architecture {
+            "amd64" => Some("386"),
+            "arm64" => Some("arm"),
+            _ => None,
+        };
+        variants(architecture)
+            .min_by_key(|it| it.1)
+            .or_else(|| variants(compat?).max_by_key(|it| it.1))
             .map(|(descriptor, _)| descriptor)
             .or_else(|| self.manifests.iter().find(|it| it.platform.is_none()))
     }
@@ -296,6 +312,37 @@ mod tests {
         assert!(
             select(json!([{"digest": sha512, "platform": native}, {"digest": other}])).is_err()
         );
+    }
+
+    #[test]
+    fn arm64_prefers_its_baseline_and_falls_back_to_32_bits() {
+        let preferred = [
+            "arm64/v8",
+            "arm64/v8.2",
+            "arm64/v9",
+            "arm/v8",
+            "arm",
+            "arm/v6",
+        ];
+        let entry = |name: &&str| {
+            let mut parts = name.split('/');
+            let platform =
+                json!({"os": "linux", "architecture": parts.next(), "variant": parts.next()});
+            json!({"digest": Digest::of(name.as_bytes()), "platform": platform})
+        };
+        for best in 0..=preferred.len() {
+            let entries: Vec<_> = preferred[best..]
+                .iter()
+                .chain(&["386", "amd64"])
+                .rev()
+                .map(entry)
+                .collect();
+            let index = Index::deserialize(json!({"manifests": entries})).unwrap();
+            assert_eq!(
+                index.select_for("arm64").map(|it| it.digest.clone()),
+                preferred.get(best).map(|it| Digest::of(it.as_bytes()))
+            );
+        }
     }
 
     #[test]

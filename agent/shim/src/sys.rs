@@ -267,7 +267,7 @@ pub(crate) fn loopback_up() -> io::Result<()> {
     // SAFETY: ifreq is plain data, for which all zeroes is valid.
     let mut request: libc::ifreq = unsafe { zeroed() };
     for (slot, byte) in request.ifr_name.iter_mut().zip(b"lo") {
-        *slot = byte.cast_signed() as libc::c_char;
+        *slot = libc::c_char::from_ne_bytes([*byte]);
     }
     request.ifr_ifru.ifru_flags = UP_AND_RUNNING;
     // SAFETY: SIOCSIFFLAGS reads an ifreq, which lives for the call.

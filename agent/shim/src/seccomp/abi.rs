@@ -30,15 +30,42 @@ pub(super) const NATIVE: Abi = Abi {
     },
 };
 
-/// The ABI of 32-bit programs, on x86-64.
+const I386: Abi = Abi {
+    audit: 0x4000_0003,
+    argument_mask: 0xffff_ffff,
+    number: |name| u32::try_from(name.parse::<syscalls::x86::Sysno>().ok()?.id()).ok(),
+};
+
+/// `__ARM_NR_BASE`. The calls above it are not in the kernel's table; every C library needs `set_tls`.
+pub(super) const ARM_PRIVATE: u32 = 0xf_0000;
+
+pub(super) const ARM: Abi = Abi {
+    audit: 0x4000_0028,
+    argument_mask: 0xffff_ffff,
+    number: |name| match name {
+        "breakpoint" => Some(ARM_PRIVATE + 1),
+        "cacheflush" => Some(ARM_PRIVATE + 2),
+        "set_tls" => Some(ARM_PRIVATE + 5),
+        "get_tls" => Some(ARM_PRIVATE + 6),
+        "sync_file_range2" => Some(syscalls::arm::Sysno::arm_sync_file_range as u32),
+        _ => u32::try_from(name.parse::<syscalls::arm::Sysno>().ok()?.id()).ok(),
+    },
+};
+
+/// The ABI of 32-bit programs.
 pub(super) const COMPAT: Option<Abi> = if cfg!(target_arch = "x86_64") {
-    Some(Abi {
-        audit: 0x4000_0003,
-        argument_mask: 0xffff_ffff,
-        number: |name| u32::try_from(name.parse::<syscalls::x86::Sysno>().ok()?.id()).ok(),
-    })
+    Some(I386)
+} else if cfg!(target_arch = "aarch64") {
+    Some(ARM)
 } else {
     None
+};
+
+/// Its name in a profile.
+pub(super) const COMPAT_NAME: &str = if cfg!(target_arch = "aarch64") {
+    "SCMP_ARCH_ARM"
+} else {
+    "SCMP_ARCH_X86"
 };
 
 /// The first argument with which a 32-bit program makes a call through a multiplexer

@@ -56,6 +56,10 @@ const ALWAYS_32: &str = "
     socketcall stat64 statfs64 timer_gettime64 timer_settime64 timerfd_gettime64 timerfd_settime64
     truncate64 ugetrlimit utimensat_time64 waitpid";
 
+/// Calls that only 32-bit Arm has.
+const ALWAYS_ARM: &str =
+    "arm_fadvise64_64 arm_sync_file_range breakpoint cacheflush recv send set_tls";
+
 /// Calls that only RISC-V has.
 const ALWAYS_RISCV: &str = "riscv_flush_icache riscv_hwprobe";
 
@@ -105,7 +109,7 @@ pub(super) fn policy(caps: Caps) -> Policy<'static> {
     let granted = WITH_CAPABILITY
         .into_iter()
         .filter(|(capability, _)| caps.contains(capability));
-    let mut rules: Vec<Rule<'_>> = [ALWAYS, ALWAYS_32]
+    let mut rules: Vec<Rule<'_>> = [ALWAYS, ALWAYS_32, ALWAYS_ARM]
         .into_iter()
         .chain(cfg!(target_arch = "riscv64").then_some(ALWAYS_RISCV))
         .chain(granted.map(|(_, names)| names))
@@ -143,14 +147,14 @@ pub(super) fn policy(caps: Caps) -> Policy<'static> {
 
 #[cfg(all(test, target_arch = "x86_64"))]
 mod tests {
-    use super::super::abi::{COMPAT, NATIVE};
+    use super::super::abi::{ARM, ARM_PRIVATE, COMPAT, NATIVE};
     use super::super::filter::tests::run;
     use super::*;
 
     #[test]
     fn every_name_is_a_system_call() {
         for rule in policy(Caps::ALL).rules {
-            let abis = [NATIVE, COMPAT.unwrap()];
+            let abis = [NATIVE, COMPAT.unwrap(), ARM];
             let known = abis.iter().any(|abi| (abi.number)(rule.name).is_some());
             assert!(known, "{}", rule.name);
         }
@@ -210,6 +214,22 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn arm_gets_the_same_calls_and_its_private_ones() {
+        let code = policy(Caps::ALL).section(ARM);
+        let action = |number| run(&code, ARM.audit, number, [0; 6]);
+        for call in syscalls::arm::Sysno::iter() {
+            let name = call.name();
+            let is_denied =
+                name.starts_with("pciconfig_") || NEVER.split_whitespace().any(|it| it == name);
+            assert_eq!(action(call as u32) != ALLOW, is_denied, "{name}");
+        }
+        let (denied, absent) = (errno(libc::EPERM), errno(libc::ENOSYS));
+        let private = [0, 1, 2, 3, 5, 6].map(|it| action(ARM_PRIVATE + it));
+        assert_eq!(private, [absent, ALLOW, ALLOW, denied, ALLOW, absent]);
+        assert_eq!(action(600), absent);
     }
 
     #[test]

@@ -166,7 +166,7 @@ impl Policy<'_> {
         code
     }
 
-    fn section(&self, abi: Abi) -> Code {
+    pub(super) fn section(&self, abi: Abi) -> Code {
         let multiplexed = self.multiplexed_rules();
         let mut calls: BTreeMap<u32, Vec<&Rule<'_>>> = BTreeMap::new();
         for rule in self.rules.iter().chain(&multiplexed) {
@@ -180,8 +180,18 @@ impl Policy<'_> {
             Some(range) if range.1 == body => range.0 = last,
             _ => ranges.push((last, body)),
         };
+        // As with runc, calls that are newer than the profile fail with ENOSYS, so programs fall back.
+        let absent = errno(libc::ENOSYS);
+        let newer = match self.default & libc::SECCOMP_RET_ACTION_FULL {
+            ALLOW | libc::SECCOMP_RET_LOG | libc::SECCOMP_RET_TRACE => self.default,
+            _ => absent,
+        };
         let mut next = 0;
         for (number, rules) in calls {
+            if (next..number).contains(&abi::ARM_PRIVATE) {
+                add(abi::ARM_PRIVATE, vec![statement(RETURN, newer)]);
+                next = abi::ARM_PRIVATE + 1;
+            }
             if number > next {
                 add(number - 1, vec![statement(RETURN, self.default)]);
             }
@@ -196,12 +206,6 @@ impl Policy<'_> {
             );
             next = number + 1;
         }
-        // As with runc, calls that are newer than the profile fail with ENOSYS, so programs fall back.
-        let absent = errno(libc::ENOSYS);
-        let newer = match self.default & libc::SECCOMP_RET_ACTION_FULL {
-            ALLOW | libc::SECCOMP_RET_LOG | libc::SECCOMP_RET_TRACE => self.default,
-            _ => absent,
-        };
         add(X32 - 1, vec![statement(RETURN, newer)]);
         add(u32::MAX, vec![statement(RETURN, absent)]);
         [vec![statement(LOAD, NUMBER)], search(&ranges)].concat()

@@ -169,7 +169,7 @@ impl Profile {
         Ok(Policy {
             default: action(&self.default_action, self.default_errno_ret)?,
             rules,
-            compat: architectures.any(|name| name == "SCMP_ARCH_X86"),
+            compat: architectures.any(|name| name == super::abi::COMPAT_NAME),
         })
     }
 
