@@ -63,8 +63,8 @@ pub(crate) async fn run(instance: Instance, args: Args, ready: notify::Ready) ->
         .map(str::parse::<JoinToken>)
         .transpose()
         .map_err(AgentError::Token)?;
-    let host = pintle_agent::preflight::check(file.cgroup_parent())?;
     let given = check::before_join(&instance, &args, &stored)?;
+    let host = given.check_host()?;
     addresses::check_node_ip(&given, &stored)?;
     let data_dir = std::path::absolute(&instance.data_dir)?;
     if Joined::is_server(&data_dir) {

@@ -17,7 +17,7 @@ use crate::{addresses, notify, ranges};
 pub(crate) async fn run(instance: Instance, args: Cri, ready: notify::Ready) -> Result<()> {
     let started_at = SystemTime::now();
     let settings = Settings::of_cri(&instance, &args)?;
-    let host = pintle_agent::preflight::check(settings.cgroup_parent.as_deref())?;
+    let host = settings.check_host()?;
     addresses::check_node_ip(&settings, &Stored::default())?;
     let config = AgentConfig {
         pod_cidr: Some(settings.pod_cidr.to_string()),

@@ -33,7 +33,7 @@ pub(crate) async fn run(instance: Instance, up: Up, ready: notify::Ready) -> Res
     let joined = join_server::present(&data_dir, up.join.as_deref(), token.as_ref())?;
     let stored = Stored::load(&instance)?;
     let mut settings = Settings::resolve(&instance, &up, joined, &stored)?;
-    let host = pintle_agent::preflight::check(settings.cgroup_parent.as_deref())?;
+    let host = settings.check_host()?;
     addresses::check_node_ip(&settings, &stored)?;
     if let Some(membership) = Membership::load(&settings.data_dir.join("agent"))? {
         bail!(

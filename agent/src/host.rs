@@ -1,5 +1,7 @@
 //! Facts of the machine, read from the kernel.
 
+pub(crate) mod controllers;
+
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -59,7 +61,12 @@ impl HostInfo {
                 _ => machine,
             },
             machine_id: file("/etc/machine-id"),
-            system_uuid: file("/sys/class/dmi/id/product_uuid"),
+            // As in cAdvisor, a board without DMI, such as a Raspberry Pi, reports its machine ID.
+            system_uuid: ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"]
+                .into_iter()
+                .map(file)
+                .find(|it| !it.is_empty())
+                .unwrap_or_default(),
             boot_id: file("/proc/sys/kernel/random/boot_id"),
             addresses: vec![address],
             hostname: text(uname.nodename()),

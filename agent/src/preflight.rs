@@ -1,10 +1,24 @@
 //! What a host must have before a node may start: asked before anything is changed.
 //!
-//! Watches nothing, changes nothing. `pintle up` prints the error and stops.
+//! Watches nothing, and changes nothing except that probes load kernel modules. `pintle up` prints the error and stops.
 
 use std::path::{Path, PathBuf};
 
+use aya::programs::ProgramType;
+use aya::sys::BpfHelper;
+use pintle_datapath::netlink;
+use pintle_datapath::service::{btf, has_tcx};
+use pintle_host::kernel;
 use pintle_util::mountinfo::{self, Mount};
+use rustix::mount::{FsOpenFlags, fsopen};
+
+/// Files in /proc/self/ns, and what provides them.
+const NAMESPACES: [(&str, &str); 4] = [
+    ("ipc", "IPC namespaces (CONFIG_IPC_NS)"),
+    ("net", "network namespaces (CONFIG_NET_NS)"),
+    ("pid", "PID namespaces (CONFIG_PID_NS)"),
+    ("uts", "UTS namespaces (CONFIG_UTS_NS)"),
+];
 
 /// What the checks found.
 #[derive(Clone, Debug)]
@@ -35,16 +49,78 @@ pub enum PreflightError {
          seccomp filter may forbid bpf(2)"
     )]
     NoBpf(#[source] Option<aya::programs::ProgramError>),
+    /// The kernel of this release is too old, and has no backport of what is needed.
+    #[error("Linux {0} is too old: Pintle requires 6.1 or newer")]
+    TooOld(String),
+    /// The kernel of this release has neither BTF nor its substitute.
+    #[error(
+        "Linux {0} lacks BTF (CONFIG_DEBUG_INFO_BTF), which Pintle requires before Linux 6.8; hint: upgrade the kernel"
+    )]
+    NoBtf(String),
+    /// The kernel lacks features without which no pod starts.
+    #[error("Linux {release} lacks {}; hint: check that /lib/modules/{release} is installed, or reboot if the kernel was upgraded", features.join(", "))]
+    Missing {
+        /// `uname -r`.
+        release: String,
+        /// Their names and options.
+        features: Vec<&'static str>,
+    },
 }
 
-/// Looks at cgroups and BPF.
-pub fn check(cgroup_parent: Option<&Path>) -> Result<Host, PreflightError> {
+/// Probes the kernel. `connects_pods`: the pod network is Pintle's, and not that of CNI plugins.
+pub fn check(cgroup_parent: Option<&Path>, connects_pods: bool) -> Result<Host, PreflightError> {
+    let release = kernel::release();
+    check_version(&release, btf::is_absent(), || {
+        // The newest of the features that the programs use.
+        let helper = BpfHelper::BPF_FUNC_set_retval;
+        aya::sys::is_helper_supported(ProgramType::CgroupSockAddr, helper).unwrap_or(false)
+    })?;
     let cgroup_root = cgroup_root(cgroup_parent)?;
-    match aya::sys::is_program_supported(aya::programs::ProgramType::CgroupSockAddr) {
-        Ok(true) => Ok(Host { cgroup_root }),
-        Ok(false) => Err(PreflightError::NoBpf(None)),
-        Err(error) => Err(PreflightError::NoBpf(Some(error))),
+    let bpf = aya::sys::is_program_supported(ProgramType::CgroupSockAddr);
+    if !matches!(bpf, Ok(true)) {
+        return Err(PreflightError::NoBpf(bpf.err()));
     }
+    let absent = NAMESPACES
+        .iter()
+        .filter(|it| !Path::new("/proc/self/ns").join(it.0).exists());
+    let mut features: Vec<_> = absent.map(|it| it.1).collect();
+    if fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).err() == Some(rustix::io::Errno::NODEV) {
+        features.push("overlay (CONFIG_OVERLAY_FS)");
+    }
+    if lacks_cpu_quotas(&cgroup_root) {
+        features.push("CPU quotas (CONFIG_CFS_BANDWIDTH)");
+    }
+    features.extend(netlink::missing_modules(connects_pods, has_tcx()));
+    if features.is_empty() {
+        Ok(Host { cgroup_root })
+    } else {
+        Err(PreflightError::Missing { release, features })
+    }
+}
+
+/// Whether there is a cpu controller without `cpu.max`, which the root cgroup never shows.
+fn lacks_cpu_quotas(cgroup: &Path) -> bool {
+    let has = |file, word: &str| {
+        let text = std::fs::read_to_string(cgroup.join(file)).unwrap_or_default();
+        text.split_whitespace().any(|it| it == word)
+    };
+    !Path::new("/proc/sys/kernel/sched_cfs_bandwidth_slice_us").exists()
+        && has("cgroup.controllers", "cpu")
+        && !has("cpu.stat", "nr_periods")
+}
+
+fn check_version(
+    release: &str,
+    lacks_btf: bool,
+    has_backports: impl FnOnce() -> bool,
+) -> Result<(), PreflightError> {
+    if !kernel::is_at_least(release, [6, 1]) && !has_backports() {
+        return Err(PreflightError::TooOld(release.to_owned()));
+    }
+    if lacks_btf && !kernel::is_at_least(release, btf::TAGS_SINCE) {
+        return Err(PreflightError::NoBtf(release.to_owned()));
+    }
+    Ok(())
 }
 
 /// Where pods' cgroups go.
@@ -68,6 +144,22 @@ fn v2_mount(mounts: Vec<Mount>) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_old_kernel_needs_backports_and_btf() {
+        let check = |release, lacks_btf, backports| check_version(release, lacks_btf, || backports);
+        assert!(matches!(
+            check("5.15.0-1013-raspi", false, false),
+            Err(PreflightError::TooOld(_))
+        ));
+        assert!(matches!(
+            check("6.6.51+rpt-rpi-v8", true, true),
+            Err(PreflightError::NoBtf(_))
+        ));
+        check("5.14.0-503.el9.x86_64", false, true).unwrap();
+        check("6.1.0-59-arm64", false, false).unwrap();
+        check("6.12.47+rpt-rpi-2712", true, false).unwrap();
+    }
 
     #[test]
     fn finds_the_v2_mount_among_v1_ones() {

@@ -7,6 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use nix::libc;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
@@ -104,28 +105,57 @@ fn no_cgroup_v2() {
 
 #[test]
 fn no_ebpf() {
+    let words = ["cgroup BPF is unavailable", "CONFIG_BPF_SYSCALL"];
+    assert_refused_without(libc::SYS_bpf, libc::ENOSYS, &[], &words);
+}
+
+#[test]
+fn no_overlayfs() {
+    let words = ["lacks overlay (CONFIG_OVERLAY_FS);", "/lib/modules/"];
+    assert_refused_without(libc::SYS_fsopen, libc::ENODEV, &[], &words);
+}
+
+#[test]
+fn an_old_kernel_without_backports() {
+    let words = ["Linux 2.6.", "too old", "6.1 or newer"];
+    assert_refused_without(libc::SYS_bpf, libc::EINVAL, &["--uname-2.6"], &words);
+    // With them, the version passes and the later checks run.
+    assert_refused_without(
+        libc::SYS_fsopen,
+        libc::ENODEV,
+        &["--uname-2.6"],
+        &["CONFIG_OVERLAY_FS"],
+    );
+}
+
+/// Makes a system call fail as it does on a kernel without a feature.
+fn assert_refused_without(call: i64, errno: i32, persona: &'static [&str], words: &[&str]) {
     let Some(nowhere) = Nowhere::new() else {
         return;
     };
-    // As a kernel without CONFIG_BPF_SYSCALL answers.
     let filter = SeccompFilter::new(
-        BTreeMap::from([(nix::libc::SYS_bpf, Vec::new())]),
+        BTreeMap::from([(call, Vec::new())]),
         SeccompAction::Allow,
-        SeccompAction::Errno(u32::try_from(nix::libc::ENOSYS).expect("an errno")),
+        SeccompAction::Errno(errno.cast_unsigned()),
         std::env::consts::ARCH.try_into().expect("an architecture"),
     )
     .expect("a filter");
     let program = BpfProgram::try_from(filter).expect("a program");
     // A filter is the thread's, and of what the thread starts.
     let output = in_thread(move || {
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
         seccompiler::apply_filter(&program).expect("applied");
-        let output = nowhere.pintle(&pintle_binary(), "up").output();
+        let up = nowhere.pintle(&pintle_binary(), "up");
+        let output = Command::new("setarch")
+            .arg(std::env::consts::ARCH)
+            .args(persona)
+            .arg(up.get_program())
+            .args(up.get_args())
+            .envs(up.get_envs().filter_map(|(key, it)| Some((key, it?))))
+            .output();
         (nowhere, output.expect("pintle runs"))
     });
-    output.0.assert_refused(
-        &output.1,
-        &["cgroup BPF is unavailable", "CONFIG_BPF_SYSCALL"],
-    );
+    output.0.assert_refused(&output.1, words);
 }
 
 /// Runs in a thread of its own, whose namespaces and filters end with it.

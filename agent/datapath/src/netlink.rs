@@ -6,6 +6,7 @@
 
 mod big_tcp;
 mod filter;
+mod modules;
 pub(crate) mod path;
 mod peer_route;
 pub(crate) mod raw;
@@ -47,6 +48,7 @@ use crate::sys;
 use transport::Transport;
 
 pub(crate) use big_tcp::GsoSize;
+pub use modules::missing_modules;
 pub(crate) use peer_route::NextHop;
 pub(crate) use transport::{Notification, Notifications};
 

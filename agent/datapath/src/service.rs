@@ -10,6 +10,7 @@ mod aliases;
 mod api_address;
 mod arrivals;
 mod bpffs;
+pub mod btf;
 pub(crate) mod cluster;
 mod datapath;
 mod desired;

@@ -4,6 +4,7 @@
 
 pub mod budget;
 pub mod directory_watch;
+pub mod kernel;
 pub mod regular;
 pub mod remove;
 pub mod resolv;

@@ -64,7 +64,7 @@ impl Agent {
                     "{} not on cgroup v2: limits are not enforced",
                     missing.join(", ")
                 ),
-                "boot with systemd.unified_cgroup_hierarchy=1 (or cgroup_no_v1=all)",
+                &crate::host::controllers::remedy(&missing),
             )
         });
         let services = inner.net.services.status().borrow().clone();

@@ -53,10 +53,8 @@ pub fn limits_message(missing: &[&str]) -> String {
         [one] => format!("{one} controller is"),
         [first @ .., last] => format!("{} and {last} controllers are", first.join(", ")),
     };
-    format!(
-        "the {names} not on cgroup v2, so these limits of pods are not enforced; boot with \
-         systemd.unified_cgroup_hierarchy=1 (or cgroup_no_v1=all) to move them"
-    )
+    let remedy = crate::host::controllers::remedy(missing);
+    format!("the {names} not on cgroup v2, so these limits of pods are not enforced; {remedy}")
 }
 
 /// Labels of Kubernetes' own domains that a node may give itself.

@@ -72,13 +72,8 @@ fn grow_tmpfs(directory: &Path, size: u64) -> Result<(), VolumeError> {
 
 /// Adds `noswap` as the kubelet does, unless the kernel refuses it, as for a tmpfs that was mounted without.
 fn without_swap(options: &str, mount: impl Fn(&CStr) -> rustix::io::Result<()>) -> io::Result<()> {
-    let uname = rustix::system::uname();
-    let release = uname.release().to_string_lossy();
-    let version = release
-        .split(['.', '-'])
-        .map_while(|it| it.parse::<u32>().ok());
     // An older kernel would print an error on the console for each attempt.
-    if version.ge([6, 4]) {
+    if pintle_host::kernel::is_at_least(&pintle_host::kernel::release(), [6, 4]) {
         match mount(&CString::new(format!("{options},noswap"))?) {
             Err(rustix::io::Errno::INVAL) => {}
             other => return Ok(other?),

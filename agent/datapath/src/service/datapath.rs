@@ -57,7 +57,7 @@ use super::aliases::AliasBook;
 use super::hook::{self, Hook, remove_clsact};
 use super::log::ProgramLog;
 use super::table::{Op, Table};
-use super::{ServiceConfig, bpffs, pins, sizes};
+use super::{ServiceConfig, bpffs, btf, pins, sizes};
 use crate::cidr::{Address, ClusterCidr};
 use crate::sys::{self, bpf};
 use aliases::AliasMaps;
@@ -103,9 +103,7 @@ pub enum DataPathError {
         source: io::Error,
     },
     /// The kernel does not take the object.
-    #[error(
-        "failed to load the BPF programs; hint: Linux 6.1 or newer with BPF and BTF is required"
-    )]
+    #[error("failed to load the BPF programs; hint: Linux 6.1 or newer is required")]
     Load(#[source] Box<EbpfError>),
     /// The object lacks a program or map that this program knows.
     #[error(
@@ -325,7 +323,9 @@ impl DataPath {
     /// Loads the object, adopting what is pinned under [`ServiceConfig::bpffs_dir`], and
     /// attaches what is not attached yet.
     pub fn open(config: &ServiceConfig) -> Result<Self, DataPathError> {
-        Self::open_with(config, hook::has_tcx(), OBJECT)
+        let tag = || btf::with_tags(OBJECT).ok_or(DataPathError::Missing(".BTF"));
+        let tagged = btf::is_absent().then(tag).transpose()?;
+        Self::open_with(config, hook::has_tcx(), tagged.as_deref().unwrap_or(OBJECT))
     }
 
     /// As on a kernel before 6.6.

@@ -3,6 +3,7 @@ mod log;
 mod packets;
 mod reserved;
 mod retry;
+mod without_btf;
 
 use std::collections::HashSet;
 use std::io::{ErrorKind, Read, Write};

@@ -1,0 +1,58 @@
+//! The programs on a kernel without BTF.
+
+use object::read::elf::ElfFile64;
+use object::{LittleEndian, Object, ObjectSection};
+use pintle_host::kernel;
+
+use super::*;
+
+/// Misspells the context types. The verifier then recognises none of them, as when it has no BTF to compare them with.
+fn unrecognisable(mut object: Vec<u8>) -> Vec<u8> {
+    for at in 0..object.len() {
+        let names = [
+            "\0__sk_buff\0",
+            "\0xdp_md\0",
+            "\0bpf_sock",
+            "\0bpf_sk_lookup\0",
+        ];
+        if names
+            .iter()
+            .any(|it| object[at..].starts_with(it.as_bytes()))
+        {
+            object[at + 1] = b'Z';
+        }
+    }
+    object
+}
+
+#[test]
+fn only_the_tagged_programs_load() {
+    if !kernel::is_at_least(&kernel::release(), btf::TAGS_SINCE) {
+        eprintln!("skipped: needs Linux 6.8");
+        return;
+    }
+    let Some(node) = TestNode::new("btf") else {
+        return;
+    };
+    let open = |object| DataPath::open_with(&node.config(), true, &unrecognisable(object));
+    let error = open(OBJECT.to_vec()).unwrap_err();
+    assert!(
+        matches!(error, DataPathError::LoadProgram { .. }),
+        "{error}"
+    );
+    let data_path = open(btf::with_tags(OBJECT).unwrap()).unwrap();
+    for (name, program) in data_path.inner.loaded.lock().ebpf.programs_mut() {
+        match program {
+            aya::programs::Program::Xdp(program) => program.load().expect(name),
+            aya::programs::Program::SkLookup(program) => program.load().expect(name),
+            loaded => assert!(loaded.fd().is_ok(), "{name}"),
+        }
+    }
+}
+
+#[test]
+fn the_object_has_no_core_relocations() {
+    let file = ElfFile64::<LittleEndian>::parse(OBJECT).unwrap();
+    let header = file.section_by_name(".BTF.ext").unwrap().data().unwrap();
+    assert_eq!(header[28..32], [0; 4], "core_relo_len");
+}
