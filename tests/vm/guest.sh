@@ -67,6 +67,7 @@ esac
 echo "vm: kernel $(uname -r), controllers $(cat /sys/fs/cgroup/cgroup.controllers)"
 # The kernel passes its parameter `suite` on as a variable.
 if [ "${suite:-}" = limits ]; then . /vm/limits.sh; finish; fi
+if [ "${suite:-}" = arm64 ]; then . /vm/arm64.sh; fi
 if ALL_CHECKS; then . /vm/isolation.sh; fi
 if ! pintle up --node-name vm --config /vm/config.yaml --detach; then
     cat /var/lib/pintle/pintle.log
@@ -106,6 +107,7 @@ only_what_is_allowed() {
     k exec client -- sh -c "timeout 5 wget -q -O- http://server/ && ! timeout 2 wget -q -O- 'http://[$pod]:81/'"
 }
 check policy-allows-a-port-to-a-pod only_what_is_allowed
+if [ "${suite:-}" = arm64 ]; then finish_arm64; fi
 if ALL_CHECKS; then
     for script in policy seccomp addresses; do . /vm/$script.sh; done
 fi

@@ -16,7 +16,8 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::command::output;
-use crate::setup;
+use crate::static_build::Arch;
+use crate::{peers, setup};
 use archive::Layer;
 
 /// One image to build.
@@ -76,6 +77,13 @@ pub(crate) fn run(workspace: &Path) -> Result<Vec<PathBuf>> {
     RECIPES.iter().map(build).collect()
 }
 
+/// The same for arm64, without the second nginx. `apt` has the options of [`setup::foreign`].
+pub(crate) fn for_arm64(workspace: &Path, apt: &[String]) -> Result<Vec<PathBuf>> {
+    let [nginx, _, busybox] = &RECIPES;
+    let build = |recipe| cached(workspace, recipe, Arch::Arm64, apt);
+    [nginx, busybox].into_iter().map(build).collect()
+}
+
 /// The path of the smallest archive.
 pub(crate) fn busybox(workspace: &Path) -> Result<PathBuf> {
     let [.., busybox] = &RECIPES;
@@ -84,23 +92,43 @@ pub(crate) fn busybox(workspace: &Path) -> Result<PathBuf> {
 
 /// The path of an image's archive, which is built on first use.
 pub(crate) fn build_if_missing(workspace: &Path, recipe: &Recipe) -> Result<PathBuf> {
+    cached(workspace, recipe, Arch::HOST, &[])
+}
+
+fn cached(workspace: &Path, recipe: &Recipe, arch: Arch, apt: &[String]) -> Result<PathBuf> {
     let target = crate::target_dir(workspace);
-    let out = target.join("images");
+    let (mut out, mut debs) = (target.join("images"), target.join("debs"));
+    if arch != Arch::HOST {
+        out.set_file_name(format!("images-{}", arch.debian()));
+        debs.push(arch.debian());
+    }
     fs::create_dir_all(&out).with_context(|| format!("creating {}", out.display()))?;
     let archive = out.join(format!("{}.tar", recipe.file));
     if !archive.exists() {
         println!("images: building {} from Debian packages", recipe.reference);
-        build(recipe, &target.join("debs"), &archive)
+        let download = |package: &&str| setup::download_by(apt, &debs, package);
+        let debs = recipe
+            .packages
+            .iter()
+            .map(download)
+            .collect::<Result<Vec<_>>>()?;
+        build(workspace, recipe, arch, &debs, &archive)
             .with_context(|| format!("building {}", recipe.reference))?;
     }
     Ok(archive)
 }
 
-fn build(recipe: &Recipe, debs: &Path, archive: &Path) -> Result<()> {
+fn build(
+    workspace: &Path,
+    recipe: &Recipe,
+    arch: Arch,
+    debs: &[PathBuf],
+    archive: &Path,
+) -> Result<()> {
     let work = tempfile::tempdir_in(archive.parent().context("an archive path has a folder")?)?;
     let root = work.path().join("root");
-    for package in recipe.packages {
-        setup::unpack(&setup::download(debs, package)?, &root)?;
+    for deb in debs {
+        setup::unpack(deb, &root)?;
     }
     for unneeded in [
         "usr/share/doc",
@@ -114,7 +142,7 @@ fn build(recipe: &Recipe, debs: &Path, archive: &Path) -> Result<()> {
             fs::remove_dir_all(path)?;
         }
     }
-    link_busybox(&root)?;
+    link_applets(&root, &host_busybox(workspace)?)?;
     users(&root)?;
     let tag = recipe.reference.rsplit(':').next().unwrap_or_default();
     if let Some(prepare) = recipe.prepare {
@@ -122,13 +150,23 @@ fn build(recipe: &Recipe, debs: &Path, archive: &Path) -> Result<()> {
     }
 
     let layer = Layer::of(&root)?;
-    archive::write(archive, recipe.reference, &(recipe.config)(), &[&layer])
+    archive::write(
+        archive,
+        arch,
+        recipe.reference,
+        &(recipe.config)(),
+        &[&layer],
+    )
 }
 
-/// Gives every applet of busybox a link, where no real program has the name.
-pub(crate) fn link_busybox(root: &Path) -> Result<()> {
-    let busybox = root.join("bin/busybox");
-    let applets = output(Command::new(&busybox).arg("--list"))?;
+/// Debian's busybox for this machine, which has the same applets on every architecture.
+pub(crate) fn host_busybox(workspace: &Path) -> Result<PathBuf> {
+    peers::unpacked(workspace, "busybox-static", "bin/busybox")
+}
+
+/// Gives every applet of `busybox` a link, where no real program has the name.
+pub(crate) fn link_applets(root: &Path, busybox: &Path) -> Result<()> {
+    let applets = output(Command::new(busybox).arg("--list"))?;
     for applet in applets.lines() {
         let taken = ["bin", "sbin", "usr/bin", "usr/sbin"]
             .iter()

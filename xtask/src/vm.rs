@@ -5,8 +5,9 @@
 //! need) is booted with QEMU's software emulation. The guest runs tests/vm/guest.sh and reports on
 //! its console. Emulation is slow: behaviour is checked here, never time.
 //!
-//! [`systemd`] tests the package in a second VM, a complete Debian system.
+//! [`systemd`] tests the package in a second VM, a complete Debian system, and [`arm64`] the other architecture.
 
+mod arm64;
 mod console;
 mod kernel;
 mod qemu;
@@ -23,11 +24,23 @@ use clap::ValueEnum;
 
 use crate::command::{find, output, quiet};
 use crate::{dist, images, setup};
+pub(crate) use arm64::{Board, run_arm64};
 pub(crate) use kernel::Kernel;
 pub(crate) use systemd::{Part, run_systemd};
 
+/// The programs that build a guest, and their packages.
+const NEEDS: [(&str, &str); 5] = [
+    ("busybox", "busybox-static"),
+    ("cpio", "cpio"),
+    ("depmod", "kmod"),
+    ("ip", "iproute2"),
+    ("mke2fs", "e2fsprogs"),
+];
+
 /// What the node uses of the kernel that Debian builds as modules.
-const MODULES: [&str; 15] = [
+const MODULES: [&str; 16] = [
+    // A soft dependency of netfilter, which modules.dep does not list.
+    "crc32c_generic",
     "veth",
     "bridge",
     "overlay",
@@ -63,13 +76,7 @@ pub(crate) fn run_vm(
     only: Option<Kernel>,
     checks: Checks,
 ) -> Result<()> {
-    setup::require(&[
-        ("busybox", "busybox-static"),
-        ("cpio", "cpio"),
-        ("depmod", "kmod"),
-        ("ip", "iproute2"),
-        ("mke2fs", "e2fsprogs"),
-    ])?;
+    setup::require(&NEEDS)?;
     let dir = crate::target_dir(workspace).join("vm");
     fs::create_dir_all(&dir)?;
     let stripped = dir.join("pintle");
@@ -109,9 +116,7 @@ fn initramfs(
     if root.exists() {
         fs::remove_dir_all(&root)?;
     }
-    for sub in [
-        "bin", "sbin", "usr/bin", "etc", "dev", "proc", "sys", "root", "vm", "lib64",
-    ] {
+    for sub in ["bin", "sbin", "usr/bin", "lib64"] {
         fs::create_dir_all(root.join(sub))?;
     }
     let busybox = dir.join("busybox");
@@ -140,8 +145,6 @@ fn initramfs(
     ] {
         add_program(&root, program, name)?;
     }
-    fs::write(root.join("etc/resolv.conf"), "nameserver 198.18.0.254\n")?;
-    fs::write(root.join("etc/hosts"), "127.0.0.1 localhost\n")?;
     if checks == Checks::All {
         add_program(
             &root,
@@ -149,6 +152,22 @@ fn initramfs(
             "runtime-tests",
         )?;
     }
+    pack(workspace, &root, &images::run(workspace)?, modules, checks)
+}
+
+/// Adds the scripts, images and modules to a root that has the programs, and writes an initramfs beside it.
+fn pack(
+    workspace: &Path,
+    root: &Path,
+    images: &[PathBuf],
+    modules: &Path,
+    checks: Checks,
+) -> Result<PathBuf> {
+    for sub in ["etc", "dev", "proc", "sys", "root", "vm"] {
+        fs::create_dir_all(root.join(sub))?;
+    }
+    fs::write(root.join("etc/resolv.conf"), "nameserver 198.18.0.254\n")?;
+    fs::write(root.join("etc/hosts"), "127.0.0.1 localhost\n")?;
     fs::copy(
         workspace.join("tests/manifests/web.yaml"),
         root.join("vm/web.yaml"),
@@ -159,17 +178,17 @@ fn initramfs(
             fs::copy(entry.path(), root.join("vm").join(entry.file_name()))?;
         }
     }
-    for archive in images::run(workspace)? {
+    for archive in images {
         let name = archive.file_name().context("an archive has a name")?;
-        fs::copy(&archive, root.join("vm").join(name))?;
+        fs::copy(archive, root.join("vm").join(name))?;
     }
-    let loaded = add_modules(&root, modules)?;
+    let loaded = add_modules(root, modules)?;
     let guest = fs::read_to_string(workspace.join("tests/vm/guest.sh"))?;
     let guest = guest.replace("ALL_CHECKS", &(checks == Checks::All).to_string());
     fs::write(root.join("init"), guest.replace("MODULES", &loaded))?;
     fs::set_permissions(root.join("init"), fs::Permissions::from_mode(0o755))?;
 
-    let initrd = dir.join("initrd.cpio");
+    let initrd = root.with_file_name("initrd.cpio");
     quiet(
         Command::new("sh")
             .args([
@@ -177,7 +196,7 @@ fn initramfs(
                 "find . -mindepth 1 | cpio --quiet -o -H newc > \"$0\"",
             ])
             .arg(&initrd)
-            .current_dir(&root),
+            .current_dir(root),
     )?;
     Ok(initrd)
 }

@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 use super::suite::{DEBIAN_SUITE, Suite};
 use crate::command::{output, quiet};
 use crate::images::archive::{self, Layer};
-use crate::images::link_busybox;
+use crate::images::link_applets;
 use crate::setup;
+use crate::static_build::Arch;
 
 /// Each image's last path segment, configuration and layers.
 fn recipes() -> [(&'static str, Value, &'static [&'static str]); 12] {
@@ -84,7 +85,7 @@ pub(super) fn build(workspace: &Path, suite: &Suite, dir: &Path) -> Result<Vec<P
                 // Gives each tag an image ID of its own, as the real images have.
                 config["Labels"] = json!({"name": reference});
                 let parts: Vec<_> = parts.iter().map(|part| &layers[part]).collect();
-                archive::write(&archive, reference, &config, &parts)?;
+                archive::write(&archive, Arch::HOST, reference, &config, &parts)?;
             }
             archives.push(archive);
         }
@@ -113,7 +114,7 @@ fn fill(layer: &str, root: &Path, suite: &Suite, apt: &[String]) -> Result<()> {
         )?,
         "busybox" => {
             unpack(apt, &["busybox"], root)?;
-            link_busybox(root)?;
+            link_applets(root, &root.join("bin/busybox"))?;
             dirs(&["etc", "home", "root", "tmp", "var/log", "var/run"])?;
             mode("tmp", 0o1777)?;
             write(

@@ -11,6 +11,8 @@ use flate2::{Compression, write::GzEncoder};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::static_build::Arch;
+
 /// Every file of an image carries this time, so that the same packages give the same digest.
 const FILE_TIME: u64 = 1_735_689_600;
 
@@ -41,6 +43,7 @@ impl Layer {
 /// Atomically writes an archive of one image.
 pub(crate) fn write(
     archive: &Path,
+    arch: Arch,
     reference: &str,
     config: &Value,
     layers: &[&Layer],
@@ -49,7 +52,7 @@ pub(crate) fn write(
     let history = json!({"created": "2025-01-01T00:00:00Z", "created_by": "cargo xtask images"});
     let config = serde_json::to_vec(&json!({
         "created": "2025-01-01T00:00:00Z",
-        "architecture": "amd64",
+        "architecture": arch.debian(),
         "os": "linux",
         "config": config,
         "rootfs": {"type": "layers", "diff_ids": diff_ids},

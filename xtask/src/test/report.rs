@@ -8,7 +8,9 @@ use std::fmt;
 use anyhow::{Context, Result, ensure};
 
 /// The skips that CI tolerates: a part of the test's name, and the start of the reason.
-const DECLARED: [(&str, &str); 3] = [
+const DECLARED: [(&str, &str); 4] = [
+    // Debian 12 has Linux 6.1.
+    ("without_btf::", "needs Linux 6.8"),
     // Debian's kubectl is 1.20.
     ("debug::", "kubectl is too old"),
     // Debian has no kube-apiserver, so a machine without micromamba cannot get one.

@@ -10,9 +10,6 @@ use clap::ValueEnum;
 use crate::command::output;
 use crate::setup;
 
-/// Names the package of the newest kernel.
-const NEWEST: &str = "linux-image-cloud-amd64";
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kernel {
     /// Linux 6.1, Debian 12's own: the oldest that Pintle runs on
@@ -32,33 +29,42 @@ impl Kernel {
     /// Its image, and the folder of its modules, which are under `dir`.
     pub(super) fn unpacked(self, workspace: &Path, dir: &Path) -> Result<(PathBuf, PathBuf)> {
         let root = dir.join(format!("kernel-{}", self.name()));
-        if !root.join("boot").exists() {
-            setup::refresh_package_lists()?;
-            let lists = match self {
-                Self::Stable => Vec::new(),
-                Self::Backports => setup::suite(workspace, "bookworm-backports")?,
-            };
-            let depends = output(Command::new("apt-cache").args(&lists).args([
-                "depends",
-                "--no-recommends",
-                "--no-suggests",
-                NEWEST,
-            ]))?;
-            let package = depends
-                .lines()
-                .filter_map(|line| line.trim().strip_prefix("Depends: "))
-                .find(|name| name.starts_with("linux-image-6"))
-                .with_context(|| format!("{NEWEST} names no kernel package"))?;
-            println!("vm: unpacking {package}");
-            let debs = crate::target_dir(workspace).join("debs");
-            let partial = tempfile::tempdir_in(dir)?;
-            setup::unpack(&setup::download_by(&lists, &debs, package)?, partial.path())?;
-            fs::rename(&partial, &root)?;
-        }
-        let image = only_child(&root.join("boot"), "vmlinuz-")?;
-        let modules = only_child(&root.join("lib/modules"), "")?;
-        Ok((image, modules))
+        let debs = crate::target_dir(workspace).join("debs");
+        unpack(&root, &debs, "cloud-amd64", || match self {
+            Self::Stable => setup::refresh_package_lists().map(|()| Vec::new()),
+            Self::Backports => setup::suite(workspace, "bookworm-backports"),
+        })
     }
+}
+
+/// Unpacks the newest kernel of a flavour into `root`, unless one is there. `lists` returns apt's options.
+pub(super) fn unpack(
+    root: &Path,
+    debs: &Path,
+    flavour: &str,
+    lists: impl FnOnce() -> Result<Vec<String>>,
+) -> Result<(PathBuf, PathBuf)> {
+    if !root.join("boot").exists() {
+        let (lists, newest) = (lists()?, format!("linux-image-{flavour}"));
+        let depends = output(Command::new("apt-cache").args(&lists).args([
+            "depends",
+            "--no-recommends",
+            "--no-suggests",
+            &newest,
+        ]))?;
+        let package = depends
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("Depends: "))
+            .find(|name| name.starts_with("linux-image-6"))
+            .with_context(|| format!("{newest} names no kernel package"))?;
+        println!("vm: unpacking {package}");
+        let partial = tempfile::tempdir_in(root.with_file_name(""))?;
+        setup::unpack(&setup::download_by(&lists, debs, package)?, partial.path())?;
+        fs::rename(&partial, root)?;
+    }
+    let image = only_child(&root.join("boot"), "vmlinuz-")?;
+    let modules = only_child(&root.join("lib/modules"), "")?;
+    Ok((image, modules))
 }
 
 fn only_child(dir: &Path, prefix: &str) -> Result<PathBuf> {

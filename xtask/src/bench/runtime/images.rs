@@ -28,6 +28,7 @@ pub(super) fn write(workspace: &Path, out: &Path) -> Result<()> {
             let reference = format!("docker.io/library/{name}:1");
             archive::write(
                 &path,
+                crate::static_build::Arch::HOST,
                 &reference,
                 &config,
                 &layers.iter().collect::<Vec<_>>(),
