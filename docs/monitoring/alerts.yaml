@@ -50,6 +50,29 @@ groups:
         annotations:
           summary: Audit events were dropped.
           description: "The disk of the audit log on {{ $labels.instance }} is full or too slow."
+  - name: pintle-backups
+    rules:
+      - alert: PintleBackupFailing
+        expr: max by (cluster) (pintle_backup_failed) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The last backup failed.
+          description: "Run `pintle status` on a server for the cause."
+      - alert: PintleBackupOverdue
+        expr: time() - max by (cluster) (pintle_backup_last_success_timestamp_seconds) > 2 * max by (cluster) (pintle_backup_interval_seconds > 0)
+        for: 20m
+        labels: {severity: critical}
+        annotations:
+          summary: No backup has succeeded for two intervals.
+          description: "Run `pintle status` and `pintle backup now` on a server."
+      - alert: PintleVolumeBackupOverdue
+        expr: time() - max by (cluster) (pintle_backup_oldest_volume_timestamp_seconds > 0) > 2 * max by (cluster) (pintle_backup_interval_seconds > 0)
+        for: 2h
+        labels: {severity: critical}
+        annotations:
+          summary: A volume has had no backup for two intervals.
+          description: "Run `pintle status` on a server for the volume and the cause."
   - name: pintle-certificates
     rules:
       - alert: PintleCertificateExpiring

@@ -88,6 +88,35 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: '{alertname="PintleCertificateExpiring"}', value: 3}
+  - name: of three clusters one fails to back up, one succeeds, and one has no schedule
+    interval: 1m
+    input_series:
+      - {series: 'pintle_backup_failed{cluster="a"}', values: '1x30'}
+      - {series: 'pintle_backup_interval_seconds{cluster="a"}', values: '60x30'}
+      - {series: 'pintle_backup_last_success_timestamp_seconds{cluster="a"}', values: '0x30'}
+      - {series: 'pintle_backup_failed{cluster="b"}', values: '0x25 1x4'}
+      - {series: 'pintle_backup_interval_seconds{cluster="b"}', values: '60x30'}
+      - {series: 'pintle_backup_last_success_timestamp_seconds{cluster="b"}', values: '0+60x30'}
+      - {series: 'pintle_backup_interval_seconds{cluster="c"}', values: '0x30'}
+      - {series: 'pintle_backup_last_success_timestamp_seconds{cluster="c"}', values: '0x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="PintleBackupFailing"}', value: 1}
+          - {labels: '{alertname="PintleBackupOverdue"}', value: 1}
+  - name: volume backups
+    interval: 1m
+    input_series:
+      - {series: 'pintle_backup_interval_seconds{cluster="a"}', values: '60x130'}
+      - {series: 'pintle_backup_oldest_volume_timestamp_seconds{cluster="a"}', values: '1x130'}
+      - {series: 'pintle_backup_interval_seconds{cluster="b"}', values: '60x130'}
+      - {series: 'pintle_backup_oldest_volume_timestamp_seconds{cluster="b"}', values: '0x130'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 130m
+        exp_samples:
+          - {labels: '{alertname="PintleVolumeBackupOverdue"}', value: 1}
   - name: the data path
     interval: 1m
     input_series:

@@ -53,6 +53,46 @@ pub static POD_SCHEDULING: Family<Histogram, 1> = Family::new(
     || Histogram::new(exponential_buckets(0.0025, 2.0, 22)),
 );
 
+/// Zero without one.
+pub static BACKUP_SUCCESS_TIME: Family<Gauge, 0> = Family::new(
+    "pintle_backup_last_success_timestamp_seconds",
+    "Time of the cluster's last verified backup",
+    [],
+    Gauge::default,
+);
+
+/// Zero unless backups include volumes.
+pub static VOLUME_BACKUP_TIME: Family<Gauge, 0> = Family::new(
+    "pintle_backup_oldest_volume_timestamp_seconds",
+    "Earliest time among the volumes' last good backups; a volume without one counts from its creation",
+    [],
+    Gauge::default,
+);
+
+/// After compression.
+pub static BACKUP_SIZE: Family<Gauge, 0> = Family::new(
+    "pintle_backup_size_bytes",
+    "Stored size of the cluster's last verified backup",
+    [],
+    Gauge::default,
+);
+
+/// Zero without a schedule.
+pub static BACKUP_INTERVAL: Family<Gauge, 0> = Family::new(
+    "pintle_backup_interval_seconds",
+    "Time between scheduled backups",
+    [],
+    Gauge::default,
+);
+
+/// Zero or one.
+pub static BACKUP_FAILED: Family<Gauge, 0> = Family::new(
+    "pintle_backup_failed",
+    "Whether any step of the cluster's last backup failed",
+    [],
+    Gauge::default,
+);
+
 static QUEUE_ADDS: Family<Counter, 1> = Family::new(
     "workqueue_adds",
     "Keys added to a controller's queue",
@@ -81,6 +121,11 @@ pub fn register(registry: &mut Registry) {
     SCHEDULING_ALGORITHM.register(registry);
     SCHEDULING_ATTEMPT.register(registry);
     POD_SCHEDULING.register(registry);
+    BACKUP_SUCCESS_TIME.register(registry);
+    BACKUP_SIZE.register(registry);
+    BACKUP_INTERVAL.register(registry);
+    BACKUP_FAILED.register(registry);
+    VOLUME_BACKUP_TIME.register(registry);
     QUEUE_ADDS.register(registry);
     QUEUE_DEPTH.register(registry);
     QUEUE_WAIT.register(registry);

@@ -1,0 +1,153 @@
+//! The settings. They name the files that hold secrets, and every backup reads those again.
+
+use std::fmt;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::BackupError;
+
+const MAX_SECRET_FILE: u64 = 64 << 10;
+
+/// Where backups go, how often, and how many are kept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupConfig {
+    /// Backups are stored below it, under the cluster's ID.
+    pub destination: Destination,
+    /// `None` only for [local snapshots](Self::local).
+    pub key_file: Option<PathBuf>,
+    /// Zero turns the schedule off.
+    pub interval: Duration,
+    /// The number of backups to keep.
+    pub keep: usize,
+    /// The limit in bytes: half for the kept backups, and half for the one being written.
+    pub max_size: Option<u64>,
+    /// Set if backups include the built-in volumes.
+    pub volumes: Option<VolumesConfig>,
+}
+
+/// How nodes back up their volumes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumesConfig {
+    /// The S3 credentials that nodes get.
+    pub credentials_file: Option<PathBuf>,
+    /// For all volumes of one backup together.
+    pub timeout: Duration,
+}
+
+impl BackupConfig {
+    /// The default. It is not encrypted, because the same directory holds the state and the CA's key.
+    pub fn local(data_dir: &Path) -> Self {
+        Self {
+            destination: Destination::Directory(data_dir.join("backups")),
+            key_file: None,
+            interval: Duration::from_hours(6),
+            keep: 28,
+            max_size: Some(1 << 30),
+            volumes: None,
+        }
+    }
+}
+
+/// A place for backups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Destination {
+    /// An absolute path.
+    Directory(PathBuf),
+    /// A prefix in a bucket.
+    S3(S3Config),
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => write!(f, "{}", path.display()),
+            Self::S3(s3) if s3.prefix.is_empty() => write!(f, "s3://{}", s3.bucket),
+            Self::S3(s3) => write!(f, "s3://{}/{}", s3.bucket, s3.prefix),
+        }
+    }
+}
+
+/// A bucket of an S3-compatible service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct S3Config {
+    /// The bucket's name.
+    pub bucket: String,
+    /// Without leading or trailing slashes; may be empty.
+    pub prefix: String,
+    /// The service's URL, without the bucket or a trailing slash.
+    pub endpoint: String,
+    /// The region that requests are signed for.
+    pub region: String,
+    /// See [`Credentials::load`].
+    pub credentials_file: PathBuf,
+    /// A CA bundle (PEM) that replaces the host's.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// Static S3 credentials.
+#[derive(Clone)]
+pub struct Credentials {
+    /// `AWS_ACCESS_KEY_ID`.
+    pub key_id: String,
+    /// `AWS_SECRET_ACCESS_KEY`.
+    pub secret_key: String,
+    /// `AWS_SESSION_TOKEN`.
+    pub token: Option<String>,
+}
+
+impl Credentials {
+    /// Reads an environment file, or an AWS credentials file with one profile.
+    pub fn load(path: &Path) -> Result<Self, BackupError> {
+        let invalid = || {
+            let expected = "AWS_ACCESS_KEY_ID=VALUE, AWS_SECRET_ACCESS_KEY=VALUE and optionally AWS_SESSION_TOKEN=VALUE, each on one line";
+            BackupError::invalid(format!("s3.credentialsFile {}", path.display()), expected)
+        };
+        let (mut key_id, mut secret_key, mut token) = (None, None, None);
+        for line in secret_lines(path)?.iter().filter(|it| !it.starts_with('[')) {
+            let (name, value) = line
+                .trim_start_matches("export ")
+                .split_once('=')
+                .ok_or_else(invalid)?;
+            let slot = match name.trim().to_ascii_uppercase().as_str() {
+                "AWS_ACCESS_KEY_ID" => &mut key_id,
+                "AWS_SECRET_ACCESS_KEY" => &mut secret_key,
+                "AWS_SESSION_TOKEN" => &mut token,
+                _ => return Err(invalid()),
+            };
+            let value = value.trim().trim_matches(['"', '\'']);
+            let fits_header =
+                !value.is_empty() && value.bytes().all(|it| matches!(it, b' '..=b'~'));
+            if !fits_header || slot.replace(value.to_owned()).is_some() {
+                return Err(invalid());
+            }
+        }
+        let (key_id, secret_key) = key_id.zip(secret_key).ok_or_else(invalid)?;
+        Ok(Self {
+            key_id,
+            secret_key,
+            token,
+        })
+    }
+}
+
+/// The lines of a small file, without blank ones and comments.
+pub(crate) fn secret_lines(path: &Path) -> Result<Vec<String>, BackupError> {
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAX_SECRET_FILE).read_to_end(&mut bytes))
+        .map_err(BackupError::io("read", path.display()))?;
+    let text = pintle_util::text::decode(&bytes).filter(|_| (bytes.len() as u64) < MAX_SECRET_FILE);
+    let text = text.ok_or_else(|| {
+        BackupError::invalid(format!("file {}", path.display()), "text under 64 KiB")
+    })?;
+    let lines = text.split(['\n', '\r']).map(str::trim);
+    Ok(lines
+        .filter(|it| !it.is_empty() && !it.starts_with('#'))
+        .map(str::to_owned)
+        .collect())
+}

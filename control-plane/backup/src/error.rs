@@ -1,0 +1,85 @@
+//! The crate's errors.
+
+use std::fmt::Display;
+use std::io;
+
+use pintle_store::StoreError;
+
+/// Why a backup cannot be taken or used.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// A setting, or the file that it names, is unusable.
+    #[error("invalid {setting}: expected {expected}")]
+    Invalid {
+        /// The setting.
+        setting: String,
+        /// A valid value.
+        expected: &'static str,
+    },
+    /// A file or the destination failed.
+    #[error("failed to {operation} {location}")]
+    Io {
+        /// The operation.
+        operation: &'static str,
+        /// Its path or URL.
+        location: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// No key decrypts the backup.
+    #[error("failed to decrypt {0}: keyFile lacks its key, or its header is corrupt")]
+    WrongKey(String),
+    /// The file is not what Pintle wrote under that name.
+    #[error("{location} is truncated, modified or not a backup: {reason}")]
+    Corrupt {
+        /// Its path or URL.
+        location: String,
+        /// What gave it away.
+        reason: String,
+    },
+    /// No backup matches.
+    #[error("no matching backup in {0}; see `pintle backup list`")]
+    NotFound(String),
+    /// Backups of several clusters match.
+    #[error("the destination has backups of several clusters; select one with --cluster: {}", .0.join(", "))]
+    Ambiguous(Vec<String>),
+    /// The destination is too slow, or hangs.
+    #[error("the backup to {0} did not finish within an hour")]
+    Timeout(String),
+    /// An earlier attempt hangs in the kernel.
+    #[error("an earlier backup is still blocked on {0}")]
+    Blocked(String),
+    /// The server stopped meanwhile.
+    #[error("the backup was interrupted")]
+    Interrupted,
+    /// The store failed, or rejects the snapshot.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl BackupError {
+    pub(crate) fn io(
+        operation: &'static str,
+        location: impl Display,
+    ) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Io {
+            operation,
+            location: location.to_string(),
+            source,
+        }
+    }
+
+    pub(crate) fn invalid(setting: impl Into<String>, expected: &'static str) -> Self {
+        Self::Invalid {
+            setting: setting.into(),
+            expected,
+        }
+    }
+
+    pub(crate) fn corrupt(location: &str, reason: impl Into<String>) -> Self {
+        Self::Corrupt {
+            location: location.to_owned(),
+            reason: reason.into(),
+        }
+    }
+}

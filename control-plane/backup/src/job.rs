@@ -1,0 +1,119 @@
+//! One backup, on a thread of its own, so that a hung destination blocks neither the schedule nor a shutdown.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use jiff::Timestamp;
+use pintle_store::Store;
+use pintle_util::error::chain;
+use tokio::sync::{Mutex, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use crate::catalog::Backup;
+use crate::config::BackupConfig;
+use crate::error::BackupError;
+use crate::keys::Keys;
+use crate::repository::Repository;
+
+const TIMEOUT: Duration = Duration::from_hours(1);
+
+/// What backups need from the control plane.
+#[async_trait::async_trait]
+pub trait Cluster: Send + Sync + 'static {
+    /// Writes a snapshot that is dated `time`. Blocks.
+    fn write_snapshot(&self, time: SystemTime, out: &mut dyn Write) -> io::Result<()>;
+
+    /// A digest of the CA. When it changes, a backup is due.
+    fn ca_digest(&self) -> String;
+
+    /// Records a Warning Event.
+    fn warn(&self, reason: &str, message: &str);
+
+    /// Runs before the state is read. An error is reported, and the backup continues.
+    async fn before(&self, _config: &BackupConfig) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Runs after pruning, with the remaining backups from oldest to newest. An error is reported.
+    async fn after(&self, _config: &BackupConfig, _kept: &[Backup]) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// A backup that was stored and read back.
+#[derive(Debug)]
+pub struct Outcome {
+    /// The backup.
+    pub backup: Backup,
+    /// Its path or URL.
+    pub location: String,
+    /// The ID of the key that encrypts it.
+    pub key: Option<String>,
+    /// The other steps that failed, such as pruning.
+    pub errors: Vec<String>,
+}
+
+/// Runs at most one thread at a time.
+#[derive(Default)]
+pub struct Worker(Arc<Mutex<()>>);
+
+impl Worker {
+    pub(crate) async fn back_up(
+        &self,
+        config: &BackupConfig,
+        store: &Store,
+        cluster: &Arc<dyn Cluster>,
+    ) -> Result<Outcome, BackupError> {
+        let before = cluster.before(config).await;
+        // A partitioned server must not store stale state as the newest backup.
+        store.linearizable().await?;
+        let (id, source) = (store.cluster_id().to_owned(), Arc::clone(cluster));
+        let job = self.run(config, move |repository| {
+            let time = Timestamp::now();
+            let (backup, mut kept) = repository.save(&id, time, &mut |out| {
+                source.write_snapshot(time.into(), out)
+            })?;
+            kept.push(backup.clone());
+            let pruned = repository.prune(&mut kept).map_err(|error| chain(&error));
+            let outcome = Outcome {
+                location: repository.location(&backup),
+                backup,
+                key: repository.keys.as_ref().map(Keys::id),
+                errors: before.err().into_iter().chain(pruned.err()).collect(),
+            };
+            Ok((outcome, kept))
+        });
+        let (mut outcome, kept) = job.await?;
+        outcome
+            .errors
+            .extend(cluster.after(config, &kept).await.err());
+        Ok(outcome)
+    }
+
+    /// Dropping the future cancels the repository's requests and writes.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        config: &BackupConfig,
+        work: impl FnOnce(&Repository) -> Result<T, BackupError> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let (config, destination) = (config.clone(), config.destination.to_string());
+        let Ok(running) = Arc::clone(&self.0).try_lock_owned() else {
+            return Err(BackupError::Blocked(destination));
+        };
+        let cancel = CancellationToken::new();
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        let (send, result) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("pintle-backup".to_owned());
+        let started = thread.spawn(move || {
+            let result = Repository::open_until(&config, cancel).and_then(|it| work(&it));
+            drop(running);
+            drop(send.send(result));
+        });
+        started.map_err(BackupError::io("start", "the backup thread"))?;
+        match tokio::time::timeout(TIMEOUT, result).await {
+            Ok(result) => result.unwrap_or(Err(BackupError::Interrupted)),
+            Err(_) => Err(BackupError::Timeout(destination)),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Backups: snapshots on a schedule, in a directory or an S3 bucket.
+//!
+//! Owns the backup files and the store's keys under `/pintle/backup/`. It must not know the API or the CA: the
+//! control plane implements [`Cluster`].
+//!
+//! ```text
+//!   records of all servers ──▶ plan ──▶ job: snapshot ─▶ zstd ─▶ age ─▶ storage ─▶ read back ─▶ prune
+//!              ▲                 └────▶ status, metrics                                           │
+//!              └──────────────────────────────────────────────────────────────────────────────────┘
+//! ```
+
+// Layer: settings and formats
+mod catalog;
+mod config;
+mod error;
+mod keys;
+
+// Layer: destinations
+mod repository;
+mod storage;
+mod volumes;
+
+// Layer: the schedule
+mod job;
+mod plan;
+mod service;
+
+#[cfg(test)]
+mod tests;
+
+pub use catalog::Backup;
+pub use config::{BackupConfig, Credentials, Destination, S3Config, VolumesConfig};
+pub use error::BackupError;
+pub use job::{Cluster, Outcome, Worker};
+pub use keys::Keys;
+pub use repository::{Extracted, Repository};
+pub use service::Backups;

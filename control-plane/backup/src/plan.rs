@@ -1,0 +1,208 @@
+//! From the records of all servers: which one takes backups, when, and what `pintle status` says. Pure.
+//!
+//! Records are ordered by store revisions, never by clocks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use pintle_proto::admin::{Check, Health};
+use pintle_store::Revision;
+use serde::{Deserialize, Serialize};
+
+/// A backup that is dated further ahead has an unknown age.
+const MAX_SKEW: SignedDuration = SignedDuration::from_mins(5);
+/// A backup is overdue after two intervals and this.
+const GRACE: Duration = Duration::from_mins(10);
+const RETRY_HINT: &str = "fix the cause, then run `pintle backup now` on that server";
+
+/// One server's settings and results. Only that server writes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    pub(crate) node: String,
+    pub(crate) settings: Settings,
+    pub(crate) success: Option<Success>,
+    pub(crate) failure: Option<Failure>,
+}
+
+/// The settings that should be equal on all servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Settings {
+    /// The destination and the key's ID; `None` for local snapshots.
+    pub(crate) target: Option<String>,
+    pub(crate) interval: Duration,
+    /// The other settings, as text.
+    pub(crate) options: String,
+}
+
+impl fmt::Display for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let target = self.target.as_deref().unwrap_or("no destination");
+        write!(
+            f,
+            "{target}, interval {}, {}",
+            show(self.interval),
+            self.options
+        )
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Success {
+    pub(crate) revision: Revision,
+    pub(crate) time: Timestamp,
+    pub(crate) target: Option<String>,
+    pub(crate) ca: String,
+    pub(crate) bytes: u64,
+}
+
+impl Success {
+    fn age(&self, now: Timestamp) -> Option<Duration> {
+        let age = now.duration_since(self.time);
+        (age >= -MAX_SKEW).then(|| age.try_into().unwrap_or_default())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Failure {
+    pub(crate) revision: Revision,
+    pub(crate) message: String,
+}
+
+/// The cluster as one server sees it.
+pub(crate) struct Plan {
+    pub(crate) own: u64,
+    pub(crate) leader: Option<u64>,
+    /// By member ID. It has `own`, but no server of a release without backups.
+    pub(crate) records: BTreeMap<u64, Record>,
+}
+
+impl Plan {
+    /// The server that takes the backups: the leader, unless only others have a destination and a schedule.
+    fn owner(&self) -> u64 {
+        let best = self
+            .records
+            .iter()
+            .max_by_key(|(id, Record { settings, .. })| {
+                (
+                    !settings.interval.is_zero(),
+                    settings.target.is_some(),
+                    Some(**id) == self.leader,
+                )
+            });
+        best.map_or(self.own, |(id, _)| *id)
+    }
+
+    /// The settings in effect.
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.records[&self.owner()].settings
+    }
+
+    /// The last good backup with the destination and key in effect, and its server.
+    pub(crate) fn success(&self) -> Option<(&str, &Success)> {
+        let target = &self.settings().target;
+        let all = self
+            .records
+            .values()
+            .filter_map(|it| Some((it.node.as_str(), it.success.as_ref()?)));
+        all.filter(|(_, it)| it.target == *target)
+            .max_by_key(|(_, it)| it.revision)
+    }
+
+    /// The last failure and its server, unless a good backup followed.
+    pub(crate) fn failure(&self) -> Option<(&str, &Failure)> {
+        let since = self.success().map_or(0, |(_, it)| it.revision);
+        let all = self
+            .records
+            .values()
+            .filter_map(|it| Some((it.node.as_str(), it.failure.as_ref()?)));
+        all.filter(|(_, it)| it.revision >= since)
+            .max_by_key(|(_, it)| it.revision)
+    }
+
+    /// The time until this server's next backup, if it is the one to take it.
+    pub(crate) fn due_in(&self, now: Timestamp, ca: &str) -> Option<Duration> {
+        let Record {
+            settings, success, ..
+        } = &self.records[&self.own];
+        if self.leader.is_none() || self.owner() != self.own || settings.interval.is_zero() {
+            return None;
+        }
+        // Its own last backup counts too. Otherwise, with skewed clocks, each election would displace an old backup.
+        let recent = self.success().map(|(_, it)| it).into_iter().chain(success);
+        let usable = recent.filter(|it| it.ca == ca && it.target == settings.target);
+        let age = usable.filter_map(|it| it.age(now)).min();
+        Some(age.map_or(Duration::ZERO, |age| settings.interval.saturating_sub(age)))
+    }
+
+    pub(crate) fn check(&self, now: Timestamp) -> Check {
+        let (settings, success) = (self.settings(), self.success());
+        let (is_local, is_scheduled) = (settings.target.is_none(), !settings.interval.is_zero());
+        let place = settings
+            .target
+            .as_deref()
+            .unwrap_or("the data directory only (no backup.destination)");
+        let age = success.and_then(|(_, it)| it.age(now));
+        let mut details = vec![match (success, age) {
+            (Some((node, _)), Some(age)) => {
+                format!("last verified {} ago by {node}, in {place}", show(age))
+            }
+            (Some((node, it)), None) => format!("the last one, by {node}, is dated {}", it.time),
+            (None, _) => format!("none yet, in {place}"),
+        }];
+        let mut hints = Vec::new();
+        let limit = settings.interval.saturating_mul(2).saturating_add(GRACE);
+        let mut is_unprotected = is_scheduled && age.is_some_and(|age| age > limit);
+        if is_unprotected {
+            details.push("overdue".to_owned());
+        } else if !is_scheduled {
+            details.push("the schedule is off".to_owned());
+        }
+        if let Some((node, failure)) = self.failure() {
+            is_unprotected |= success.is_none();
+            details.push(format!("{node}: {}", failure.message));
+            hints.push(RETRY_HINT);
+        } else if is_unprotected || (success.is_none() && !is_local) {
+            hints.push("run `pintle backup now`");
+        }
+        if success.is_some() && age.is_none() {
+            hints.push("synchronise the servers' clocks");
+        }
+        if self.records.values().any(|it| it.settings != *settings) {
+            details.extend(
+                self.records
+                    .values()
+                    .map(|it| format!("{} has {}", it.node, it.settings)),
+            );
+            hints.push("give every server the same `backup` section and key file");
+        }
+        let health = if hints.is_empty() {
+            Health::Ok
+        } else if is_unprotected && !is_local {
+            Health::Failed
+        } else {
+            Health::Degraded
+        };
+        check(health, details.join("; "), hints.join("; "))
+    }
+}
+
+pub(crate) fn check(health: Health, detail: String, hint: String) -> Check {
+    let (component, name) = ("control plane".to_owned(), "backups".to_owned());
+    Check {
+        component,
+        name,
+        health: health.into(),
+        detail,
+        hint,
+    }
+}
+
+fn show(duration: Duration) -> String {
+    let seconds = duration.as_secs().try_into().unwrap_or(i64::MAX);
+    format!("{:#}", SignedDuration::from_secs(seconds)).replace(' ', "")
+}

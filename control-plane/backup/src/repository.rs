@@ -1,0 +1,305 @@
+//! The backups in a destination: `CLUSTER/NAME.pintle.zst.age`, or without `.age` for local snapshots.
+//!
+//! There is no index and no lock. Files with other names are never read or deleted.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use pintle_store::{SnapshotInfo, StoreError, verify_snapshot_from};
+use tokio_util::sync::CancellationToken;
+
+use crate::catalog::{self, Backup};
+use crate::config::{BackupConfig, Destination};
+use crate::error::BackupError;
+use crate::keys::Keys;
+use crate::storage::directory::Directory;
+use crate::storage::s3::{self, Bucket, RequestError};
+use crate::storage::{Checked, Contents, Listing, Storage};
+
+const ZSTD_LEVEL: i32 = 1;
+
+impl BackupConfig {
+    /// Refuses unusable settings, keys and credentials. It does not access the destination, which may be down.
+    pub fn check(&self) -> Result<(), BackupError> {
+        if let Destination::S3(config) = &self.destination {
+            s3::client(config)?;
+        }
+        self.keys().map(drop)
+    }
+
+    pub(crate) fn keys(&self) -> Result<Option<Keys>, BackupError> {
+        self.key_file.as_deref().map(Keys::load).transpose()
+    }
+}
+
+/// An open destination. Its methods block, and it must not be used or dropped in async context.
+pub struct Repository {
+    pub(crate) config: BackupConfig,
+    pub(crate) storage: Box<dyn Storage>,
+    cancel: CancellationToken,
+    pub(crate) keys: Option<Keys>,
+}
+
+/// A verified snapshot in a file without a name, so that no crash leaves the plaintext behind.
+#[derive(Debug)]
+pub struct Extracted(File);
+
+impl Extracted {
+    /// Valid in this process, until `self` is dropped.
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}
+
+impl Repository {
+    /// Reads the keys and credentials.
+    pub fn open(config: &BackupConfig) -> Result<Self, BackupError> {
+        Self::open_until(config, CancellationToken::new())
+    }
+
+    pub(crate) fn open_until(
+        config: &BackupConfig,
+        cancel: CancellationToken,
+    ) -> Result<Self, BackupError> {
+        let keys = config.keys()?;
+        let storage: Box<dyn Storage> = match &config.destination {
+            Destination::Directory(root) => Box::new(Directory {
+                root: root.clone(),
+                creates_root: keys.is_none(),
+            }),
+            Destination::S3(config) => Box::new(Bucket::open(config, cancel.clone())?),
+        };
+        Ok(Self {
+            config: config.clone(),
+            storage,
+            cancel,
+            keys,
+        })
+    }
+
+    /// The settings with which it was opened.
+    pub fn config(&self) -> &BackupConfig {
+        &self.config
+    }
+
+    /// The path or URL of a backup.
+    pub fn location(&self, backup: &Backup) -> String {
+        format!("{}/{}", self.config.destination, self.path(backup))
+    }
+
+    /// The backups of one cluster or of all, sorted.
+    pub fn list(&self, cluster: Option<&str>) -> Result<Vec<Backup>, BackupError> {
+        let mut clusters = match cluster {
+            Some(cluster) => vec![cluster.to_owned()],
+            None => self.entries("")?.directories,
+        };
+        clusters.retain(|id| id.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-'));
+        let mut backups = Vec::new();
+        for cluster in clusters {
+            let files = self.entries(&cluster)?.files.into_iter();
+            backups.extend(files.filter_map(|(file, bytes)| self.parse(&cluster, &file, bytes)));
+        }
+        backups.sort();
+        Ok(backups)
+    }
+
+    /// The backup with this name or file name, or else the newest. It never guesses the cluster.
+    pub fn find(&self, cluster: Option<&str>, name: Option<&str>) -> Result<Backup, BackupError> {
+        let mut found = self.list(cluster)?;
+        found.retain(|it| {
+            name.is_none_or(|name| it.name == name.trim_end_matches(self.extension()))
+        });
+        let mut clusters: Vec<_> = found.iter().map(|it| it.cluster.clone()).collect();
+        clusters.dedup();
+        if clusters.len() > 1 {
+            return Err(BackupError::Ambiguous(clusters));
+        }
+        found
+            .pop()
+            .ok_or_else(|| BackupError::NotFound(self.config.destination.to_string()))
+    }
+
+    /// Downloads, decrypts and verifies every byte of a backup.
+    pub fn verify(&self, backup: &Backup) -> Result<SnapshotInfo, BackupError> {
+        self.verify_plaintext(backup, &mut self.plaintext(backup)?)
+    }
+
+    /// Downloads and verifies a backup, onto the file system on which `directory` is or would be.
+    pub fn extract(&self, backup: &Backup, directory: &Path) -> Result<Extracted, BackupError> {
+        let directory = directory
+            .ancestors()
+            .find(|it| it.is_dir())
+            .unwrap_or(Path::new("."));
+        let failed = BackupError::io("use a temporary file in", directory.display());
+        let mut extracted = Extracted(tempfile::tempfile_in(directory).map_err(&failed)?);
+        io::copy(&mut self.plaintext(backup)?, &mut extracted.0).map_err(|error| {
+            match error.kind() {
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => failed(error),
+                _ => self.read_error(backup, error),
+            }
+        })?;
+        self.verify_plaintext(backup, &mut File::open(extracted.path()).map_err(&failed)?)?;
+        Ok(extracted)
+    }
+
+    /// Stores `snapshot`, which is dated `time`, and reads it back. Returns it with the backups that precede it.
+    pub(crate) fn save(
+        &self,
+        cluster: &str,
+        time: Timestamp,
+        snapshot: Contents<'_>,
+    ) -> Result<(Backup, Vec<Backup>), BackupError> {
+        let mut older = Vec::new();
+        for (file, bytes) in self.entries(cluster)?.files {
+            older.extend(self.parse(cluster, &file, bytes));
+            // A crash left it; see `atomic::replace`.
+            let partial = file
+                .strip_prefix('.')
+                .and_then(|it| it.strip_suffix(".new"));
+            if partial.is_some_and(|it| self.parse(cluster, it, 0).is_some()) {
+                self.discard(&format!("{cluster}/{file}"));
+            }
+        }
+        older.sort();
+        let sequence = older.last().map_or(1, |it| it.sequence.saturating_add(1));
+        let mut backup = Backup::new(cluster, sequence, time, rand::random());
+        let path = self.path(&backup);
+        let written = self.storage.write(&path, &mut |out| {
+            backup.bytes = self.encode(snapshot, out)?;
+            Ok(())
+        });
+        written.map_err(BackupError::io(
+            "write a backup to",
+            &self.config.destination,
+        ))?;
+        self.verify(&backup).inspect_err(|_| self.discard(&path))?;
+        Ok((backup, older))
+    }
+
+    /// Deletes the expired ones of `backups`, whose last one is verified. Those that it fails to delete stay listed.
+    pub(crate) fn prune(&self, backups: &mut Vec<Backup>) -> Result<(), BackupError> {
+        let mut result = Ok(());
+        let kept = backups.split_off(catalog::expired(
+            backups,
+            self.config.keep,
+            self.half_size(),
+        ));
+        backups.retain(|backup| match self.storage.delete(&self.path(backup)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                result = Err(BackupError::io("prune", self.location(backup))(error));
+                true
+            }
+            _ => false,
+        });
+        backups.extend(kept);
+        result
+    }
+
+    fn discard(&self, path: &str) {
+        if let Err(error) = self.storage.delete(path) {
+            tracing::warn!(path, %error, "failed to delete an unverified backup");
+        }
+    }
+
+    /// Returns the number of bytes written.
+    fn encode(&self, snapshot: Contents<'_>, out: &mut dyn Write) -> io::Result<u64> {
+        let mut total = 0;
+        let mut out = Checked(out, |bytes: u64| {
+            total += bytes;
+            if self.cancel.is_cancelled() {
+                return Err(io::Error::from(ErrorKind::TimedOut));
+            }
+            if total > self.half_size() {
+                return Err(io::Error::other("it is larger than half of backup.maxSize"));
+            }
+            Ok(())
+        });
+        let mut compress = |out: &mut dyn Write| {
+            let mut compressed = zstd::Encoder::new(out, ZSTD_LEVEL)?;
+            snapshot(&mut compressed)?;
+            compressed.finish().map(drop)
+        };
+        if let Some(keys) = &self.keys {
+            let mut encrypted = keys.encrypt(&mut out)?;
+            compress(&mut encrypted)?;
+            encrypted.finish()?;
+        } else {
+            compress(&mut out)?;
+        }
+        Ok(total)
+    }
+
+    pub(crate) fn plaintext(&self, backup: &Backup) -> Result<Box<dyn Read + '_>, BackupError> {
+        let location = self.location(backup);
+        let failed = BackupError::io("read", &location);
+        let mut input = self.storage.read(&self.path(backup)).map_err(&failed)?;
+        if let Some(keys) = &self.keys {
+            input = keys.decrypt(&location, input)?;
+        }
+        Ok(Box::new(zstd::Decoder::new(input).map_err(&failed)?))
+    }
+
+    fn verify_plaintext(
+        &self,
+        backup: &Backup,
+        input: &mut dyn Read,
+    ) -> Result<SnapshotInfo, BackupError> {
+        let location = self.location(backup);
+        let info =
+            verify_snapshot_from(Path::new(&location), input).map_err(|error| match error {
+                StoreError::Io { source, .. } => self.read_error(backup, source),
+                StoreError::Corrupt { detail, .. } => BackupError::corrupt(&location, detail),
+                error => error.into(),
+            })?;
+        if info.cluster_id != backup.cluster
+            || info.created_unix.cast_signed() != backup.time.as_second()
+        {
+            return Err(BackupError::corrupt(
+                &location,
+                "it is of another cluster or time than its path says",
+            ));
+        }
+        Ok(info)
+    }
+
+    /// Tells the storage's errors from those of the decoders.
+    fn read_error(&self, backup: &Backup, error: io::Error) -> BackupError {
+        let location = self.location(backup);
+        if error.raw_os_error().is_some()
+            || matches!(error.get_ref(), Some(it) if it.is::<RequestError>())
+        {
+            return BackupError::io("read", location)(error);
+        }
+        BackupError::corrupt(&location, error.to_string())
+    }
+
+    pub(crate) fn entries(&self, directory: &str) -> Result<Listing, BackupError> {
+        self.storage
+            .list(directory)
+            .map_err(BackupError::io("list", &self.config.destination))
+    }
+
+    fn parse(&self, cluster: &str, file: &str, bytes: u64) -> Option<Backup> {
+        Backup::parse(cluster, file.strip_suffix(self.extension())?, bytes)
+    }
+
+    fn path(&self, backup: &Backup) -> String {
+        format!("{}/{}{}", backup.cluster, backup.name, self.extension())
+    }
+
+    /// With a key, an unencrypted file is not a backup: nothing authenticates it.
+    fn extension(&self) -> &'static str {
+        if self.keys.is_some() {
+            ".pintle.zst.age"
+        } else {
+            ".pintle.zst"
+        }
+    }
+
+    fn half_size(&self) -> u64 {
+        self.config.max_size.map_or(u64::MAX, |it| it / 2)
+    }
+}

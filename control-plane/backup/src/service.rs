@@ -1,0 +1,293 @@
+//! The backup task of every server.
+//!
+//! Watches the servers' records and the leadership. It takes a backup when the [`Plan`] says so or an operator asks,
+//! and writes the result to its own record, from which every server derives its status and metrics. It needs no
+//! fence: backups have unique names and prune only their predecessors.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use pintle_metrics::server::{BACKUP_FAILED, BACKUP_INTERVAL, BACKUP_SIZE, BACKUP_SUCCESS_TIME};
+use pintle_proto::admin::{Check, Health};
+use pintle_store::{Op, Priority, RangeRequest, Store, StoreError, Txn, WatchRequest};
+use pintle_util::error::chain;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep};
+
+use crate::config::{BackupConfig, Destination};
+use crate::error::BackupError;
+use crate::job::{Cluster, Outcome, Worker};
+use crate::plan::{self, Failure, Plan, Record, Settings, Success};
+
+/// Followed by the member ID.
+const RECORDS: &str = "/pintle/backup/";
+/// Bounds the time to notice a clock step, a new CA or a new key.
+const POLL_INTERVAL: Duration = Duration::from_mins(1);
+/// A cluster that has just been created holds nothing worth a local snapshot.
+const FIRST_LOCAL_DELAY: Duration = Duration::from_mins(10);
+const FIRST_RETRY: Duration = Duration::from_secs(10);
+const MAX_RETRY: Duration = Duration::from_mins(10);
+
+type Reply = oneshot::Sender<Result<Outcome, BackupError>>;
+
+/// This server's part in the cluster's backups.
+pub struct Backups {
+    config: BackupConfig,
+    store: Store,
+    /// Ahead of the stored record while the store refuses writes.
+    record: Mutex<Record>,
+    /// Callers of [`Self::now`]; `None` once the task has ended.
+    requests: Mutex<Option<Vec<Reply>>>,
+    requested: Notify,
+    worker: Worker,
+}
+
+impl Backups {
+    /// Continues the record of this member's last run.
+    pub fn new(config: BackupConfig, store: Store, node: &str) -> Result<Self, StoreError> {
+        let mut record = read(&store, store.member_id())?.unwrap_or_default();
+        node.clone_into(&mut record.node);
+        Ok(Self {
+            config,
+            store,
+            record: Mutex::new(record),
+            requests: Mutex::new(Some(Vec::new())),
+            requested: Notify::new(),
+            worker: Worker::default(),
+        })
+    }
+
+    /// Takes a backup on this server, after any that is in progress. Once begun, it outlives the caller.
+    pub async fn now(&self) -> Result<Outcome, BackupError> {
+        let (reply, outcome) = oneshot::channel();
+        self.requests
+            .lock()
+            .as_mut()
+            .ok_or(BackupError::Interrupted)?
+            .push(reply);
+        self.requested.notify_one();
+        outcome.await.unwrap_or(Err(BackupError::Interrupted))
+    }
+
+    /// The line of `pintle status`.
+    pub fn status(&self) -> Check {
+        match self.plan() {
+            Ok(plan) => plan.check(Timestamp::now()),
+            Err(error) => plan::check(
+                Health::Degraded,
+                chain(&error),
+                "see the server's log".to_owned(),
+            ),
+        }
+    }
+
+    /// Runs the schedule until `shutdown` completes.
+    pub async fn run(&self, cluster: Arc<dyn Cluster>, shutdown: impl Future<Output = ()>) {
+        tokio::select! {
+            () = shutdown => {}
+            () = Box::pin(self.follow(&cluster)) => {}
+        }
+        *self.requests.lock() = None;
+    }
+
+    async fn follow(&self, cluster: &Arc<dyn Cluster>) {
+        let mut leadership = self.store.leadership();
+        let started = Instant::now();
+        let (mut retry_at, mut retry_delay) = (started, FIRST_RETRY);
+        loop {
+            self.load_settings(cluster.as_ref());
+            self.publish().await;
+            let RangeRequest { start, end, .. } = RangeRequest::prefix(RECORDS);
+            let changes = self.store.watch(WatchRequest {
+                start,
+                end,
+                ..WatchRequest::default()
+            });
+            let due_in = self.plan().ok().and_then(|plan| {
+                export(&plan);
+                let is_first_local = self.config.key_file.is_none() && plan.success().is_none();
+                let delay = if is_first_local {
+                    FIRST_LOCAL_DELAY.min(self.config.interval)
+                } else {
+                    Duration::ZERO
+                };
+                let earliest = retry_at.max(started + delay).duration_since(Instant::now());
+                Some(
+                    plan.due_in(Timestamp::now(), &cluster.ca_digest())?
+                        .max(earliest),
+                )
+            });
+            let reply = self.requests.lock().as_mut().and_then(|requests| {
+                requests.retain(|it| !it.is_closed());
+                requests.pop()
+            });
+            if reply.is_none() && due_in != Some(Duration::ZERO) {
+                tokio::select! {
+                    () = sleep(due_in.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)) => {}
+                    () = self.requested.notified() => {}
+                    Ok(()) = leadership.changed() => {}
+                    Some(_) = async { changes.ok()?.next().await?.ok() } => {}
+                }
+                continue;
+            }
+            let result = self.back_up(cluster).await;
+            if result.is_ok() {
+                retry_delay = FIRST_RETRY;
+            }
+            retry_at = Instant::now() + retry_delay.min(self.config.interval);
+            retry_delay = (retry_delay * 2).min(MAX_RETRY);
+            if let Some(reply) = reply {
+                self.publish().await;
+                drop(reply.send(result));
+            }
+        }
+    }
+
+    async fn back_up(&self, cluster: &Arc<dyn Cluster>) -> Result<Outcome, BackupError> {
+        let ca = cluster.ca_digest();
+        let mut config = self.config.clone();
+        // The first backup after a restore must not displace the one that was restored.
+        if self.plan().is_ok_and(|plan| plan.success().is_none()) {
+            config.keep = usize::MAX;
+        }
+        let result = self.worker.back_up(&config, &self.store, cluster).await;
+        let (revision, mut record) = (self.store.revision(), self.record.lock());
+        let message = match &result {
+            Ok(Outcome {
+                backup,
+                location,
+                key,
+                errors,
+            }) => {
+                tracing::info!(
+                    location,
+                    bytes = backup.bytes,
+                    "saved and verified a backup"
+                );
+                let target = key.as_deref().map(|key| self.target(key));
+                record.success = Some(Success {
+                    revision,
+                    time: backup.time,
+                    target,
+                    ca,
+                    bytes: backup.bytes,
+                });
+                errors.join("; ")
+            }
+            Err(error) => chain(error),
+        };
+        record.failure = None;
+        if !message.is_empty() {
+            tracing::warn!(error = message, "backup failed");
+            cluster.warn("BackupFailed", &message);
+            record.failure = Some(Failure { revision, message });
+        }
+        result
+    }
+
+    fn target(&self, key: &str) -> String {
+        match &self.config.destination {
+            place @ Destination::S3(s3) => format!("{place} at {} with key {key}", s3.endpoint),
+            place @ Destination::Directory(_) => format!("{place} with key {key}"),
+        }
+    }
+
+    /// A key file that has become unreadable changes the target, so a backup is due and reports the error.
+    fn load_settings(&self, cluster: &dyn Cluster) {
+        let BackupConfig {
+            interval,
+            keep,
+            max_size,
+            ..
+        } = self.config;
+        let key = self.config.keys().map(|keys| keys.map(|it| it.id()));
+        let key = key.unwrap_or_else(|_| Some("(unreadable)".to_owned()));
+        let max_size = max_size.map(|it| format!(", maxSize {}Mi", it >> 20));
+        let volumes = self.config.volumes.as_ref().map_or("", |_| ", volumes");
+        let options = format!("keep {keep}{}{volumes}", max_size.unwrap_or_default());
+        let settings = Settings {
+            target: key.map(|key| self.target(&key)),
+            interval,
+            options,
+        };
+        let mut record = self.record.lock();
+        if let (Some(before), None) = (&record.settings.target, &settings.target) {
+            let message = format!("the server no longer has a backup destination; it was {before}");
+            tracing::warn!("{message}");
+            cluster.warn("BackupDestinationRemoved", &message);
+        }
+        if record.settings.target != settings.target
+            || (record.settings != settings && interval.is_zero())
+        {
+            record.failure = None;
+        }
+        record.settings = settings;
+    }
+
+    fn plan(&self) -> Result<Plan, StoreError> {
+        let (own, members) = (self.store.member_id(), self.store.members());
+        let mut records = BTreeMap::new();
+        for member in &members {
+            records.extend(read(&self.store, member.id)?.map(|it| (member.id, it)));
+        }
+        records.insert(own, self.record.lock().clone());
+        let leader = members.iter().find(|it| it.leader).map(|it| it.id);
+        Ok(Plan {
+            own,
+            leader,
+            records,
+        })
+    }
+
+    /// Stores the record if it has changed, and deletes those of former members. The next pass repeats a failure.
+    async fn publish(&self) {
+        let write = async {
+            let (own, record) = (self.store.member_id(), self.record.lock().clone());
+            if read(&self.store, own)?.as_ref() == Some(&record) {
+                return Ok(());
+            }
+            let stored = self.store.range(&RangeRequest::prefix(RECORDS))?.kvs;
+            let ids = self.store.members().into_iter().map(|it| it.id);
+            let current: Vec<_> = ids.chain([own]).map(key).collect();
+            let former = stored
+                .into_iter()
+                .filter(|it| !current.iter().any(|key| it.key == *key));
+            let mut success: Vec<_> = former.map(|it| Op::delete(it.key)).collect();
+            success.push(Op::put(key(own), serde_json::json!(record).to_string()));
+            let txn = Txn {
+                success,
+                ..Txn::default()
+            };
+            self.store.txn_with(txn, Priority::Update).await.map(drop)
+        };
+        if let Err(error) = write.await {
+            tracing::debug!(%error, "failed to publish the backup status");
+        }
+    }
+}
+
+fn key(member: u64) -> String {
+    format!("{RECORDS}{member}")
+}
+
+fn read(store: &Store, member: u64) -> Result<Option<Record>, StoreError> {
+    let stored = store.get(key(member).as_bytes())?;
+    Ok(stored.and_then(|it| serde_json::from_slice(&it.value).ok()))
+}
+
+fn export(plan: &Plan) {
+    let success = plan.success().map(|(_, it)| it);
+    BACKUP_SUCCESS_TIME
+        .with([])
+        .set(success.map_or(0, |it| it.time.as_second()));
+    BACKUP_SIZE
+        .with([])
+        .set(success.map_or(0, |it| it.bytes.cast_signed()));
+    BACKUP_INTERVAL
+        .with([])
+        .set(plan.settings().interval.as_secs().cast_signed());
+    BACKUP_FAILED.with([]).set(plan.failure().is_some().into());
+}

@@ -1,0 +1,43 @@
+//! Files in a destination. Paths are relative to it, and every call blocks.
+
+pub(crate) mod directory;
+pub(crate) mod s3;
+
+use std::io::{self, Read, Write};
+
+/// The entries of one directory.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    pub(crate) directories: Vec<String>,
+    /// Names and sizes.
+    pub(crate) files: Vec<(String, u64)>,
+}
+
+/// Produces the contents of a file.
+pub(crate) type Contents<'a> = &'a mut dyn FnMut(&mut dyn Write) -> io::Result<()>;
+
+pub(crate) trait Storage {
+    /// A missing directory is empty, but a missing destination is an error.
+    fn list(&self, directory: &str) -> io::Result<Listing>;
+
+    /// The file appears complete and durable, or not at all.
+    fn write(&self, path: &str, contents: Contents<'_>) -> io::Result<()>;
+
+    fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>>;
+
+    fn delete(&self, path: &str) -> io::Result<()>;
+}
+
+/// A writer that passes the size of each write to a check first.
+pub(crate) struct Checked<W, F>(pub(crate) W, pub(crate) F);
+
+impl<W: Write, F: FnMut(u64) -> io::Result<()>> Write for Checked<W, F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (self.1)(bytes.len() as u64)?;
+        self.0.write_all(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}

@@ -1,0 +1,107 @@
+//! A directory as a destination. `object_store`'s own backend would neither restrict file modes nor leave space free.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use pintle_util::atomic::{self, Durability};
+use rustix::fs::{Advice, fadvise, fstatvfs};
+
+use super::{Checked, Contents, Listing, Storage};
+
+/// A backup leaves this share of the file system free, up to [`MAX_RESERVE`].
+const RESERVE_PERCENT: u64 = 15;
+const MAX_RESERVE: u64 = 2 << 30;
+/// One large sync would delay those of a write-ahead log on the same disk.
+const SYNC_BYTES: u64 = 4 << 20;
+
+pub(crate) struct Directory {
+    pub(crate) root: PathBuf,
+    /// Whether a missing root is created. A configured one is not: its disk may be unmounted.
+    pub(crate) creates_root: bool,
+}
+
+impl Storage for Directory {
+    fn list(&self, directory: &str) -> io::Result<Listing> {
+        let mut listing = Listing::default();
+        if !self.creates_root {
+            fs::metadata(&self.root)?;
+        }
+        let entries = match fs::read_dir(self.root.join(directory)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(listing),
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            match fs::metadata(entry.path()) {
+                Ok(metadata) if metadata.is_dir() => listing.directories.push(name),
+                Ok(metadata) if metadata.is_file() => listing.files.push((name, metadata.len())),
+                Err(_) if entry.path().is_symlink() => {}
+                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(listing)
+    }
+
+    fn write(&self, path: &str, contents: Contents<'_>) -> io::Result<()> {
+        let path = self.root.join(path);
+        if self.creates_root {
+            create(&self.root)?;
+        }
+        path.parent().map_or(Ok(()), create)?;
+        atomic::replace(&path, Durability::Full, |temporary| {
+            let file = File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(temporary)?;
+            let mut unsynced = 0;
+            contents(&mut Checked(&file, |bytes: u64| {
+                unsynced += bytes;
+                if unsynced > SYNC_BYTES {
+                    unsynced = 0;
+                    file.sync_data()?;
+                }
+                check_space(&file, bytes)
+            }))?;
+            file.sync_all()
+        })
+    }
+
+    fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
+        let file = File::open(self.root.join(path))?;
+        // Verify the disk, not the page cache.
+        fadvise(&file, 0, None, Advice::DontNeed)?;
+        Ok(Box::new(file))
+    }
+
+    fn delete(&self, path: &str) -> io::Result<()> {
+        fs::remove_file(self.root.join(path))
+    }
+}
+
+fn create(directory: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(directory) {
+        Ok(()) => File::open(directory.join(".."))?.sync_all(),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn check_space(file: &File, bytes: u64) -> io::Result<()> {
+    let stats = fstatvfs(file)?;
+    let [size, free] = [stats.f_blocks, stats.f_bavail].map(|it| it.saturating_mul(stats.f_frsize));
+    // Some FUSE file systems report no size, and get no reserve.
+    let reserve = (size / 100 * RESERVE_PERCENT).min(MAX_RESERVE);
+    if free.saturating_sub(bytes) < reserve {
+        let message = format!(
+            "it would leave less than {} MiB of the file system free",
+            reserve >> 20
+        );
+        return Err(io::Error::new(ErrorKind::StorageFull, message));
+    }
+    Ok(())
+}

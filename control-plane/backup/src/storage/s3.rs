@@ -1,0 +1,323 @@
+//! An S3 bucket as a destination.
+//!
+//! Requests go only to the configured endpoint, or through the environment's proxy. Credentials are always static:
+//! without any, `object_store` would query a cloud's metadata service.
+
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use futures_util::TryStreamExt;
+use futures_util::stream::BoxStream;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
+use object_store::client::{HttpClient, HttpConnector};
+use object_store::path::Path;
+use object_store::{
+    ClientOptions, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+    StaticCredentialProvider,
+};
+use pintle_util::error::root_cause;
+use rustls::RootCertStore;
+use tokio::runtime::Runtime;
+use tokio_util::sync::CancellationToken;
+use url::{Host, Url};
+
+use super::{Contents, Listing, Storage};
+use crate::config::{Credentials, S3Config};
+use crate::error::BackupError;
+
+/// S3's minimum. One part is in memory at a time.
+pub(crate) const PART_BYTES: usize = 5 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Also limits the upload of one part.
+const READ_TIMEOUT: Duration = Duration::from_mins(2);
+const MAX_MESSAGE_CHARS: usize = 600;
+
+/// A failed request, as text that is safe for an Event or a terminal.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct RequestError(String);
+
+impl RequestError {
+    fn of(error: &object_store::Error) -> io::Error {
+        let (mut text, cause) = (error.to_string(), root_cause(error).to_string());
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+        let element = |name: &str| {
+            Some(
+                text.split_once(&format!("<{name}>"))?
+                    .1
+                    .split_once('<')?
+                    .0
+                    .to_owned(),
+            )
+        };
+        // The rest of an error document can echo the request with its session token.
+        let summary = element("Code")
+            .map(|code| format!("{code}: {}", element("Message").unwrap_or_default()));
+        let text = summary.unwrap_or(text).replace(char::is_control, " ");
+        let kind = match error {
+            object_store::Error::NotFound { .. } => io::ErrorKind::NotFound,
+            _ => io::ErrorKind::Other,
+        };
+        io::Error::new(kind, Self(text.chars().take(MAX_MESSAGE_CHARS).collect()))
+    }
+}
+
+/// Validates the settings and reads their files, without a request.
+pub(crate) fn client(config: &S3Config) -> Result<AmazonS3, BackupError> {
+    let is_name = |text: &str| {
+        text.starts_with(char::is_alphanumeric)
+            && text
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it))
+    };
+    if !is_name(&config.bucket) || Path::parse(&config.prefix).is_err() {
+        return Err(BackupError::invalid(
+            "destination",
+            "s3://BUCKET or s3://BUCKET/PREFIX",
+        ));
+    }
+    if !is_name(&config.region) {
+        return Err(BackupError::invalid(
+            "s3.region",
+            "a name such as us-east-1",
+        ));
+    }
+    let endpoint = Url::parse(&config.endpoint).ok().filter(|url| {
+        let is_origin =
+            url.as_str().strip_suffix('/') == Some(url.origin().ascii_serialization().as_str());
+        is_origin && url.domain().is_none_or(is_name) && matches!(url.scheme(), "http" | "https")
+    });
+    let endpoint = endpoint.ok_or_else(|| {
+        BackupError::invalid("s3.endpoint", "https://HOST[:PORT] or http://HOST[:PORT]")
+    })?;
+    let Credentials {
+        key_id,
+        secret_key,
+        token,
+    } = Credentials::load(&config.credentials_file)?;
+    let credentials = StaticCredentialProvider::new(AwsCredential {
+        key_id,
+        secret_key,
+        token,
+    });
+    let failed = BackupError::io("create a client for", &config.endpoint);
+    let http = http_client(&endpoint, roots(config, &endpoint)?).map_err(&failed)?;
+    AmazonS3Builder::new()
+        .with_credentials(Arc::new(credentials))
+        .with_http_connector(Connector(http))
+        .with_endpoint(endpoint.as_str())
+        .with_region(&config.region)
+        .with_bucket_name(&config.bucket)
+        // Not every compatible service has DeleteObjects.
+        .with_disable_bulk_delete(true)
+        .with_retry(RetryConfig {
+            max_retries: 3,
+            retry_timeout: Duration::from_mins(1),
+            ..RetryConfig::default()
+        })
+        .build()
+        .map_err(|error| failed(RequestError::of(&error)))
+}
+
+fn roots(config: &S3Config, endpoint: &Url) -> Result<RootCertStore, BackupError> {
+    let mut roots = RootCertStore::empty();
+    let (found, expected) = match (endpoint.scheme(), config.ca_file.as_deref()) {
+        ("http", None) => return Ok(roots),
+        ("http", Some(_)) => {
+            return Err(BackupError::invalid(
+                "s3.endpoint",
+                "https, because caFile is set",
+            ));
+        }
+        (_, None) => (
+            rustls_native_certs::load_native_certs(),
+            "a path, because this host has no CA bundle",
+        ),
+        (_, file) => (
+            rustls_native_certs::load_certs_from_paths(file, None),
+            "a readable file with certificates in PEM",
+        ),
+    };
+    roots.add_parsable_certificates(found.certs);
+    if roots.is_empty() {
+        return Err(BackupError::invalid("s3.caFile", expected));
+    }
+    Ok(roots)
+}
+
+fn http_client(endpoint: &Url, roots: RootCertStore) -> io::Result<reqwest::Client> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let tls =
+        rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let tls = tls.map_err(io::Error::other)?.with_root_certificates(roots);
+    let builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls.with_no_client_auth())
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .user_agent(concat!("pintle/", env!("CARGO_PKG_VERSION")));
+    let builder = match endpoint.host() {
+        Some(Host::Ipv4(address)) if address.is_loopback() => builder.no_proxy(),
+        Some(Host::Ipv6(std::net::Ipv6Addr::LOCALHOST) | Host::Domain("localhost")) => {
+            builder.no_proxy()
+        }
+        _ => builder,
+    };
+    builder.build().map_err(io::Error::other)
+}
+
+#[derive(Debug)]
+struct Connector(reqwest::Client);
+
+impl HttpConnector for Connector {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.0.clone()))
+    }
+}
+
+pub(crate) struct Bucket {
+    client: AmazonS3,
+    prefix: String,
+    cancel: CancellationToken,
+    /// Its own, so that TLS and hashing stay off the API's threads.
+    runtime: Runtime,
+}
+
+impl Bucket {
+    pub(crate) fn open(config: &S3Config, cancel: CancellationToken) -> Result<Self, BackupError> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        Ok(Self {
+            client: client(config)?,
+            prefix: config.prefix.clone(),
+            cancel,
+            runtime: runtime.map_err(BackupError::io("create a client for", &config.endpoint))?,
+        })
+    }
+
+    fn path(&self, path: &str) -> io::Result<Path> {
+        Path::parse(format!("{}/{path}", self.prefix)).map_err(io::Error::other)
+    }
+
+    fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        let response = self
+            .runtime
+            .block_on(self.cancel.run_until_cancelled(request));
+        response
+            .ok_or(io::ErrorKind::TimedOut)?
+            .map_err(|error| RequestError::of(&error))
+    }
+}
+
+impl Storage for Bucket {
+    fn list(&self, directory: &str) -> io::Result<Listing> {
+        let found = self.wait(
+            self.client
+                .list_with_delimiter(Some(&self.path(directory)?)),
+        )?;
+        let name = |path: &Path| path.filename().unwrap_or_default().to_owned();
+        Ok(Listing {
+            directories: found.common_prefixes.iter().map(name).collect(),
+            files: found
+                .objects
+                .iter()
+                .map(|it| (name(&it.location), it.size))
+                .collect(),
+        })
+    }
+
+    fn write(&self, path: &str, contents: Contents<'_>) -> io::Result<()> {
+        let mut upload = Upload {
+            bucket: self,
+            path: self.path(path)?,
+            part: Vec::new(),
+            multipart: None,
+        };
+        let written = contents(&mut upload).and_then(|()| upload.finish());
+        if let (Err(_), Some(multipart)) = (&written, &mut upload.multipart) {
+            let abort = async { tokio::time::timeout(CONNECT_TIMEOUT, multipart.abort()).await };
+            if !matches!(self.runtime.block_on(abort), Ok(Ok(()))) {
+                tracing::warn!(path, "failed to abort a multipart upload");
+            }
+        }
+        written
+    }
+
+    fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
+        let body = self.wait(self.client.get(&self.path(path)?))?.into_stream();
+        let body = Box::pin(futures_util::StreamExt::fuse(body));
+        Ok(Box::new(Download {
+            bucket: self,
+            body,
+            chunk: Bytes::new(),
+        }))
+    }
+
+    fn delete(&self, path: &str) -> io::Result<()> {
+        let path = self.path(path)?;
+        self.wait(self.client.delete(&path))
+    }
+}
+
+/// One PUT for a small object, and otherwise a multipart upload. All but the last part are equal, as R2 requires.
+struct Upload<'a> {
+    bucket: &'a Bucket,
+    path: Path,
+    part: Vec<u8>,
+    multipart: Option<Box<dyn MultipartUpload>>,
+}
+
+impl Upload<'_> {
+    fn finish(&mut self) -> io::Result<()> {
+        let (bucket, part) = (self.bucket, std::mem::take(&mut self.part).into());
+        let Some(multipart) = &mut self.multipart else {
+            return bucket.wait(bucket.client.put(&self.path, part)).map(drop);
+        };
+        bucket.wait(multipart.put_part(part))?;
+        bucket.wait(multipart.complete()).map(drop)
+    }
+}
+
+impl Write for Upload<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.part.len() == PART_BYTES && !bytes.is_empty() {
+            let bucket = self.bucket;
+            let multipart = match self.multipart.take() {
+                Some(multipart) => multipart,
+                None => bucket.wait(bucket.client.put_multipart(&self.path))?,
+            };
+            let part = std::mem::take(&mut self.part).into();
+            bucket.wait(self.multipart.insert(multipart).put_part(part))?;
+        }
+        let length = bytes.len().min(PART_BYTES - self.part.len());
+        self.part.extend_from_slice(&bytes[..length]);
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Download<'a> {
+    bucket: &'a Bucket,
+    body: BoxStream<'static, object_store::Result<Bytes>>,
+    chunk: Bytes,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            match self.bucket.wait(self.body.try_next())? {
+                Some(chunk) => self.chunk = chunk,
+                None => return Ok(0),
+            }
+        }
+        (&mut self.chunk).reader().read(into)
+    }
+}

@@ -1,0 +1,155 @@
+//! Formats, keys and retention, in a directory.
+
+use std::os::unix::fs::PermissionsExt;
+
+use super::*;
+use crate::Credentials;
+use crate::job::Worker;
+
+#[test]
+fn pruning_ignores_the_clock_other_clusters_and_foreign_files() {
+    let (ours, mut other) = (Fixture::new(0), Fixture::new(0));
+    other.config = ours.config.clone();
+    other.save(5).unwrap();
+    let first = ours.save(4_000_000_000).unwrap();
+    let (name, path) = (&first.name, PathBuf::from(ours.open().location(&first)));
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let foreign = [
+        ".notes.new",
+        "@.pintle.zst",
+        "@.pintle.zst.age.keep",
+        "@-copy.pintle.zst.age",
+    ];
+    let foreign = foreign.map(|it| path.with_file_name(it.replace('@', name)));
+    let partial = path.with_file_name(format!(".{name}.pintle.zst.age.new"));
+    for file in foreign.iter().chain([&partial]) {
+        fs::write(file, "").unwrap();
+    }
+    std::os::unix::fs::symlink("loop", path.with_file_name("loop")).unwrap();
+    ours.save(1_000).unwrap();
+    let last = ours.save(0).unwrap();
+    assert_eq!((ours.sequences(), other.sequences()), (vec![2, 3], vec![1]));
+    assert!(foreign.iter().all(|it| it.exists()) && !partial.exists());
+
+    let repository = ours.open();
+    fails(repository.find(None, None), "--cluster");
+    fails(repository.find(None, Some(name)), "no matching backup");
+    assert_eq!(repository.find(Some(&last.cluster), None).unwrap(), last);
+    assert_eq!(repository.find(None, Some(&last.name)).unwrap(), last);
+}
+
+#[test]
+fn a_truncated_modified_renamed_or_foreign_file_is_refused() {
+    let fixture = Fixture::new(70_000);
+    let (backup, repository) = (fixture.save(1).unwrap(), fixture.open());
+    let (path, data_dir) = (repository.location(&backup), fixture.path("new/data"));
+    let extracted = repository.extract(&backup, &data_dir).unwrap();
+    assert_eq!(
+        pintle_store::verify_snapshot(&extracted.path())
+            .unwrap()
+            .keys,
+        1
+    );
+    let good = fs::read(&path).unwrap();
+    let plain = noise(70_000);
+    assert!(!good.windows(16).any(|it| it == &plain[..16]));
+    let other = fs::read(repository.location(&fixture.save(2).unwrap())).unwrap();
+    let mut cases = vec![
+        other,
+        fs::read(extracted.path()).unwrap(),
+        [&good[..], b"x"].concat(),
+    ];
+    // In the header, at its end, at the end of the first chunk, and in the last one.
+    for at in [0, 120, 166, 166 + 65_552, good.len() - 1] {
+        let mut flipped = good.clone();
+        flipped[at] ^= 1;
+        cases.extend([flipped, good[..at].to_vec()]);
+    }
+    for case in cases {
+        fs::write(&path, case).unwrap();
+        fails(repository.verify(&backup), "truncated, modified");
+        fails(
+            repository.extract(&backup, &data_dir),
+            "truncated, modified",
+        );
+    }
+    assert!(!fixture.path("new").exists());
+}
+
+#[test]
+fn the_first_key_encrypts_and_every_key_decrypts() {
+    let fixture = Fixture::new(0);
+    let (before, path) = (fixture.save(1).unwrap(), fixture.path("key"));
+    let (old, new) = (fs::read_to_string(&path).unwrap(), Keys::generate());
+    fs::write(&path, format!("\u{feff}{new} \r\n\r\n# old\r\n{old}")).unwrap();
+    fixture.open().verify(&before).unwrap();
+    let after = fixture.save(2).unwrap();
+    fs::write(&path, &new).unwrap();
+    fixture.open().verify(&after).unwrap();
+    fails(fixture.open().verify(&before), "keyFile lacks its key");
+    for text in ["", "password", &new[4..]] {
+        fs::write(&path, text).unwrap();
+        fails(Keys::load(&path), "invalid keyFile");
+    }
+}
+
+#[test]
+fn credentials_are_complete_and_unambiguous() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let load = |text: &str| {
+        fs::write(&file, text).unwrap();
+        Credentials::load(file.path()).map(|it| [it.key_id, it.secret_key])
+    };
+    let ini = "[default]\r\naws_access_key_id = a\r\naws_secret_access_key = b=\r\n";
+    for text in [
+        ini,
+        "export AWS_ACCESS_KEY_ID='a'\nAWS_SECRET_ACCESS_KEY=\"b=\"",
+    ] {
+        assert_eq!(load(text).unwrap(), ["a", "b="]);
+    }
+    for text in [
+        "",
+        "AWS_ACCESS_KEY_ID=a",
+        &ini.repeat(2),
+        &ini.replace("b=", ""),
+        &ini.replace("= a", "= \0"),
+    ] {
+        fails(load(text), "invalid s3.credentialsFile");
+    }
+}
+
+#[test]
+fn local_snapshots_stay_within_their_size_and_a_failure_deletes_nothing() {
+    let mut fixture = Fixture::new(50_000);
+    fixture.config = BackupConfig::local(fixture.directory.path());
+    assert!(fixture.open().list(None).unwrap().is_empty());
+    let first = fixture.save(0).unwrap();
+    fixture.config.max_size = Some(first.bytes * 7);
+    for second in 1..5 {
+        fixture.save(second).unwrap();
+    }
+    assert_eq!(fixture.sequences(), [3, 4, 5]);
+    fixture.config.max_size = Some(first.bytes);
+    fails(fixture.save(5), "half of backup.maxSize");
+    fails(
+        fixture
+            .open()
+            .save(&first.cluster, first.time, &mut |_| Ok(())),
+        "not a backup",
+    );
+    assert_eq!(fixture.sequences(), [3, 4, 5]);
+    let files = fixture.path("backups").join(first.cluster).read_dir();
+    assert_eq!(files.unwrap().count(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_destination_times_out_and_threads_do_not_pile_up() {
+    let directory = tempfile::tempdir().unwrap();
+    let (worker, config) = (Worker::default(), BackupConfig::local(directory.path()));
+    let (_release, hung) = std::sync::mpsc::channel::<()>();
+    fails(
+        worker.run(&config, move |_| Ok(hung.recv())).await,
+        "within an hour",
+    );
+    fails(worker.run(&config, |_| Ok(())).await, "still blocked");
+}

@@ -1,0 +1,135 @@
+//! The plan under elections, outages, wrong clocks and different settings.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::plan::{Failure, Plan, Record, Settings, Success};
+
+fn at(hour: i64) -> Timestamp {
+    Timestamp::from_second(hour * 3600).unwrap()
+}
+
+/// Server 0 leads, and the interval is six hours.
+fn plan(targets: [Option<&str>; 3]) -> Plan {
+    let records = (0..).zip(targets).map(|(id, target)| {
+        let settings = Settings {
+            target: target.map(str::to_owned),
+            interval: Duration::from_hours(6),
+            ..Settings::default()
+        };
+        (
+            id,
+            Record {
+                node: format!("n{id}"),
+                settings,
+                ..Record::default()
+            },
+        )
+    });
+    Plan {
+        own: 0,
+        leader: Some(0),
+        records: records.collect(),
+    }
+}
+
+fn succeed(plan: &mut Plan, id: u64, revision: u64, hour: i64) {
+    let record = plan.records.get_mut(&id).unwrap();
+    let target = record.settings.target.clone();
+    record.success = Some(Success {
+        revision,
+        time: at(hour),
+        target,
+        ..Success::default()
+    });
+}
+
+fn due_hours(plan: &Plan, hour: i64) -> Option<u64> {
+    plan.due_in(at(hour), "").map(|it| it.as_secs() / 3600)
+}
+
+#[track_caller]
+fn says(plan: &Plan, hour: i64, expected: &str) {
+    let check = plan.check(at(hour));
+    let line = format!("{:?}: {}", check.health(), check.detail);
+    assert!(line.starts_with(expected), "{line}");
+}
+
+#[test]
+fn a_new_leader_continues_the_schedule_and_catches_up() {
+    let mut plan = plan([Some("/b"); 3]);
+    assert_eq!(due_hours(&plan, 0), Some(0));
+    says(&plan, 0, "Degraded: none yet");
+    succeed(&mut plan, 1, 10, 100);
+    assert_eq!(
+        [102, 106, 900].map(|it| due_hours(&plan, it)),
+        [4, 0, 0].map(Some)
+    );
+    assert_eq!(plan.due_in(at(102), "another CA"), Some(Duration::ZERO));
+    says(&plan, 102, "Ok: last verified 2h ago by n1, in /b");
+    says(
+        &plan,
+        113,
+        "Failed: last verified 13h ago by n1, in /b; overdue",
+    );
+    plan.records.get_mut(&0).unwrap().settings.target = Some("/new".to_owned());
+    assert_eq!(due_hours(&plan, 102), Some(0));
+}
+
+#[test]
+fn a_wrong_clock_neither_stops_backups_nor_multiplies_them() {
+    let mut plan = plan([Some("/b"); 3]);
+    succeed(&mut plan, 1, 10, 9_000);
+    says(&plan, 100, "Degraded: the last one, by n1, is dated 1971");
+    assert_eq!(due_hours(&plan, 100), Some(0));
+    succeed(&mut plan, 0, 11, 100);
+    says(&plan, 101, "Ok");
+    (plan.own, plan.leader) = (1, Some(1));
+    assert_eq!(due_hours(&plan, 9_001), Some(5));
+}
+
+#[test]
+fn a_failure_is_shown_until_any_server_succeeds() {
+    let mut plan = plan([Some("/b"); 3]);
+    plan.records.get_mut(&2).unwrap().failure = Some(Failure {
+        revision: 10,
+        message: "full".to_owned(),
+    });
+    says(&plan, 1, "Failed: none yet, in /b; n2: full");
+    succeed(&mut plan, 2, 10, 0);
+    says(
+        &plan,
+        1,
+        "Degraded: last verified 1h ago by n2, in /b; n2: full",
+    );
+    succeed(&mut plan, 1, 11, 0);
+    says(&plan, 1, "Ok");
+}
+
+#[test]
+fn exactly_one_server_acts_and_it_has_a_destination_if_any_has() {
+    for case in 0..27 {
+        let targets =
+            [1, 3, 9].map(|digit: usize| [None, Some("/a"), Some("/b")][case / digit % 3]);
+        let mut plan = plan(targets);
+        let mut acting = vec![0, 1, 2];
+        acting.retain(|id| {
+            plan.own = *id;
+            due_hours(&plan, 0).is_some()
+        });
+        assert_eq!(acting.len(), 1, "{targets:?}");
+        assert_eq!(acting == [0], targets[0].is_some() || case == 0);
+        assert_eq!(plan.settings().target.is_some(), case != 0);
+        succeed(&mut plan, acting[0], 1, 0);
+        says(
+            &plan,
+            1,
+            if targets == [targets[0]; 3] {
+                "Ok"
+            } else {
+                "Degraded"
+            },
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! Scheduled backups on several servers.
+
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::Event;
+use pintle_api::auth::UserInfo;
+use pintle_client::ListParams;
+use pintle_control_plane::backup::{BackupConfig, Destination, Keys, Repository};
+
+use crate::harness::{Server, config, until};
+
+async fn until_status(server: &Server, expected: &str) {
+    until(expected, async || {
+        let checks = server.control_plane.status();
+        let check = checks.iter().find(|it| it.name == "backups")?;
+        let line = format!("{:?}: {}", check.health(), check.detail);
+        line.contains(expected).then_some(())
+    })
+    .await;
+}
+
+async fn until_event(server: &Server, reason: &str) {
+    let client = server.control_plane.client(UserInfo::apiserver());
+    until(reason, async || {
+        let (events, _) = client
+            .list::<Event>(None, &ListParams::default())
+            .await
+            .ok()?;
+        events
+            .into_iter()
+            .find(|it| it.reason.as_deref() == Some(reason))
+    })
+    .await;
+}
+
+fn settings(dir: &Path) -> BackupConfig {
+    std::fs::write(dir.join("key"), Keys::generate()).unwrap();
+    BackupConfig {
+        destination: Destination::Directory(dir.join("root")),
+        key_file: Some(dir.join("key")),
+        ..BackupConfig::local(dir)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_backs_up_for_a_leader_without_a_destination_and_both_report_it() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let leader = Server::start(dirs[0].path(), [87, 1]).await;
+    let mut config = config(dirs[1].path(), "node-b", [87, 2]);
+    config.backup = Some(settings(dirs[1].path()));
+    leader.admit(&mut config).await;
+    let follower = Server::run(&config).await;
+    until_status(&leader, "node-b: failed to list").await;
+    until_status(&leader, "Failed: none yet").await;
+    until_event(&leader, "BackupFailed").await;
+
+    std::fs::create_dir(dirs[1].path().join("root")).unwrap();
+    follower
+        .control_plane
+        .backups()
+        .unwrap()
+        .now()
+        .await
+        .unwrap();
+    for server in [&leader, &follower] {
+        until_status(server, "Degraded: last verified").await;
+        until_status(server, "node-a has no destination").await;
+    }
+    tokio::join!(leader.stop(), follower.stop());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_takes_no_extra_backup_and_a_lost_setting_is_an_event() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("root")).unwrap();
+    let mut config = config(dir.path(), "node-a", [87, 3]);
+    let repository = Repository::open(config.backup.insert(settings(dir.path()))).unwrap();
+    for count in [2, 3] {
+        let server = Server::run(&config).await;
+        until_status(&server, "Ok: last verified").await;
+        server.control_plane.backups().unwrap().now().await.unwrap();
+        server.stop().await;
+        assert_eq!(repository.list(None).unwrap().len(), count);
+    }
+    config.backup = None;
+    let server = Server::run(&config).await;
+    until_event(&server, "BackupDestinationRemoved").await;
+    server.stop().await;
+}

@@ -1,0 +1,106 @@
+//! `pintle backup` and the schedule, on real servers.
+
+use std::fs;
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+
+use crate::harness::node::{Node, lan, pintle_binary, run, text};
+use crate::joining::says;
+use crate::servers::{prepare, refused};
+
+fn metric(server: &Node, name: &str) -> u64 {
+    let (page, start) = (
+        server.kubectl("get --raw /metrics"),
+        format!("pintle_backup_{name} "),
+    );
+    page.lines()
+        .find_map(|it| it.strip_prefix(&start))
+        .unwrap()
+        .parse()
+        .unwrap()
+}
+
+#[test]
+fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
+    let Some(lan) = lan() else { return };
+    let outside = tempfile::tempdir().unwrap();
+    let [root, key, file] = ["root", "key", "config"].map(|it| outside.path().join(it));
+    let keygen = || {
+        let mut command = Command::new(pintle_binary());
+        command.args(["backup", "keygen"]).arg(&key);
+        command
+    };
+    let stored_key = run(&mut keygen());
+    says(&refused(keygen()), "File exists");
+    let config = format!(
+        "backup: {{destination: {}, keyFile: {}, interval: 1s}}",
+        root.display(),
+        key.display()
+    );
+    fs::write(&file, &config).unwrap();
+    let Some(mut server) = prepare(&lan, 1, &config) else {
+        return;
+    };
+    server.up();
+    server.kubectl("create secret generic kept --from-literal=a=b");
+    server.wait("the failure is reported", |it| metric(it, "failed") == 1);
+    says(&refused(server.pintle(&["backup", "now"])), "No such file");
+    fs::create_dir(&root).unwrap();
+    server.wait("a retry succeeds", |it| {
+        metric(it, "last_success_timestamp_seconds") > 0
+    });
+    server.wait("the next backup", |it| {
+        run(&mut it.pintle(&["backup", "list"])).contains("000002-")
+    });
+    says(
+        &text(&server.pintle(&["status"]).output().unwrap().stdout),
+        "backups ok last verified",
+    );
+    server.signal(Signal::SIGKILL);
+    run(&mut server.pintle(&["reset", "--yes"]));
+
+    fs::remove_file(&key).unwrap();
+    run(&mut keygen());
+    let backup = |verb| server.pintle(&["backup", verb, "--config", file.to_str().unwrap()]);
+    says(&refused(backup("restore")), "keyFile lacks its key");
+    assert!(!server.path("data/control-plane").exists());
+    fs::write(&key, stored_key).unwrap();
+    says(&run(&mut backup("verify")), "REVISION KEYS");
+    run(&mut backup("restore"));
+    let before = run(&mut backup("list")).lines().count();
+    server.configure(&config.replace("interval: 1s", "keep: 1"));
+    server.up();
+    assert_eq!(server.field("secret/kept", "{.data.a}"), "Yg==");
+    server.wait("the first backup", |it| metric(it, "size_bytes") > 0);
+    let lines = || run(&mut server.pintle(&["backup", "list"])).lines().count();
+    assert_eq!(lines(), before + 1);
+    run(&mut server.pintle(&["backup", "now"]));
+    assert_eq!(lines(), 2);
+}
+
+#[test]
+fn local_snapshots_need_no_setting_and_leave_the_disk_its_reserve() {
+    let Some(lan) = lan() else { return };
+    let Some(mut server) = prepare(&lan, 1, "") else {
+        return;
+    };
+    server.machine().disk().use_tmpfs(400).unwrap();
+    server.up();
+    says(
+        &run(&mut server.pintle(&["backup", "now"])),
+        "data/backups/",
+    );
+    let stats = rustix::fs::statvfs(server.path("data")).unwrap();
+    let ballast = fs::File::create(server.path("data/ballast")).unwrap();
+    let bytes = stats.f_bavail * stats.f_frsize - (55 << 20);
+    rustix::fs::fallocate(ballast, rustix::fs::FallocateFlags::empty(), 0, bytes).unwrap();
+    says(
+        &refused(server.pintle(&["backup", "now"])),
+        "less than 60 MiB",
+    );
+    says(
+        &run(&mut server.pintle(&["backup", "verify"])),
+        "REVISION KEYS",
+    );
+}
