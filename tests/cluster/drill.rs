@@ -35,6 +35,7 @@ spec:
   containers:
   - name: main
     image: busybox:1.36
+    imagePullPolicy: Never
     command: [sh, -c, 'test -e /data/random || touch /data/was-empty; exec sleep 9999']
     volumeMounts: [{name: data, mountPath: /data}]
 ";
