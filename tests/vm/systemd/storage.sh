@@ -48,7 +48,7 @@ nfs() {
     within 120 nfs-writes-resume eval '(($(wc -l </srv/shared/log) > lines))'
     verify nfs-pod-was-not-restarted prints 0 get pod/nfs-claim '{.status.containerStatuses[0].restartCount}'
     check nfs-pods-are-deleted kubectl delete --timeout=90s -f storage.yaml
-    verify nfs-is-unmounted eval '! findmnt -t nfs,nfs4'
+    verify nfs-is-unmounted eval '! grep -E " nfs4? " /proc/mounts'
     verify nfs-data-is-kept grep three /srv/shared/three
 }
 

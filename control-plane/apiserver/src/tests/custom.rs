@@ -595,11 +595,14 @@ async fn discovery_orders_groups_by_name_and_versions_by_priority() {
         let last: Value = groups
             .as_array()
             .unwrap()
-            .last_chunk::<2>()
+            .last_chunk::<3>()
             .unwrap()
             .to_vec()
             .into();
-        assert_eq!(each(&last, name), json!(["a.example.com", "example.com"]));
+        assert_eq!(
+            each(&last, name),
+            json!(["a.example.com", "example.com", "snapshot.storage.k8s.io"])
+        );
         assert_eq!(
             each(&last[1]["versions"], "/version"),
             json!(["v1", "v1beta1", "v2alpha1"])
