@@ -235,7 +235,7 @@ async fn worker<R: Reconcile>(reconciler: Arc<R>, queue: WorkQueue) {
             }
         }
         queue.done(&key);
-        // Neither a ready key nor a sync without a write suspends the task, and Raft's listener shares its threads.
+        // Neither a ready key nor a sync without a write suspends the task, and the API shares its threads.
         tokio::task::coop::consume_budget().await;
     }
 }

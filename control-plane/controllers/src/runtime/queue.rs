@@ -18,6 +18,8 @@ use tokio::time::Instant;
 
 /// The limit bounds the wait for what no event announces, such as a webhook's recovery.
 const RETRY: Backoff = Backoff::from_millis(5, 15_000);
+/// For a key whose syncs keep asking for another at once, such as for a deadline in the past.
+const SPIN: Backoff = Backoff::from_millis(1, 1000);
 /// Keys that are retried together wait this long for each of them, which bounds the rate of retries.
 const PAUSE_PER_RETRY: Duration = Duration::from_millis(20);
 /// About ten times what a sync spends on each object that it reads.
@@ -34,6 +36,10 @@ struct State<K> {
     /// See [`WorkQueue::pace`].
     pauses: HashMap<K, Duration>,
     failures: HashMap<K, u32>,
+    /// How many syncs of a key in a row asked for another at once, before the current one.
+    spins: HashMap<K, u32>,
+    /// The keys whose current sync has.
+    spinning: HashSet<K>,
     /// Earliest wake-up per waiting key; the heap may hold outdated entries, this map does not.
     waiting: HashMap<K, Instant>,
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
@@ -71,6 +77,17 @@ impl<K: Clone + Eq + Hash> State<K> {
         self.timer_keys.insert(id, key);
         self.timers.push(Reverse((due, id)));
         true
+    }
+
+    /// The delay of a key that is due now. See [`SPIN`].
+    fn spin(&mut self, key: &K) -> Duration {
+        if !self.processing.contains(key) {
+            return Duration::ZERO;
+        }
+        self.spinning.insert(key.clone());
+        self.spins
+            .get(key)
+            .map_or(Duration::ZERO, |spins| SPIN.delay(*spins))
     }
 
     /// Counts a failure and returns how many there were before.
@@ -127,6 +144,8 @@ impl<K: Clone + Eq + Hash + Send + 'static> WorkQueue<K> {
                 processing: HashSet::new(),
                 pauses: HashMap::new(),
                 failures: HashMap::new(),
+                spins: HashMap::new(),
+                spinning: HashSet::new(),
                 waiting: HashMap::new(),
                 timers: BinaryHeap::new(),
                 timer_keys: HashMap::new(),
@@ -156,6 +175,11 @@ impl<K: Clone + Eq + Hash + Send + 'static> WorkQueue<K> {
 
     /// Adds a key after a delay; of several delays for one key the earliest counts.
     pub(crate) fn add_after(&self, key: K, delay: Duration) {
+        let delay = if delay.is_zero() {
+            self.state.lock().spin(&key)
+        } else {
+            delay
+        };
         if delay.is_zero() {
             self.add(key);
             return;
@@ -260,6 +284,12 @@ impl<K: Clone + Eq + Hash + Send + 'static> WorkQueue<K> {
                 return;
             }
             state.processing.remove(key);
+            if let Some(key) = state.spinning.take(key) {
+                let spins = state.spins.entry(key).or_default();
+                *spins = spins.saturating_add(1);
+            } else {
+                state.spins.remove(key);
+            }
             let again = state.dirty.contains_key(key);
             if again {
                 state.ready.push_back(key.clone());
@@ -442,5 +472,30 @@ mod tests {
         }
         assert_eq!((syncs["large"], syncs["small"]), (10, 100));
         assert_eq!(queue.len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_is_always_overdue_backs_off() {
+        let queue: WorkQueue<&str> = WorkQueue::new();
+        let sync = async |is_overdue| {
+            let started = Instant::now();
+            let key = queue.get().await.unwrap();
+            if is_overdue {
+                queue.add_after(key, Duration::ZERO);
+            }
+            queue.done(&key);
+            started.elapsed().as_millis()
+        };
+        for _ in 0..2 {
+            queue.add_after("a", Duration::ZERO);
+            assert_eq!([sync(true).await, sync(true).await], [0, 0]);
+            for _ in 0..20 {
+                sync(true).await;
+            }
+            assert_eq!(sync(true).await, 1000);
+            queue.add("a");
+            assert_eq!(sync(false).await, 0, "an event is not delayed");
+            sync(false).await;
+        }
     }
 }

@@ -278,13 +278,15 @@ pub(crate) fn deadline_check(
 ) -> Option<std::time::Duration> {
     let deadline = progress_deadline(deployment)?;
     let current = find(Some(status), PROGRESSING)?;
-    if is_complete(deployment, status) || current.reason.as_deref() == Some(TIMED_OUT) {
+    // A finished rollout has no deadline, even while pods are unavailable.
+    let has_ended = matches!(current.reason.as_deref(), Some(TIMED_OUT | NEW_AVAILABLE));
+    if has_ended || is_complete(deployment, status) {
         return None;
     }
     let due =
         current.last_update_time.as_ref()?.0 + SignedDuration::from_secs(i64::from(deadline) + 1);
     let left = due.duration_since(now);
-    Some(std::time::Duration::try_from(left).unwrap_or(std::time::Duration::from_millis(10)))
+    Some(std::time::Duration::try_from(left).unwrap_or_default())
 }
 
 /// The condition change that pausing or resuming brings, if any.
@@ -418,6 +420,9 @@ mod tests {
             Some(NEW_AVAILABLE),
             "a finished rollout stays finished when a pod fails later"
         );
+        for now in [40, 4000] {
+            assert_eq!(deadline_check(&web, &lost, at(now)), None);
+        }
     }
 
     #[test]
