@@ -33,8 +33,8 @@ pub(crate) struct Candidate {
     pub(crate) work: &'static str,
     /// As whom the work is done.
     pub(crate) client: Client,
-    /// How long the work continues without leadership, unless a new leader's fence ends it first. One slow sync makes the
-    /// quorum lease lapse. Must be zero for work that writes other than through the fenced client.
+    /// How long the work continues without leadership, unless a new leader's fence ends it first. The quorum lease lapses
+    /// whenever the followers are 300 ms late. Must be zero for work that writes other than through the fenced client.
     pub(crate) grace: Duration,
 }
 

@@ -158,6 +158,7 @@ impl Engine {
             .validate()
             .map_err(|error| failed(chain(&error)))?;
         let mail = Mail {
+            runtime: tokio::runtime::Handle::current(),
             cluster_id: start.cluster_id.into(),
             sender: config.node_id,
             transport: start.transport,

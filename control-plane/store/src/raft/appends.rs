@@ -367,6 +367,7 @@ mod tests {
         let group = Arc::new(Group::default());
         group.enter_term(1);
         let mail = Mail {
+            runtime: tokio::runtime::Handle::current(),
             cluster_id: "test".into(),
             sender: 1,
             transport: Arc::new(transport),

@@ -37,9 +37,14 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// was restored or recovered without them. Longer than the interval of its retries.
 const FENCE: Duration = Duration::from_secs(15);
 
+/// A server whose async runtime has run no timer for this long must not lead: its controllers do not run either.
+pub(crate) const HANG: Duration = Duration::from_secs(15);
+
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Group {
+    /// When the runtime that called `serve_peers` counts as hung.
+    pub(crate) hang_deadline: Mutex<Option<Instant>>,
     /// This member leads and is a quorum by itself: nobody else can acknowledge anything.
     alone: AtomicBool,
     /// There are other members, learners included.
@@ -85,6 +90,7 @@ pub(crate) struct Group {
 impl Default for Group {
     fn default() -> Self {
         Self {
+            hang_deadline: Mutex::new(None),
             alone: AtomicBool::new(false),
             peers: AtomicBool::new(false),
             changing: AtomicBool::new(false),
@@ -222,6 +228,13 @@ impl Group {
     pub(crate) fn set_fresh(&self, fresh: bool) {
         self.fresh
             .set_if(|seen| std::mem::replace(seen, fresh) != fresh);
+    }
+
+    /// See [`HANG`].
+    pub(crate) fn is_hung(&self) -> bool {
+        self.hang_deadline
+            .lock()
+            .is_some_and(|it| it <= Instant::now())
     }
 
     /// The leader was heard.

@@ -37,14 +37,15 @@ use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::body::Body;
 use tonic::{Request, Response, Status};
 
+use super::group::HANG;
 use super::inbox::PeerService;
 use super::transport::{Peer, Transport, TransportError, displaced};
 
@@ -231,7 +232,29 @@ impl Raft for PeerService {
 
 /// Serves members that connect to `listener` until `shutdown`. `tls` must ask for a client's
 /// certificate of the cluster's CA; that it is a member's is checked here.
+///
+/// The connections run on the store's thread. While the caller's runtime hangs, this member does not lead.
 pub async fn serve_peers(
+    listener: TcpListener,
+    tls: rustls::ServerConfig,
+    service: PeerService,
+    shutdown: CancellationToken,
+) {
+    let (mail, listener) = (service.engine.mail.clone(), listener.into_std());
+    let mut accepting = AbortOnDropHandle::new(mail.runtime.spawn(async move {
+        match listener.and_then(TcpListener::from_std) {
+            Ok(listener) => accept(listener, tls, service, shutdown).await,
+            Err(error) => tracing::error!(%error, "failed to listen for Raft peers"),
+        }
+    }));
+    while !accepting.is_finished() {
+        *mail.group.hang_deadline.lock() = Some(Instant::now() + HANG);
+        drop(timeout(PING, &mut accepting).await);
+    }
+    *mail.group.hang_deadline.lock() = None;
+}
+
+async fn accept(
     listener: TcpListener,
     mut tls: rustls::ServerConfig,
     service: PeerService,

@@ -34,7 +34,7 @@ const MAX_ANSWER_BYTES: usize = MAX_MESSAGE_BYTES - 1024;
 /// Answers messages of other members; a listener hands them in. Clones share the store.
 #[derive(Clone)]
 pub struct PeerService {
-    engine: Engine,
+    pub(super) engine: Engine,
 }
 
 impl std::fmt::Debug for PeerService {

@@ -19,7 +19,9 @@ use openraft::raft::{
 use openraft::{BasicNode, LogId, OptionalSend, Snapshot, Vote};
 use pintle_proto::raft::{Kind, RaftRequest, Reason, Refusal};
 use pintle_util::error::chain;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::appends::{Announcer, Appends};
 use super::group::{BEAT, Group};
@@ -41,6 +43,8 @@ const SNAPSHOT_PATIENCE: Duration = Duration::from_mins(5);
 /// Sends messages in this member's name.
 #[derive(Clone)]
 pub(crate) struct Mail {
+    /// The store's. All Raft traffic runs on it: a busy caller's runtime would miss the timeouts.
+    pub(crate) runtime: Handle,
     pub(crate) cluster_id: Arc<str>,
     pub(crate) sender: u64,
     pub(crate) transport: Arc<dyn Transport>,
@@ -92,7 +96,14 @@ impl Mail {
             sender: self.sender,
             ..request
         };
-        let response = self.transport.call(peer.clone(), request).await?;
+        let call = self.transport.call(peer.clone(), request);
+        let response = if Handle::current().id() == self.runtime.id() {
+            call.await?
+        } else {
+            // A connection stays on the runtime that opens it, and heartbeats share it.
+            let call = AbortOnDropHandle::new(self.runtime.spawn(call)).await;
+            call.map_err(|_stopped| TransportError::unanswered(&peer, "the store has stopped"))??
+        };
         let Some(refusal) = response.refusal else {
             let disk = (Instant::now(), response.disk_full);
             self.group.disks.lock().insert(peer.id, disk);
@@ -348,6 +359,7 @@ mod tests {
     async fn nothing_is_sent_in_the_name_of_a_leader_that_was_deposed() {
         let group = Arc::new(Group::default());
         let mail = Mail {
+            runtime: Handle::current(),
             cluster_id: "test".into(),
             sender: 1,
             transport: Arc::new(Unconnected),

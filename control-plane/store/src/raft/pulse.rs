@@ -8,7 +8,7 @@
 //!   leader     a heartbeat per beat; without answers of a quorum for a lease it does not lead
 //!   follower   the leader unheard for a lease and a random while ─▶ would a quorum vote for me?
 //!              ─▶ yes: stand    no: ask again after a random while
-//!   either     its disk is stalled or full ─▶ rather not
+//!   either     its disk is stalled or full, or its server hangs ─▶ rather not
 //! ```
 //! Asking first keeps a member that was cut off from disturbing the others with ever higher
 //! terms when it comes back. Who says yes does not stand itself for a while, and of two that ask each
@@ -120,7 +120,7 @@ async fn beat(engine: &Engine) {
                     // is elected already.
                     due += LEASE * 6;
                 }
-                if now >= due && engine.log.is_stalled() {
+                if now >= due && (engine.log.is_stalled() || engine.group.is_hung()) {
                     next_try = now + LEASE;
                     continue;
                 }
@@ -165,7 +165,7 @@ enum Stood {
 }
 
 impl Engine {
-    /// As leader: lets another member lead if this one's disk is stalled, or full, in that case
+    /// As leader: lets another member lead if this one hangs, or its disk is stalled, or full, in that case
     /// once. Should nobody take over, it goes on as well as it can.
     fn step_aside(&self, resigned: &mut bool) {
         if self.group.is_handing_over() {
@@ -174,6 +174,8 @@ impl Engine {
         let full = self.machine.space().is_full();
         let why = if self.log.is_stalled() {
             "its disk is stalled"
+        } else if self.group.is_hung() {
+            "its API threads do not respond"
         } else if full && !*resigned {
             "its disk is full"
         } else {

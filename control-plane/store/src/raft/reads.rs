@@ -55,7 +55,11 @@ impl Reads {
             !std::mem::replace(&mut queue.running, true)
         };
         if start {
-            runtime::spawn(rounds(engine.clone()));
+            let _store = engine.mail.runtime.enter();
+            runtime::spawn(rounds(Runner {
+                engine: engine.clone(),
+                is_done: false,
+            }));
         }
         index
             .await
@@ -68,13 +72,29 @@ impl Reads {
     }
 }
 
+/// Fails the waiting reads if the store's runtime drops their task.
+struct Runner {
+    engine: Engine,
+    is_done: bool,
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        if !self.is_done {
+            *self.engine.reads.queue.lock() = Queue::default();
+        }
+    }
+}
+
 /// Runs rounds until nobody waits.
-async fn rounds(engine: Engine) {
+async fn rounds(mut runner: Runner) {
+    let engine = &runner.engine;
     loop {
         let waiting = {
             let mut queue = engine.reads.queue.lock();
             if queue.waiting.is_empty() {
                 queue.running = false;
+                runner.is_done = true;
                 return;
             }
             std::mem::take(&mut queue.waiting)

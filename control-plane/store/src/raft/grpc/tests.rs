@@ -199,6 +199,51 @@ async fn three_members_over_tls_fail_over() {
     }
 }
 
+#[test]
+fn a_leader_whose_runtime_hangs_serves_its_peers_and_then_steps_down() {
+    // Such a runtime runs only within `block_on`.
+    let [hung, healthy] = [(); 2].map(|()| {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().unwrap()
+    });
+    let authority = Authority::new();
+    let start = async |id, cluster_id| {
+        let member = Running::start(&authority, id, cluster_id).await;
+        tokio::task::yield_now().await;
+        member
+    };
+    let first = hung.block_on(start(1, None));
+    healthy.block_on(async {
+        let second = start(2, Some(first.store.cluster_id().to_owned())).await;
+        let address = second.address.to_string();
+        first.store.add_learner(2, &address).await.unwrap();
+        first.store.promote(2).await.unwrap();
+        put(&second.store, "n", "forwarded").await;
+        second.store.linearizable().await.unwrap();
+
+        let group = first.store.peer_service().engine.group;
+        assert!(group.hang_deadline.lock().replace(Instant::now()).is_some());
+        let mut leads = second.store.leadership();
+        drop(
+            timeout(LIMIT, leads.wait_for(|it| *it))
+                .await
+                .unwrap()
+                .unwrap(),
+        );
+        put(&second.store, "n", "the hung member still votes").await;
+
+        let stopped = second.store.clone();
+        second.stop().await;
+        for _ in 0..2 {
+            timeout(LIMIT, stopped.linearizable())
+                .await
+                .unwrap()
+                .unwrap_err();
+        }
+        first.stop().await;
+    });
+}
+
 #[tokio::test]
 async fn only_a_certificate_of_a_member_opens_the_door() {
     let authority = Authority::new();
