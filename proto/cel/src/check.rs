@@ -14,7 +14,8 @@ use crate::{CompileError, Env, Program};
 pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> {
     let refuse = |issues| CompileError::Check(parser::report(source, issues));
     let expr = parser::parse(source).map_err(|issue| refuse(vec![issue]))?;
-    let root = env.variables.iter().find(|(name, _)| *name == "self");
+    let root = if env.for_devices { "device" } else { "self" };
+    let root = env.variables.iter().find(|(name, _)| *name == root);
     let mut checker = Checker {
         env,
         root: root.map_or(Path::Unknown, |(_, declared)| Path::Declared(declared)),
@@ -354,6 +355,7 @@ impl<'e> Checker<'e> {
                     whole
                         .field(&property)
                         .filter(|_| !RESERVED.contains(&field))
+                        .or(whole.element().filter(|_| self.env.for_devices))
                 }),
             ),
         };
@@ -390,6 +392,17 @@ impl<'e> Checker<'e> {
         )
     }
 
+    /// `cel.bind(name, value, body)`.
+    fn bind(&mut self, name: &'e str, value: &'e Expr<'e>, body: &'e Expr<'e>) -> Output<'e> {
+        let value = self.check(value);
+        self.locals.push((name, value.of, value.estimate));
+        let mut body = self.check(body);
+        self.locals.pop();
+        body.estimate.cost = sum([value.estimate.cost, LIST_COST, body.estimate.cost]);
+        body.node = Node::Bind(Box::new([value.node, body.node]));
+        body
+    }
+
     fn call(
         &mut self,
         at: usize,
@@ -397,6 +410,13 @@ impl<'e> Checker<'e> {
         target: Option<&'e Expr<'e>>,
         args: &'e [Expr<'e>],
     ) -> Output<'e> {
+        if self.env.for_devices
+            && let ("bind", Some(target), [variable, value, body]) = (name, target, args)
+            && let (Syntax::Ident("cel"), Syntax::Ident(variable)) =
+                (&*target.syntax, &*variable.syntax)
+        {
+            return self.bind(variable, value, body);
+        }
         let qualified = target.and_then(|target| match *target.syntax {
             Syntax::Ident(namespace) if namespace != "jsonpatch" || self.env.patch_types => {
                 library::function(&format!("{namespace}.{name}"))

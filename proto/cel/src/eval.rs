@@ -36,6 +36,8 @@ pub(crate) enum Node {
     /// A map, or an object with the name of its type.
     Map(Option<Box<str>>, Box<[Entry]>),
     Loop(Box<Loop>),
+    /// The value and the body of `cel.bind`.
+    Bind(Box<[Node; 2]>),
 }
 
 #[derive(Debug)]
@@ -69,6 +71,7 @@ pub(crate) fn evaluate<'a>(
         bindings,
         meter: Meter::within(*budget),
         locals: Vec::new(),
+        failed_locals: BTreeMap::new(),
         depth: 0,
         budget: *budget,
         patterns: BTreeMap::new(),
@@ -90,6 +93,8 @@ struct Evaluator<'b, 'a> {
     bindings: &'b Bindings<'a>,
     meter: Meter,
     locals: Vec<Val<'a>>,
+    /// By slot. An error in the value of `cel.bind` counts only where the variable is used.
+    failed_locals: BTreeMap<usize, String>,
     depth: usize,
     budget: u64,
     /// Patterns that were computed by the expression, kept so that a loop compiles each once.
@@ -151,6 +156,7 @@ impl<'a> Evaluator<'_, 'a> {
             Node::Or(unwraps, parts) => self.or(*unwraps, parts),
             Node::Call(function, args, pattern) => self.call(function, args, pattern.as_deref()),
             Node::List(items) => self.list(items),
+            Node::Bind(parts) => self.with_local(parts),
             Node::Map(name, entries) => self.map(name.as_deref(), entries),
             Node::Loop(spec) => self
                 .eval(&spec.target)
@@ -178,6 +184,9 @@ impl<'a> Evaluator<'_, 'a> {
         }
         self.meter.charge(1)?;
         match node {
+            Node::Local(slot) if let Some(error) = self.failed_locals.get(slot) => {
+                Err(failed(error))
+            }
             Node::Local(slot) => Ok(self.locals[*slot].clone()),
             Node::Type(name) => Ok(Val::Type(Text::Borrowed(name))),
             Node::Variable(name) => {
@@ -188,6 +197,22 @@ impl<'a> Evaluator<'_, 'a> {
             }
             _ => Err(no_overload()),
         }
+    }
+
+    fn with_local(&mut self, [value, body]: &'a [Node; 2]) -> Res<Val<'a>> {
+        let slot = self.locals.len();
+        let value = match self.eval(value) {
+            Err(EvalError::Failed(error)) => {
+                self.failed_locals.insert(slot, error);
+                Val::Null
+            }
+            value => value?,
+        };
+        self.locals.push(value);
+        let result = self.eval(body);
+        self.locals.truncate(slot);
+        self.failed_locals.remove(&slot);
+        result
     }
 
     fn condition(&mut self, node: &'a Node) -> Res<bool> {
@@ -207,6 +232,7 @@ impl<'a> Evaluator<'_, 'a> {
             Val::Variables => self.composite(field)?,
             _ => whole.get(&Val::Str(Text::Borrowed(field)), &mut self.meter)?,
         };
+        let found = found.or_else(|| whole.default_value());
         match selection {
             Selection::Test => Ok(Val::Bool(found.is_some())),
             _ if is_optional => Val::optional(found),

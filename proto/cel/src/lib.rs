@@ -1,5 +1,5 @@
 //! The Common Expression Language as Kubernetes has it: for CRD validation rules, admission policies, match
-//! conditions and OIDC claim mappings. No I/O.
+//! conditions, device selectors and OIDC claim mappings. No I/O.
 //!
 //! Declare variables in an [`Env`], [`Env::compile`] an expression once, and [`Program::eval`] it with [`Bindings`]
 //! and a budget:
@@ -45,6 +45,7 @@ mod value;
 
 // Layer: checking and evaluation
 mod check;
+pub mod device;
 mod eval;
 pub mod fuzzing;
 
@@ -70,6 +71,8 @@ pub const MATCH_CONDITIONS_BUDGET: u64 = 2_500_000;
 pub struct Env {
     variables: Vec<(&'static str, Type)>,
     patch_types: bool,
+    /// Has `cel.bind`, and takes sizes from `device`.
+    for_devices: bool,
 }
 
 impl Env {

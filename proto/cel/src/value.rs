@@ -84,6 +84,8 @@ pub(crate) struct List<'a> {
 pub(crate) struct Map<'a> {
     /// The type's name, for `Object{..}` and `JSONPatch{..}`.
     pub(crate) name: Option<&'a str>,
+    /// Whether an unknown key yields an empty map, as the domains of a device's attributes do.
+    pub(crate) has_default: bool,
     entries: BTreeMap<Key, (Val<'a>, Val<'a>)>,
     depth: u8,
 }
@@ -403,6 +405,11 @@ impl<'a> Val<'a> {
         json.zip(declared)
             .map(|(json, declared)| Self::view(json, declared, meter))
             .transpose()
+    }
+
+    /// What an unknown key yields; see [`Map::has_default`].
+    pub(crate) fn default_value(&self) -> Option<Self> {
+        matches!(self, Self::Map(map) if map.has_default).then(|| Self::Map(Rc::default()))
     }
 
     /// All keys and values of a map, or the declared fields of an object.

@@ -146,7 +146,7 @@ pub(crate) fn contains<'a>(list: &Val<'a>, item: &Val<'a>, meter: &mut Meter) ->
 
 fn index<'a>(whole: &Val<'a>, key: &Val<'a>, meter: &mut Meter) -> Res<Option<Val<'a>>> {
     if !whole.is_list() {
-        return whole.get(key, meter);
+        return Ok(whole.get(key, meter)?.or_else(|| whole.default_value()));
     }
     let at = key.integer().ok_or_else(|| {
         failed(format!(
