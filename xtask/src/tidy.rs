@@ -77,6 +77,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-scheduler",
         &[
+            "pintle-cel",
             "pintle-metrics",
             "pintle-client",
             "pintle-kube-codec",
@@ -186,6 +187,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-agent",
         &[
+            "pintle-bgp",
             "pintle-metrics",
             "pintle-datapath",
             "pintle-view",
@@ -216,6 +218,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "pintle-proto",
         ],
     ),
+    ("pintle-bgp", &[]),
     ("pintle-lab", &[]),
     ("xtask", &["pintle-lab"]),
 ];
@@ -234,6 +237,7 @@ const MAX_LINES: usize = 1000;
 const UNSAFE_ROOMS: &[&str] = &[
     "agent/shim/",
     "agent/src/sys",
+    "agent/bgp/src/sys",
     "agent/datapath/src/sys",
     "agent/volumes/src/sys",
     "agent/host/src/sys",

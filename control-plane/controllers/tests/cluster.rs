@@ -23,6 +23,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use pintle_api::auth::authenticate::{
     Authenticate, IssuedToken, PeerCertificate, TokenIssuer, TokenSpec,
@@ -56,6 +57,8 @@ mod batch;
 mod crashing;
 #[path = "cluster/daemon_set.rs"]
 mod daemon_set;
+#[path = "cluster/device_allocation.rs"]
+mod device_allocation;
 #[path = "cluster/gangs.rs"]
 mod gangs;
 #[path = "cluster/load_balancer.rs"]
@@ -74,6 +77,8 @@ mod owners;
 mod quota;
 #[path = "cluster/registry.rs"]
 mod registry;
+#[path = "cluster/resource_claims.rs"]
+mod resource_claims;
 #[path = "cluster/scheduling.rs"]
 mod scheduling;
 #[path = "cluster/settings.rs"]
@@ -222,6 +227,7 @@ impl Cluster {
         follow::<ConfigMap>(&client, &sender, &stop, &mut tasks);
         follow::<Event>(&client, &sender, &stop, &mut tasks);
         follow::<k8s_openapi::api::core::v1::ResourceQuota>(&client, &sender, &stop, &mut tasks);
+        follow::<ResourceClaim>(&client, &sender, &stop, &mut tasks);
         follow::<PodDisruptionBudget>(&client, &sender, &stop, &mut tasks);
         follow::<HorizontalPodAutoscaler>(&client, &sender, &stop, &mut tasks);
         let cluster = Self {

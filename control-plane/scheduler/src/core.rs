@@ -11,13 +11,13 @@ use std::sync::Arc;
 use crate::cluster::{Cluster, NodeId};
 use crate::framework::{PluginState, Rejection};
 use crate::plugins::{
-    Causes, Unfit, image_locality, inter_pod_affinity, node_resources, node_rules,
-    pod_topology_spread,
+    Causes, MAX_SCORE, Unfit, add_scores, image_locality, inter_pod_affinity, node_resources,
+    node_rules, pod_topology_spread,
 };
 use crate::pod::PodInfo;
 
-const NO_CLAIMS: &str = "pod has resource claims, but this scheduler does not support dynamic \
-                         resource allocation";
+/// That of DynamicResources, the only plugin with a score.
+const PLUGIN_WEIGHT: i64 = 2;
 
 /// Why no node fits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,10 +57,6 @@ pub(crate) struct Prepared {
 }
 
 pub(crate) fn prepare(cluster: &mut Cluster, pod: &Arc<PodInfo>) -> Result<Prepared, Failure> {
-    let claims = pod.spec().and_then(|spec| spec.resource_claims.as_ref());
-    if claims.is_some_and(|claims| !claims.is_empty()) {
-        return Err(Failure::by_plugin(cluster, NO_CLAIMS));
-    }
     let mut states = Vec::new();
     for (index, plugin) in cluster.plugins.iter().enumerate() {
         match plugin.pre_filter(pod) {
@@ -236,7 +232,7 @@ pub(crate) fn select(
         match feasible[..] {
             [] => {}
             [node] => return Ok(node),
-            _ => return Ok(best(cluster, pod, view, feasible, tie)),
+            _ => return Ok(best(cluster, prepared, view, feasible, tie)),
         }
     }
     let mut reasons = Reasons::default();
@@ -266,12 +262,21 @@ pub(crate) fn scores(
 
 fn best(
     cluster: &mut Cluster,
-    pod: &Arc<PodInfo>,
+    prepared: &Prepared,
     view: usize,
     mut nodes: Vec<NodeId>,
     tie: u64,
 ) -> NodeId {
-    let totals = scores(cluster, pod, view, &nodes);
+    let mut totals = scores(cluster, &prepared.pod, view, &nodes);
+    for (index, state) in &prepared.states {
+        let score =
+            |id: &NodeId| cluster.plugins[*index].score(state, cluster.node(*id).node.as_ref()?);
+        let raw: Vec<i64> = nodes.iter().map_while(score).collect();
+        let top = raw.iter().copied().fold(1, i64::max);
+        add_scores(&mut totals, &raw, |raw| {
+            PLUGIN_WEIGHT * (raw * MAX_SCORE / top)
+        });
+    }
     let highest = totals.iter().copied().fold(i64::MIN, i64::max);
     // Without a branch: ties are scattered, so it would be mispredicted.
     let mut tied = 0;

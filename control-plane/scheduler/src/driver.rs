@@ -34,7 +34,10 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 const CACHE_TTL: Duration = Duration::from_mins(1);
 
 fn plugins(client: &Client) -> Vec<Box<dyn Plugin>> {
-    vec![Box::new(crate::volumes::Volumes::new(client))]
+    vec![
+        Box::new(crate::volumes::Volumes::new(client)),
+        Box::new(crate::devices::Devices::new(client)),
+    ]
 }
 
 fn policy(client: &Client, config: &SchedulerConfig) -> Box<dyn Policy> {
@@ -124,13 +127,6 @@ impl Scheduler {
     /// Applies all that has happened, so that the next pod is placed on the newest state.
     async fn read(&mut self) -> Result<(), SchedulerError> {
         self.tick().await;
-        let mut requeue = false;
-        for plugin in &mut self.framework.cluster.plugins {
-            requeue |= plugin.refresh();
-        }
-        if requeue {
-            self.apply(Input::Plugin);
-        }
         if let Some(policy) = &mut self.policy {
             policy.refresh(&mut self.framework);
         }
@@ -147,6 +143,14 @@ impl Scheduler {
                     None => Input::PodDeleted(pod),
                 },
             });
+        }
+        // After the pods, so that the claims that were created before them are known.
+        let mut requeue = false;
+        for plugin in &mut self.framework.cluster.plugins {
+            requeue |= plugin.refresh();
+        }
+        if requeue {
+            self.apply(Input::Plugin);
         }
         Ok(())
     }

@@ -5,8 +5,8 @@
 //! |---|---|
 //! | PreEnqueue, QueueSort, Permit | [`Policy`] |
 //! | PreFilter, Filter, Reserve, PreBind | [`Plugin`]; the filters in `plugins/` are built in |
-//! | Score | built in |
-//! | PostFilter | [`WhatIf::preempt`] |
+//! | Score | built in, and [`Plugin::score`] |
+//! | PostFilter | [`Plugin::release`], [`WhatIf::preempt`] |
 
 use std::any::Any;
 use std::future::Future;
@@ -62,6 +62,17 @@ pub(crate) trait Plugin: Send {
     fn pre_filter(&self, pod: &PodInfo) -> Result<Option<PluginState>, String>;
 
     fn filter(&self, state: &PluginState, node: &Node) -> Option<Rejection>;
+
+    /// The raw score of a node that passed the filter; `None` on all nodes or on none.
+    fn score(&self, _: &PluginState, _: &Node) -> Option<i64> {
+        None
+    }
+
+    /// The pod stays Pending, and gives up what an earlier pre-bind has stored for it. Returns whether
+    /// there is any such thing; the pod is then requeued once it is gone.
+    fn release(&mut self, _: &PodInfo) -> bool {
+        false
+    }
 
     /// The pod was placed, and [`Self::add_pod`] has been called.
     fn reserve(&mut self, state: &PluginState, pod: &PodInfo, node: &Node) -> Result<(), String>;
@@ -210,6 +221,7 @@ impl Framework {
     }
 
     fn report(&mut self, pod: &Arc<PodInfo>, reason: &'static str, message: String) {
+        self.cluster.release(pod);
         let nominated = self.cluster.nomination(pod.uid());
         self.actions.push(Action::Report {
             pod: Arc::clone(pod),

@@ -357,6 +357,7 @@ impl Policy for Batch {
             && let State::Pending(key) = &known.state
             && known.pod.labels() == pod.labels()
             && known.pod.pod.spec == pod.pod.spec
+            && known.pod.resource_claims().eq(pod.resource_claims())
             && known.pod.pod.metadata.owner_references == pod.pod.metadata.owner_references
         {
             // Otherwise it is a claim's copy, with a raised priority.

@@ -25,7 +25,8 @@ mod plugins;
 mod preemption;
 mod queue;
 
-// Layer: volume binding
+// Layer: device allocation and volume binding
+mod devices;
 mod volumes;
 
 // Layer: gangs and their queues (cyclic)

@@ -19,6 +19,8 @@ pub(crate) enum Unfit {
     Cordoned,
     Taint,
     NodeAffinity,
+    /// The agent would ignore the pod's secondary networks.
+    Networks,
     Ports,
     /// `lacking` has a bit for each of [`node_resources::shortages`].
     Resources {
@@ -80,6 +82,7 @@ impl Unfit {
             Self::Cordoned => "node(s) were unschedulable",
             Self::Taint => "node(s) had untolerated taint(s)",
             Self::NodeAffinity => "node(s) didn't match Pod's node affinity/selector",
+            Self::Networks => "node(s) must be upgraded to attach secondary networks",
             Self::Ports => "node(s) didn't have free ports for the requested pod ports",
             Self::SpreadLabel => {
                 "node(s) didn't match pod topology spread constraints (missing required label)"

@@ -5,12 +5,14 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 
 use k8s_openapi::api::core::v1::{
-    ObjectReference, Pod, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint,
+    ObjectReference, Pod, PodAffinityTerm, PodResourceClaim, PodSpec, Toleration,
+    TopologySpreadConstraint,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use pintle_kube_types::device_claims::{self, ClaimName};
 use pintle_kube_types::resource_list::is_sidecar;
 use pintle_kube_types::selector::Operator;
-use pintle_kube_types::{LabelSelector, placement};
+use pintle_kube_types::{LabelSelector, networks, placement};
 
 use crate::resources::{self, Resources};
 
@@ -246,8 +248,18 @@ impl PodInfo {
         self.spec()?.node_selector.as_ref()
     }
 
+    pub(crate) fn has_networks(&self) -> bool {
+        networks::is_requested(self.pod.metadata.annotations.as_ref())
+    }
+
     fn tolerations(&self) -> Option<&[Toleration]> {
         self.spec()?.tolerations.as_deref()
+    }
+
+    /// The entries of `spec.resourceClaims` that have a ResourceClaim, with its name.
+    pub(crate) fn resource_claims(&self) -> impl Iterator<Item = (&PodResourceClaim, &str)> {
+        let claims = device_claims::of_pod(&self.pod).into_iter();
+        claims.filter_map(|(entry, name)| Some((entry, name.get()?)))
     }
 
     /// Whether the two count alike on a node.
@@ -306,6 +318,13 @@ pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
     name.filter(|name| !name.is_empty())
 }
 
+/// Whether a claim has yet to be made from a template. As in Kubernetes, such a pod is not queued.
+pub(crate) fn awaits_claims(pod: &Pod) -> bool {
+    device_claims::of_pod(pod)
+        .iter()
+        .any(|it| it.1 == ClaimName::Pending)
+}
+
 fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let init = spec.init_containers.iter().flatten();
     let sidecars = init.filter(|container| is_sidecar(container));
@@ -323,7 +342,7 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
         .collect()
 }
 
-/// A pod compared by its node selector, node affinity and tolerations only.
+/// A pod compared by its node selector, node affinity, tolerations and need for secondary networks only.
 #[derive(Debug, Clone)]
 pub(crate) struct Placement(pub(crate) Arc<PodInfo>);
 
@@ -332,6 +351,7 @@ impl PartialEq for Placement {
         self.0.node_selector() == other.node_selector()
             && placement::affinity(&self.0.pod) == placement::affinity(&other.pod)
             && self.0.tolerations() == other.tolerations()
+            && self.0.has_networks() == other.has_networks()
     }
 }
 

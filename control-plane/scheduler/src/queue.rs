@@ -180,7 +180,9 @@ impl Queue {
     /// whether the change could make it fit.
     fn record(&mut self, pod: Arc<PodInfo>) -> (Rank, bool) {
         if let Some((rank, entry)) = self.entry(pod.uid()) {
-            let changed = entry.pod.spec() != pod.spec() || entry.pod.labels() != pod.labels();
+            let changed = entry.pod.spec() != pod.spec()
+                || entry.pod.labels() != pod.labels()
+                || entry.pod.resource_claims().ne(pod.resource_claims());
             entry.pod = pod;
             return (rank, changed);
         }

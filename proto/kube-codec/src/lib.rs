@@ -100,6 +100,7 @@ codecs!(direct apps::Deployment, apps::ReplicaSet, api::coordination::v1::Lease,
     api::discovery::v1::EndpointSlice, meta::v1::LabelSelector, meta::v1::ObjectMeta);
 codecs!(direct core::Binding, core::ConfigMap, core::Container, core::Event, core::Node,
     core::NodeStatus, core::Pod, core::PodSpec, core::PodStatus, core::PodTemplateSpec);
+codecs!(direct api::resource::v1::ResourceClaim);
 
 codecs!(admissionregistration: MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding,
     MutatingWebhookConfiguration, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
@@ -121,7 +122,7 @@ codecs!(networking: IPAddress, Ingress, IngressClass, NetworkPolicy, ServiceCIDR
 codecs!(node: RuntimeClass);
 codecs!(policy: Eviction, PodDisruptionBudget);
 codecs!(rbac: ClusterRole, ClusterRoleBinding, Role, RoleBinding);
-codecs!(resource: DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice);
+codecs!(resource: DeviceClass, ResourceClaimTemplate, ResourceSlice);
 codecs!(scheduling: PriorityClass);
 codecs!(storage: CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
     VolumeAttributesClass);

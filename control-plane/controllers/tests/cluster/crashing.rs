@@ -1,4 +1,5 @@
-//! Leaders that die right after their first write to a storage object, before they see the response.
+//! Leaders that die right after their first write to a storage object or a claim, or their first binding,
+//! before they see the response.
 
 use std::pin::Pin;
 
@@ -12,8 +13,29 @@ use super::*;
 /// Replaces the cluster's controllers by a succession of such leaders. Returns how many have died.
 pub(super) fn crash_at_every_write(cluster: &mut Cluster) -> Arc<AtomicUsize> {
     cluster.controllers.cancel();
-    let (client, stop) = (cluster.client.clone(), cluster.stop.clone());
     let (election, node_life) = (cluster.election.clone(), cluster.node_life);
+    succession(cluster, move |client, dead| {
+        control(client, election.clone(), node_life, dead)
+    })
+}
+
+/// The same for a scheduler named `mortal`.
+pub(super) fn crash_schedulers(cluster: &mut Cluster) -> Arc<AtomicUsize> {
+    succession(cluster, |client, dead| async {
+        let scheduler_name = "mortal".to_owned();
+        let config = SchedulerConfig {
+            client,
+            scheduler_name,
+        };
+        pintle_scheduler::run(config, dead).await.unwrap();
+    })
+}
+
+fn succession<F: Future<Output = ()> + Send>(
+    cluster: &mut Cluster,
+    lead: impl Fn(Client, CancellationToken) -> F + Send + 'static,
+) -> Arc<AtomicUsize> {
+    let (client, stop) = (cluster.client.clone(), cluster.stop.clone());
     let crashes = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&crashes);
     cluster.tasks.spawn(async move {
@@ -26,7 +48,7 @@ pub(super) fn crash_at_every_write(cluster: &mut Cluster) -> Arc<AtomicUsize> {
                 writing: tokio::sync::Mutex::default(),
             };
             let client = Client::new(Arc::new(leader), informers.clone(), client.user().clone());
-            control(client, election.clone(), node_life, dead).await;
+            lead(client, dead).await;
             count.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -54,7 +76,12 @@ impl Leader {
         write: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let resource = &request.gvr.resource;
-        if !resource.contains("volume") && !request.user.name.contains("attachdetach") {
+        let is_scheduling =
+            resource.contains("resourceclaims") || request.subresource == Some("binding");
+        if !is_scheduling
+            && !resource.contains("volume")
+            && !request.user.name.contains("attachdetach")
+        {
             return write.await;
         }
         let _alone = self.writing.lock().await;
@@ -184,6 +211,10 @@ impl Feed for Watched {
                 changes.push((Arc::from(event.key), object));
             }
             if relist != is_object {
+                if is_object && self.gvr.resource.contains("resourceclaims") {
+                    // Longer than the next leader takes to start.
+                    tokio::time::sleep(Duration::from_millis(40)).await;
+                }
                 return Some(Batch {
                     relist,
                     changes: Box::new(changes.into_iter()),

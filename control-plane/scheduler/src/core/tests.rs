@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
     Affinity, Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
-    PodAffinity, PodAffinityTerm, PodAntiAffinity, PodResourceClaim, PreferredSchedulingTerm,
-    Service, ServiceSpec, TopologySpreadConstraint, WeightedPodAffinityTerm,
+    PodAffinity, PodAffinityTerm, PodAntiAffinity, PreferredSchedulingTerm, Service, ServiceSpec,
+    TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
@@ -56,6 +56,27 @@ fn app(name: &str) -> LabelSelector {
 }
 
 #[test]
+fn a_pod_with_secondary_networks_waits_for_an_upgraded_agent() {
+    use pintle_kube_types::{networks::NETWORKS, node_features::SECONDARY_NETWORKS};
+    let mut n1 = node("n1").build();
+    let system = n1
+        .status
+        .as_mut()
+        .unwrap()
+        .node_info
+        .get_or_insert_default();
+    system.container_runtime_version = "pintle://0.2.0".into();
+    let mut cache = cluster(vec![n1.clone()]);
+    let mut wanting = pod("a").build();
+    assert_eq!(place(&mut cache, wanting.clone()), "n1");
+    wanting.metadata.annotations = Some([(NETWORKS.into(), "lan".into())].into());
+    assert!(place(&mut cache, wanting.clone()).contains("must be upgraded"));
+    n1.status.as_mut().unwrap().declared_features = Some(vec![SECONDARY_NETWORKS.into()]);
+    cache.set_node(Arc::new(n1));
+    assert_eq!(place(&mut cache, wanting), "n1");
+}
+
+#[test]
 fn explanations_are_in_kubernetes_words() {
     assert_eq!(
         place(&mut cluster(vec![]), pod("a").build()),
@@ -65,13 +86,6 @@ fn explanations_are_in_kubernetes_words() {
     assert_eq!(
         place(&mut one, pod("a").cpu("5").build()),
         "0/1 nodes are available: 1 Insufficient cpu."
-    );
-    let claiming =
-        pod("a").with(|spec| spec.resource_claims = Some(vec![PodResourceClaim::default()]));
-    assert_eq!(
-        place(&mut one, claiming.build()),
-        "0/1 nodes are available: pod has resource claims, but this scheduler does not support \
-         dynamic resource allocation."
     );
     let mut mixed = cluster(vec![
         node("n1").cordoned().build(),

@@ -102,6 +102,7 @@ impl Framework {
             name.unwrap_or(crate::DEFAULT_NAME) == self.name
                 && spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty)
                 && pod.metadata.deletion_timestamp.is_none()
+                && !crate::pod::awaits_claims(pod)
         })
     }
 
@@ -276,7 +277,12 @@ impl Framework {
             }
             Err(failure) => failure,
         };
-        self.preempt(&prepared, &mut failure, policy);
+        // Without its earlier allocation it may fit on another node, and need no victims.
+        if self.cluster.release(pod) {
+            failure.causes.plugin = true;
+        } else {
+            self.preempt(&prepared, &mut failure, policy);
+        }
         let likeness = if failure.causes.plugin || self.cluster.nomination(pod.uid()).is_some() {
             Likeness::Unique
         } else if failure.causes.topology {

@@ -16,6 +16,10 @@ pub(super) fn tied_sets(pods: &[Arc<PodInfo>]) -> Vec<Pods> {
     let mut sets = BTreeMap::<Option<String>, Pods>::new();
     for pod in pods {
         let mut ties: HashSet<_> = pod_claims(&pod.pod).map(|(_, name)| Some(name)).collect();
+        ties.extend(
+            pod.resource_claims()
+                .map(|(_, name)| Some(format!("devices/{name}"))),
+        );
         if pod.terms.iter().any(|it| it.effect == Effect::Affinity) {
             ties.insert(None);
         }

@@ -1,0 +1,299 @@
+//! The scheduler allocates devices, together with the claim controller.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::admissionregistration::v1::{
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+};
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaimTemplate, ResourceSlice};
+use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
+use pintle_kube_types::GroupVersionResource;
+use pintle_kube_types::lookup::items;
+
+use super::*;
+
+async fn add<K: Kind>(cluster: &Cluster, name: &str, spec: Value) {
+    let metadata = json!({"name": name, "namespace": "default"});
+    cluster
+        .create::<K>(json!({"metadata": metadata, "spec": spec}))
+        .await;
+}
+
+async fn remove<K: Kind>(cluster: &Cluster, name: &str) {
+    let now = DeleteParams {
+        grace_period_seconds: Some(0),
+        ..DeleteParams::default()
+    };
+    cluster
+        .client
+        .delete::<K>(Some("default"), name, &now)
+        .await
+        .unwrap();
+}
+
+/// Two nodes, and a template and a claim for one device, both named `gpu`.
+async fn start() -> Cluster {
+    let cluster = Cluster::start().await;
+    cluster.add_node("node2").await;
+    let selector = json!({"cel": {"expression": "device.driver == 'gpu.io'"}});
+    add::<DeviceClass>(&cluster, "gpu", json!({"selectors": [selector]})).await;
+    let spec =
+        json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu"}}]}});
+    add::<ResourceClaimTemplate>(&cluster, "gpu", json!({"spec": spec})).await;
+    add::<ResourceClaim>(&cluster, "gpu", spec).await;
+    let is_ready = |node: &Arc<Node>| json!(node.spec)["taints"].is_null();
+    cluster
+        .until("two nodes", || {
+            cluster.all().into_iter().filter(is_ready).count() == 2
+        })
+        .await;
+    cluster
+}
+
+async fn publish(cluster: &Cluster, node: &str, devices: usize) {
+    let devices: Value = (0..devices)
+        .map(|it| json!({"name": format!("d{it}")}))
+        .collect();
+    let pool = json!({"name": node, "generation": 1, "resourceSliceCount": 1});
+    let spec = json!({"driver": "gpu.io", "nodeName": node, "pool": pool, "devices": devices});
+    add::<ResourceSlice>(cluster, node, spec).await;
+}
+
+/// Its claim is from the template, unless `spec` has others.
+async fn pod(cluster: &Cluster, name: &str, cpu: &str, mut spec: Value) {
+    spec["containers"] =
+        json!([{"name": "c", "image": "i", "resources": {"requests": {"cpu": cpu}}}]);
+    if spec["resourceClaims"].is_null() {
+        spec["resourceClaims"] = json!([{"name": "main", "resourceClaimTemplateName": "gpu"}]);
+    }
+    add::<Pod>(cluster, name, spec).await;
+}
+
+async fn gang(cluster: &Cluster, size: usize, claims: Value) {
+    add::<PodGroup>(
+        cluster,
+        "g",
+        json!({"schedulingPolicy": {"gang": {"minCount": size}}}),
+    )
+    .await;
+    for index in 0..size {
+        let spec = json!({"schedulingGroup": {"podGroupName": "g"}, "resourceClaims": claims});
+        pod(cluster, &format!("g{index}"), "1", spec).await;
+    }
+}
+
+/// The node of each bound pod.
+fn bound(cluster: &Cluster) -> BTreeMap<String, String> {
+    let pods = cluster.all::<Pod>().into_iter();
+    pods.filter_map(|it| {
+        it.metadata
+            .name
+            .clone()
+            .zip(it.spec.as_ref()?.node_name.clone())
+    })
+    .collect()
+}
+
+fn allocated(cluster: &Cluster) -> usize {
+    let claims = cluster.all::<ResourceClaim>().into_iter();
+    claims
+        .filter(|it| json!(it.status)["allocation"].is_object())
+        .count()
+}
+
+async fn says(cluster: &Cluster, part: &str) {
+    let messages = || cluster.messages("FailedScheduling");
+    cluster
+        .until(part, || messages().iter().any(|it| it.contains(part)))
+        .await;
+}
+
+async fn deny(cluster: &Cluster, resource: &str, allowed: &str) {
+    let rule = json!({"apiGroups": ["*"], "apiVersions": ["v1"], "operations": ["*"], "resources": [resource]});
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": allowed}]});
+    add::<ValidatingAdmissionPolicy>(cluster, "deny", policy).await;
+    let binding = json!({"policyName": "deny", "validationActions": ["Deny"]});
+    add::<ValidatingAdmissionPolicyBinding>(cluster, "deny", binding).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pod_waits_for_a_device_and_preempts_only_for_other_resources() {
+    let cluster = start().await;
+    pod(&cluster, "low", "3", json!({})).await;
+    says(
+        &cluster,
+        "2 cannot allocate claim \"main\" request \"r\": no device is published",
+    )
+    .await;
+    publish(&cluster, "node1", 1).await;
+    cluster
+        .until("low", || bound(&cluster).contains_key("low"))
+        .await;
+    pod(
+        &cluster,
+        "plain",
+        "3",
+        json!({"resourceClaims": [], "nodeName": "node2"}),
+    )
+    .await;
+    let critical = || json!({"priorityClassName": "system-cluster-critical"});
+    pod(&cluster, "high", "3", critical()).await;
+    says(&cluster, "all matching devices are in use").await;
+    assert!(cluster.messages("Preempted").is_empty());
+    publish(&cluster, "node2", 1).await;
+    cluster
+        .until("high", || bound(&cluster).keys().eq(["high", "low"]))
+        .await;
+    pod(&cluster, "next", "0", critical()).await;
+    says(
+        &cluster,
+        "2 cannot allocate claim \"main\" request \"r\": all matching",
+    )
+    .await;
+    remove::<Pod>(&cluster, "low").await;
+    cluster
+        .until("next", || bound(&cluster).contains_key("next"))
+        .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gang_holds_all_its_devices_or_none() {
+    let cluster = start().await;
+    deny(
+        &cluster,
+        "resourceclaims/status",
+        "!request.name.startsWith('g2')",
+    )
+    .await;
+    publish(&cluster, "node1", 2).await;
+    gang(&cluster, 3, Value::Null).await;
+    says(&cluster, "only 2 of 3 pods fit").await;
+    assert_eq!(allocated(&cluster), 0);
+    publish(&cluster, "node2", 1).await;
+    says(&cluster, "failed to reserve ResourceClaim default/g2").await;
+    cluster
+        .until("the release", || allocated(&cluster) == 0)
+        .await;
+    assert!(bound(&cluster).is_empty());
+    remove::<ValidatingAdmissionPolicyBinding>(&cluster, "deny").await;
+    cluster
+        .until("the gang", || {
+            (bound(&cluster).len(), allocated(&cluster)) == (3, 3)
+        })
+        .await;
+    cluster.stop().await;
+}
+
+/// In kubernetes#140053 the members raced to store their shared allocation.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gang_shares_a_claim_on_the_node_that_has_devices_for_all() {
+    let cluster = start().await;
+    pod(
+        &cluster,
+        "plain",
+        "1",
+        json!({"resourceClaims": [], "nodeName": "node2"}),
+    )
+    .await;
+    publish(&cluster, "node1", 2).await;
+    publish(&cluster, "node2", 4).await;
+    let claims = json!([{"name": "a", "resourceClaimName": "gpu"}, {"name": "b", "resourceClaimTemplateName": "gpu"}]);
+    gang(&cluster, 3, claims).await;
+    cluster
+        .until("the gang", || bound(&cluster).values().eq(["node2"; 4]))
+        .await;
+    assert_eq!(allocated(&cluster), 4);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_best_alternative_attracts_a_pod_and_a_failed_binding_frees_its_devices() {
+    let cluster = start().await;
+    pod(
+        &cluster,
+        "plain",
+        "200m",
+        json!({"resourceClaims": [], "nodeName": "node1"}),
+    )
+    .await;
+    deny(&cluster, "pods/binding", "object.target.name != 'node1'").await;
+    publish(&cluster, "node1", 2).await;
+    publish(&cluster, "node2", 1).await;
+    let choices =
+        [2, 1].map(|it| json!({"name": format!("c{it}"), "deviceClassName": "gpu", "count": it}));
+    let spec = json!({"devices": {"requests": [{"name": "r", "firstAvailable": choices}]}});
+    add::<ResourceClaim>(&cluster, "some", spec).await;
+    pod(
+        &cluster,
+        "a",
+        "0",
+        json!({"resourceClaims": [{"name": "a", "resourceClaimName": "some"}]}),
+    )
+    .await;
+    says(&cluster, "binding rejected").await;
+    cluster
+        .until("the release", || allocated(&cluster) == 0)
+        .await;
+    cluster
+        .patch::<Node>("node1", json!({"spec": {"unschedulable": true}}))
+        .await;
+    cluster
+        .until("the other node", || bound(&cluster).contains_key("a"))
+        .await;
+    cluster.stop().await;
+}
+
+/// Each leader dies at its first allocation or binding, and the next starts with a cache that lacks it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_device_is_allocated_twice_by_a_succession_of_leaders() {
+    let mut cluster = start().await;
+    let (claims, all) = (
+        GroupVersionResource::of("resource.k8s.io", "v1", "resourceclaims"),
+        ListParams::default(),
+    );
+    let mut history = cluster.client.watch_raw(&claims, None, &all).await.unwrap();
+    publish(&cluster, "node1", 3).await;
+    publish(&cluster, "node2", 3).await;
+    for index in 0..10 {
+        pod(
+            &cluster,
+            &format!("p{index}"),
+            "0",
+            json!({"schedulerName": "mortal"}),
+        )
+        .await;
+    }
+    let deaths = crashing::crash_schedulers(&mut cluster);
+    cluster
+        .until("six pods", || bound(&cluster).len() >= 6)
+        .await;
+    for name in bound(&cluster).keys().take(4) {
+        remove::<Pod>(&cluster, name).await;
+    }
+    cluster
+        .until("the others", || {
+            (cluster.all::<Pod>().len(), bound(&cluster).len()) == (6, 6)
+        })
+        .await;
+    assert!(deaths.load(Ordering::Relaxed) >= 19);
+
+    add::<ResourceClaim>(&cluster, "end", json!({"devices": {}})).await;
+    let mut holdings = BTreeMap::new();
+    while !holdings.contains_key("default/end") {
+        let event = history.next().await.unwrap().unwrap();
+        let claim: Value = serde_json::from_slice(&event.object).unwrap_or_default();
+        holdings.insert(
+            event.key,
+            claim["status"]["allocation"]["devices"]["results"].clone(),
+        );
+        let mut seen = BTreeSet::new();
+        let mut results = holdings.values().flat_map(items);
+        assert!(
+            results.all(|it| seen.insert(it.to_string())),
+            "{holdings:?}"
+        );
+    }
+    assert_eq!(holdings.values().flat_map(items).count(), 6);
+    cluster.stop().await;
+}

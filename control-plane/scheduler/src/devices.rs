@@ -1,0 +1,216 @@
+//! The device plugin: Kubernetes' DynamicResources, with the features that are stable in v1.36.
+//!
+//! Watches ResourceClaims, ResourceSlices and DeviceClasses. Before a pod is bound, one write to each of its claims
+//! stores the allocation, `reservedFor` and the finalizer. The node reacts next, and the claim controller deallocates.
+//!
+//! ```text
+//!  slices ─▶ inventory ─┐
+//!  classes ─▶ demand ───┴▶ search ─▶ ledger ─▶ writes ─▶ API
+//!  claims ──────┴──────────────────────┘
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use pintle_client::{Client, InformerEvent, InformerEvents};
+use pintle_util::backoff::Backoff;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::sleep;
+
+use crate::framework::{BoxFuture, Plugin, PluginState, PreBind, Rejection};
+use crate::pod::PodInfo;
+use cache::Cache;
+use ledger::{Write, WriteError};
+
+mod budget;
+mod cache;
+mod demand;
+mod inventory;
+mod ledger;
+mod search;
+#[cfg(test)]
+mod tests;
+mod writes;
+
+/// Writes in flight: enough to fill the store's batches.
+const SLOTS: usize = 256;
+const BACKOFF: Backoff = Backoff::from_millis(20, 5000);
+
+/// The result of a task.
+enum Done {
+    CaughtUp(Result<(), String>),
+    Written(Write, Result<(), WriteError>),
+    Refill,
+}
+
+pub(crate) struct Devices {
+    client: Client,
+    cache: Cache,
+    claims: InformerEvents<ResourceClaim>,
+    slices: InformerEvents<ResourceSlice>,
+    classes: InformerEvents<DeviceClass>,
+    tasks: JoinSet<Done>,
+    slots: Arc<Semaphore>,
+    /// An error until the claims' informer has all allocations of earlier leaders.
+    caught_up: Result<(), String>,
+    is_refilling: bool,
+}
+
+impl Devices {
+    pub(crate) fn new(client: &Client) -> Self {
+        Self {
+            client: client.clone(),
+            cache: Cache::default(),
+            claims: client.informer().subscribe(),
+            slices: client.informer().subscribe(),
+            classes: client.informer().subscribe(),
+            tasks: JoinSet::new(),
+            slots: Arc::new(Semaphore::new(SLOTS)),
+            caught_up: Err("the scheduler is starting".to_owned()),
+            is_refilling: false,
+        }
+    }
+
+    fn finish(&mut self, done: Result<Done, JoinError>) {
+        match done {
+            Ok(Done::CaughtUp(result)) => {
+                if let Err(error) = &result {
+                    tracing::warn!(error, "pods with resource claims cannot be scheduled");
+                    let client = self.client.clone();
+                    self.tasks.spawn(async move {
+                        sleep(Duration::from_secs(1)).await;
+                        Done::CaughtUp(writes::catch_up(&client).await)
+                    });
+                }
+                self.cache.ledger.helped |= result.is_ok();
+                self.caught_up = result;
+            }
+            Ok(Done::Written(write, Err(error))) => self.cache.ledger.failed(&write, &error),
+            Ok(Done::Written(_, Ok(()))) => {}
+            Ok(Done::Refill) => {
+                self.is_refilling = false;
+                self.cache.ledger.helped |= self.cache.budgets.refill();
+            }
+            // The devices of a write stay held.
+            Err(error) => tracing::error!(%error, "a write of a ResourceClaim panicked"),
+        }
+    }
+
+    fn start_tasks(&mut self) {
+        for write in self.cache.ledger.take_writes() {
+            let (client, slots) = (self.client.clone(), Arc::clone(&self.slots));
+            self.tasks.spawn(async move {
+                if let Some(retries) = write.failures.checked_sub(1) {
+                    sleep(BACKOFF.delay(retries)).await;
+                }
+                let _slot = slots.acquire().await;
+                let result = Box::pin(writes::perform(&client, &write)).await;
+                Done::Written(write, result)
+            });
+        }
+        if !self.is_refilling && self.cache.budgets.need_refill() {
+            self.is_refilling = true;
+            self.tasks.spawn(async {
+                sleep(budget::PERIOD).await;
+                Done::Refill
+            });
+        }
+    }
+}
+
+/// Calls `set` with the event's object and whether it exists.
+fn apply<K>(cache: &mut Cache, event: InformerEvent<K>, set: fn(&mut Cache, &Arc<K>, bool)) {
+    match event {
+        InformerEvent::Added(new) | InformerEvent::Updated { new, .. } => set(cache, &new, true),
+        InformerEvent::Deleted(old) => set(cache, &old, false),
+        InformerEvent::Synced => {}
+    }
+}
+
+impl Plugin for Devices {
+    fn synced(&mut self) -> BoxFuture<'_, ()> {
+        let client = self.client.clone();
+        Box::pin(async move {
+            client.informer::<ResourceSlice>().synced().await;
+            client.informer::<DeviceClass>().synced().await;
+            let result = writes::catch_up(&client).await;
+            self.finish(Ok(Done::CaughtUp(result)));
+        })
+    }
+
+    fn wait(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.start_tasks();
+            if self.cache.ledger.helped {
+                return;
+            }
+            tokio::select! {
+                Some(it) = self.claims.next() => apply(&mut self.cache, it, Cache::set_claim),
+                Some(it) = self.slices.next() => apply(&mut self.cache, it, Cache::set_slice),
+                Some(it) = self.classes.next() => apply(&mut self.cache, it, Cache::set_class),
+                Some(done) = self.tasks.join_next() => self.finish(done),
+            }
+        })
+    }
+
+    fn refresh(&mut self) -> bool {
+        while let Some(done) = self.tasks.try_join_next() {
+            self.finish(done);
+        }
+        // Events are coalesced by key, so only an empty queue gives a consistent view of the claims.
+        while let Some(event) = self.claims.try_next() {
+            apply(&mut self.cache, event, Cache::set_claim);
+        }
+        while let Some(event) = self.slices.try_next() {
+            apply(&mut self.cache, event, Cache::set_slice);
+        }
+        while let Some(event) = self.classes.try_next() {
+            apply(&mut self.cache, event, Cache::set_class);
+        }
+        self.start_tasks();
+        self.cache.refresh()
+    }
+
+    fn pre_filter(&self, pod: &PodInfo) -> Result<Option<PluginState>, String> {
+        if pod.resource_claims().next().is_none() {
+            return Ok(None);
+        }
+        self.caught_up.clone()?;
+        Ok(Some(Box::new(self.cache.plan(pod)?)))
+    }
+
+    /// As in Kubernetes, preemption does not free devices.
+    fn filter(&self, state: &PluginState, node: &Node) -> Option<Rejection> {
+        Some(Rejection {
+            reasons: self.cache.filter(state.downcast_ref()?, node).err()?,
+            resolvable: false,
+        })
+    }
+
+    fn score(&self, state: &PluginState, node: &Node) -> Option<i64> {
+        self.cache.score(state.downcast_ref()?, node)
+    }
+
+    fn reserve(&mut self, state: &PluginState, pod: &PodInfo, node: &Node) -> Result<(), String> {
+        (state.downcast_ref()).map_or(Ok(()), |plan| self.cache.reserve(plan, pod, node))
+    }
+
+    fn unreserve(&mut self, pod: &PodInfo) {
+        self.cache.ledger.unreserve(pod);
+    }
+
+    fn release(&mut self, pod: &PodInfo) -> bool {
+        self.cache.ledger.release(pod)
+    }
+
+    fn pre_bind(&mut self, _: PluginState, pod: &PodInfo, _: &Node) -> Option<PreBind> {
+        Some(self.cache.ledger.commit(pod))
+    }
+
+    fn add_pod(&mut self, _: &PodInfo, _: &str) {}
+
+    fn remove_pod(&mut self, _: &PodInfo, _: &str) {}
+}

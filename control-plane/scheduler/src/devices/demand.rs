@@ -1,0 +1,216 @@
+//! The unallocated claims of one pod, with their classes resolved and their selectors compiled.
+
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use k8s_openapi::api::resource::v1::{DeviceClass, DeviceRequest, DeviceSubRequest, ResourceClaim};
+use pintle_cel::device::{Selector, SelectorError};
+
+use super::budget::{Exhausted, Meter};
+
+/// Of all claims of a pod. The search recurses this deep.
+const MAX_REQUESTS: usize = 128;
+/// The compiled selectors are dropped when their sources exceed this.
+const MAX_CACHED_BYTES: usize = 1 << 20;
+
+pub(super) struct Compiled {
+    /// Never reused, so that results can be cached by it.
+    pub(super) id: u64,
+    /// For messages.
+    pub(super) source: String,
+    /// An older release stored selectors with fewer checks.
+    pub(super) program: Result<Selector, SelectorError>,
+}
+
+/// A user's text on one line, and short enough for a message.
+pub(super) fn excerpt(text: &str) -> String {
+    let words = text.split(|c: char| c.is_whitespace() || c.is_control());
+    let line = words
+        .filter(|it| !it.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ");
+    match line.char_indices().nth(200) {
+        Some((end, _)) => format!("{}...", &line[..end]),
+        None => line,
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Compiler {
+    known: HashMap<String, Arc<Compiled>>,
+    bytes: usize,
+    last_id: u64,
+}
+
+impl Compiler {
+    fn compile(&mut self, source: &str, meter: &mut Meter) -> Result<Arc<Compiled>, Exhausted> {
+        meter.charge(1 + source.len() / 256)?;
+        if let Some(known) = self.known.get(source) {
+            return Ok(Arc::clone(known));
+        }
+        let size = source.len() + 64;
+        meter.charge(4 * size)?;
+        if self.bytes > MAX_CACHED_BYTES {
+            (self.known, self.bytes) = Default::default();
+        }
+        self.bytes += size;
+        self.last_id += 1;
+        let compiled = Arc::new(Compiled {
+            id: self.last_id,
+            source: excerpt(source),
+            program: Selector::compile(source),
+        });
+        self.known.insert(source.to_owned(), Arc::clone(&compiled));
+        Ok(compiled)
+    }
+}
+
+/// An exact request, or one alternative of `firstAvailable`.
+pub(super) struct Choice {
+    /// `REQUEST` or `REQUEST/ALTERNATIVE`.
+    pub(super) name: String,
+    /// The start of its messages.
+    pub(super) label: String,
+    /// An index into [`Demand::claims`].
+    pub(super) claim: usize,
+    pub(super) class: Arc<DeviceClass>,
+    /// Those of the class come first.
+    pub(super) selectors: Vec<Arc<Compiled>>,
+    /// `None` for all matching devices.
+    pub(super) count: Option<usize>,
+    pub(super) admin_access: bool,
+    /// Choices of one scope get distinct devices. A claim with nothing but admin access has its own.
+    pub(super) scope: Option<usize>,
+    /// Indexes into [`Demand::constraints`].
+    pub(super) constraints: Vec<usize>,
+    /// Kubernetes' score: 8 for the first alternative, 7 for the second, and 0 for an exact request.
+    pub(super) score: i64,
+}
+
+impl Choice {
+    /// Whether the `requests` of a constraint or configuration include it.
+    pub(super) fn is_among(&self, requests: Option<&[String]>) -> bool {
+        let (names, parent) = (requests.unwrap_or_default(), self.name.split('/').next());
+        names.is_empty()
+            || names
+                .iter()
+                .any(|it| *it == self.name || Some(it.as_str()) == parent)
+    }
+
+    /// Says `what` of one of [`Self::selectors`].
+    pub(super) fn blame(&self, index: usize, what: &str) -> String {
+        let class = self.class.metadata.name.as_deref().unwrap_or_default();
+        let source = &self.selectors[index].source;
+        match index.checked_sub(self.class.spec.selectors.as_ref().map_or(0, Vec::len)) {
+            Some(index) => format!("selector {index} of the request {what} ({source})"),
+            None => format!("selector {index} of DeviceClass {class:?} {what} ({source})"),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Demand {
+    pub(super) claims: Vec<Arc<ResourceClaim>>,
+    /// The choices of each request, best first.
+    pub(super) requests: Vec<Vec<Choice>>,
+    /// The `matchAttribute` of each constraint.
+    pub(super) constraints: Vec<String>,
+}
+
+fn has_admin_access(request: &DeviceRequest) -> bool {
+    request.exactly.as_ref().and_then(|it| it.admin_access) == Some(true)
+}
+
+/// The choices of a request in one form, with their full names.
+fn alternatives(request: &DeviceRequest) -> impl Iterator<Item = DeviceSubRequest> {
+    let exact = request.exactly.clone().map(|it| DeviceSubRequest {
+        name: request.name.clone(),
+        allocation_mode: it.allocation_mode,
+        capacity: it.capacity,
+        count: it.count,
+        device_class_name: it.device_class_name,
+        selectors: it.selectors,
+        tolerations: it.tolerations,
+    });
+    let listed = request.first_available.iter().flatten();
+    exact.into_iter().chain(listed.map(|it| DeviceSubRequest {
+        name: format!("{}/{}", request.name, it.name),
+        ..it.clone()
+    }))
+}
+
+impl Demand {
+    /// Adds the claim that the pod calls `name`.
+    pub(super) fn add(
+        &mut self,
+        name: &str,
+        claim: &Arc<ResourceClaim>,
+        classes: &HashMap<String, Arc<DeviceClass>>,
+        compiler: &mut Compiler,
+        meter: &mut Meter,
+    ) -> Result<(), String> {
+        let (index, first_constraint) = (self.claims.len(), self.constraints.len());
+        self.claims.push(Arc::clone(claim));
+        let Some(spec) = &claim.spec.devices else {
+            return Ok(());
+        };
+        let label = format!("cannot allocate claim {name:?}");
+        let requests = spec.requests.as_deref().unwrap_or_default();
+        if self.requests.len() + requests.len() > MAX_REQUESTS {
+            return Err(format!(
+                "{label}: the pod has more than {MAX_REQUESTS} requests"
+            ));
+        }
+        for constraint in spec.constraints.iter().flatten() {
+            match (&constraint.match_attribute, &constraint.distinct_attribute) {
+                (Some(attribute), None) => self.constraints.push(attribute.clone()),
+                _ => return Err(format!("{label}: distinctAttribute is not supported")),
+            }
+        }
+        let scope = requests.iter().all(has_admin_access).then_some(index);
+        for request in requests {
+            let mut choices = Vec::new();
+            for (position, it) in (0..).zip(alternatives(request)) {
+                let label = format!("{label} request {:?}", it.name);
+                if it.capacity.is_some() {
+                    return Err(format!("{label}: capacity is not supported"));
+                }
+                if it.tolerations.is_some_and(|it| !it.is_empty()) {
+                    return Err(format!("{label}: tolerations are not supported"));
+                }
+                let class = &it.device_class_name;
+                let class = (classes.get(class))
+                    .ok_or_else(|| format!("{label}: device class {class} does not exist"))?;
+                let selectors = (class.spec.selectors.iter().chain(&it.selectors).flatten())
+                    .map(|it| {
+                        compiler.compile(it.cel.as_ref().map_or("", |it| &it.expression), meter)
+                    })
+                    .collect::<Result<_, _>>();
+                let count = usize::try_from(it.count.unwrap_or(1)).unwrap_or(usize::MAX);
+                let mut choice = Choice {
+                    name: it.name,
+                    label,
+                    claim: index,
+                    class: Arc::clone(class),
+                    selectors: selectors.map_err(|error| error.to_string())?,
+                    count: (it.allocation_mode.as_deref() != Some("All")).then_some(count),
+                    admin_access: has_admin_access(request),
+                    scope,
+                    constraints: Vec::new(),
+                    score: if request.exactly.is_some() {
+                        0
+                    } else {
+                        8 - position
+                    },
+                };
+                choice.constraints = (first_constraint..)
+                    .zip(spec.constraints.iter().flatten())
+                    .filter_map(|(id, it)| choice.is_among(it.requests.as_deref()).then_some(id))
+                    .collect();
+                choices.push(choice);
+            }
+            self.requests.push(choices);
+        }
+        Ok(())
+    }
+}
