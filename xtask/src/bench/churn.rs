@@ -2,7 +2,8 @@
 //!
 //! Each round scales a Deployment up and back to zero, and then reads the memory of `pintle up`.
 //! The watch caches and the store's history fill during the first rounds, so growth is judged
-//! between the last two thirds.
+//! between the last two thirds. It is that of anonymous memory, because the kernel reclaims the binary's
+//! pages at any time, which would hide a leak in the PSS.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use pintle_lab::Wait;
 
-use super::memory::pss_mib;
+use super::memory::anonymous_mib;
 use super::up::LocalNode;
 use super::{Figure, report};
 use crate::command::find;
@@ -31,14 +32,18 @@ pub(crate) struct Load {
     /// Pods per round
     #[arg(long, value_name = "N", default_value_t = 110)]
     pods: usize,
-    /// Delete each round's Events, which otherwise accumulate for an hour
-    #[arg(long)]
+    /// Delete each round's Events (the default)
+    #[arg(long, conflicts_with = "keep_events")]
     delete_events: bool,
+    /// Let Events accumulate, as they do for an hour; memory growth then has no limit
+    #[arg(long)]
+    keep_events: bool,
 }
 
 /// Measures and reports.
 pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
     let Load { rounds, pods, .. } = load;
+    let delete_events = load.delete_events || !load.keep_events;
     ensure!(rounds >= 3, "invalid --rounds: expected at least 3");
     setup::run_setup(workspace)?;
     let mut instance = LocalNode::new(pintle)?;
@@ -54,13 +59,13 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
     for round in 1..=rounds {
         let began = Instant::now();
         scale(&kubectl, pods)?;
-        let peak = pss_mib(pid)?;
+        let peak = anonymous_mib(pid)?;
         scale(&kubectl, 0)?;
-        if load.delete_events {
+        if delete_events {
             kubectl.output("delete --raw /api/v1/namespaces/default/events")?;
         }
         std::thread::sleep(SETTLE_TIME);
-        let level = pss_mib(pid)?;
+        let level = anonymous_mib(pid)?;
         let open = std::fs::read_dir(format!("/proc/{pid}/fd"))?.count();
         println!(
             "round {round}: {peak:.1} MiB with {pods} pods, {level:.1} MiB and {open} open files without ({:.0?})",
@@ -76,8 +81,13 @@ pub(crate) fn run(workspace: &Path, pintle: &Path, load: Load) -> Result<()> {
     };
     let (grown, opened) = (vec![growth(&memory)], vec![growth(&files)]);
     let figures = [
-        figure("node after each round (PSS)", "MiB", memory, None),
-        figure("memory growth per round", "MiB", grown, Some(1.0)),
+        figure("anonymous memory after each round", "MiB", memory, None),
+        figure(
+            "memory growth per round",
+            "MiB",
+            grown,
+            delete_events.then_some(0.5),
+        ),
         figure("open files growth per round", "files", opened, Some(0.5)),
     ];
     report(workspace, "churn", &figures)
