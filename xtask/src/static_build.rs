@@ -8,18 +8,22 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use object::read::elf::{ElfFile64, ProgramHeader};
-use object::{Architecture, Endianness, Object};
+use object::{Architecture, Endianness, Object, ObjectSection};
 
 use crate::command::{output, run};
 use crate::{build_ebpf, setup, target_dir};
 
-/// Only the last crate gets these, so a native build shares all others with the dynamic one. A static PIE would
+/// Only the last crate gets these, so a native x86-64 build shares all others with the dynamic one. A static PIE would
 /// conflict with the `-no-pie` of the build script.
 const RUSTC_FLAGS: [&str; 3] = [
     "-Ctarget-feature=+crt-static",
     "-Crelocation-model=static",
     "-Cstrip=symbols",
 ];
+
+/// On arm64, static glibc reaches only 32 KiB from the start of the GOT's first page. LLD truncates larger offsets without
+/// an error, and the program crashes. So there all crates are compiled without PIC, and need no entries.
+const MAX_ARM64_GOT_BYTES: u64 = 28 << 10;
 
 /// An architecture that Pintle runs on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -77,10 +81,15 @@ pub(crate) fn inspect(program: &Path) -> Result<Elf> {
     };
     let mut segments = file.elf_program_headers().iter();
     let is_static = segments.all(|it| it.p_type(file.endian()) != object::elf::PT_INTERP);
+    let got = file.section_by_name(".got").map_or(0, |it| it.size());
+    ensure!(
+        !is_static || arch != Arch::Arm64 || got <= MAX_ARM64_GOT_BYTES,
+        "invalid binary {name}: its GOT of {got} bytes is too large for static glibc; compile all crates with -Crelocation-model=static"
+    );
     Ok(Elf { arch, is_static })
 }
 
-/// Builds `target/static/ARCH-PROFILE/pintle` and returns its path. A native build also replaces
+/// Builds `target/static/ARCH-PROFILE/pintle` and returns its path. A native x86-64 build also replaces
 /// `target/PROFILE/pintle`, until the next `cargo build`.
 pub(crate) fn build(workspace: &Path, arch: Arch, profile: &str) -> Result<PathBuf> {
     build_ebpf::refresh(workspace)?;
@@ -91,7 +100,7 @@ pub(crate) fn build(workspace: &Path, arch: Arch, profile: &str) -> Result<PathB
         .args(RUSTC_FLAGS))?;
 
     let mut built = target_dir(workspace);
-    if arch != Arch::HOST {
+    if arch != Arch::HOST || arch == Arch::Arm64 {
         built.push(arch.triple());
     }
     built.extend([if profile == "dev" { "debug" } else { profile }, "pintle"]);
@@ -109,12 +118,19 @@ pub(crate) fn build(workspace: &Path, arch: Arch, profile: &str) -> Result<PathB
 }
 
 /// Cargo, set up to compile for `arch`.
-pub(crate) fn cargo(workspace: &Path, arch: Arch) -> Result<Command> {
+fn cargo(workspace: &Path, arch: Arch) -> Result<Command> {
     setup::require(&setup::BUILD_NEEDS)?;
     let mut cargo = Command::new("cargo");
     cargo.current_dir(workspace);
     if arch != Arch::HOST {
         toolchain::configure(workspace, arch, &mut cargo)?;
+    }
+    if arch == Arch::Arm64 {
+        // An explicit target keeps the flag from procedural macros.
+        cargo.env("CARGO_BUILD_TARGET", arch.triple()).env(
+            "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS",
+            "-Crelocation-model=static",
+        );
     }
     Ok(cargo)
 }
@@ -148,5 +164,26 @@ mod tests {
         let versions = ["", "glibc 2.9", "glibc 2.33", "glibc 2.34\n", "glibc 3.0"];
         let accepted = versions.map(|it| check_glibc(it).is_ok());
         assert_eq!(accepted, [false, false, false, true, true]);
+    }
+
+    #[test]
+    fn a_static_arm64_program_whose_got_is_out_of_reach_is_refused() {
+        let error = |got: u64| {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(
+                dir.path().join("a.s"),
+                format!(".section .got\n.zero {got}\n"),
+            )
+            .unwrap();
+            run(Command::new("as").arg("a.s").current_dir(&dir)).unwrap();
+            let path = dir.path().join("a.out");
+            let mut bytes = fs::read(&path).unwrap();
+            // e_machine = EM_AARCH64
+            bytes[18] = 183;
+            fs::write(&path, bytes).unwrap();
+            inspect(&path).err().map(|it| it.to_string())
+        };
+        assert_eq!(error(MAX_ARM64_GOT_BYTES), None);
+        assert!(error(32 << 10).unwrap().contains("GOT of 32768 bytes"));
     }
 }
