@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: runs the coverage-guided fuzz targets of the store and the control plane.
+//! `cargo xtask fuzz`: runs the coverage-guided fuzz targets of the store, the control plane and the BGP speaker.
 //!
 //! libFuzzer is linked in by a crate, and the instrumentation is LLVM's own, which the stable
 //! compiler can be told to add; so nothing has to be installed. What is found on the way is kept
@@ -18,7 +18,11 @@ const FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-leve
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares \
     -Ccodegen-units=1 --cfg fuzzing";
 /// Where the targets are, each place a crate of its own: the store's are built without the rest.
-const CRATES: [&str; 2] = ["control-plane/store/fuzz", "control-plane/fuzz"];
+const CRATES: [&str; 3] = [
+    "agent/bgp/fuzz",
+    "control-plane/store/fuzz",
+    "control-plane/fuzz",
+];
 /// Longest input tried.
 const MAX_BYTES: u32 = 8192;
 

@@ -14,8 +14,9 @@ use crate::{operators, peers, setup, target_dir};
 pub(super) const CLIPPY: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
 
 /// The packages that are outside the workspace.
-const EXCLUDED: [&str; 4] = [
+const EXCLUDED: [&str; 5] = [
     "agent-ebpf",
+    "agent/bgp/fuzz",
     "control-plane/fuzz",
     "control-plane/store/fuzz",
     "tests/controller",
