@@ -31,6 +31,7 @@ mod runtime;
 
 // Layer: controllers
 mod access;
+mod device;
 mod meta;
 mod node;
 mod service;
@@ -201,10 +202,12 @@ pub async fn run(
     workload::disruption::Disruption::start(&mut host);
     workload::autoscaler::Autoscalers::start(&mut host, config.autoscaler_sync_period);
     storage::start(&mut host);
+    device::start(&mut host);
     service::endpointslice::EndpointSlices::start(&mut host);
     service::endpoints::EndpointsController::start(&mut host);
     service::mirroring::Mirroring::start(&mut host);
     service::load_balancer::LoadBalancers::start(&mut host);
+    service::bgp::BgpNeighbors::start(&mut host);
     service::network_policy::NetworkPolicies::start(&mut host);
     if host.join().await {
         Ok(())

@@ -12,4 +12,5 @@ pub(crate) mod pod_control;
 pub(crate) mod pods;
 pub(crate) mod queue;
 pub(crate) mod replacement;
+pub(crate) mod report;
 pub(crate) mod selection;

@@ -8,7 +8,6 @@ mod ephemeral;
 mod expand;
 mod local;
 mod protection;
-mod report;
 pub(crate) mod shared;
 
 /// Starts every storage controller.

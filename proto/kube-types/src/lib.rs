@@ -42,11 +42,14 @@ pub mod status;
 // Layer: rules that components share
 pub mod announce;
 pub mod balancing;
+pub mod bgp;
 pub mod cluster_config;
 pub mod cluster_dns;
 pub mod connection;
+pub mod device_claims;
 pub mod external;
 pub mod job;
+pub mod networks;
 pub mod node_features;
 pub mod placement;
 pub mod qos;
@@ -56,6 +59,7 @@ pub mod resource_list;
 pub mod scheduling;
 pub mod snapshot;
 pub mod storage;
+pub mod wireguard;
 
 // Layer: the steps of a write
 pub mod defaults;

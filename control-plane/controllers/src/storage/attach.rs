@@ -20,12 +20,12 @@ use pintle_kube_types::{Status, storage};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::report::{Notice, Reporter};
 use super::shared::{self, revision_of};
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
+use crate::runtime::report::{Notice, Reporter};
 
 mod plan;
 mod watch;

@@ -16,10 +16,10 @@ use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
 use pintle_kube_types::Status;
 use tokio_util::sync::CancellationToken;
 
-use super::report::Reporter;
 use super::shared::{self, BY_CLAIM};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
+use crate::runtime::report::Reporter;
 use crate::runtime::{objects, pods};
 
 mod cache;

@@ -9,10 +9,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, Informer, InformerEvent, object_key};
 use pintle_kube_types::storage;
 
-use super::report::{Notice, Reporter};
 use super::shared::{self, BY_CLAIM};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
+use crate::runtime::report::{Notice, Reporter};
 use crate::runtime::{objects, owner, pods};
 
 /// The controller. Its keys are pods.

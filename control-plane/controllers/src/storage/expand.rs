@@ -9,11 +9,11 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pintle_client::{Informer, object_key};
 use pintle_kube_types::storage;
 
-use super::report::{Notice, Reporter};
 use super::shared;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
+use crate::runtime::report::{Notice, Reporter};
 
 /// The controller. Its keys are claims.
 pub(super) struct Expansion {

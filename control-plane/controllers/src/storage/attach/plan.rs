@@ -14,7 +14,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use pintle_kube_types::storage;
 
 use crate::runtime::objects;
-use crate::storage::report::Notice;
+use crate::runtime::report::Notice;
 
 /// How long an unhealthy node may keep a volume that no pod there needs.
 pub(super) const UNMOUNT_TIMEOUT: Duration = Duration::from_mins(6);

@@ -15,7 +15,7 @@ use pintle_kube_types::{Quantity, snapshot};
 
 use super::cache::{Cache, is_claim};
 use crate::runtime::objects;
-use crate::storage::report::Notice;
+use crate::runtime::report::Notice;
 use crate::storage::shared::{self, claim_phase, claim_uid, revision_of, volume_phase};
 
 /// Annotation of a volume whose file system has not yet grown to its capacity.

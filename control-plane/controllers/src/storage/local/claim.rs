@@ -32,7 +32,7 @@ use super::snapshot_api::SnapshotApi;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
-use crate::storage::report::{Notice, Reporter};
+use crate::runtime::report::{Notice, Reporter};
 use crate::storage::shared;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";

@@ -12,7 +12,7 @@ use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_FINALIZER};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::objects;
 use crate::runtime::queue::WorkQueue;
-use crate::storage::report::{Notice, Reporter};
+use crate::runtime::report::{Notice, Reporter};
 use crate::storage::shared;
 
 const BY_NODE: &str = "local-node";
@@ -104,7 +104,7 @@ impl Reclaimer {
         let fact = format!("volume {name} is on node {node:?}, which does not exist");
         let claim = shared::claim_key(volume).and_then(|key| self.claims.get(&key));
         if let Some(claim) = claim.filter(|claim| storage::is_reserved_for(volume, claim)) {
-            let advice = "join it again, or delete the claim to start with an empty volume";
+            let advice = "join it again, or join a new machine under that name and restore the volume's backup, or delete the claim to start with an empty volume";
             Notice::warning(&*claim, REASON, format!("{fact}: {advice}"))
         } else {
             let advice = "the data is deleted when it joins again; if it never will, delete the PersistentVolume";

@@ -12,9 +12,9 @@ use pintle_kube_types::storage;
 use super::{Provisioner, needs_volume, volume_for};
 use crate::runtime::harness::{Host, ReconcileError};
 use crate::runtime::objects;
+use crate::runtime::report::Notice;
 use crate::storage::local::snapshot_api::{Halt, SNAPSHOTS};
 use crate::storage::local::{RECHECK, source};
-use crate::storage::report::Notice;
 use crate::storage::shared;
 
 /// Claims that need a volume, by the key of their data source.

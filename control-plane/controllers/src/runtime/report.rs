@@ -17,15 +17,15 @@ const REPEAT: Duration = Duration::from_mins(30);
 
 /// An Event that is not yet recorded.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Notice {
+pub(crate) struct Notice {
     regarding: ObjectReference,
     type_: &'static str,
-    pub(super) reason: &'static str,
-    pub(super) message: String,
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
 }
 
 impl Notice {
-    pub(super) fn normal<K: Kind>(object: &K, reason: &'static str, message: String) -> Self {
+    pub(crate) fn normal<K: Kind>(object: &K, reason: &'static str, message: String) -> Self {
         Self {
             regarding: objects::reference(object),
             type_: "Normal",
@@ -34,7 +34,7 @@ impl Notice {
         }
     }
 
-    pub(super) fn warning<K: Kind>(object: &K, reason: &'static str, message: String) -> Self {
+    pub(crate) fn warning<K: Kind>(object: &K, reason: &'static str, message: String) -> Self {
         Self {
             type_: "Warning",
             ..Self::normal(object, reason, message)
@@ -46,14 +46,14 @@ impl Notice {
 type Recorded = BTreeSet<(Option<String>, String)>;
 
 /// Records the notices of one controller.
-pub(super) struct Reporter {
+pub(crate) struct Reporter {
     recorder: EventRecorder,
     queue: WorkQueue,
     standing: Mutex<HashMap<String, (Instant, Recorded)>>,
 }
 
 impl Reporter {
-    pub(super) fn new(recorder: EventRecorder, queue: &WorkQueue) -> Self {
+    pub(crate) fn new(recorder: EventRecorder, queue: &WorkQueue) -> Self {
         Self {
             recorder,
             queue: queue.clone(),
@@ -62,13 +62,13 @@ impl Reporter {
     }
 
     /// Records something that has happened.
-    pub(super) fn record(&self, it: Notice) {
+    pub(crate) fn record(&self, it: Notice) {
         self.recorder
             .record(it.regarding, it.type_, it.reason, it.message);
     }
 
     /// Replaces the notices that apply to a key of the queue.
-    pub(super) fn set(&self, key: &str, notices: Vec<Notice>) {
+    pub(crate) fn set(&self, key: &str, notices: Vec<Notice>) {
         let previous = self.standing.lock().remove(key);
         if notices.is_empty() {
             return;

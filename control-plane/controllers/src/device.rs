@@ -1,0 +1,53 @@
+//! The ResourceClaim controller: one loop creates pods' claims, the other keeps their reservations and releases them.
+//! The scheduler allocates them in between.
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::ResourceClaim;
+use tokio_util::sync::CancellationToken;
+
+use crate::runtime::harness::Host;
+use crate::runtime::queue::WorkQueue;
+
+mod reservation;
+mod template;
+
+/// The service account of both loops.
+const ACCOUNT: &str = "resource-claim-controller";
+/// Each key takes several commits in a row, so throughput comes from batching those of many.
+const WORKERS: usize = 48;
+
+pub(crate) fn start(host: &mut Host) {
+    template::Templates::start(host);
+    reservation::Reservations::start(host);
+}
+
+/// A queue whose workers start with its first key, so that a cluster without claims has none.
+#[derive(Clone)]
+struct LazyQueue {
+    keys: WorkQueue,
+    used: CancellationToken,
+}
+
+impl LazyQueue {
+    fn new() -> Self {
+        Self {
+            keys: WorkQueue::new(),
+            used: CancellationToken::new(),
+        }
+    }
+
+    fn add(&self, key: String) {
+        self.keys.add(key);
+        self.used.cancel();
+    }
+
+    /// Completes when there is work, and the caches of pods and claims are filled.
+    fn ready(&self, host: &Host) -> impl Future<Output = ()> + use<> {
+        let (used, client) = (self.used.clone(), host.client(ACCOUNT));
+        async move {
+            used.cancelled().await;
+            client.informer::<Pod>().synced().await;
+            client.informer::<ResourceClaim>().synced().await;
+        }
+    }
+}
