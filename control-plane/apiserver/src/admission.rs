@@ -3,6 +3,7 @@
 pub(crate) mod addresses;
 pub(crate) mod anonymous;
 pub(crate) mod certificate;
+pub(crate) mod claim_status;
 pub(crate) mod cluster_config;
 pub(crate) mod devices;
 pub(crate) mod escalation;
@@ -10,6 +11,7 @@ pub(crate) mod expression;
 pub(crate) mod ingress_class;
 pub(crate) mod limit_ranger;
 pub(crate) mod namespace;
+pub(crate) mod networks;
 pub(crate) mod node;
 pub(crate) mod pod;
 pub(crate) mod pod_group;
@@ -25,6 +27,7 @@ pub(crate) mod service_account;
 pub(crate) mod service_addresses;
 pub(crate) mod storage;
 pub(crate) mod webhook;
+pub(crate) mod wireguard;
 
 /// Marks the API's copy of a static pod.
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";

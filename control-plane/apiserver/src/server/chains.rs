@@ -12,9 +12,11 @@ use pintle_api::storage::persist::Storage;
 
 use crate::admission::addresses::Addresses;
 use crate::admission::anonymous::AnonymousBinding;
+use crate::admission::claim_status::ClaimStatus;
 use crate::admission::cluster_config::ClusterConfig;
 use crate::admission::devices::AdminAccess;
 use crate::admission::ingress_class::DefaultIngressClass;
+use crate::admission::networks::SecondaryNetworks;
 use crate::admission::pod_group::PodGroupWorkloadExists;
 use crate::admission::pod_node::PodNode;
 use crate::admission::policy::access::ParamAccess;
@@ -23,6 +25,7 @@ use crate::admission::policy_dns::PolicyDns;
 use crate::admission::service_addresses::ServiceAddresses;
 use crate::admission::storage::{ClaimResize, DefaultStorageClass, InUseProtection};
 use crate::admission::webhook::{self, Phase, Webhooks};
+use crate::admission::wireguard::WireGuardKey;
 use crate::admission::{certificate, escalation, namespace, node, pod, service_account};
 use crate::admission::{limit_ranger, pod_security, priority, resource_quota, runtime_class};
 
@@ -47,6 +50,7 @@ pub(super) fn admission(
         Box::new(limit_ranger::LimitRanger(lister.clone())),
         Box::new(node::NodeRestriction(lister.clone(), authorizers.clone())),
         Box::new(node::TaintNodesByCondition),
+        Box::new(WireGuardKey(lister.clone())),
         Box::new(service_account::ServiceAccount(lister.clone())),
         Box::new(pod::DefaultTolerationSeconds::new(lister)),
         Box::new(DefaultStorageClass(lister.clone())),
@@ -64,7 +68,9 @@ pub(super) fn admission(
         Box::new(PodGroupWorkloadExists(lister.clone())),
         Box::new(runtime_class::RuntimeClass(lister.clone())),
         Box::new(PodNode(lister.clone())),
+        Box::new(SecondaryNetworks(lister.clone())),
         Box::new(AdminAccess(lister.clone())),
+        Box::new(ClaimStatus(authorizers.clone())),
         Box::new(certificate::Certificates(authorizers.clone())),
         Box::new(escalation::Escalation(lister.clone(), authorizers.clone())),
         Box::new(AnonymousBinding(lister.clone())),

@@ -8,6 +8,7 @@ use super::*;
 
 mod claims;
 mod devices;
+mod networks;
 mod node_restriction;
 mod pod_updates;
 mod policy_dns;
@@ -132,6 +133,22 @@ async fn pod_security_refuses_pods_and_warns_about_the_rest() {
     }
 }
 
+/// Writes to the store, as a release with fewer rules did.
+async fn store_patched(api: &Api, key: &'static str, object: &Value, patch: &str) {
+    let object = Object::from_value(merge_patch(object, &yaml(patch)).unwrap()).unwrap();
+    let put = pintle_store::Op::Put {
+        key: key.into(),
+        value: Encoded::encode(&object).stored(),
+        lease: 0,
+    };
+    let txn = pintle_store::Txn {
+        compares: Vec::new(),
+        success: vec![put],
+        failure: Vec::new(),
+    };
+    api.store.txn(txn).await.unwrap();
+}
+
 #[tokio::test]
 async fn objects_stored_without_admission_stay_updatable() {
     let api = Api::start().await;
@@ -149,18 +166,7 @@ async fn objects_stored_without_admission_stay_updatable() {
             "metadata: {labels: {pod-security.kubernetes.io/enforce: typo}}",
         ),
     ] {
-        let object = Object::from_value(merge_patch(&object, &yaml(patch)).unwrap()).unwrap();
-        let put = pintle_store::Op::Put {
-            key: key.into(),
-            value: Encoded::encode(&object).stored(),
-            lease: 0,
-        };
-        let txn = pintle_store::Txn {
-            compares: Vec::new(),
-            success: vec![put],
-            failure: Vec::new(),
-        };
-        api.store.txn(txn).await.unwrap();
+        store_patched(&api, key, &object, patch).await;
     }
     api.create(
         LIMITS,

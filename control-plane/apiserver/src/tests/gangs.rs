@@ -55,7 +55,7 @@ async fn pod_groups_are_validated_and_immutable() {
         ("disruptionMode: All", "Unsupported value: \"All\""),
         ("priority: 0", "spec.priority: Forbidden"),
         ("priorityClassName: a", "set priorityClassName on them"),
-        ("resourceClaims: [{name: a}]", "does not allocate devices"),
+        ("resourceClaims: [{name: a}]", "on the group's pods"),
         ("schedulingConstraints: {topology: [{key: a}]}", "affinity"),
         ("podGroupTemplateRef: {}", "must specify one of: `workload`"),
         (

@@ -45,6 +45,10 @@ differences:
       - "ResourceClaim*/* => 422/422 *"
       - "ResourceSlice/* => 422/422 *"
 
+  - reason: Pintle refuses the beta fields of a claim, which its scheduler does not implement.
+    lines:
+      - "ResourceClaim*/* => 422/20* extra * the beta feature * is not supported"
+
   - reason: A device's node selector must have one term, like a slice's. kube-apiserver 1.34 does not check that yet.
     lines:
       - "ResourceSlice/* /spec/devices/0/nodeSelector/nodeSelectorTerms=* => 422/20* extra *exactly one node selector term"

@@ -1,4 +1,4 @@
-//! The ResourceClaim and ResourceClaimTemplate kinds. They are stored for other schedulers; no node prepares devices.
+//! The ResourceClaim and ResourceClaimTemplate kinds.
 
 use ipnet::IpNet;
 use jiff::Timestamp;
@@ -10,6 +10,7 @@ use pintle_api::table::format::{age, name, or};
 use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::defaults::{each, object_at};
+use pintle_kube_types::device_claims::{FINALIZER, MAX_CONSUMERS};
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::validation::{claim, meta};
@@ -21,9 +22,7 @@ use super::class::NAME_AND_AGE;
 use super::field::{self, Field};
 use super::request::{self, MAX_ITEMS};
 
-const NOT_ALLOCATED: &str = "dynamic resource allocation is not implemented: a pod that uses a ResourceClaim does not start";
 const RESULTS: &str = "/status/allocation/devices/results";
-const MAX_CONSUMERS: usize = 256;
 const MAX_CONDITIONS: usize = 8;
 const MAX_ADDRESSES: usize = 16;
 /// The fields that identify an allocated device.
@@ -60,17 +59,22 @@ impl Strategy for Claims {
         }
     }
 
-    fn warnings(&self, _: &Object) -> Vec<String> {
-        vec![NOT_ALLOCATED.to_owned()]
-    }
-
     fn prepare_create(&self, object: &mut Object, _: Caller<'_>) {
         object.set_path(&["status"], json!({}));
     }
 
     fn prepare_status(&self, new: &mut Object, old: &Object, _: Caller<'_>) {
+        let finalizers = |claim: &Object| items(at(claim, "/metadata/finalizers")).to_vec();
+        let is_protected = |claim: &Object| finalizers(claim).contains(&FINALIZER.into());
+        let is_allocated = |claim: &Object| !at(claim, "/status/allocation").is_null();
+        // Unlike in Kubernetes, an allocation may bring its finalizer, so that the scheduler commits both at once.
+        let protects = is_allocated(new) && !is_allocated(old) && is_protected(new);
         for field in ["annotations", "finalizers", "labels", "ownerReferences"] {
             keep_metadata(new, old, field);
+        }
+        if protects && !is_protected(old) && old.deletion_timestamp().is_none() {
+            let all = finalizers(old).into_iter().chain([FINALIZER.into()]);
+            new.set_path(&["metadata", "finalizers"], all.collect());
         }
         // A scheduler that deallocates a claim need not know the status that drivers have added.
         let (before, after) = (items(at(old, RESULTS)), items(at(new, RESULTS)).to_vec());
@@ -105,10 +109,6 @@ impl Strategy for Templates {
                 spec.immutable(at(old, "/spec"));
             }
         });
-    }
-
-    fn warnings(&self, _: &Object) -> Vec<String> {
-        vec![NOT_ALLOCATED.to_owned()]
     }
 }
 

@@ -1,12 +1,13 @@
 //! The spec of a ResourceClaim, and the selectors and configuration that it shares with a DeviceClass.
 
-use pintle_cel::{Env, Type};
+use pintle_cel::PER_CALL_LIMIT;
+use pintle_cel::device::Selector;
 use pintle_kube_types::defaults::{default, default_nonzero, each, object_at};
 use pintle_kube_types::lookup::items;
 use pintle_kube_types::names;
 use serde_json::{Map, Value};
 
-use super::field::{EFFECTS, Field, MAX_BYTES};
+use super::field::{self, EFFECTS, Field, MAX_BYTES};
 
 /// The limit of most lists.
 pub(super) const MAX_ITEMS: usize = 32;
@@ -55,6 +56,10 @@ pub(super) fn spec(spec: &Field<'_>) {
     }
     for constraint in devices.get("constraints").list(MAX_ITEMS) {
         references(&constraint, spec.value);
+        unsupported(
+            &constraint.get("distinctAttribute"),
+            "DRAConsumableCapacity",
+        );
         let attribute = constraint.given("matchAttribute");
         let Some(attribute) = attribute.or_else(|| constraint.given("distinctAttribute")) else {
             constraint
@@ -84,7 +89,17 @@ fn choice(request: &Field<'_>) {
         ("ExactCount", Some(..=0)) => count.invalid("must be greater than zero"),
         _ => {}
     }
-    tolerations(request);
+    unsupported(
+        &request.get("capacity").get("requests"),
+        "DRAConsumableCapacity",
+    );
+    unsupported(&request.get("tolerations"), "DRADeviceTaints");
+}
+
+fn unsupported(field: &Field<'_>, feature: &str) {
+    if !field.value.is_null() {
+        field.forbidden(&field::not_supported(feature));
+    }
 }
 
 pub(super) fn tolerations(owner: &Field<'_>) {
@@ -114,18 +129,15 @@ pub(super) fn selectors(owner: &Field<'_>) {
             continue;
         };
         let expression = cel.get("expression");
-        // Only device selectors have the macro `cel.bind`, so `pintle_cel` lacks it.
-        if !expression.at_most(MAX_BYTES) || expression.text().contains("cel.bind") {
+        if !expression.at_most(MAX_BYTES) {
             continue;
         }
-        let environment = Env::new().variable("device", Type::DYN);
-        let compiled = environment.compile(expression.text());
-        match compiled.map(|program| program.result_type().to_string()) {
-            Ok(result) if result == "bool" || result == "dyn" => {}
-            Ok(result) => expression.invalid(format!(
-                "must evaluate to bool or the unknown type, not {result}"
-            )),
-            Err(error) => expression.invalid(format!("compilation failed: {error}")),
+        match Selector::compile(expression.text()) {
+            Ok(compiled) if compiled.estimated_cost() > PER_CALL_LIMIT => {
+                expression.forbidden("too complex, exceeds cost limit");
+            }
+            Ok(_) => {}
+            Err(error) => expression.invalid(error.to_string()),
         }
     }
 }

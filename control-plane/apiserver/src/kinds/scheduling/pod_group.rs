@@ -19,7 +19,7 @@ const UNSUPPORTED: [(&str, &str); 4] = [
         "schedulingConstraints",
         "Pintle has no topology-aware gang scheduling; use pod affinity",
     ),
-    ("resourceClaims", "Pintle does not allocate devices"),
+    ("resourceClaims", "set resourceClaims on the group's pods"),
     ("priorityClassName", OWN_PRIORITY),
     ("priority", OWN_PRIORITY),
 ];

@@ -1,5 +1,9 @@
 //! The kinds of `resource.k8s.io`.
 
+use k8s_openapi::api::resource::v1::ResourceClaim;
+use pintle_client::Patch;
+use pintle_kube_types::device_claims::FINALIZER;
+
 use super::*;
 
 const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
@@ -23,6 +27,9 @@ async fn a_device_claim_is_validated_and_charged() {
         ("selectors: [{cel: {expression: a}}]", 422, "compilation"),
         ("selectors: [{cel: {expression: '1'}}]", 422, "not int"),
         ("adminAccess: true", 422, "admin-access: true` label"),
+        ("selectors: [{cel: {expression: device.typo}}]", 422, "typo"),
+        ("tolerations: [{operator: Exists}]", 422, "DRADeviceTaints"),
+        ("capacity: {requests: {a: 1}}", 422, "DRAConsumableCapacity"),
         ("count: 4", 403, "devices=4"),
         ("allocationMode: All", 403, "devices=32"),
     ] {
@@ -34,7 +41,7 @@ async fn a_device_claim_is_validated_and_charged() {
     let untyped = "{cel: {expression: device.allowMultipleAllocations}}";
     let fields = format!("adminAccess: true, selectors: [{selector}, {untyped}]");
     let answer = api.post(CLAIMS, claim("a", &fields)).await;
-    assert!(warnings(&answer)[0].contains("does not start"));
+    assert!(warnings(&answer).is_empty());
     let request = &answer.body["spec"]["devices"]["requests"][0];
     assert_eq!(request["exactly"]["count"], 1);
 }
@@ -88,5 +95,112 @@ async fn slices_are_selected_by_node_and_driver() {
         let slices = list.body["items"].as_array().unwrap().iter();
         let names = slices.map(|it| it["metadata"]["name"].as_str().unwrap());
         assert_eq!(names.collect::<String>(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_stored_template_with_a_refused_field_stays_updatable() {
+    let api = Api::start().await;
+    let templates = CLAIMS.replace("claims", "claimtemplates");
+    let spec = "spec: {spec: {devices: {constraints: [{distinctAttribute: a.b/c}]}}}";
+    refused(
+        &api.post(&templates, named("a", spec)).await,
+        422,
+        "DRAConsumableCapacity",
+    );
+    let stored = api.create(&templates, named("a", "spec: {spec: {}}")).await;
+    let key = "/registry/resourceclaimtemplates.resource.k8s.io/default/a";
+    store_patched(&api, key, &stored, spec).await;
+    let answer = merge(&api, &templates, "a", "metadata: {labels: {a: b}}").await;
+    assert_eq!(answer.body["spec"]["spec"], yaml(spec)["spec"]["spec"]);
+}
+
+#[tokio::test]
+async fn the_beta_fields_of_drivers_cause_warnings() {
+    let api = Api::start().await;
+    let class = named(
+        "gpu.nvidia.com",
+        r#"spec: {extendedResourceName: nvidia.com/gpu, selectors: [{cel: {expression:
+            "device.driver == 'gpu.nvidia.com' && device.attributes['gpu.nvidia.com'].type == 'gpu'"}}]}"#,
+    );
+    let answer = api
+        .post("/apis/resource.k8s.io/v1/deviceclasses", class)
+        .await;
+    assert!(warnings(&answer)[0].contains("only through ResourceClaims"));
+    for (fields, expected) in [
+        ("allowMultipleAllocations: false", 0),
+        ("allowMultipleAllocations: true", 1),
+        ("bindingConditions: [a], bindingFailureConditions: [b]", 1),
+        ("taints: [{key: a, effect: NoSchedule}]", 0),
+        ("taints: [{key: a, effect: NoExecute}]", 1),
+    ] {
+        let pool = "driver: a.b, allNodes: true, pool: {name: p, resourceSliceCount: 1}";
+        let spec = format!("spec: {{{pool}, devices: [{{name: d, {fields}}}]}}");
+        let answer = api
+            .post(&format!("{SLICES}?dryRun=All"), named("a", &spec))
+            .await;
+        assert_eq!(warnings(&answer).len(), expected, "{fields}");
+    }
+}
+
+#[tokio::test]
+async fn schedulers_and_drivers_write_only_their_part_of_the_status() {
+    let api = Api::start().await;
+    api.create(CLAIMS, claim("a", "count: 1")).await;
+    let rules = "rules: [{apiGroups: [resource.k8s.io], resources: [resourceclaims/status], verbs: [patch]},
+        {apiGroups: [resource.k8s.io], resources: [resourceclaims/driver], resourceNames: [a.b],
+         verbs: ['associated-node:patch']}]";
+    let binding = "roleRef: {kind: ClusterRole, name: driver},
+        subjects: [{kind: ServiceAccount, namespace: kube-system, name: driver}]";
+    for (plural, fields) in [("clusterroles", rules), ("clusterrolebindings", binding)] {
+        let path = format!("/apis/rbac.authorization.k8s.io/v1/{plural}");
+        api.create(&path, named("driver", fields)).await;
+    }
+    let on = |node: &str| UserInfo {
+        extra: [(
+            "authentication.kubernetes.io/node-name".into(),
+            vec![node.into()],
+        )]
+        .into(),
+        ..UserInfo::controller("driver")
+    };
+    let allocation = "allocation: {devices: {results: [
+            {request: r, driver: a.b, pool: p, device: d}, {request: r, driver: c.d, pool: p, device: d}]},
+        nodeSelector: {nodeSelectorTerms: [{matchFields: [{key: metadata.name, operator: In, values: [n1]}]}]}}";
+    let own = "devices: [{driver: a.b, pool: p, device: d}]";
+    let foreign = own.replace("a.b", "c.d");
+    for (user, status, refusal) in [
+        (on("n1"), allocation, "resourceclaims/binding"),
+        (UserInfo::scheduler(), allocation, ""),
+        (
+            on("n1"),
+            "reservedFor: [{resource: pods, name: p, uid: u}]",
+            "resourceclaims/binding",
+        ),
+        (on("n2"), own, "cannot arbitrary-node:patch"),
+        (on("n1"), foreign.as_str(), "cannot associated-node:patch"),
+        (on("n1"), own, ""),
+        (
+            UserInfo::scheduler(),
+            "devices: null",
+            "resourceclaims/driver",
+        ),
+        (on("n1"), "allocation: null", "resourceclaims/binding"),
+        (UserInfo::scheduler(), "allocation: null", ""),
+    ] {
+        let metadata = json!({"finalizers": [FINALIZER, "a.b/other"]});
+        let patch = Patch::Merge(json!({"metadata": metadata, "status": yaml(status)}));
+        let client = api.server.client(user);
+        let write = client.patch::<ResourceClaim>(Some("default"), "a", &patch, Some("status"));
+        match write.await {
+            Ok(claim) => {
+                assert_eq!(refusal, "", "{status}");
+                assert_eq!(claim.metadata.finalizers.unwrap(), [FINALIZER]);
+            }
+            Err(error) => assert!(
+                !refusal.is_empty() && error.to_string().contains(refusal),
+                "{error}"
+            ),
+        }
     }
 }

@@ -16,7 +16,7 @@
       devices:
         requests:
           - name: main
-            exactly: {deviceClassName: gpu, selectors: *selectors, count: 2, tolerations: [{key: hot, value: "yes", effect: NoSchedule}]}
+            exactly: {deviceClassName: gpu, selectors: *selectors, count: 2}
           - name: spare
             firstAvailable: [{name: all, deviceClassName: gpu, allocationMode: All}]
         constraints: [{requests: [main, spare/all], matchAttribute: example.org/numa}]
