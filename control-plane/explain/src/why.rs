@@ -13,6 +13,7 @@
 //! A [`survey()`] runs the same functions on every object, and groups the causes by the fault at which they end.
 
 mod admission;
+mod announcement;
 mod answer;
 mod autoscaler;
 mod budget;
@@ -20,6 +21,7 @@ mod catalog;
 mod connection;
 mod container;
 mod deletion;
+mod devices;
 mod document;
 mod filters;
 mod generic;
@@ -27,6 +29,7 @@ mod ingress;
 mod inquiry;
 mod isolation;
 mod job;
+mod networks;
 mod node;
 mod pod;
 mod ports;
@@ -113,8 +116,10 @@ fn explain<'a>(inquiry: &'a mut Inquiry<'_>, object: &'a Document) -> BoxFuture<
             ("networking.k8s.io", "Ingress") => ingress::explain(inquiry, object).await,
             ("networking.k8s.io", "NetworkPolicy") => isolation::policy(inquiry, object).await,
             ("policy", "PodDisruptionBudget") => budget::explain(inquiry, object).await,
+            ("resource.k8s.io", "ResourceClaim") => devices::claim(inquiry, object).await,
             ("scheduling.k8s.io", "PodGroup") => scheduling::pod_group(inquiry, object).await,
             ("scheduling.pintle.io", "Queue") => scheduling::queue(object),
+            ("config.pintle.io", "BGPNeighbor") => announcement::neighbor(inquiry, object),
             _ => generic::explain(inquiry, object).await,
         };
         inquiry.leave();

@@ -1,5 +1,6 @@
 //! What holds the deletion of an object: finalizers, dependents, and the content of a namespace.
 
+use pintle_kube_types::device_claims;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
     ATTRIBUTES_CLASS_PROTECTION, CLAIM_PROTECTION, LOCAL_FINALIZER, LOCAL_NODE, VOLUME_PROTECTION,
@@ -10,7 +11,9 @@ use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Event, Inquiry, Need};
 use super::symptom::DELETION_SLACK;
 use super::words::{duration, kubectl, some};
-use super::{Cause, Code, Finding, Link, Severity, admission, generic, is_explained, storage};
+use super::{
+    Cause, Code, Finding, Link, Severity, admission, devices, generic, is_explained, storage,
+};
 use crate::{Object, Resource};
 
 const API_SERVICE: Resource = Resource::new(
@@ -96,6 +99,9 @@ async fn finalizers(inquiry: &mut Inquiry<'_>, object: &Document) -> Vec<Cause> 
             .fact(format!("the deletion has been due for {}", duration(age)));
         match name {
             CLAIM_PROTECTION => causes.extend(claim_in_use(inquiry, object, cause).await),
+            device_claims::FINALIZER if object.resource == Resource::RESOURCE_CLAIM => {
+                causes.extend(devices::in_use(inquiry, object, cause).await);
+            }
             VOLUME_PROTECTION => {
                 let claim = &object["spec"]["claimRef"];
                 let link = Link::new(

@@ -196,16 +196,32 @@ fn reasons(message: &str) -> Vec<(usize, &str)> {
     let list = message
         .split_once("nodes are available: ")
         .map_or("", |it| it.1);
-    let list = list
-        .split(". ")
-        .next()
-        .unwrap_or_default()
-        .trim_end_matches('.');
-    let counted = list.split(", ").filter_map(|reason| {
+    let list = list.split(" preemption: ").next().unwrap_or_default();
+    let list = split_outside_parentheses(list, ". ")[0].trim_end_matches('.');
+    let parts = split_outside_parentheses(list, ", ").into_iter();
+    let counted = parts.filter_map(|reason| {
         let (count, reason) = reason.split_once(' ')?;
         Some((count.parse().ok()?, reason))
     });
     counted.collect()
+}
+
+/// A device selector is quoted in parentheses, and may contain any separator. There is always one part.
+fn split_outside_parentheses<'a>(text: &'a str, separator: &str) -> Vec<&'a str> {
+    let (mut parts, mut start, mut depth) = (Vec::new(), 0, 0_usize);
+    for (at, character) in text.char_indices() {
+        match character {
+            '(' => depth += 1,
+            ')' => depth = depth.saturating_sub(1),
+            _ if depth == 0 && text[at..].starts_with(separator) => {
+                parts.push(&text[start..at]);
+                start = at + separator.len();
+            }
+            _ => {}
+        }
+    }
+    parts.push(&text[start..]);
+    parts
 }
 
 /// Adds the scheduler's message, the nodes by filter and the next steps to a cause.
@@ -218,6 +234,7 @@ pub(super) async fn explain(
     let brief = message.split(" preemption: ").next().unwrap_or_default();
     let mut cause = cause.fact(format!("scheduler: {brief}"));
     let mut reasons = reasons(message);
+    cause = super::devices::refine(inquiry, pod, &reasons, cause).await;
     let is_any = |reason: &str, parts: &[&str]| parts.iter().any(|part| reason.contains(part));
     let nodes = if reasons.is_empty() {
         None

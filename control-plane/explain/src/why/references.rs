@@ -10,7 +10,7 @@ use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::symptom::Container;
 use super::words::{between, duration, kubectl, some};
-use super::{Cause, Code, Link, has_problem, storage};
+use super::{Cause, Code, Link, devices, has_problem, storage};
 use crate::Resource;
 
 /// Seconds for which a warning counts as current. A repeated Event is written at least every five minutes.
@@ -18,6 +18,7 @@ pub(super) const CURRENT_EVENT: i64 = 900;
 /// Seconds after which a pod that has no containers and is not pulling an image counts as stuck.
 const STUCK: i64 = 300;
 
+const FAILED_PREPARE: &str = "FailedPrepareDynamicResources";
 const CONFIG_MAP: &str = "ConfigMap";
 const SECRET: &str = "Secret";
 
@@ -39,7 +40,7 @@ pub(super) async fn blocks_restart(
     later.any(|it| {
         matches!(
             it.reason.as_str(),
-            "FailedMount" | "FailedAttachVolume" | "FailedCreatePodSandBox"
+            "FailedMount" | "FailedAttachVolume" | "FailedCreatePodSandBox" | FAILED_PREPARE
         )
     })
 }
@@ -188,6 +189,29 @@ fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
     Some(missing_key(pod, &user, kind, name, key))
 }
 
+/// The cause of a `FailedCreatePodSandBox` Event.
+fn in_sandbox(pod: &Document, message: &str) -> Cause {
+    if let Some(cause) = super::networks::in_sandbox(pod, message) {
+        return cause;
+    }
+    if !message.contains(" annotation") {
+        let node = format!("node/{}", text(&pod["spec"]["nodeName"]));
+        let summary = "the node cannot create the pod's sandbox";
+        return Cause::problem(Code::SandboxFailed, summary).step(
+            "Check the node, also with `pintle status` on it",
+            kubectl(&["describe", &node], "", &[]),
+        );
+    }
+    let summary = "a network annotation of the pod is invalid";
+    let cause = Cause::problem(Code::SandboxFailed, summary);
+    let change = "Correct the annotation";
+    if pod.meta.controller().is_some() {
+        fix(cause, pod, change)
+    } else {
+        cause.step(change, pod.kubectl("edit", &[]))
+    }
+}
+
 /// A pod on a node whose containers have not been created.
 pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cause> {
     let statuses = containers(pod).map(|it| Container::of(pod, text(&it["name"])).status);
@@ -205,13 +229,13 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
     let has_config_maps = config_maps.is_some();
     let mut causes = config_maps.unwrap_or_default();
     causes.extend(storage::of_pod(inquiry, pod).await);
+    causes.extend(devices::of_pod(inquiry, pod).await);
     if has_problem(&causes) {
         return causes;
     }
     let events = inquiry.events(pod, Need::Verdict).await;
     let has_sandbox = pod.condition("PodReadyToStartContainers")["status"] == "True";
     let node = text(&pod["spec"]["nodeName"]);
-    let describe_node = kubectl(&["describe", &format!("node/{node}")], "", &[]);
     let attached = events
         .iter()
         .position(|it| it.reason == "SuccessfulAttachVolume");
@@ -240,24 +264,11 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
                     fix(cause, pod, "Or correct the volume")
                 }
             },
-            "FailedCreatePodSandBox" if !has_sandbox && event.message.contains(" annotation") => {
-                let summary = "a network annotation of the pod is invalid";
-                let cause = Cause::problem(Code::SandboxFailed, summary);
-                let change = "Correct the annotation";
-                if pod.meta.controller().is_some() {
-                    fix(cause, pod, change)
-                } else {
-                    cause.step(change, pod.kubectl("edit", &[]))
-                }
+            FAILED_PREPARE if !has_sandbox => {
+                Cause::problem(Code::DeviceNotPrepared, "a device cannot be prepared")
+                    .advise(format!("Check the DRA driver's pod on node {node}"))
             }
-            "FailedCreatePodSandBox" if !has_sandbox => Cause::problem(
-                Code::SandboxFailed,
-                "the node cannot create the pod's sandbox",
-            )
-            .step(
-                "Check the node, also with `pintle status` on it",
-                describe_node,
-            ),
+            "FailedCreatePodSandBox" if !has_sandbox => in_sandbox(pod, &event.message),
             _ => continue,
         };
         return vec![cause.fact(event.describe())];

@@ -15,7 +15,7 @@ pub(super) fn missing(user: &Document, field: &str, link: Link) -> Cause {
     let code = match link.kind.as_str() {
         "ConfigMap" => Code::ConfigMapMissing,
         "Secret" => Code::SecretMissing,
-        "PersistentVolumeClaim" => Code::ClaimMissing,
+        "PersistentVolumeClaim" | "ResourceClaim" => Code::ClaimMissing,
         "ServiceAccount" => Code::ServiceAccountMissing,
         _ => Code::ReferenceMissing,
     };
@@ -59,7 +59,7 @@ pub(super) async fn check(
 }
 
 /// The values at a path such as `spec.tls.secretName`, through any lists on it.
-fn values<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
+pub(super) fn values<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     path.split('.').fold(vec![value], |parents, field| {
         let children = parents.into_iter().flat_map(|it| match &it[field] {
             Value::Array(list) => list.as_slice(),
@@ -72,7 +72,7 @@ fn values<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
 
 /// A kind, a field of it that holds names, and the resource that they name.
 #[rustfmt::skip]
-static FIELDS: [(&str, &str, Resource); 9] = [
+static FIELDS: [(&str, &str, Resource); 11] = [
     ("Ingress", "spec.tls.secretName", Resource::SECRET),
     ("ServiceAccount", "imagePullSecrets.name", Resource::SECRET),
     ("VolumeAttachment", "spec.nodeName", Resource::NODE),
@@ -82,6 +82,8 @@ static FIELDS: [(&str, &str, Resource); 9] = [
     ("FlowSchema", "spec.priorityLevelConfiguration.name", Resource::PRIORITY_LEVEL),
     ("ResourceClaim", "spec.devices.requests.exactly.deviceClassName", Resource::DEVICE_CLASS),
     ("ResourceClaimTemplate", "spec.spec.devices.requests.exactly.deviceClassName", Resource::DEVICE_CLASS),
+    ("ResourceClaim", "spec.devices.requests.firstAvailable.deviceClassName", Resource::DEVICE_CLASS),
+    ("ResourceClaimTemplate", "spec.spec.devices.requests.firstAvailable.deviceClassName", Resource::DEVICE_CLASS),
 ];
 
 /// What is missing of the objects that a built-in kind names in [`FIELDS`].
@@ -109,6 +111,11 @@ pub(super) async fn of_template(
         ("serviceAccountName", Resource::SERVICE_ACCOUNT),
         ("priorityClassName", Resource::PRIORITY_CLASS),
         ("runtimeClassName", Resource::RUNTIME_CLASS),
+        ("resourceClaims.resourceClaimName", Resource::RESOURCE_CLAIM),
+        (
+            "resourceClaims.resourceClaimTemplateName",
+            Resource::RESOURCE_CLAIM_TEMPLATE,
+        ),
         (
             "volumes.persistentVolumeClaim.claimName",
             Resource::PERSISTENT_VOLUME_CLAIM,

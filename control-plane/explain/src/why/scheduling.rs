@@ -7,7 +7,9 @@ use super::document::{Document, describe, number, pairs};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::words::{between, count, duration, kubectl, some};
-use super::{Cause, Code, Finding, Link, Severity, filters, has_problem, refusal, storage, under};
+use super::{
+    Cause, Code, Finding, Link, Severity, devices, filters, has_problem, refusal, storage, under,
+};
 use crate::{Owner, Resource};
 
 const POD_GROUP: Resource = Resource::new(
@@ -38,7 +40,8 @@ pub(super) async fn unscheduled(inquiry: &mut Inquiry<'_>, pod: &Document) -> Ve
         .step("Or remove them yourself", pod.kubectl("patch", &patch));
         return vec![cause];
     }
-    let claims = storage::of_pod(inquiry, pod).await;
+    let mut claims = storage::of_pod(inquiry, pod).await;
+    claims.extend(devices::of_pod(inquiry, pod).await);
     let message = text(&pod.condition("PodScheduled")["message"]);
     let is_about_claims =
         message.is_empty() || message.to_lowercase().contains("persistentvolumeclaim");

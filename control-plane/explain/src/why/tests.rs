@@ -1,6 +1,8 @@
 //! Answers on a cluster in memory. `tests/privileged/why.rs` has the same causes on a real node.
 
+mod announcements;
 mod connections;
+mod devices;
 mod others;
 mod pods;
 mod purposes;
