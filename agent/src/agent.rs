@@ -4,6 +4,7 @@
 //! room, on the state it watches.
 
 mod balancers;
+mod bgp;
 mod certificate;
 mod checks;
 mod cri;
@@ -23,6 +24,7 @@ mod shims;
 mod static_pods;
 mod view;
 mod volumes;
+mod wireguard;
 
 use std::mem::replace;
 use std::path::PathBuf;
@@ -48,7 +50,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cgroup::{CgroupError, CgroupTree};
 use crate::config::AgentConfig;
-use crate::device::{CheckpointError, Devices};
+use crate::device::{CheckpointError, Devices, DraDrivers};
 use crate::eviction::measure::Meter;
 use crate::host::{self, HostInfo};
 use crate::image::{ImageConfig, ImageError, ImageStore};
@@ -82,6 +84,9 @@ const KUBERNETES_VERSION: &str = "v1.36.0";
 /// Why the agent cannot start or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
+    /// A pod was not detached from a secondary network.
+    #[error(transparent)]
+    Secondary(#[from] Box<pintle_datapath::network::secondary::SecondaryError>),
     /// A directory the agent keeps its state in cannot be made.
     #[error("failed to create directory {path}")]
     CreateDirectory {
@@ -157,6 +162,7 @@ struct Inner {
     view: View,
     net: Networking,
     announcements: balancers::Announcements,
+    bgp: bgp::Bgp,
     observer: Observer,
     storage: Storage,
     devices: Devices,
@@ -312,11 +318,13 @@ impl Agent {
                     address,
                     slot,
                     paths,
+                    control_plane: Arc::new(session.clone()),
                     services: service.handle(),
                     dns: Arc::default(),
                     main_runtime: tokio::runtime::Handle::current(),
                 },
                 announcements: balancers::Announcements::default(),
+                bgp: bgp::Bgp::default(),
                 status,
                 observer: Observer {
                     bpffs_dir: config.bpffs_dir.clone(),
@@ -447,7 +455,12 @@ impl Agent {
         devices::start_plugins(
             &inner.config,
             inner.storage.csi.clone(),
-            inner.devices.clone(),
+            DraDrivers {
+                devices: inner.devices.clone(),
+                node: inner.config.node_name.clone(),
+                api: control_plane.clone(),
+                events: inner.view.events.clone(),
+            },
             inner.table.clone(),
             broadcast.clone(),
             supervisor,
@@ -460,6 +473,7 @@ impl Agent {
             interfaces::reconnect_on_change(net.address.clone(), inner.session.clone());
         supervisor.spawn_cancellable("reconnects", Kind::Essential, reconnects);
         let (session, announcements) = (inner.session.clone(), inner.announcements.clone());
+        inner.bgp.start(net.clone(), session.clone(), supervisor);
         balancers::start(net.clone(), session, announcements, supervisor);
         supervisor.spawn_cancellable("flow counts", Kind::Work, parts.traffic.run());
         let handles = Arc::new(self.worker_handles(&inner.status, control_plane.clone(), &clock));
@@ -582,6 +596,7 @@ impl Agent {
                 sandboxes: Arc::new(inner.runtime.clone()),
                 images: Arc::new(inner.images.clone()),
                 networks: Arc::new(inner.net.slot.clone()),
+                secondary: inner.config.secondary_networks(),
                 volumes: inner.storage.volumes.clone(),
                 devices: inner.devices.clone(),
                 confinement: inner.config.confinement(),

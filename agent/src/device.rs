@@ -1,4 +1,4 @@
-//! Devices of device plugins, as the kubelet's device manager provides them.
+//! Devices of device plugins and DRA drivers, as the kubelet provides them.
 //!
 //! Watches the plugins' device lists; changes the Node's extended resources (through the health report)
 //! and the allocations in `agent/devices.json`. A pod's worker allocates before it creates a sandbox
@@ -9,12 +9,14 @@
 //! - `registration`: the Registration service, and each plugin's `ListAndWatch`.
 //! - `allocate`: the calls to plugins for a pod.
 //! - `edits`: what an allocation adds to a container.
+//! - `claims`: dynamic resource allocation.
 //! - `checkpoint`: the file.
 //! - `pod_resources`: the API for monitoring agents.
 
 mod allocate;
 mod authority;
 mod checkpoint;
+mod claims;
 mod edits;
 mod inventory;
 mod ledger;
@@ -37,6 +39,7 @@ use tokio::time::Instant;
 
 pub use allocate::AllocateError;
 pub use checkpoint::{CheckpointError, VERSION as CHECKPOINT_VERSION};
+pub use claims::{ClaimError, DraDrivers};
 pub use edits::StartError;
 
 use crate::device::server::Server;
@@ -79,6 +82,9 @@ struct Inner {
     server: Server,
     inventory: watch::Sender<Inventory<Plugin>>,
     ledger: watch::Sender<Ledger>,
+    claims: watch::Sender<claims::Records>,
+    /// Of DRA drivers, newest first.
+    endpoints: watch::Sender<Vec<claims::Endpoint>>,
     /// The checkpoint's content; locked while it is written.
     written: Arc<tokio::sync::Mutex<Vec<u8>>>,
 }
@@ -90,15 +96,17 @@ impl Devices {
         cluster: ClusterState,
         health: Health,
     ) -> Result<Self, CheckpointError> {
-        let (resources, ledger) = checkpoint::read(&config.checkpoint)?;
+        let (resources, ledger, claims) = checkpoint::read(&config.checkpoint)?;
         let devices = Self(Arc::new(Inner {
             server: Server::new(config.kubelet_dir.path().join(DEVICE_PLUGINS)),
             config,
             cluster,
             health,
             ledger: watch::Sender::new(ledger),
+            claims: watch::Sender::new(claims),
             ..Inner::default()
         }));
+        devices.count_claims();
         for name in resources {
             devices.change(|inventory| inventory.expect(&name, Instant::now()));
         }
@@ -133,15 +141,17 @@ impl Devices {
         }
     }
 
-    /// Ends grace periods, and tells the workers of every change of the inventory.
+    /// Ends grace periods, and tells the workers of every change of the inventory or the DRA drivers.
     async fn expire(&self, workers: mpsc::UnboundedSender<Message>) {
         let mut changes = self.0.inventory.subscribe();
+        let mut drivers = self.0.endpoints.subscribe();
         loop {
             let due = changes
                 .borrow()
                 .next_expiry(Instant::now() + FORGET_INTERVAL);
             tokio::select! {
                 _ = changes.changed() => drop(workers.send(Message::Devices)),
+                _ = drivers.changed() => drop(workers.send(Message::Devices)),
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.change(|inventory| inventory.expire(Instant::now(), |name| self.is_obsolete(name)));
                     self.save_or_warn().await;
@@ -195,19 +205,27 @@ impl Devices {
         node
     }
 
-    /// Whether a container of the pod requests an extended resource.
+    /// Whether the pod requests an extended resource or has claims.
     pub fn may_concern(pod: &Pod) -> bool {
-        !ledger::requests(pod).is_empty()
+        !ledger::requests(pod).is_empty() || claims::has_claims(pod)
     }
 
     /// Whether the pod has devices.
     pub fn holds(&self, uid: &str) -> bool {
-        !self.0.ledger.borrow().of(uid).is_empty()
+        !self.0.ledger.borrow().of(uid).is_empty() || self.holds_claims(uid)
     }
 
     /// The UIDs of the pods that have devices.
     pub fn pods(&self) -> Vec<String> {
-        self.0.ledger.borrow().pods().cloned().collect()
+        let (ledger, claims) = (self.0.ledger.borrow(), self.0.claims.borrow());
+        ledger.pods().chain(claims.pods()).cloned().collect()
+    }
+
+    /// The IDs of a pod's devices of one resource.
+    pub fn ids(&self, uid: &str, resource: &str) -> std::collections::BTreeSet<String> {
+        let ledger = self.0.ledger.borrow();
+        let grants = ledger.of(uid).iter().filter(|it| it.resource == resource);
+        grants.flat_map(|it| it.devices.keys().cloned()).collect()
     }
 
     /// Frees the devices of a pod whose sandbox is gone. Idempotent.

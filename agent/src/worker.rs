@@ -16,6 +16,7 @@ mod exits;
 mod handles;
 mod image;
 mod listen;
+mod networks;
 mod resize;
 mod start;
 #[cfg(test)]
@@ -117,7 +118,9 @@ impl Worker {
         });
         // A power failure may have lost the pod's record, but not those of its volumes and devices.
         if facts.teardown == Teardown::Done
-            && (handles.backends.volumes.manages(&uid) || handles.backends.devices.holds(&uid))
+            && (handles.backends.volumes.manages(&uid)
+                || handles.backends.devices.holds(&uid)
+                || handles.backends.secondary.holds(&uid))
         {
             facts.teardown = Teardown::Pending;
         }
@@ -369,6 +372,7 @@ impl Worker {
             &status,
             self.handles.dirs.logs(&pod),
         );
+        (self.handles.backends.devices).defer_end(&pod, &mut status, before);
         if self.published.as_ref() == Some(&status) {
             return;
         }

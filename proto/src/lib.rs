@@ -9,11 +9,13 @@
 //! - [`cni`]: other container runtimes and a running instance, over the same socket.
 //! - [`csi`], [`registration`]: a node and its storage drivers.
 //! - [`deviceplugin`], [`podresources`]: a node, its device plugins and their monitors.
+//! - [`dra`]: a node and its drivers for dynamic resource allocation.
 //! - [`raft`]: the members of the store's Raft group.
 //! - [`etcd`]: clients of etcd v3 and the store.
 //! - [`pieces`]: long messages of a session, as both sides of it know them.
 //! - [`token`]: the text of a join token, which both sides of Join know.
 
+pub mod dra;
 pub mod etcd;
 
 /// Join, session and streams of a node.

@@ -64,10 +64,10 @@ fn drivers_register_and_deregister() {
     for (name, plugin_type, version, zone, reason) in [
         (
             "dra",
-            "DRAPlugin",
+            "OtherPlugin",
             "1.0.0",
             "a",
-            "no handler registered for plugin type: DRAPlugin",
+            "no handler registered for plugin type: OtherPlugin",
         ),
         (
             "old",

@@ -31,12 +31,12 @@ fn pod(node: &Node, name: &str, count: u8, scheduled: bool) -> Value {
     }})
 }
 
-fn create(node: &Node, pod: &Value) {
+pub fn create(node: &Node, pod: &Value) {
     let out = node.kubectl_stdin("create -f -", &pod.to_string());
     assert!(out.status.success(), "{}", text(&out.stderr));
 }
 
-fn wait_for(node: &Node, name: &str, path: &str, expected: &str) {
+pub fn wait_for(node: &Node, name: &str, path: &str, expected: &str) {
     node.wait(&format!("{path} of {name} has {expected}"), |node| {
         node.field(name, path).contains(expected)
     });
@@ -53,7 +53,7 @@ fn wait_health(node: &Node, name: &str, expected: &str) {
 }
 
 /// Waits until a script succeeds in the pod, and returns its output.
-fn shell(node: &Node, name: &str, script: &str) -> String {
+pub fn shell(node: &Node, name: &str, script: &str) -> String {
     let mut output = String::new();
     node.wait(&format!("`{script}` succeeds in {name}"), |node| {
         let mut command = node.kubectl_command(&format!("exec {name} -c main -- sh -ec"));
@@ -243,4 +243,35 @@ fn allocations_survive_crashes_of_the_node_and_of_the_plugin() {
 
     assert!(node.down().status.success());
     assert!(!node.path(PLUGINS).join("kubelet.sock").exists());
+}
+
+#[test]
+#[ignore = "full: starts a node"]
+fn each_secondary_network_gets_a_device_of_its_own() {
+    let Some(mut node) = Node::prepare("") else {
+        return;
+    };
+    let cni = node.path("sriov");
+    fs::write(&cni, "#!/bin/sh\ncat >$0.$CNI_IFNAME\n").unwrap();
+    fs::set_permissions(&cni, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    node.configure(&format!("cniBinDirs: [{}]", node.path("").display()));
+    node.up();
+    node.import_busybox();
+    let mut plugin = Plugin::new(GPU, "ab");
+    plugin.start(node.path(PLUGINS));
+    let definition = json!({
+        "apiVersion": "k8s.cni.cncf.io/v1", "kind": "NetworkAttachmentDefinition",
+        "metadata": {"name": "vf", "annotations": {"k8s.v1.cni.cncf.io/resourceName": GPU}},
+        "spec": {"config": r#"{"cniVersion": "1.0.0", "type": "sriov"}"#},
+    });
+    create(&node, &definition);
+    let mut pod = pod(&node, "p", 2, true);
+    pod["metadata"]["annotations"] = json!({"k8s.v1.cni.cncf.io/networks": "vf,vf"});
+    create(&node, &pod);
+    wait_for(&node, "pod/p", "{.status.phase}", "Running");
+    for (interface, device) in [("net1", "a"), ("net2", "b")] {
+        let input = fs::read(cni.with_extension(interface)).unwrap();
+        let input: Value = serde_json::from_slice(&input).unwrap();
+        assert_eq!(input["deviceID"], device);
+    }
 }

@@ -27,6 +27,7 @@ mod cri;
 mod csi;
 mod datastore;
 mod debug;
+mod device_claims;
 mod devices;
 mod drain;
 mod etcdctl;
@@ -63,6 +64,7 @@ mod why;
 #[path = "../harness"]
 mod harness {
     pub mod device_plugin;
+    pub mod dra_driver;
     pub mod etcdctl;
     pub mod http;
     pub mod maps;

@@ -189,16 +189,12 @@ fn seccomp_follows_the_profile_and_the_setting() {
 fn a_field_that_cannot_be_honoured_keeps_the_pod_from_running() {
     let Some(node) = Node::start() else { return };
     node.import_busybox();
-    // The scheduler would refuse it before the node does.
-    let claims = json!([{"name": "gpu", "resourceClaimName": "absent"}]);
-    let claim = json!({"nodeName": node.name(), "resourceClaims": claims});
     let volume = json!({"volumes": [{"name": "v", "fc": {"wwids": ["1"]}}]});
     let profile = json!({"type": "Localhost", "localhostProfile": "not-loaded"});
     let armor = json!({"securityContext": {"appArmorProfile": profile}});
-    for (name, spec) in [("claim", claim), ("fc", volume), ("armor", armor)] {
+    for (name, spec) in [("fc", volume), ("armor", armor)] {
         create(&node, name, spec, json!({}));
     }
-    refused(&node, "claim", "resourceClaims is not supported");
     refused(&node, "fc", "volumes[0].fc is not supported");
     // The host has no such profile, or no AppArmor at all.
     node.wait("armor is refused", |node| {

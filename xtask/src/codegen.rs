@@ -13,7 +13,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-const PROTOS: [&str; 9] = [
+const PROTOS: [&str; 11] = [
     "node.proto",
     "admin.proto",
     "cni.proto",
@@ -21,6 +21,8 @@ const PROTOS: [&str; 9] = [
     "registration.proto",
     "deviceplugin.proto",
     "podresources.proto",
+    "dra.proto",
+    "dra_v1beta1.proto",
     "raft.proto",
     "etcd/rpc.proto",
 ];

@@ -7,7 +7,7 @@ use pintle_volumes::sockets::registration::Registration;
 use tokio::sync::mpsc;
 
 use crate::config::AgentConfig;
-use crate::device::{Devices, DevicesConfig};
+use crate::device::{DevicesConfig, DraDrivers};
 use crate::pod::{Message, PodTable};
 use crate::runtime::cdi::Cdi;
 use crate::supervisor::{Kind, Supervisor};
@@ -23,14 +23,15 @@ pub(super) fn config(config: &AgentConfig) -> DevicesConfig {
 pub(super) fn start_plugins(
     config: &AgentConfig,
     csi: Arc<Csi>,
-    devices: Devices,
+    drivers: DraDrivers,
     table: PodTable,
     workers: mpsc::UnboundedSender<Message>,
     supervisor: &Supervisor,
 ) {
+    let devices = drivers.devices.clone();
     let registration = Registration {
         kubelet_dir: config.kubelet_dir.clone(),
-        handlers: vec![csi, Arc::new(devices.clone())],
+        handlers: vec![csi, Arc::new(devices.clone()), Arc::new(drivers.clone())],
     };
     let registration = Box::pin(registration.run());
     let devices = Box::pin(devices.run(table, workers));
@@ -38,6 +39,7 @@ pub(super) fn start_plugins(
         tokio::select! {
             () = registration => {}
             () = devices => {}
+            () = Box::pin(drivers.run()) => {}
         }
     });
 }

@@ -1,4 +1,4 @@
-//! `agent/devices.json`: the names of the plugins' resources, and all allocations.
+//! `agent/devices.json`: the names of the plugins' resources, all allocations, and the prepared claims.
 //!
 //! One file, replaced atomically, so no crash leaves a device with two pods.
 
@@ -9,6 +9,7 @@ use pintle_util::atomic::{self, Durability};
 use serde::{Deserialize, Serialize};
 
 use super::Devices;
+use super::claims::Records;
 use super::ledger::Ledger;
 
 /// The version of the stored format.
@@ -57,9 +58,11 @@ struct Content {
     version: u64,
     resources: Vec<String>,
     pods: Ledger,
+    #[serde(default, skip_serializing_if = "Records::is_empty")]
+    dra: Records,
 }
 
-pub(super) fn read(path: &Path) -> Result<(Vec<String>, Ledger), CheckpointError> {
+pub(super) fn read(path: &Path) -> Result<(Vec<String>, Ledger, Records), CheckpointError> {
     let failed = |source: io::Error| CheckpointError::Read {
         path: path.to_owned(),
         source,
@@ -75,7 +78,7 @@ pub(super) fn read(path: &Path) -> Result<(Vec<String>, Ledger), CheckpointError
         return Err(CheckpointError::Newer { path, found });
     }
     let content: Content = serde_json::from_slice(&bytes).map_err(|it| failed(it.into()))?;
-    Ok((content.resources, content.pods))
+    Ok((content.resources, content.pods, content.dra))
 }
 
 impl Devices {
@@ -84,10 +87,12 @@ impl Devices {
         let mut written = self.0.written.clone().lock_owned().await;
         let resources = self.0.inventory.borrow().names().cloned().collect();
         let pods = self.0.ledger.borrow().clone();
+        let dra = self.0.claims.borrow().clone();
         let content = Content {
             version: VERSION,
             resources,
             pods,
+            dra,
         };
         let path = self.0.config.checkpoint.clone();
         let saved = tokio::task::spawn_blocking(move || {

@@ -90,10 +90,15 @@ impl Devices {
     }
 
     /// Calls `PreStartContainer`, and adds mounts, devices and CDI devices to a finished spec. A path
-    /// that the pod uses itself stays the pod's.
-    pub async fn complete(&self, uid: &str, spec: &mut ContainerSpec) -> Result<(), StartError> {
+    /// that the pod uses itself stays the pod's. `cdi_devices` are those of the container's claims.
+    pub async fn complete(
+        &self,
+        uid: &str,
+        mut cdi_devices: Vec<String>,
+        spec: &mut ContainerSpec,
+    ) -> Result<(), StartError> {
         let kubelet_dir = &self.0.config.kubelet_dir;
-        let (mut cdi_devices, mut annotations) = (Vec::new(), BTreeMap::new());
+        let mut annotations = BTreeMap::new();
         for grant in self.grants(uid, &spec.name) {
             self.pre_start(&grant).await?;
             for (target, (source, readonly)) in grant.edits.mounts {

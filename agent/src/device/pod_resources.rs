@@ -39,6 +39,7 @@ impl Lister {
     fn pods(&self, matches: impl Fn(&PodEntry) -> bool) -> Vec<PodResources> {
         let pods = self.table.select(|it| !it.is_released && matches(it));
         let ledger = self.devices.0.ledger.borrow();
+        let claims = self.devices.0.claims.borrow();
         let describe = |entry: &PodEntry| {
             let spec = entry.pod.spec.as_ref();
             let init = spec.iter().flat_map(|it| &it.init_containers).flatten();
@@ -49,6 +50,7 @@ impl Lister {
                 let grants = grants.filter(|it| it.container == container.name);
                 ContainerResources {
                     name: container.name.clone(),
+                    dynamic_resources: claims.describe(entry.uid(), container),
                     devices: grants
                         .flat_map(|it| entries(&it.resource, &it.devices))
                         .collect(),

@@ -27,7 +27,7 @@ struct Bench {
     tasks: JoinSet<()>,
 }
 
-async fn until(holds: impl Fn() -> bool) {
+pub(super) async fn until(holds: impl Fn() -> bool) {
     while !holds() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -149,7 +149,11 @@ async fn allocations_survive_a_restart_and_wait_for_their_release() {
         name: "main".to_owned(),
         ..ContainerSpec::default()
     };
-    bench.devices.complete("first", &mut spec).await.unwrap();
+    bench
+        .devices
+        .complete("first", Vec::new(), &mut spec)
+        .await
+        .unwrap();
     assert_eq!(bench.ids("first"), "b,c");
     assert_eq!(plugin.state().calls, ["start b,c"]);
     assert_eq!(
@@ -316,7 +320,7 @@ fn a_checkpoint_of_version_1_opens_and_a_later_one_is_refused() {
         "devices":{"d":[1]},"preStartRequired":false,"edits":{"env":{"A":"1"},"mounts":{"/m":["/h",true]},
         "devices":{"/dev/d":["/dev/null","rw"]},"annotations":{},"cdiDevices":["a.io/b=d"]}}]}}"#;
     fs::write(&path, text).unwrap();
-    let (resources, ledger) = checkpoint::read(&path).unwrap();
+    let (resources, ledger, _) = checkpoint::read(&path).unwrap();
     let stored: Value = serde_json::from_str(text).unwrap();
     assert_eq!(
         json!({"version": 1, "resources": resources, "pods": ledger}),

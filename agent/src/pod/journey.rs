@@ -190,7 +190,9 @@ impl Journey {
             Event::VolumesReady => timeline.end(Phase::Volumes, "", now),
             Event::VolumesFailed { message } => timeline.fail(Phase::Volumes, "", message),
             Event::SandboxStarted { .. } => timeline.end(Phase::Sandbox, "", now),
-            Event::SandboxFailed { message } | Event::Rejected { message, .. } => {
+            Event::SandboxFailed { message }
+            | Event::ClaimsFailed { message }
+            | Event::Rejected { message, .. } => {
                 timeline.fail(Phase::Sandbox, "", message);
             }
             Event::NetworkReady { .. } => timeline.end(Phase::Network, "", now),

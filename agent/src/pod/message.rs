@@ -47,7 +47,7 @@ pub enum Message {
         /// What becomes of it.
         disruption: super::machine::Disruption,
     },
-    /// A device plugin came or went, or its devices changed. Sent to all workers.
+    /// A device plugin or DRA driver came or went, or its devices changed. Sent to all workers.
     Devices,
     /// Something steps may have waited for is there.
     Retry,

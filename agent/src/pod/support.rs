@@ -18,7 +18,6 @@ pub struct Unsupported {
     reason: &'static str,
 }
 
-const NO_DRA: &str = "Pintle has no dynamic resource allocation";
 const NO_PLUGIN: &str = "Pintle has no in-tree plugin for it; use a CSI driver";
 
 fn refuse(is_set: bool, field: &str, reason: &'static str) -> Result<(), Unsupported> {
@@ -38,12 +37,11 @@ pub fn check(pod: &Pod) -> Result<(), Unsupported> {
     let Some(spec) = &pod.spec else {
         return Ok(());
     };
-    let claims = spec.resource_claims.as_ref();
-    refuse(any(claims), "resourceClaims", NO_DRA)?;
-    let resources = all_containers(pod).map(|container| &container.resources);
-    for resources in resources.chain([&spec.resources]).flatten() {
-        refuse(any(resources.claims.as_ref()), "resources.claims", NO_DRA)?;
-    }
+    refuse(
+        (pod.status.as_ref()).is_some_and(|it| it.extended_resource_claim_status.is_some()),
+        "status.extendedResourceClaimStatus",
+        "DRA drivers provide no extended resources; use resourceClaims",
+    )?;
     refuse(
         spec.host_users == Some(false)
             && all_containers(pod).any(|container| any(container.volume_devices.as_ref())),

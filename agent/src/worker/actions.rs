@@ -38,12 +38,10 @@ impl Worker {
             Action::StartSandbox { replace } => {
                 let ending = self.ending.clone();
                 let step = async move {
-                    Answer::Event(
-                        match devices::allocate(&handles.backends.devices, &pod, &ending).await {
-                            Some(refusal) => refusal,
-                            None => start_sandbox(&handles, &pod, replace).await,
-                        },
-                    )
+                    Answer::Event(match devices::allocate(&handles, &pod, &ending).await {
+                        Some(refusal) => refusal,
+                        None => start_sandbox(&handles, &pod, replace).await,
+                    })
                 };
                 self.start_step(step, |message| Event::SandboxFailed { message });
             }
@@ -523,6 +521,17 @@ async fn start_sandbox(handles: &Handles, pod: &Pod, replace: bool) -> Event {
 }
 
 async fn attach_network(handles: &Handles, pod: &Pod) -> Event {
+    let event = attach_primary_network(handles, pod).await;
+    if let Event::NetworkReady { ips } = &event
+        && let Err(error) = Box::pin(super::networks::attach(handles, pod, ips)).await
+    {
+        let message = chain(&error);
+        return Event::NetworkFailed { message };
+    }
+    event
+}
+
+async fn attach_primary_network(handles: &Handles, pod: &Pod) -> Event {
     if is_host_network(pod) {
         return Event::NetworkReady {
             ips: handles.settings.address.all(),
@@ -605,7 +614,13 @@ pub(super) async fn tear_down(
         .remove_sandbox(uid)
         .await
         .map_err(|error| format!("error killing pod: {}", chain(&error)))?;
+    // Before the devices, which a plugin may have to reset.
+    let secondary = backends.secondary.detach(uid).await;
+    secondary.map_err(|error| format!("error killing pod: {}", chain(&error)))?;
     backends.devices.release(uid).await;
+    Box::pin(backends.devices.unprepare_claims(uid))
+        .await
+        .map_err(|error| format!("failed to unprepare dynamic resources: {}", chain(&error)))?;
     let network = async {
         if is_host_network(pod) {
             return Ok(());

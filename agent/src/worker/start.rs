@@ -178,9 +178,8 @@ async fn run(handles: &Handles, start: Start) -> Result<i64, (StartFailure, Stri
         // The container restarts with only the check of the image's `USER`. `pintle status` lists the pod.
         spec.user.non_root = false;
     }
-    Box::pin(handles.backends.devices.complete(&uid, &mut spec))
-        .await
-        .map_err(|error| config_error(error.to_string()))?;
+    let complete = super::devices::complete(handles, pod, &start.container, &mut spec);
+    Box::pin(complete).await.map_err(config_error)?;
     match handles
         .backends
         .sandboxes

@@ -41,6 +41,10 @@ impl Source for Objects<'_> {
                 let attachment = self.informers.attachments.get(key);
                 encode(attachment.filter(|it| it.spec.node_name == self.node))
             }
+            Watched::Bgp | Watched::BgpPasswords => {
+                let node = self.informers.nodes.get(self.node)?;
+                self.informers.bgp.current(kind, &node)
+            }
             // The board encodes these for all nodes.
             Watched::PeerNode
             | Watched::CsiDriver
@@ -69,7 +73,7 @@ impl Source for Objects<'_> {
 pub(super) fn entries(edges: Edges) -> BTreeSet<Entry> {
     let entry = |(target, key): (Target, String)| {
         let kind = match target {
-            Target::ServiceAccount => return None,
+            Target::ServiceAccount | Target::Network | Target::ResourceClaim => return None,
             Target::ConfigMap => Watched::ConfigMap,
             Target::Secret => Watched::Secret,
             Target::Claim => Watched::Claim,

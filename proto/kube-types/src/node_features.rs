@@ -1,5 +1,9 @@
 //! Names in a Node's `status.declaredFeatures`. The API refuses a pod update that the pod's node cannot carry out.
 
+use k8s_openapi::api::core::v1::Node;
+
+/// Prepares ResourceClaims. A kubelet does so without declaring it.
+pub const RESOURCE_CLAIMS: &str = "DynamicResourceAllocation";
 /// Runs ephemeral containers. A kubelet does so without declaring it.
 pub const EPHEMERAL_CONTAINERS: &str = "EphemeralContainers";
 /// Resizes containers and sidecars. A kubelet does so without declaring it.
@@ -10,12 +14,25 @@ pub const RESIZE_INIT_CONTAINERS: &str = "InPlacePodVerticalScalingInitContainer
 pub const RESIZE_POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
 /// Copies built-in volumes, for snapshots and clones.
 pub const VOLUME_COPIES: &str = "LocalVolumeCopies";
+/// Attaches the networks that a pod selects by annotation.
+pub const SECONDARY_NETWORKS: &str = "SecondaryNetworks";
 
 /// What this version's agent declares, sorted.
-pub const DECLARED: [&str; 5] = [
+pub const DECLARED: [&str; 7] = [
+    RESOURCE_CLAIMS,
     EPHEMERAL_CONTAINERS,
     RESIZE_POD_LEVEL,
     RESIZE,
     RESIZE_INIT_CONTAINERS,
     VOLUME_COPIES,
+    SECONDARY_NETWORKS,
 ];
+
+/// Whether the node would start a pod without its secondary networks. A kubelet leaves them to its CNI plugin.
+pub fn ignores_networks(node: &Node) -> bool {
+    node.status.as_ref().is_some_and(|status| {
+        let mut declared = status.declared_features.iter().flatten();
+        (status.node_info.iter()).any(|it| it.container_runtime_version.starts_with("pintle://"))
+            && !declared.any(|it| it == SECONDARY_NETWORKS)
+    })
+}

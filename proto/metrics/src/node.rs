@@ -64,6 +64,54 @@ pub static SERVICE_SYNC: Family<Histogram, 0> = Family::new(
     || Histogram::new(exponential_buckets(0.000_125, 2.0, 18)),
 );
 
+/// By the name of the BGPNeighbor, like the next two.
+pub static BGP_SESSION_UP: Family<Gauge, 1> = Family::new(
+    "pintle_bgp_session_up",
+    "1 if the BGP session is established",
+    ["neighbor"],
+    Gauge::default,
+);
+
+/// 0 while the session is down.
+pub static BGP_ROUTES: Family<Gauge, 1> = Family::new(
+    "pintle_bgp_announced_routes",
+    "Routes announced in the BGP session",
+    ["neighbor"],
+    Gauge::default,
+);
+
+/// Its rate reveals a session that flaps.
+pub static BGP_ESTABLISHED: Family<Counter, 1> = Family::new(
+    "pintle_bgp_sessions_established",
+    "BGP sessions established",
+    ["neighbor"],
+    Counter::default,
+);
+
+/// For all claims of a pod.
+pub static DRA_OPERATIONS: Family<Histogram, 2> = Family::new(
+    "dra_operations_duration_seconds",
+    "Time to prepare or unprepare a pod's ResourceClaims",
+    ["operation_name", "is_error"],
+    operation_histogram,
+);
+
+/// `method_name` is the gRPC path.
+pub static DRA_CALLS: Family<Histogram, 3> = Family::new(
+    "dra_grpc_operations_duration_seconds",
+    "Duration of calls to DRA drivers",
+    ["driver_name", "method_name", "grpc_status_code"],
+    operation_histogram,
+);
+
+/// The driver `<any>` stands for all.
+pub static DRA_CLAIMS: Family<Gauge, 1> = Family::new(
+    "dra_resource_claims_in_use",
+    "ResourceClaims that may be prepared on the node",
+    ["driver_name"],
+    Gauge::default,
+);
+
 static RUNTIME_OPERATIONS: Family<Counter, 1> = Family::new(
     "kubelet_runtime_operations",
     "Runtime operations",
@@ -108,6 +156,12 @@ pub fn register(registry: &mut Registry) {
     CLIENT_RENEWAL_ERRORS.register(registry);
     SERVER_RENEWAL_ERRORS.register(registry);
     SERVICE_SYNC.register(registry);
+    DRA_OPERATIONS.register(registry);
+    DRA_CALLS.register(registry);
+    DRA_CLAIMS.register(registry);
+    BGP_SESSION_UP.register(registry);
+    BGP_ROUTES.register(registry);
+    BGP_ESTABLISHED.register(registry);
     RUNTIME_OPERATIONS.register(registry);
     RUNTIME_ERRORS.register(registry);
     RUNTIME_DURATIONS.register(registry);

@@ -396,6 +396,8 @@ pub mod api_call {
         /// A JSON merge patch.
         Patch = 4,
         Delete = 5,
+        /// The body is a field selector, as text.
+        DeleteCollection = 6,
     }
     impl Verb {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -410,6 +412,7 @@ pub mod api_call {
                 Self::Update => "VERB_UPDATE",
                 Self::Patch => "VERB_PATCH",
                 Self::Delete => "VERB_DELETE",
+                Self::DeleteCollection => "VERB_DELETE_COLLECTION",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -421,6 +424,7 @@ pub mod api_call {
                 "VERB_UPDATE" => Some(Self::Update),
                 "VERB_PATCH" => Some(Self::Patch),
                 "VERB_DELETE" => Some(Self::Delete),
+                "VERB_DELETE_COLLECTION" => Some(Self::DeleteCollection),
                 _ => None,
             }
         }

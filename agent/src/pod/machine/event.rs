@@ -51,6 +51,11 @@ pub enum Event {
         /// Why.
         message: String,
     },
+    /// The sandbox was not started, because the pod's ResourceClaims could not be prepared.
+    ClaimsFailed {
+        /// Why.
+        message: String,
+    },
     /// The node refuses to create a sandbox for this pod, which fails for good.
     Rejected {
         /// Reason of the pod's status and of the Event.

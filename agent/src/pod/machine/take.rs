@@ -24,7 +24,14 @@ impl Machine {
             Event::Retry => self.retry(now),
             Event::Tick => {}
             Event::SandboxStarted { shim_pid } => self.sandbox_started(shim_pid),
-            Event::SandboxFailed { message } => self.sandbox_failed(now, &message, out),
+            Event::SandboxFailed { message } => {
+                let message = format!("Failed to create pod sandbox: {message}");
+                self.sandbox_failed(now, "FailedCreatePodSandBox", message, out);
+            }
+            Event::ClaimsFailed { message } => {
+                let message = format!("Failed to prepare dynamic resources: {message}");
+                self.sandbox_failed(now, "FailedPrepareDynamicResources", message, out);
+            }
             Event::Rejected { reason, message } => self.reject(now, reason, &message, out),
             Event::SandboxGone => self.sandbox_gone(now, out),
             Event::NetworkReady { ips } => self.network_ready(ips),
@@ -140,7 +147,13 @@ impl Machine {
         }
     }
 
-    fn sandbox_failed(&mut self, now: Timestamp, message: &str, out: &mut Vec<Action>) {
+    fn sandbox_failed(
+        &mut self,
+        now: Timestamp,
+        reason: &'static str,
+        message: String,
+        out: &mut Vec<Action>,
+    ) {
         if !self.facts.sandbox.step.is_working() {
             return;
         }
@@ -150,8 +163,7 @@ impl Machine {
             failures,
             retry_at: retry_at(now, failures),
         };
-        let message = format!("Failed to create pod sandbox: {message}");
-        self.announce(out, None, true, "FailedCreatePodSandBox", message);
+        self.announce(out, None, true, reason, message);
     }
 
     fn network_ready(&mut self, ips: Vec<IpAddr>) {

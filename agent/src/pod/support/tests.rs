@@ -106,7 +106,7 @@ fn a_refusal_names_the_field_and_empty_lists_pass() {
     assert!(check(json!({"hostUsers": false, "volumes": image})).is_err());
     assert!(check(json!({"hostUsers": false, "hostIPC": true})).is_err());
     assert_eq!(
-        check(json!({"hostUsers": false, "resourceClaims": []})),
+        check(json!({"hostUsers": false, "containers": [{"volumeDevices": []}]})),
         Ok(())
     );
 }

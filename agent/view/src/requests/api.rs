@@ -26,6 +26,8 @@ pub enum Verb {
     MergePatch,
     /// The body is a `DeleteOptions`, of which only `preconditions` is supported. The response is empty.
     Delete,
+    /// The body is a field selector, as text. The name and the response are empty.
+    DeleteCollection,
 }
 
 /// One request for one object.
@@ -84,6 +86,7 @@ impl From<ApiRequest> for ApiCall {
             Verb::Update => api_call::Verb::Update,
             Verb::MergePatch => api_call::Verb::Patch,
             Verb::Delete => api_call::Verb::Delete,
+            Verb::DeleteCollection => api_call::Verb::DeleteCollection,
         };
         Self {
             verb: verb.into(),
@@ -149,6 +152,18 @@ impl dyn ControlPlane {
         let request = ApiRequest {
             body: encode(&json!({"preconditions": {"uid": uid}}))?,
             ..ApiRequest::new::<K>(Verb::Delete, namespace, name)
+        };
+        self.api(request).await.map(drop)
+    }
+
+    /// Deletes the objects of a cluster-scoped kind that match a field selector.
+    pub async fn delete_collection<K: ApiObject>(
+        &self,
+        field_selector: String,
+    ) -> Result<(), RequestError> {
+        let request = ApiRequest {
+            body: field_selector.into(),
+            ..ApiRequest::new::<K>(Verb::DeleteCollection, None, "")
         };
         self.api(request).await.map(drop)
     }

@@ -46,6 +46,11 @@ impl CallError {
         Self { code, message }
     }
 
+    /// The gRPC status.
+    pub fn code(&self) -> Code {
+        self.code
+    }
+
     /// Whether the call is certainly over (`isFinalError` in the kubelet's csi_client.go).
     pub(crate) fn is_final(&self) -> bool {
         !matches!(

@@ -161,7 +161,7 @@ impl Registration {
         let mut handlers = self.handlers.iter();
         let Some(handler) = handlers.find(|it| it.plugin_type() == plugin.r#type) else {
             let types: Vec<&str> = self.handlers.iter().map(|it| it.plugin_type()).collect();
-            return Err(RegistrationError::Type(plugin.r#type, types.join(" and ")));
+            return Err(RegistrationError::Type(plugin.r#type, types.join(", ")));
         };
         let endpoint = match plugin.endpoint.trim_start_matches("unix://") {
             "" => socket.path.clone(),

@@ -1,7 +1,7 @@
 //! The objects that a node's pods use.
 //!
 //! ```text
-//! pod ─┬─▶ ServiceAccount, ConfigMap, Secret
+//! pod ─┬─▶ ServiceAccount, ConfigMap, Secret, ResourceClaim, NetworkAttachmentDefinition
 //!      └─▶ claim ─▶ the volume that is bound to it ─▶ the Secrets of the volume's node operations
 //! ```
 //!
@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::CSIDriver;
 use pintle_client::Informer;
-use pintle_kube_types::storage;
+use pintle_kube_types::{networks, storage};
 
 use crate::storage::lister::Lister;
 
@@ -36,12 +36,16 @@ pub enum Target {
     Claim,
     /// A PersistentVolume.
     Volume,
+    /// A ResourceClaim. A node reads it when a pod starts, so no session sends it.
+    ResourceClaim,
+    /// A NetworkAttachmentDefinition, which is read in the same way.
+    Network,
 }
 
 /// Objects by kind and key: `namespace/name`, or the name of a volume.
 pub type Edges = BTreeSet<(Target, String)>;
 
-/// The objects that a pod's spec names.
+/// The objects that a pod names.
 pub fn pod_edges(pod: &Pod) -> Edges {
     let mut found = Collector {
         namespace: pod.metadata.namespace.as_deref().unwrap_or_default(),
@@ -52,6 +56,15 @@ pub fn pod_edges(pod: &Pod) -> Edges {
     }
     for (_, claim) in storage::pod_claims(pod) {
         found.add(Target::Claim, Some(&claim));
+    }
+    let named = pod.spec.iter().flat_map(|it| &it.resource_claims).flatten();
+    let generated = pod.status.iter().flat_map(|it| &it.resource_claim_statuses);
+    let generated = generated.flatten().map(|it| &it.resource_claim_name);
+    for claim in named.map(|it| &it.resource_claim_name).chain(generated) {
+        found.add(Target::ResourceClaim, claim.as_ref());
+    }
+    for network in networks::of_pod(pod).unwrap_or_default() {
+        found.add(Target::Network, Some(&network.name));
     }
     found.edges
 }

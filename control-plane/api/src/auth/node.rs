@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use pintle_client::from_object;
-use pintle_kube_types::{Object, storage};
+use pintle_kube_types::{Object, networks, storage};
 
 use crate::access::{Access, Decision};
 use crate::auth::UserInfo;
@@ -114,10 +114,17 @@ async fn node_may(lister: &Lister, access: &Access<'_>, node: &str) -> Result<()
                 )
             }
         }
-        ("", "secrets" | "configmaps" | "serviceaccounts", None) => {
+        ("", "secrets" | "configmaps" | "serviceaccounts", None)
+        | (networks::GROUP, networks::PLURAL, None)
+        | ("resource.k8s.io", "resourceclaims", None) => {
             plain(verb == "get")?;
             related(used(lister, access, node).await)
         }
+        ("resource.k8s.io", "resourceslices", None) => require(
+            matches!(verb, "list" | "watch" | "deletecollection")
+                && selects(field_selector, "spec.nodeName", node),
+            "can only list/watch/deletecollection resourceslices with nodeName field selector",
+        ),
         ("", "serviceaccounts", Some("token")) => {
             plain(verb == "create")?;
             related(used(lister, access, node).await)
@@ -160,6 +167,8 @@ async fn used(lister: &Lister, access: &Access<'_>, node: &str) -> bool {
         "configmaps" => Target::ConfigMap,
         "persistentvolumeclaims" => Target::Claim,
         "persistentvolumes" => Target::Volume,
+        "resourceclaims" => Target::ResourceClaim,
+        networks::PLURAL => Target::Network,
         _ => Target::ServiceAccount,
     };
     let key = match (access.namespace, access.name) {

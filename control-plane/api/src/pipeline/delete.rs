@@ -65,7 +65,12 @@ impl Core {
     ) -> Result<Page, Status> {
         let namespace = attributes.namespace.as_deref().unwrap_or_default();
         let spans_namespaces = attributes.resource.namespaced && namespace.is_empty();
-        if self.authorize(attributes).await?.is_some() || spans_namespaces {
+        let access = crate::access::Access {
+            field_selector: &list.field_selector,
+            ..attributes.access()
+        };
+        self.authorizers.check(&access).await?;
+        if attributes.action()?.is_some() || spans_namespaces {
             return Err(Status::method_not_allowed());
         }
         let filter = super::read::filter(attributes, list)?;

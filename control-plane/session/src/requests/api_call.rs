@@ -1,7 +1,7 @@
 //! An agent's generic API requests, run through authorization and admission as the node's user.
 
 use bytes::Bytes;
-use pintle_client::{Client, DeleteParams, Patch};
+use pintle_client::{Client, DeleteParams, ListParams, Patch};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
 use pintle_proto::node::ApiCall;
 use pintle_proto::node::api_call::Verb;
@@ -51,7 +51,16 @@ pub(super) async fn perform(client: &Client, call: &ApiCall) -> Result<Bytes, St
             client.dyn_delete(&gvr, namespace, name, &params).await?;
             return Ok(Bytes::new());
         }
-        (Verb::Get | Verb::Delete, Some(_)) | (Verb::Unspecified, _) => {
+        (Verb::DeleteCollection, None) if name.is_empty() => {
+            let list = ListParams {
+                field_selector: Some(String::from_utf8_lossy(&call.body).into_owned()),
+                ..ListParams::default()
+            };
+            let params = DeleteParams::default();
+            (client.dyn_delete_collection(&gvr, namespace, &list, &params)).await?;
+            return Ok(Bytes::new());
+        }
+        (Verb::Get | Verb::Delete, Some(_)) | (Verb::DeleteCollection | Verb::Unspecified, _) => {
             Err(Status::method_not_allowed())
         }
     };
@@ -76,7 +85,8 @@ fn resolve(client: &Client, call: &ApiCall) -> Result<GroupVersionResource, Stat
             "invalid namespace: expected one for a namespaced resource, and none otherwise",
         ));
     }
-    if call.name.is_empty() && (call.verb() != Verb::Create || !call.subresource.is_empty()) {
+    let is_collection = matches!(call.verb(), Verb::Create | Verb::DeleteCollection);
+    if call.name.is_empty() && (!is_collection || !call.subresource.is_empty()) {
         return Err(Status::bad_request("name must be provided"));
     }
     Ok(resource.gvr)

@@ -80,3 +80,69 @@ async fn a_session_chooses_neither_its_pod_cidr_nor_its_pods_claims() {
     assert_eq!(after.status.unwrap().phase.as_deref(), Some("Running"));
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_reads_only_its_pods_claims_and_deletes_only_its_slices() {
+    use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
+
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path(), [78, 57]).await;
+    let admin = server.control_plane.client(UserInfo::apiserver());
+    let channel = join(&server.control_plane, "node-a").await;
+    let opened = Session::open(&channel, hello(&server.control_plane, 0)).await;
+    let mut session = opened.unwrap();
+    node_with_pod(&server.control_plane, &mut session).await;
+    for node in ["node-b", "node-a"] {
+        let object =
+            |spec| json!({"metadata": {"namespace": "default", "name": node}, "spec": spec});
+        storage::create::<ResourceClaim>(&admin, object(json!({}))).await;
+        let spec = json!({"nodeName": node, "containers": [{"name": "c", "image": "i"}],
+            "resourceClaims": [{"name": "e", "resourceClaimName": node}]});
+        storage::create::<Pod>(&admin, object(spec)).await;
+        for driver in ["gpu", "nic"] {
+            let slice = json!({"metadata": {"name": format!("{node}-{driver}")},
+                "spec": {"driver": driver, "nodeName": node, "pool": {"name": node, "resourceSliceCount": 1}}});
+            storage::create::<ResourceSlice>(&admin, slice).await;
+        }
+    }
+    session
+        .change(Resource::Pod, "default/node-a")
+        .await
+        .unwrap();
+    let claim = |verb, key| storage::call(verb, "resourceclaims.resource.k8s.io", key, &json!({}));
+    let wipe = |selector: &'static str| {
+        Body::ApiCall(pintle_proto::node::ApiCall {
+            verb: Verb::DeleteCollection.into(),
+            group_resource: "resourceslices.resource.k8s.io".to_owned(),
+            body: selector.into(),
+            ..Default::default()
+        })
+    };
+    for (request, code) in [
+        (claim(Verb::Get, "default/node-a"), 200),
+        (claim(Verb::Get, "default/node-b"), 403),
+        (claim(Verb::Patch, "default/node-a"), 403),
+        (wipe("spec.driver=gpu"), 403),
+        (wipe("spec.nodeName=node-b"), 403),
+        (wipe("spec.nodeName=node-a,spec.driver=gpu"), 200),
+    ] {
+        let failure = session.call(request.clone()).await.err();
+        assert_eq!(
+            failure.map_or(json!(200), |it| it["code"].clone()),
+            code,
+            "{request:?}"
+        );
+    }
+    for (name, exists) in [
+        ("node-a-gpu", false),
+        ("node-a-nic", true),
+        ("node-b-gpu", true),
+    ] {
+        assert_eq!(
+            admin.get::<ResourceSlice>(None, name).await.is_ok(),
+            exists,
+            "{name}"
+        );
+    }
+    server.stop().await;
+}

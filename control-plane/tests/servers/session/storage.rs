@@ -71,7 +71,7 @@ async fn close(control_plane: &ControlPlane, session: Session) -> u64 {
     revision
 }
 
-async fn create<K: Kind>(admin: &Client, object: Value) -> K {
+pub(super) async fn create<K: Kind>(admin: &Client, object: Value) -> K {
     let object = K::from_json_value(&object).unwrap();
     admin.create(&object).await.unwrap()
 }
