@@ -137,6 +137,7 @@ pub(crate) struct ConfigFile {
     default_not_ready_toleration_seconds: Option<i64>,
     default_unreachable_toleration_seconds: Option<i64>,
     anonymous_auth: Option<bool>,
+    wire_guard: Option<bool>,
     audit: Option<audit::Audit>,
     backup: Option<backup::Backup>,
     pod_network: Option<PodNetwork>,
@@ -188,32 +189,34 @@ impl ConfigFile {
             not_ready_seconds: self.default_not_ready_toleration_seconds,
             unreachable_seconds: self.default_unreachable_toleration_seconds,
             anonymous_auth: self.anonymous_auth,
+            wireguard: self.wire_guard,
         }
     }
 
     /// The plugins that connect pods, if Pintle does not.
     fn pod_plugins(&self) -> Result<Option<PodPlugins>, ConfigError> {
-        let is_told = self.cni_conf_dir.is_some() || !self.cni_bin_dirs.is_empty();
         if self.pod_network != Some(PodNetwork::Cni) {
-            return if is_told {
+            return if self.cni_conf_dir.is_some() {
                 Err(ConfigError::Field {
                     field: "podNetwork",
-                    reason: "cniConfDir and cniBinDirs require `podNetwork: cni`".to_owned(),
+                    reason: "cniConfDir requires `podNetwork: cni`".to_owned(),
                 })
             } else {
                 Ok(None)
             };
         }
+        let networks = self.cni_conf_dir.as_deref().unwrap_or(Path::new(NETWORKS));
+        Ok(Some(PodPlugins {
+            networks: absolute("config", networks)?,
+        }))
+    }
+
+    fn cni_bin_dirs(&self) -> Result<Vec<PathBuf>, ConfigError> {
         let folders = match self.cni_bin_dirs.as_slice() {
             [] => &PLUGINS.map(PathBuf::from),
             folders => folders,
         };
-        let folders = folders.iter().map(|folder| absolute("config", folder));
-        let networks = self.cni_conf_dir.as_deref().unwrap_or(Path::new(NETWORKS));
-        Ok(Some(PodPlugins {
-            networks: absolute("config", networks)?,
-            folders: folders.collect::<Result<_, _>>()?,
-        }))
+        folders.iter().map(|it| absolute("config", it)).collect()
     }
 }
 
@@ -319,6 +322,8 @@ pub(crate) struct Settings {
     /// CNI plugins that connect pods, in place of Pintle; pods know who has connected them.
     #[serde(skip)]
     pub(crate) pod_plugins: Option<PodPlugins>,
+    #[serde(skip)]
+    pub(crate) cni_bin_dirs: Vec<PathBuf>,
     /// Eviction, reserved resources and node shutdown.
     #[serde(skip)]
     pub(crate) resources: ResourceConfig,
@@ -398,7 +403,7 @@ impl Settings {
         stored.fill_server(&mut file, up, joined.is_some())?;
         let cluster = up.config.is_some().then(|| file.cluster());
         let datastore = datastore(up, &file)?;
-        let pod_plugins = file.pod_plugins()?;
+        let (pod_plugins, cni_bin_dirs) = (file.pod_plugins()?, file.cni_bin_dirs()?);
         let resources = file.resources()?;
         let images = file.images()?;
         let node_name = match up.node_name.clone().or(file.node_name) {
@@ -475,6 +480,7 @@ impl Settings {
             images,
             dns_upstreams: file.dns.upstreams,
             pod_plugins,
+            cni_bin_dirs,
             cluster,
             cluster_flags: ClusterSpec {
                 api_address: up.api_address,
@@ -508,7 +514,7 @@ impl Settings {
                 })
         };
         let defaults = ControlPlaneConfig::default();
-        let pod_plugins = file.pod_plugins()?;
+        let (pod_plugins, cni_bin_dirs) = (file.pod_plugins()?, file.cni_bin_dirs()?);
         let resources = file.resources()?;
         let images = file.images()?;
         let settings = Self {
@@ -549,6 +555,7 @@ impl Settings {
             audit: None,
             backup: None,
             pod_plugins,
+            cni_bin_dirs,
             max_pods: file.max_pods.unwrap_or(110),
             pod_pids_limit: file.pod_pids_limit,
             allowed_sysctls: file.allowed_unsafe_sysctls,
@@ -836,6 +843,7 @@ impl ConfigFile {
             ("forwarding", file.forwarding.is_some()),
             ("strictNetworkPolicy", file.strict_network_policy.is_some()),
             ("anonymousAuth", file.anonymous_auth.is_some()),
+            ("wireGuard", file.wire_guard.is_some()),
             ("denyServiceExternalIPs", file.deny_external_ips.is_some()),
             ("authenticationConfigFile", file.authentication.is_some()),
             ("audit", file.audit.is_some()),

@@ -318,6 +318,7 @@ pub(crate) fn offline_agent_config(
         cgroup_root,
         images: settings.images.clone(),
         pod_plugins: settings.pod_plugins.clone(),
+        cni_bin_dirs: settings.cni_bin_dirs.clone(),
         dns_upstreams: settings.dns_upstreams.clone(),
         shim_command: vec!["/proc/self/exe".into(), "shim".into()],
         keeper_command: vec!["/proc/self/exe".into(), "keep-sockets".into()],

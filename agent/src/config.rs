@@ -21,6 +21,7 @@ use crate::node::shutdown::ShutdownPolicy;
 use pintle_datapath::dns::{KeeperConfig, Nameserver};
 use pintle_datapath::links::InterfaceSettings;
 use pintle_datapath::network::PluginsConfig;
+use pintle_datapath::network::secondary::Secondary;
 pub use pintle_volumes::kubelet_dir::KubeletDir;
 pub use pintle_volumes::logs::LogDir;
 
@@ -106,6 +107,8 @@ pub struct AgentConfig {
     pub resources: ResourceConfig,
     /// CNI plugins that connect pods, in place of Pintle's own network.
     pub pod_plugins: Option<PodPlugins>,
+    /// Directories of CNI plugins, for that and for secondary networks.
+    pub cni_bin_dirs: Vec<PathBuf>,
     /// Resolvers for names outside the cluster; empty: those of the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<Nameserver>,
 }
@@ -128,8 +131,6 @@ pub struct ResourceConfig {
 pub struct PodPlugins {
     /// Folder of the networks, of which the first by name counts.
     pub networks: PathBuf,
-    /// Folders of the plugins.
-    pub folders: Vec<PathBuf>,
 }
 
 impl AgentConfig {
@@ -149,11 +150,22 @@ impl AgentConfig {
         let plugins = self.pod_plugins.as_ref();
         PluginsConfig {
             networks: plugins.map(|plugins| plugins.networks.clone()),
-            folders: plugins.map_or_else(Vec::new, |plugins| plugins.folders.clone()),
+            folders: self.cni_bin_dirs.clone(),
             state_dir: self.agent_dir().join("cni"),
             netns_dir: self.run_dir.join("netns"),
             instance_id: self.instance_id.clone(),
         }
+    }
+
+    pub(crate) fn secondary_networks(&self) -> Secondary {
+        let config = PluginsConfig {
+            state_dir: self.agent_dir().join("networks"),
+            netns_dir: self.run_dir.join("networks"),
+            ..self.plugins()
+        };
+        let texts = [&self.cluster_cidr, &self.service_cidr];
+        let cidrs = texts.into_iter().flat_map(|it| it.split(','));
+        Secondary::new(config, cidrs.flat_map(|it| it.trim().parse()).collect())
     }
 
     /// Whether the node has no cluster, and only serves CRI (`pintle cri`).

@@ -266,6 +266,7 @@ impl Manager {
         uids.extend(sandboxes.iter().map(|state| state.spec.pod_uid.clone()));
         uids.extend(self.handles.backends.volumes.managed_pods());
         uids.extend(self.handles.backends.devices.pods());
+        uids.extend(self.handles.backends.secondary.pods());
         for uid in uids {
             if self.workers.contains_key(&uid) || !is_file_name(&uid) {
                 continue;

@@ -17,11 +17,13 @@
 )]
 #![allow(dead_code, reason = "the harness serves other tests too")]
 
+mod addons;
 mod addresses;
 mod alerts;
 mod announcements;
 mod api_address;
 mod backup;
+mod bgp;
 mod ca_rotation;
 mod cluster_config;
 mod cni_network;
@@ -49,6 +51,7 @@ mod paths;
 mod playground;
 mod restarts;
 mod routed;
+mod second_networks;
 mod servers;
 mod service_kinds;
 mod services;
@@ -66,6 +69,7 @@ mod virtual_machine;
 mod volume_pressure;
 mod webhooks;
 mod why_from;
+mod wireguard;
 mod workloads;
 
 /// What the stories share.

@@ -8,6 +8,7 @@
 mod addresses;
 mod ca;
 mod inventory;
+mod networks;
 mod rolling;
 
 use std::fs;

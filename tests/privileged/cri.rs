@@ -193,6 +193,16 @@ fn the_runtime_alone_keeps_its_sandboxes_through_a_crash_and_leaks_nothing() {
     let taken = cri.run_sandbox(&node, "other", 8080).unwrap_err();
     let expected = "host port 8080/TCP is already in use by sandbox";
     assert!(taken.message().contains(expected), "{taken}");
+    let config = v1::PodSandboxConfig {
+        annotations: [("k8s.v1.cni.cncf.io/networks".into(), "lan".into())].into(),
+        ..Default::default()
+    };
+    let refused = call!(
+        cri,
+        run_pod_sandbox,
+        RunPodSandboxRequest { config: config }
+    );
+    assert!(refused.unwrap_err().message().contains("requires Multus"));
     let server = cri
         .create(&web[..8], "server", &["httpd", "-f", "-h", "/etc"])
         .unwrap();

@@ -243,9 +243,10 @@ fn pods_may_be_connected_by_others() {
     assert_eq!(plugins("podNetwork: pintle"), None);
     let plugins = plugins("podNetwork: cni\ncniConfDir: /x").expect("plugins");
     assert_eq!(plugins.networks, PathBuf::from("/x"));
-    assert_eq!(plugins.folders, PLUGINS.map(PathBuf::from));
+    let defaults = resolve("podNetwork: pintle").expect("resolves");
+    assert_eq!(defaults.cni_bin_dirs, PLUGINS.map(PathBuf::from));
     let error = resolve("cniConfDir: /x").expect_err("refused").to_string();
-    assert!(error.starts_with("podNetwork: cniConfDir and"), "{error}");
+    assert!(error.starts_with("podNetwork: cniConfDir"), "{error}");
 }
 
 #[test]

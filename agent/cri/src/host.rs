@@ -14,6 +14,9 @@ pub type HostError = Box<dyn std::error::Error + Send + Sync>;
 /// The node. The agent implements this.
 #[tonic::async_trait]
 pub trait Host: Send + Sync + 'static {
+    /// Refuses a new sandbox with an annotation that the node cannot honour.
+    fn admit(&self, config: &v1::PodSandboxConfig) -> Result<(), String>;
+
     /// Connects a sandbox and publishes its host ports. A sandbox that is connected keeps its addresses.
     async fn attach(
         &self,

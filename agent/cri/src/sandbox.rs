@@ -86,6 +86,7 @@ impl Core {
             return Err(invalid("runtime_handler", reason));
         }
         let config = spec::required("config", request.config)?;
+        (self.host.admit(&config)).map_err(|reason| invalid("annotations", reason))?;
         let id = id::new();
         let node_name = rustix::system::uname();
         let spec = spec::sandbox(&id, &config, &node_name.nodename().to_string_lossy())?;

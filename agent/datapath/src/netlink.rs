@@ -6,14 +6,17 @@
 
 mod big_tcp;
 mod filter;
+pub(crate) mod generic;
 mod modules;
 pub(crate) mod path;
 mod peer_route;
 pub(crate) mod raw;
+pub(crate) mod rule;
 mod solicited;
 #[cfg(test)]
 mod tests;
 mod transport;
+pub(crate) mod wireguard;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -143,6 +146,8 @@ pub(crate) enum Via<A = Ipv4Addr> {
     Gateway(A, u32),
     /// Nowhere: senders are told at once. The metric tells whose route it is.
     Unreachable { metric: u32 },
+    /// Packets are dropped without an ICMP error.
+    Blackhole { metric: u32 },
 }
 
 /// An address of a load balancer on a link of the node, which answers there for it.
@@ -542,6 +547,7 @@ impl<A: Address> Route<A> {
         let (route, gateway) = match self.via {
             Via::Link(index) => (route.scope(RouteScope::Link).output_interface(index), None),
             Via::Gateway(gateway, index) => (route.onlink().output_interface(index), Some(gateway)),
+            Via::Blackhole { metric } => (route.kind(RouteType::BlackHole).priority(metric), None),
             Via::Unreachable { metric } => {
                 (route.kind(RouteType::Unreachable).priority(metric), None)
             }

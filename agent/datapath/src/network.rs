@@ -10,12 +10,14 @@
 pub mod announce;
 mod arp;
 mod bandwidth;
+mod blackholes;
 pub(crate) mod checksum;
 mod drift;
 mod ipam;
 mod local;
 mod mesh;
 mod monitor;
+mod multihoming;
 mod named_netns;
 mod ndp;
 mod nft;
@@ -29,7 +31,9 @@ mod pod_cidrs;
 pub(crate) mod policy;
 mod request;
 mod reserved;
+pub mod secondary;
 mod way;
+pub mod wireguard;
 
 use std::collections::HashSet;
 use std::io;
@@ -41,6 +45,7 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 pub use bandwidth::{Bandwidth, BandwidthError};
+pub use blackholes::set_blackholes;
 pub use drift::{Drift, DriftMonitor};
 pub use ipam::IpamError;
 pub(crate) use local::node_addresses;
@@ -160,6 +165,14 @@ pub struct PeerRoute {
     pub address: Ipv4Addr,
     /// The same of IPv6.
     pub ipv6: Option<PeerRoute6>,
+}
+
+impl PeerRoute {
+    /// The node's InternalIPs.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        let second = self.ipv6.and_then(|it| it.address).map(IpAddr::V6);
+        std::iter::once(IpAddr::V4(self.address)).chain(second)
+    }
 }
 
 /// The way to the IPv6 addresses of another node's pods.
@@ -411,6 +424,21 @@ impl Network {
         }
         let node = self.node.clone();
         blocking(move || node.set_paths(&peers, &choices, is_incremental)).await
+    }
+
+    /// Turns WireGuard on or off, from the next [`sync_mtu`](Self::sync_mtu) and [`set_peers`](Self::set_peers).
+    pub fn set_wireguard(&self, settings: Option<wireguard::Settings>) {
+        self.node.wireguard.lock().settings = settings;
+    }
+
+    /// Its state after the last pass; `None` while it is off.
+    pub fn tunnel(&self) -> Option<wireguard::Tunnel> {
+        self.node.wireguard.lock().tunnel.clone()
+    }
+
+    /// Whether the host's links drop clear traffic between nodes.
+    pub fn is_guarded(&self) -> bool {
+        self.node.is_guarded()
     }
 
     /// Gives the pods the MTU of the link that has the node's address now.

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_cri::{Host, HostError, PodInfo, Server, v1};
 use pintle_datapath::network::PodRequest;
+use pintle_kube_types::networks::{self, NETWORKS};
 use pintle_view::{ClusterChange, HealthReport};
 
 use super::{AgentError, Networking};
@@ -121,6 +122,17 @@ impl Node {
 
 #[async_trait]
 impl Host for Node {
+    fn admit(&self, config: &v1::PodSandboxConfig) -> Result<(), String> {
+        if networks::is_requested(Some(&config.annotations))
+            && !self.net.config.secondary_networks().is_delegated()
+        {
+            return Err(format!(
+                "{NETWORKS} on a CRI client's sandbox requires Multus and `podNetwork: cni`"
+            ));
+        }
+        Ok(())
+    }
+
     async fn attach(
         &self,
         id: &str,

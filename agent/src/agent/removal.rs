@@ -44,6 +44,7 @@ impl Agent {
         let inner = &self.inner;
         tokio::join!(
             inner.announcements.hand_over(&inner.view.state),
+            inner.bgp.leave(),
             self.withdraw_endpoints(progress)
         );
         self.release_volumes(progress).await;
@@ -164,10 +165,12 @@ async fn remove(
     dns::release(&config.dns_keeper().file);
     progress("removing the pod network".to_owned());
     // What a plugin does not do holds up nothing else.
+    let secondary = Box::pin(config.secondary_networks().cleanup()).await;
     let by_plugins = network::cleanup_plugins(&config.plugins()).await;
     network::cleanup(&config.instance_id, &config.agent_dir().join("ipam")).await?;
     progress("removing the service data path".to_owned());
     service::teardown(&config.bpffs_dir)?;
+    secondary.map_err(Box::new)?;
     Ok(by_plugins?)
 }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_datapath::network::secondary::Secondary;
 use pintle_kube_types::sysctl::Allowlist as SysctlAllowlist;
 use pintle_view::{Clock, ClusterState, ControlPlane, EventSink};
 use pintle_volumes::Volumes;
@@ -37,6 +38,8 @@ pub struct Backends {
     pub images: Arc<dyn Images>,
     /// Pod networking.
     pub networks: Arc<dyn Networks>,
+    /// Secondary networks.
+    pub secondary: Secondary,
     /// Volumes.
     pub volumes: Volumes,
     /// Devices of device plugins.

@@ -360,6 +360,7 @@ impl Bench {
                 sandboxes: Arc::new(fake.clone()),
                 images: Arc::new(fake.clone()),
                 networks: Arc::new(fake.clone()),
+                secondary: pintle_datapath::network::secondary::Secondary::default(),
                 volumes,
                 devices: Devices::default(),
                 confinement: Confinement::default(),

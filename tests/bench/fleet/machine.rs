@@ -117,6 +117,7 @@ impl Machine {
         let sandboxes = Arc::new(HollowSandboxes::default());
         let handles = Handles {
             backends: Backends {
+                secondary: pintle_datapath::network::secondary::Secondary::default(),
                 sandboxes: sandboxes.clone(),
                 images: Arc::new(HollowImages::build()?),
                 networks: Arc::new(HollowNetworks::new(state.clone())),

@@ -33,7 +33,7 @@ pub struct Joined {
 }
 
 impl Joined {
-    fn caller<'a>(
+    pub(crate) fn caller<'a>(
         &'a self,
         variables: &'a [(&'static str, String)],
         patience: Duration,
@@ -95,16 +95,27 @@ impl Joined {
     /// DEL: in reverse order, each with the result of ADD. Without its network namespace plugins do
     /// what they can.
     pub async fn del(&self, netns: Option<&Path>, patience: Duration) -> Result<(), CallError> {
+        for plugin in self.network.plugins.iter().rev() {
+            self.del_one(kind(plugin), plugin, netns, patience).await?;
+        }
+        Ok(())
+    }
+
+    /// DEL by `program` with one plugin's configuration.
+    pub(crate) async fn del_one(
+        &self,
+        program: &str,
+        plugin: &Map<String, Value>,
+        netns: Option<&Path>,
+        patience: Duration,
+    ) -> Result<(), CallError> {
         let variables = self.variables(netns);
         let caller = self.caller(&variables, patience);
         // Since 0.4.0 plugins are told.
         let result = self.result.as_ref();
         let result = result.filter(|_| self.network.version >= Version::V0_4_0);
-        for plugin in self.network.plugins.iter().rev() {
-            let request = self.request(plugin, result);
-            caller.call("DEL", kind(plugin), &request).await?;
-        }
-        Ok(())
+        let request = self.request(plugin, result);
+        caller.call("DEL", program, &request).await.map(drop)
     }
 
     /// CHECK, where the network allows it.
@@ -173,7 +184,7 @@ pub async fn collect(
     result
 }
 
-fn kind(plugin: &Map<String, Value>) -> &str {
+pub(crate) fn kind(plugin: &Map<String, Value>) -> &str {
     plugin
         .get("type")
         .and_then(Value::as_str)

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PodSpec;
+use pintle_kube_types::networks;
 
 /// The annotation by which a pod chooses: `socket` or `packet`.
 const TRANSLATION: &str = "pintle.io/service-translation";
@@ -34,6 +35,12 @@ pub(super) fn is_per_packet(
         Some("packet") => Ok(true),
         Some(other) => Err(TranslationError(other.to_owned())),
     }
+}
+
+/// A socket would route by the backend's address, which may be on a secondary network. A macvlan cannot even reach its
+/// own node there, and so the API.
+pub(super) fn is_multihomed(annotations: &BTreeMap<String, String>) -> bool {
+    networks::is_requested(Some(annotations)) && !annotations.contains_key(TRANSLATION)
 }
 
 /// Whether a container asks for the capability that installing such rules needs.

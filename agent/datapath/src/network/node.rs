@@ -10,6 +10,7 @@
 //! <service_cidr>   unreachable: what is not a Service never leaves the node
 //! <podCIDR of a peer>  pods of other nodes: by way of that node's address, see `peers`
 //! pt<instance>vx   the overlay, while a node has no working direct route
+//! pt<instance>wg   WireGuard, while it is on
 //! ip_forward       on (and as it was before, after teardown), and that of IPv6 where pods have it
 //! ip_local_reserved_ports  with those of pods, see `reserved`
 //! pintle-<instance>  nf_tables table that masquerades
@@ -43,6 +44,7 @@ use super::pod::{
     Connected, INSIDE, Inside, PodPlan, host_mac, host_route, pod_mac, remove_link, set_ipv6,
 };
 use super::reserved::ReservedPorts;
+use super::wireguard::{self, WireGuard};
 use super::{Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, nft};
 use crate::cidr::Address;
 use crate::link_names::{link_alias, link_name, link_prefix};
@@ -91,6 +93,8 @@ pub(super) struct Node {
     state: Mutex<State>,
     /// Locked after `state`.
     desired: Mutex<Desired>,
+    /// Locked last.
+    pub(super) wireguard: Mutex<WireGuard>,
 }
 
 #[derive(Debug)]
@@ -111,7 +115,7 @@ impl Node {
         let ipam = Ipam::open(&config.state_dir, config.pod_cidr)?;
         let mut netlink = Netlink::open()?;
         let uplink = mtu::node_link(&mut netlink, config.node_ip)?;
-        let mtu = mtu::of_pods(&config, uplink.as_ref());
+        let mtu = mtu::of_pods(&config, uplink.as_ref(), 0);
         // A pair of netkit is nothing without its programs, and clsact has none for it.
         let has_netkit = data_path.as_ref().is_some_and(DataPath::has_tcx) && netlink.has_netkit();
         set_forwarding(&config.state_dir, FORWARDING)?;
@@ -135,7 +139,7 @@ impl Node {
             None
         };
         let desired = Desired {
-            tables: repair::tables(&config),
+            tables: repair::tables(&config, &[]),
             ..Desired::default()
         };
         let node = Self {
@@ -153,6 +157,7 @@ impl Node {
             settled: Mutex::default(),
             state: Mutex::new(State { netlink, ipam }),
             desired: Mutex::new(desired),
+            wireguard: Mutex::default(),
         };
         // First, because the programs that adopted pods get need them to pass probes and DNS.
         node.sync_addresses()?;
@@ -188,6 +193,10 @@ impl Node {
         let mut problems = self.peer_problems.lock().clone();
         problems.extend(self.problem.clone());
         (!problems.is_empty()).then(|| problems.join("; "))
+    }
+
+    pub(super) fn is_guarded(&self) -> bool {
+        self.data_path.as_ref().is_some_and(DataPath::is_guarded)
     }
 
     pub(super) fn sync_addresses(&self) -> Result<(), NetworkError> {
@@ -243,7 +252,7 @@ impl Node {
                 uid,
                 address,
                 pod.bandwidth,
-                Some(pod.per_packet),
+                Some(pod.per_packet || pod.is_multihomed),
             )
         });
         if connected.is_err() && is_new {
@@ -448,6 +457,7 @@ impl Node {
         // With the choices adopted from the kernel, which a repair may no longer find there.
         let choices = paths.iter().map(|path| (path.pods, path.choice)).collect();
         self.desired.lock().peers = Some((peers.to_vec(), choices));
+        self.sync_masquerade(peers)?;
         Ok(paths)
     }
 
@@ -462,6 +472,13 @@ impl Node {
         if !is_incremental {
             settled.clear();
         }
+        let mut wireguard = self.wireguard.lock();
+        wireguard.sync(
+            netlink,
+            (&self.config, self.data_path.as_ref()),
+            self.mtu(),
+            peers,
+        )?;
         let Routed {
             paths,
             problems,
@@ -469,6 +486,7 @@ impl Node {
         } = Peers {
             settled,
             config: &self.config,
+            tunnel: wireguard.tunnel.as_ref(),
             mtu: self.mtu(),
             gso_size: self.gso_size,
         }
@@ -513,7 +531,11 @@ impl Node {
             let others = ipv4(by_plugins).map(|address| (String::new(), address));
             data_path.retain_pods(&kept.iter().cloned().chain(others).collect::<Vec<_>>())?;
         }
-        let shared = [gateway_name(instance), overlay_name(instance)];
+        let shared = [
+            gateway_name(instance),
+            overlay_name(instance),
+            wireguard::device_name(instance),
+        ];
         let prefix = link_prefix(instance);
         for link in netlink.links()? {
             let is_pod = link.name.starts_with(&prefix) && !shared.contains(&link.name);
@@ -622,7 +644,7 @@ fn make_gateway(
 }
 
 /// Brings the addresses of one family that a link has to those wanted.
-fn set_addresses<A: Address>(
+pub(super) fn set_addresses<A: Address>(
     netlink: &mut Netlink,
     link: u32,
     wanted: Vec<A>,
@@ -712,7 +734,7 @@ pub(super) fn gateway_of<A: Address>(route: &RouteMessage) -> Option<A> {
 /// Returns what is wrong when the kernel has no nf_tables; pods then reach only what has a
 /// route back to them.
 fn masquerade(config: &NetworkConfig) -> Option<String> {
-    let error = install_masquerade(config).err()?;
+    let error = install_masquerade(config, &[]).err()?;
     let problem = format!(
         "pods cannot reach addresses outside the cluster: the kernel refused the nf_tables masquerade rule ({error}); hint: it needs nf_tables and nft_masq"
     );
@@ -720,11 +742,11 @@ fn masquerade(config: &NetworkConfig) -> Option<String> {
     Some(problem)
 }
 
-fn install_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
+fn install_masquerade(config: &NetworkConfig, exempt: &[IpAddr]) -> std::io::Result<()> {
     let name = table_name(&config.instance_id);
-    nft::install::<Ipv4Addr>(&name, config.pod_cidr, config.cluster_cidr)?;
+    nft::install::<Ipv4Addr>(&name, config.pod_cidr, config.cluster_cidr, exempt)?;
     match config.ipv6 {
-        Some(ipv6) => nft::install::<Ipv6Addr>(&name, ipv6.pod_cidr, ipv6.cluster_cidr),
+        Some(ipv6) => nft::install::<Ipv6Addr>(&name, ipv6.pod_cidr, ipv6.cluster_cidr, exempt),
         None => Ok(()),
     }
 }

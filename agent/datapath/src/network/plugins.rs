@@ -33,12 +33,12 @@ use crate::cni::exec::CallError;
 use crate::cni::list::{ListError, NetworkList};
 
 /// How long one plugin may take.
-const PATIENCE: Duration = Duration::from_mins(1);
+pub(super) const PATIENCE: Duration = Duration::from_mins(1);
 /// Bits that a bucket holds at least, for the plugin `bandwidth`.
 const LEAST_BURST: u64 = 1 << 18;
 
 /// Where pods' networks come from, when not from Pintle.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginsConfig {
     /// Folder of the networks; `None`: new pods are on Pintle's own.
     pub networks: Option<PathBuf>,
@@ -214,13 +214,7 @@ impl Plugins {
             folders: self.config.folders.clone(),
             container: pod.uid.clone(),
             interface: INSIDE.to_owned(),
-            arguments: format!(
-                "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={};K8S_POD_INFRA_CONTAINER_ID={};K8S_POD_UID={}",
-                pod.namespace,
-                pod.name,
-                pod.uid,
-                pod.pod_uid.as_ref().unwrap_or(&pod.uid)
-            ),
+            arguments: arguments(pod),
             capabilities: capabilities(pod, self.pod_cidr),
             result: None,
             network,
@@ -366,6 +360,17 @@ fn check_capabilities(
     Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
 }
 
+/// `CNI_ARGS`.
+pub(super) fn arguments(pod: &PodRequest) -> String {
+    format!(
+        "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={};K8S_POD_INFRA_CONTAINER_ID={};K8S_POD_UID={}",
+        pod.namespace,
+        pod.name,
+        pod.uid,
+        pod.pod_uid.as_ref().unwrap_or(&pod.uid)
+    )
+}
+
 /// What plugins can be told of a pod, by the names that they have agreed on.
 fn capabilities(pod: &PodRequest, pod_cidr: Ipv4Net) -> Map<String, Value> {
     let mut told = Map::new();
@@ -409,7 +414,7 @@ fn capabilities(pod: &PodRequest, pod_cidr: Ipv4Net) -> Map<String, Value> {
 }
 
 /// Addresses of the interface in the container, IPv4 first.
-fn addresses(result: &Value, interface: &str) -> Vec<IpAddr> {
+pub(super) fn addresses(result: &Value, interface: &str) -> Vec<IpAddr> {
     let interfaces = result["interfaces"].as_array();
     let is_own = |ip: &&Value| {
         let Some(index) = ip["interface"].as_u64() else {
@@ -432,7 +437,7 @@ fn addresses(result: &Value, interface: &str) -> Vec<IpAddr> {
     addresses
 }
 
-fn file(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PluginsError {
+pub(super) fn file(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PluginsError {
     let path = path.to_owned();
     move |source| PluginsError::File {
         operation,
@@ -442,7 +447,10 @@ fn file(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Plugi
 }
 
 /// Removes what may have gone already.
-fn remove(path: &Path, by: impl Fn(&Path) -> io::Result<()>) -> Result<(), PluginsError> {
+pub(super) fn remove(
+    path: &Path,
+    by: impl Fn(&Path) -> io::Result<()>,
+) -> Result<(), PluginsError> {
     match by(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file("remove", path)(error)),
         _ => Ok(()),
@@ -490,7 +498,7 @@ async fn replace(state_dir: &Path, uid: &str, joined: &Joined) -> io::Result<()>
 
 /// `CNI_NETNS`: the name in /run/netns, which plugins' daemons mount. A pod that was added under the other path, as
 /// by earlier releases, keeps that, because CHECK compares it with the result.
-fn cni_netns(config: &PluginsConfig, joined: &Joined) -> PathBuf {
+pub(super) fn cni_netns(config: &PluginsConfig, joined: &Joined) -> PathBuf {
     let held = config.netns_dir.join(&joined.container);
     let named = named_netns::path(&config.instance_id, &joined.container);
     let interfaces = joined
@@ -506,7 +514,7 @@ fn cni_netns(config: &PluginsConfig, joined: &Joined) -> PathBuf {
 }
 
 /// Whether a network namespace is held there; after a reboot there is none.
-fn is_namespace(held: &Path) -> bool {
+pub(super) fn is_namespace(held: &Path) -> bool {
     let own = std::fs::metadata("/proc/self/ns/net").map(|meta| meta.dev());
     std::fs::metadata(held).is_ok_and(|meta| own.is_ok_and(|own| own == meta.dev()))
 }

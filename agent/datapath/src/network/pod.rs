@@ -21,6 +21,7 @@ use rtnetlink::packet_route::route::RouteAttribute;
 
 use super::NetworkError;
 use super::bandwidth::{self, Bandwidth};
+use super::multihoming::add_primary_route;
 use super::node::set_sysctl;
 use crate::cidr::Address;
 use crate::netlink::{GsoSize, Link, LinkPair, Mac, Netlink, NetlinkError, Route, Via};
@@ -217,11 +218,12 @@ impl PodPlan<'_> {
             destinations = vec![address.net(0)];
         }
         for destination in &destinations {
-            inside.add_route(&Route {
+            let route = Route {
                 destination: *destination,
                 via: Via::Gateway(gateway, eth),
                 source: Some(address),
-            })?;
+            };
+            add_primary_route(inside, &route)?;
         }
         Ok(destinations.into_iter().map(Into::into).collect())
     }

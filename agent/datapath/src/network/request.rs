@@ -39,6 +39,8 @@ pub struct PodRequest {
     pub bandwidth: Bandwidth,
     /// Its Service traffic is to be translated per packet, as a sidecar proxy needs.
     pub per_packet: bool,
+    /// The same is preferred, because it has secondary networks.
+    pub is_multihomed: bool,
     /// Ports of the node that lead to it.
     pub ports: Vec<PortMapping>,
     /// Addresses that it wants; none: any.
@@ -75,6 +77,7 @@ impl PodRequest {
             name: meta.name.clone().unwrap_or_default(),
             bandwidth: Bandwidth::of(annotations)?,
             per_packet: mesh::is_per_packet(annotations, pod.spec.as_ref())?,
+            is_multihomed: mesh::is_multihomed(annotations),
             ports: ports(pod),
             addresses: addresses.map(|text| text.trim().to_owned()).collect(),
             hardware: annotations.get(MAC).cloned(),

@@ -1,4 +1,4 @@
-//! Definitions that are served while no CRD of their name is established: those of `snapshot.storage.k8s.io`.
+//! Definitions that are served while no CRD of their name is established: volume snapshots and secondary networks.
 //!
 //! They are not stored, because Helm and `kubectl create` refuse to install a CRD that exists. Their objects have
 //! the keys of custom resources, so a user's CRD takes them over.
@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use pintle_kube_types::Object;
-use pintle_kube_types::snapshot::GROUP;
 use serde_json::{Value, json};
 
 use crate::storage::hub::Entry;
@@ -16,7 +15,11 @@ use crate::storage::value::Encoded;
 pub(super) const UID: &str = "built-in";
 
 /// The source of each definition, by the name of its CRD.
-pub(super) const DEFINITIONS: [(&str, &str); 3] = [
+pub(super) const DEFINITIONS: [(&str, &str); 4] = [
+    (
+        "network-attachment-definitions.k8s.cni.cncf.io",
+        include_str!("fallback/network.json"),
+    ),
     (
         "volumesnapshots.snapshot.storage.k8s.io",
         include_str!("fallback/snapshot.json"),
@@ -35,9 +38,10 @@ pub(super) const DEFINITIONS: [(&str, &str); 3] = [
 pub(super) fn entry(name: &str, revision: u64) -> Option<Arc<Entry>> {
     let (_, source) = DEFINITIONS.iter().find(|it| it.0 == name)?;
     let source: Value = serde_json::from_str(source).ok()?;
+    let (_, group) = name.split_once('.')?;
     let crd = Object::from_value(json!({
         "metadata": {"uid": UID},
-        "spec": {"group": GROUP, "scope": source["scope"], "versions": [source["version"]]},
+        "spec": {"group": group, "scope": source["scope"], "versions": [source["version"]]},
         "status": {
             "acceptedNames": source["names"],
             "conditions": [{"type": "Established", "status": "True"}],

@@ -595,13 +595,18 @@ async fn discovery_orders_groups_by_name_and_versions_by_priority() {
         let last: Value = groups
             .as_array()
             .unwrap()
-            .last_chunk::<3>()
+            .last_chunk::<4>()
             .unwrap()
             .to_vec()
             .into();
         assert_eq!(
             each(&last, name),
-            json!(["a.example.com", "example.com", "snapshot.storage.k8s.io"])
+            json!([
+                "a.example.com",
+                "example.com",
+                "k8s.cni.cncf.io",
+                "snapshot.storage.k8s.io"
+            ])
         );
         assert_eq!(
             each(&last[1]["versions"], "/version"),

@@ -1,0 +1,338 @@
+//! Secondary networks: further interfaces of a pod, from CNI plugins.
+//!
+//! Owns a record per pod, `networks/UID`, and a mount of its network namespace, which keeps that for DEL. An attachment
+//! is synced to the record before its ADD and leaves it after its DEL, so DEL needs neither the pod nor the definition.
+//! Only the pod's worker calls in, so a hung plugin delays no other pod.
+
+mod definition;
+mod outcome;
+mod release;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::{fs, io};
+
+use futures_util::future::join_all;
+use ipnet::IpNet;
+use pintle_util::atomic::{self, Durability};
+use pintle_util::error;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+pub use definition::Wanted;
+
+use super::plugins::{self, PATIENCE, PluginsConfig, PluginsError, file};
+use super::pod::{INSIDE, Inside};
+use super::{NetworkError, PodRequest, blocking, multihoming, named_netns};
+use crate::cni::NetworkList;
+use crate::cni::chain::{Joined, kind};
+use crate::cni::exec::CallError;
+use crate::netlink::{Netlink, NetlinkError};
+
+const RECORD_VERSION: u64 = 1;
+
+/// Why a pod's secondary networks were not attached or detached.
+#[derive(Debug, thiserror::Error)]
+pub enum SecondaryError {
+    /// Of the definition with this name. `pintle why` reads it from the message.
+    #[error("NetworkAttachmentDefinition {0:?}")]
+    Attachment(Box<str>, #[source] Failure),
+    /// The record or the mount.
+    #[error(transparent)]
+    File(#[from] PluginsError),
+    /// The pod's network namespace.
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+}
+
+/// Why one attachment failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// The definition is invalid.
+    #[error("invalid spec.config: {0}")]
+    Config(String),
+    /// A key of the selection would be ignored.
+    #[error("no plugin has the capability `{0}`, which the pod requests")]
+    Capability(&'static str),
+    /// ADD succeeded without a part of the selection.
+    #[error("the plugins did not provide {0}")]
+    Missing(String),
+    /// DEL would remove an interface that ADD did not create.
+    #[error("the pod already has an interface {0}")]
+    Exists(String),
+    /// A plugin is missing or failed.
+    #[error(transparent)]
+    Plugin(#[from] CallError),
+    /// The kernel refused a request.
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    version: u64,
+    /// Each with the name of its definition.
+    attachments: Vec<(String, Joined)>,
+    /// The network-status annotation, while all are attached.
+    status: Option<String>,
+}
+
+/// The secondary networks of a node's pods.
+#[derive(Debug, Default)]
+pub struct Secondary {
+    config: PluginsConfig,
+    cidrs: Vec<IpNet>,
+    /// A pod's teardown may begin while its cancelled start still runs a plugin.
+    locks: parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>,
+}
+
+impl Secondary {
+    /// The pod and Service `cidrs` stay on the primary network.
+    pub fn new(config: PluginsConfig, cidrs: Vec<IpNet>) -> Self {
+        Self {
+            config,
+            cidrs,
+            ..Self::default()
+        }
+    }
+
+    /// Whether Multus connects this node's pods, and so reads the annotation itself.
+    pub fn is_delegated(&self) -> bool {
+        let primary = self.config.networks.as_deref().map(NetworkList::find);
+        matches!(primary, Some(Ok((_, it))) if it.plugins.iter().any(|it| kind(it).starts_with("multus")))
+    }
+
+    /// Whether the pod may have anything to detach.
+    pub fn holds(&self, uid: &str) -> bool {
+        self.config.state_dir.join(uid).try_exists().unwrap_or(true)
+    }
+
+    /// The UIDs of those pods.
+    pub fn pods(&self) -> Vec<String> {
+        let entries = fs::read_dir(&self.config.state_dir).into_iter().flatten();
+        let names = entries.filter_map(|it| it.ok()?.file_name().into_string().ok());
+        names.filter(|name| !name.starts_with('.')).collect()
+    }
+
+    /// The network-status annotation, if this namespace has all its attachments.
+    pub fn status(&self, uid: &str, netns: &Path) -> Option<String> {
+        let status = self.read(uid).ok()?.status;
+        status.filter(|_| named_netns::is_same(&self.config.netns_dir.join(uid), netns))
+    }
+
+    /// Attaches all networks or none, in place of any earlier ones. `ips` are those of the primary network. Returns the
+    /// network-status annotation.
+    pub async fn attach(
+        &self,
+        pod: &PodRequest,
+        netns: &Path,
+        ips: &[IpAddr],
+        wanted: &[Wanted],
+    ) -> Result<String, SecondaryError> {
+        let _lock = self.lock(&pod.uid).await;
+        self.release(&pod.uid, None).await?;
+        let result = Box::pin(self.add(pod, netns, ips, wanted)).await;
+        let failed_add = match &result {
+            Ok(_) => return result,
+            Err(SecondaryError::Attachment(_, Failure::Plugin(error))) => Some(error),
+            Err(_) => None,
+        };
+        if let Err(error) = self.release(&pod.uid, failed_add).await {
+            // Repeated before the next attempt, or at the teardown.
+            tracing::warn!(pod = pod.uid, "{}", error::chain(&error));
+        }
+        result
+    }
+
+    /// Idempotent.
+    pub async fn detach(&self, uid: &str) -> Result<(), SecondaryError> {
+        let _lock = self.lock(uid).await;
+        Box::pin(self.release(uid, None)).await
+    }
+
+    /// Detaches all pods, while no worker runs.
+    pub async fn cleanup(&self) -> Result<(), SecondaryError> {
+        let pods = self.pods();
+        for result in join_all(pods.iter().map(|uid| self.detach(uid))).await {
+            result?;
+        }
+        for directory in [&self.config.state_dir, &self.config.netns_dir] {
+            plugins::remove(directory, pintle_host::remove::tree)?;
+        }
+        Ok(())
+    }
+
+    async fn lock(&self, uid: &str) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(uid).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(uid.to_owned(), Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+
+    /// Pins the primary network. Returns a socket in the namespace, and that network's status.
+    fn enter(&self, netns: &Path, ips: &[IpAddr]) -> Result<(Netlink, Value), NetworkError> {
+        let mut socket = Inside::open(netns)?.socket;
+        let link = socket.link(INSIDE)?;
+        let link = link.ok_or_else(|| NetworkError::LinkGone(INSIDE.to_owned()))?;
+        multihoming::pin(&mut socket, link.index, ips, &self.cidrs)?;
+        let mut status = outcome::status(INSIDE, Some(&link), ips);
+        (status["name"], status["default"]) = ("pintle".into(), true.into());
+        Ok((socket, status))
+    }
+
+    fn plan(
+        &self,
+        socket: &mut Netlink,
+        pod: &PodRequest,
+        wanted: &Wanted,
+    ) -> Result<Joined, Failure> {
+        let joined = wanted.plan(pod, &self.config.folders)?;
+        joined.check_plugins()?;
+        for ipam in joined.network.plugins.iter().filter_map(definition::ipam) {
+            joined.caller(&[], PATIENCE).check(ipam)?;
+        }
+        match socket.link(&joined.interface)? {
+            Some(link) => Err(Failure::Exists(link.name)),
+            None => Ok(joined),
+        }
+    }
+
+    async fn add(
+        &self,
+        pod: &PodRequest,
+        netns: &Path,
+        ips: &[IpAddr],
+        wanted: &[Wanted],
+    ) -> Result<String, SecondaryError> {
+        let failed = |wanted: &Wanted, failure| {
+            SecondaryError::Attachment(wanted.selection.name.as_str().into(), failure)
+        };
+        let (mut socket, primary) = self.enter(netns, ips)?;
+        let mut plans = Vec::new();
+        for wanted in wanted {
+            plans.push(
+                self.plan(&mut socket, pod, wanted)
+                    .map_err(|it| failed(wanted, it))?,
+            );
+        }
+        let mut record = Record {
+            version: RECORD_VERSION,
+            attachments: Vec::new(),
+            status: None,
+        };
+        let held = self.config.netns_dir.join(&pod.uid);
+        for (index, (wanted, joined)) in wanted.iter().zip(plans).enumerate() {
+            record
+                .attachments
+                .push((wanted.selection.name.clone(), joined));
+            self.write(&pod.uid, &record).await?;
+            if index == 0 {
+                fs::create_dir_all(&self.config.netns_dir)
+                    .and_then(|()| named_netns::bind(netns, &held))
+                    .map_err(file("bind-mount a network namespace at", &held))?;
+            }
+            let (_, joined) = &mut record.attachments[index];
+            let result = joined
+                .add(&plugins::cni_netns(&self.config, joined), PATIENCE)
+                .await;
+            joined.result = Some(result.map_err(|it| failed(wanted, it.into()))?);
+        }
+        // After all plugins, any of which may add a default route.
+        let results = record
+            .attachments
+            .iter()
+            .filter_map(|(_, it)| it.result.as_ref());
+        let others = wanted.iter().zip(results).map(|(wanted, result)| {
+            let mut status =
+                outcome::complete(&mut socket, wanted, result).map_err(|it| failed(wanted, it))?;
+            status["name"] = format!("{}/{}", pod.namespace, wanted.selection.name).into();
+            Ok(status)
+        });
+        let all: Result<Value, SecondaryError> = [Ok(primary)].into_iter().chain(others).collect();
+        let status = all.map(|all| format!("{all:#}"));
+        record.status = status.as_ref().ok().cloned();
+        self.write(&pod.uid, &record).await?;
+        status
+    }
+
+    /// `failed_add` is of the last attachment.
+    async fn release(
+        &self,
+        uid: &str,
+        mut failed_add: Option<&CallError>,
+    ) -> Result<(), SecondaryError> {
+        let held = self.config.netns_dir.join(uid);
+        let mut outcome = Ok(());
+        if self.holds(uid) {
+            let mut record = self.read(uid)?;
+            let was_interrupted = record.status.take().is_none() && failed_add.is_none();
+            // Only tells the next agent to look for running plugins, so a full disk must not prevent DEL.
+            drop(self.write(uid, &record).await);
+            for (name, joined) in std::mem::take(&mut record.attachments).into_iter().rev() {
+                if was_interrupted {
+                    let joined = joined.clone();
+                    blocking(move || {
+                        release::await_orphans(&joined);
+                        Ok(())
+                    })
+                    .await?;
+                }
+                let netns =
+                    plugins::is_namespace(&held).then(|| plugins::cni_netns(&self.config, &joined));
+                if let Err(error) =
+                    release::release(&joined, netns.as_deref(), failed_add.take()).await
+                {
+                    outcome = Err(SecondaryError::Attachment(
+                        name.as_str().into(),
+                        error.into(),
+                    ));
+                    record.attachments.insert(0, (name, joined));
+                }
+            }
+            // An administrator may have removed the record, to give up on a plugin.
+            if outcome.is_err() && self.holds(uid) {
+                self.write(uid, &record).await?;
+            }
+        }
+        outcome?;
+        if held.exists() {
+            named_netns::unbind(&held).map_err(file("unmount", &held))?;
+        }
+        Ok(plugins::remove(&self.config.state_dir.join(uid), |it| {
+            fs::remove_file(it)
+        })?)
+    }
+
+    fn read(&self, uid: &str) -> Result<Record, PluginsError> {
+        let path = self.config.state_dir.join(uid);
+        let record = fs::read(&path).and_then(|bytes| match serde_json::from_slice(&bytes)? {
+            record @ Record {
+                version: RECORD_VERSION,
+                ..
+            } => Ok(record),
+            _ => Err(io::Error::other("unsupported format version")),
+        });
+        record.map_err(file("read", &path))
+    }
+
+    async fn write(&self, uid: &str, record: &Record) -> Result<(), NetworkError> {
+        let (directory, content) = (self.config.state_dir.clone(), serde_json::to_vec(record));
+        let path = directory.join(uid);
+        blocking(move || {
+            let write = || {
+                fs::create_dir_all(&directory)?;
+                fs::File::open(directory.join(".."))?.sync_all()?;
+                atomic::write(&path, &content?, 0o600, Durability::Full)
+            };
+            Ok(write().map_err(file("write", &path))?)
+        })
+        .await
+    }
+}

@@ -1,0 +1,187 @@
+//! From a `NetworkAttachmentDefinition` and a pod's selection to the plugins' input. Pure.
+
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use pintle_kube_types::networks::Selection;
+use pintle_kube_types::object::object_entry;
+use serde_json::{Map, Value, json};
+
+use super::Failure;
+use crate::cni::chain::Joined;
+use crate::cni::{NetworkList, is_identifier};
+use crate::network::{PodRequest, plugins};
+
+/// An attachment that a pod asks for.
+#[derive(Debug)]
+pub struct Wanted {
+    /// From the pod's annotation.
+    pub selection: Selection,
+    /// The definition's `spec.config`.
+    pub config: String,
+    /// The ID of a device plugin's device.
+    pub device: Option<String>,
+}
+
+/// The IPAM plugin to which a plugin delegates.
+pub(super) fn ipam(plugin: &Map<String, Value>) -> Option<&str> {
+    plugin.get("ipam")?["type"]
+        .as_str()
+        .filter(|it| !it.is_empty())
+}
+
+impl Wanted {
+    fn network(&self) -> Result<NetworkList, String> {
+        let text = self.config.trim_start_matches('\u{feff}');
+        let document: Map<String, Value> = serde_json::from_str(text)
+            .map_err(|error| format!("expected a CNI configuration in JSON: {error}"))?;
+        let mut document = Value::Object(document);
+        if document["name"].is_null() || document["name"] == "" {
+            document["name"] = self.selection.name.as_str().into();
+        }
+        // Common in definitions. Plugins treat both versions alike.
+        if document["cniVersion"] == "0.3.0" {
+            document["cniVersion"] = "0.3.1".into();
+        }
+        let network = if document["type"].is_null() {
+            NetworkList::parse(&document)?
+        } else {
+            NetworkList::parse_single(&document)?
+        };
+        if network.plugins.is_empty() {
+            return Err("expected `type` or `plugins`".to_owned());
+        }
+        if let Some(name) = network
+            .plugins
+            .iter()
+            .filter_map(ipam)
+            .find(|it| !is_identifier(it))
+        {
+            return Err(format!("invalid IPAM plugin type {name:?}"));
+        }
+        Ok(network)
+    }
+
+    pub(super) fn plan(&self, pod: &PodRequest, folders: &[PathBuf]) -> Result<Joined, Failure> {
+        let mut network = self.network().map_err(Failure::Config)?;
+        let selection = &self.selection;
+        let (mut capabilities, mut arguments) = (Map::new(), plugins::arguments(pod));
+        // Definitions written for Multus rely on `CNI_ARGS` for these two. The outcome is verified.
+        for (capability, value, argument) in [
+            (
+                "ips",
+                json!(selection.ips),
+                Some(("IP", selection.ips.join(","))),
+            ),
+            (
+                "mac",
+                json!(selection.mac),
+                Some(("MAC", selection.mac.clone())),
+            ),
+            ("infinibandGUID", json!(selection.infiniband_guid), None),
+            ("bandwidth", json!(selection.bandwidth), None),
+        ] {
+            if [Value::Null, json!(""), json!([])].contains(&value) {
+                continue;
+            }
+            if network.has_capability(capability) {
+                capabilities.insert(capability.to_owned(), value);
+            } else {
+                let (key, text) = argument.ok_or(Failure::Capability(capability))?;
+                let _infallible = write!(arguments, ";{key}={text}");
+            }
+        }
+        for plugin in &mut network.plugins {
+            if let Some(args) = &selection.cni_args {
+                object_entry(object_entry(plugin, "args"), "cni").extend(args.clone());
+            }
+            if let Some(device) = &self.device {
+                plugin.extend(["deviceID", "pciBusID"].map(|key| (key.to_owned(), json!(device))));
+            }
+        }
+        capabilities.extend(
+            self.device
+                .iter()
+                .map(|it| ("deviceID".to_owned(), json!(it))),
+        );
+        Ok(Joined {
+            network,
+            folders: folders.to_vec(),
+            container: pod.uid.clone(),
+            interface: selection.interface.clone(),
+            arguments,
+            capabilities,
+            result: None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pintle_kube_types::networks;
+
+    use super::*;
+
+    fn plan(keys: &str, config: &str) -> Result<Joined, Failure> {
+        let text = format!(r#"[{{"name": "lan"{keys}}}]"#);
+        let wanted = Wanted {
+            selection: networks::parse(&text, "ns").unwrap().remove(0),
+            config: format!("\u{feff}{{\"cniVersion\": \"0.3.0\",\r\n{config}}}"),
+            device: Some("0000:03:02.0".to_owned()),
+        };
+        wanted.plan(&PodRequest::default(), &[])
+    }
+
+    #[test]
+    fn each_key_reaches_the_plugins() {
+        let keys = r#", "ips": ["192.0.2.7/24"], "mac": "02-00-00-00-00-AA", "cni-args": {"b": 2},
+            "bandwidth": {"egressRate": 8}, "infiniband-guid": "00:11:22:33:44:55:66:77""#;
+        let config = r#""type": "sriov", "args": {"cni": {"a": 1}},
+            "capabilities": {"ips": true, "bandwidth": true, "infinibandGUID": true}"#;
+        let joined = plan(keys, config).unwrap();
+        assert_eq!(joined.network.name, "lan");
+        assert!(
+            joined
+                .arguments
+                .ends_with("K8S_POD_UID=;MAC=02:00:00:00:00:aa")
+        );
+        assert_eq!(joined.capabilities["ips"], json!(["192.0.2.7/24"]));
+        assert_eq!(joined.capabilities["bandwidth"]["egressRate"], 8);
+        assert!(joined.capabilities.contains_key("infinibandGUID"));
+        let plugin = &joined.network.plugins[0];
+        assert_eq!(plugin["args"], json!({"cni": {"a": 1, "b": 2}}));
+        assert_eq!(plugin["deviceID"], "0000:03:02.0");
+    }
+
+    #[test]
+    fn invalid_definitions_are_refused() {
+        for (keys, config, reason) in [
+            ("", "", "in JSON"),
+            ("", r#""plugins": []"#, "expected `type`"),
+            ("", r#""type": "../marker""#, "invalid plugin type"),
+            (
+                "",
+                r#""plugins": [{"type": "/marker"}]"#,
+                "invalid plugin type",
+            ),
+            (
+                "",
+                r#""type": "a", "ipam": {"type": "../marker"}"#,
+                "invalid IPAM",
+            ),
+            (
+                "",
+                r#""type": "a", "name": "../marker""#,
+                "invalid network name",
+            ),
+            (
+                r#", "bandwidth": {}"#,
+                r#""type": "a""#,
+                "capability `bandwidth`",
+            ),
+        ] {
+            let error = plan(keys, config).unwrap_err().to_string();
+            assert!(error.contains(reason), "{config}: {error}");
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! A pod that waits for a secondary network. No default role reads definitions, so the node's message decides.
+
+use pintle_kube_types::lookup::text;
+
+use super::document::Document;
+use super::pod::fix;
+use super::words::{between, kubectl};
+use super::{Cause, Code, Link};
+
+const KIND: &str = "NetworkAttachmentDefinition";
+
+/// The cause, if the message of a failed sandbox names a definition.
+pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
+    let name = between(message, "NetworkAttachmentDefinition \"", "\"")?;
+    let (namespace, node) = (pod.namespace(), text(&pod["spec"]["nodeName"]));
+    let problem =
+        |code, summary: String| Cause::problem(code, summary).at(Link::new(KIND, namespace, name));
+    if message.ends_with(&format!("{KIND} \"{name}\" not found")) {
+        let cause = problem(
+            Code::NetworkMissing,
+            format!("{KIND} {name} does not exist"),
+        )
+        .advise(format!(
+            "Create it in namespace {namespace}; the pod then starts by itself"
+        ));
+        return Some(fix(cause, pod, "Or correct the name"));
+    }
+    let cause = problem(
+        Code::NetworkFailed,
+        format!("the node cannot attach the pod to network {name}"),
+    );
+    let edit = kubectl(&["edit", &format!("net-attach-def/{name}")], namespace, &[]);
+    Some(if message.contains("): not found in ") {
+        cause.advise(format!(
+            "Install the CNI plugin on node {node}, or set cniBinDirs there"
+        ))
+    } else if message.contains("dialing DHCP daemon") {
+        cause.advise(format!("Run the CNI plugins' `dhcp daemon` on node {node}"))
+    } else if message.contains("resources.limits") {
+        fix(cause, pod, "Request the device")
+    } else {
+        cause.step(
+            format!(
+                "Compare the definition with the pod's annotation and the interfaces of node {node}"
+            ),
+            edit,
+        )
+    })
+}

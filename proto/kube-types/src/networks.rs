@@ -1,0 +1,276 @@
+//! A pod's selection of secondary networks, by the Network Plumbing Working Group's specification.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Pod;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::names;
+
+/// The API group of `NetworkAttachmentDefinition`.
+pub const GROUP: &str = "k8s.cni.cncf.io";
+/// Its resource.
+pub const PLURAL: &str = "network-attachment-definitions";
+/// Annotation of a pod: the networks that it selects.
+pub const NETWORKS: &str = "k8s.v1.cni.cncf.io/networks";
+/// Annotation of a pod: its interfaces. The node writes it.
+pub const STATUS: &str = "k8s.v1.cni.cncf.io/network-status";
+/// Annotation of a definition: the device plugin's resource from which each attachment takes a device.
+pub const RESOURCE_NAME: &str = "k8s.v1.cni.cncf.io/resourceName";
+
+const MAX_SELECTIONS: usize = 32;
+
+/// An invalid [`NETWORKS`] annotation.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid annotation {NETWORKS}: {0}")]
+pub struct SelectionError(String);
+
+/// One attachment. An empty string is an absent key, as in Go.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Selection {
+    /// The definition, in the pod's namespace.
+    pub name: String,
+    namespace: String,
+    /// The name in the pod; `netN` by default.
+    pub interface: String,
+    /// Addresses, with or without a prefix length.
+    pub ips: Vec<String>,
+    /// In lower case, with colons.
+    pub mac: String,
+    /// In the same notation.
+    pub infiniband_guid: String,
+    /// For a plugin with that capability.
+    pub bandwidth: Option<Bandwidth>,
+    /// Merged into each plugin's `args.cni`.
+    pub cni_args: Option<Map<String, Value>>,
+    /// The gateways of the pod's default routes. An empty list selects those that the plugins return.
+    pub default_route: Option<Vec<IpAddr>>,
+}
+
+/// Rates in bits per second and bursts in bits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Bandwidth {
+    ingress_rate: u64,
+    ingress_burst: u64,
+    egress_rate: u64,
+    egress_burst: u64,
+}
+
+/// Whether the annotation's value selects nothing, as in the defaults of many charts.
+pub fn is_empty(text: &str) -> bool {
+    let text = text.trim();
+    let list = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    list.unwrap_or(text).trim().is_empty()
+}
+
+/// Whether the annotations select a network, validly or not.
+pub fn is_requested(annotations: Option<&BTreeMap<String, String>>) -> bool {
+    let text = annotations.and_then(|all| all.get(NETWORKS));
+    text.is_some_and(|text| !is_empty(text))
+}
+
+/// The attachments of a pod, in order.
+pub fn of_pod(pod: &Pod) -> Result<Vec<Selection>, SelectionError> {
+    let meta = &pod.metadata;
+    let annotation = |key: &str| meta.annotations.as_ref()?.get(key);
+    let all = parse(
+        annotation(NETWORKS).map_or("", String::as_str),
+        meta.namespace.as_deref().unwrap_or_default(),
+    )?;
+    // A node chooses its static pods, so they must not grant it access to definitions.
+    let is_static = annotation("kubernetes.io/config.mirror").is_some()
+        || annotation("kubernetes.io/config.source").is_some_and(|it| it == "file");
+    let kind = if all.is_empty() {
+        return Ok(all);
+    } else if is_static {
+        "static pod"
+    } else if pod.spec.as_ref().and_then(|it| it.host_network) == Some(true) {
+        "pod with hostNetwork"
+    } else {
+        return Ok(all);
+    };
+    Err(SelectionError(format!(
+        "a {kind} cannot have secondary networks"
+    )))
+}
+
+/// Parses a JSON list, or `[NAMESPACE/]NAME[@INTERFACE]` separated by commas.
+pub fn parse(text: &str, namespace: &str) -> Result<Vec<Selection>, SelectionError> {
+    let mut all: Vec<Selection> = if is_empty(text) {
+        Vec::new()
+    } else if text.contains(['[', '{', '"']) {
+        serde_json::from_str(text).map_err(|error| SelectionError(error.to_string()))?
+    } else {
+        let items = text.split(',').take(MAX_SELECTIONS + 1);
+        items.map(Selection::from_short).collect()
+    };
+    if all.len() > MAX_SELECTIONS {
+        return Err(SelectionError(format!(
+            "expected at most {MAX_SELECTIONS} networks"
+        )));
+    }
+    if all.iter().filter(|it| it.default_route.is_some()).count() > 1 {
+        return Err(SelectionError(
+            "expected default-route on at most one network".to_owned(),
+        ));
+    }
+    let mut interfaces = BTreeSet::from(["eth0".to_owned(), "lo".to_owned()]);
+    for (index, selection) in all.iter_mut().enumerate() {
+        if selection.interface.is_empty() {
+            selection.interface = format!("net{}", index + 1);
+        }
+        for address in [&mut selection.mac, &mut selection.infiniband_guid] {
+            *address = address.to_ascii_lowercase().replace('-', ":");
+        }
+        selection.check(namespace).map_err(SelectionError)?;
+        if !interfaces.insert(selection.interface.clone()) {
+            return Err(SelectionError(format!(
+                "interface {} is already in use",
+                selection.interface
+            )));
+        }
+    }
+    Ok(all)
+}
+
+/// The address in `IP` or `IP/LENGTH`.
+pub fn address(text: &str) -> Option<IpAddr> {
+    let cidr = text.parse::<IpNet>().ok();
+    cidr.map(|it| it.addr()).or_else(|| text.parse().ok())
+}
+
+impl Selection {
+    fn from_short(item: &str) -> Self {
+        let (namespace, item) = item.split_once('/').unwrap_or(("", item));
+        let (name, interface) = item.split_once('@').unwrap_or((item, ""));
+        Self {
+            name: name.trim().to_owned(),
+            namespace: namespace.trim().to_owned(),
+            interface: interface.trim().to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// These values reach programs that run as root, some in `CNI_ARGS` and in paths.
+    fn check(&self, namespace: &str) -> Result<(), String> {
+        let invalid =
+            |key, value: &str, expected: &str| Err(format!("{key} {value:?}: expected {expected}"));
+        if !names::dns1123_subdomain(&self.name).is_empty() {
+            return invalid(
+                "name",
+                &self.name,
+                "the name of a NetworkAttachmentDefinition",
+            );
+        }
+        if !self.namespace.is_empty() && self.namespace != namespace {
+            let expected = format!("the pod's own; copy {} to namespace {namespace}", self.name);
+            return invalid("namespace", &self.namespace, &expected);
+        }
+        if self.interface.len() > 15 || !names::label_value(&self.interface).is_empty() {
+            return invalid(
+                "interface",
+                &self.interface,
+                "at most 15 letters, digits, '-', '_' or '.'",
+            );
+        }
+        if let Some(ip) = self.ips.iter().find(|it| address(it).is_none()) {
+            return invalid("ips", ip, "an IP address with an optional prefix length");
+        }
+        for (key, value, length) in [
+            ("mac", &self.mac, 6),
+            ("infiniband-guid", &self.infiniband_guid, 8),
+        ] {
+            let is_octet = |it: &str| it.len() == 2 && it.bytes().all(|it| it.is_ascii_hexdigit());
+            let is_valid = value.len() == 3 * length - 1 && value.split(':').all(is_octet);
+            if !value.is_empty() && !is_valid {
+                return invalid(key, value, &format!("{length} hexadecimal octets"));
+            }
+        }
+        // `tuning` would set sysctls past the node's allowlist. Go matches keys by Unicode case folding.
+        let mut keys = self.cni_args.iter().flat_map(Map::keys);
+        if let Some(key) = keys.find(|it| !it.is_ascii() || it.eq_ignore_ascii_case("sysctl")) {
+            return invalid("cni-args", key, "an ASCII key other than sysctl");
+        }
+        match self.default_route.as_deref().unwrap_or_default() {
+            [] | [_] => Ok(()),
+            [one, other] if one.is_ipv4() != other.is_ipv4() => Ok(()),
+            _ => Err("default-route: expected at most one gateway per address family".to_owned()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    #[test]
+    fn both_forms_select_the_same() {
+        let json = r#"[{"name": "a"}, {"name": "b.c", "namespace": "ns", "interface": "lan"}, {"name": "a", "cni-args": null}]"#;
+        let all = parse(" a, ns/b.c@lan,\r\na\n", "ns").unwrap();
+        assert_eq!(all, parse(json, "ns").unwrap());
+        let interfaces: Vec<_> = all.iter().map(|it| &it.interface).collect();
+        assert_eq!(interfaces, ["net1", "lan", "net3"]);
+        for text in ["", "\n", "[]", "[ ]\n"] {
+            assert_eq!(parse(text, "ns").unwrap(), []);
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_honoured_is_refused() {
+        let with = |keys: &str| format!(r#"[{{"name": "a", {keys}}}]"#);
+        for (text, reason) in [
+            ("other/a".to_owned(), "copy a to namespace ns"),
+            ("ns/../a".to_owned(), "the name of a"),
+            ("a,".to_owned(), "the name of a"),
+            ("a@eth0".to_owned(), "in use"),
+            ("a@net2,b".to_owned(), "in use"),
+            ("a@..".to_owned(), "at most 15"),
+            ("a,".repeat(40), "at most 32"),
+            (r#"{"name": "a"}"#.to_owned(), "expected a sequence"),
+            (
+                with(r#""portMappings": []"#),
+                "unknown field `portMappings`",
+            ),
+            (with(r#""ips": ["192.0.2.1;A=b"]"#), "an IP address"),
+            (with(r#""mac": "02:00:00:00:00""#), "6 hexadecimal"),
+            (with(r#""cni-args": {"SysCtl": {}}"#), "other than sysctl"),
+            (
+                with(r#""cni-args": {"\u017fysctl": {}}"#),
+                "other than sysctl",
+            ),
+            (
+                with(r#""default-route": ["192.0.2.1", "192.0.2.2"]"#),
+                "one gateway",
+            ),
+            (
+                with(r#""default-route": []}, {"name": "b", "default-route": []"#),
+                "one network",
+            ),
+        ] {
+            let error = parse(&text, "ns").unwrap_err().to_string();
+            assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 2000, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_request_never_parses_to_nothing_or_to_a_path(text in r"(a|a|a|ns/|[@,./; \[\]é]){0,7}") {
+            if let Ok(all) = parse(&text, "ns") {
+                prop_assert_eq!(all.is_empty(), is_empty(&text));
+                for name in all.iter().flat_map(|it| [&it.name, &it.interface]) {
+                    prop_assert!(name.starts_with(['a', 'n']) && !name.contains(['/', ';', ' ']));
+                }
+            }
+        }
+    }
+}
