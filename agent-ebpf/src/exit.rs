@@ -13,7 +13,7 @@ use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_redirect, bpf_redirect_nei
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::{TcContext, XdpContext};
-use pintle_ebpf_abi::link::ETHERNET;
+use pintle_ebpf_abi::link::{ETHERNET, WIREGUARD};
 
 use crate::alias::NOBODY;
 use crate::ip::{IP_CHECKSUM, IP_TTL};
@@ -220,7 +220,7 @@ impl Exit {
             // SAFETY: the helper has no preconditions; the kernel drops the packet if the interface is gone.
             return unsafe { bpf_redirect(self.interface, 0) as i32 };
         }
-        self.is_direct = self.is_resolved && self.link & ETHERNET != 0;
+        self.is_direct = self.is_resolved && self.link & (ETHERNET | WIREGUARD) != 0;
         let length = size_of::<Neighbour>() as i32;
         // SAFETY: the structure is as long as is said; the helper drops what it cannot send.
         unsafe { bpf_redirect_neigh(self.interface, &raw mut self.neighbour, length, 0) as i32 }

@@ -12,7 +12,7 @@ use aya_ebpf::bindings::{__sk_buff, TC_ACT_UNSPEC};
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::LruHashMap;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::link::KERNEL;
+use pintle_ebpf_abi::link::{KERNEL, WIREGUARD};
 use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT};
 
 use crate::exit::{Exit, FOUND, hop};
@@ -65,8 +65,19 @@ extern "C" fn forwarded_request(skb: *mut __sk_buff, packet: *const Packet) -> u
         return 0;
     }
     let key = [node, pod, packet.key.destination_port.into()];
-    let ingress = link::index(ctx);
-    let is_open = packet.link & KERNEL == 0;
+    // SAFETY: the context is valid for the whole program.
+    let index = unsafe { &raw const (*skb).ifindex };
+    // SAFETY: as above. Volatile, or the compiler merges the two loads below, which the verifier refuses.
+    let index = unsafe { index.read_volatile() };
+    let (ingress, link) = if packet.link & WIREGUARD == 0 {
+        (index, packet.link)
+    } else if let Some(exit) = Exit::of(ctx, pod, node) {
+        // Replies are routed to this link, which redirects them into WireGuard.
+        (exit.interface, exit.link)
+    } else {
+        return 0;
+    };
+    let is_open = link & KERNEL == 0;
     let is_symmetric = match interface(&key) {
         Some(&known) if known == ingress && is_open => return 1,
         Some(&STACK) => return 0,

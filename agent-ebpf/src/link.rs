@@ -2,12 +2,14 @@
 //!
 //! The agent writes both maps. The `extern` functions are global, so that the verifier checks each of them once.
 
-use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC};
+use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, TC_ACT_SHOT};
 use aya_ebpf::helpers::generated::bpf_skb_change_head;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap};
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::link::{CAPACITY, ETHERNET, EXCLUDED, HAS_NODES, Link, PLAIN, SLOTS};
+use pintle_ebpf_abi::link::{
+    CAPACITY, CLOSED, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, Link, PLAIN, SLOTS, WIREGUARD,
+};
 use pintle_ebpf_abi::{OVERLAY_PORT, Reason};
 
 use crate::ip::{ETHER_TYPE, IPPROTO_UDP, ether_type};
@@ -15,7 +17,7 @@ use crate::packet::{
     FRAGMENT, FROM_POD, HAS_ADDRESSES, PACKET_OTHERHOST, Packet, TO_CLUSTER_IP, TO_POD, UDP_HEADER,
     gso_size,
 };
-use crate::{alias, cidr, drops, maps};
+use crate::{alias, cidr, drops, maps, wireguard};
 
 const ETH_P_8021Q: u32 = 0x8100_u16.to_be() as u32;
 const ETH_P_8021AD: u32 = 0x88a8_u16.to_be() as u32;
@@ -85,6 +87,12 @@ extern "C" fn push_ethernet(skb: *mut __sk_buff) -> u32 {
 #[inline(never)]
 pub(crate) extern "C" fn allows_dsr(ingress: u32, interface: u32, backend: u32) -> u32 {
     let egress = flags_of(interface, PLAIN);
+    if egress & (GUARDED | WIREGUARD) != 0 && !wireguard::carries_node_address(backend) {
+        return 0;
+    }
+    if egress & WIREGUARD != 0 {
+        return u32::from(ingress & (ETHERNET | KERNEL) == ETHERNET);
+    }
     let is_overlay = maps::overlay(interface, backend).is_some();
     u32::from(ingress & egress & ETHERNET != 0 && egress & EXCLUDED == 0 && !is_overlay)
 }
@@ -93,6 +101,16 @@ pub(crate) extern "C" fn allows_dsr(ingress: u32, interface: u32, backend: u32) 
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn snat_source(interface: u32, backend: u32, node: u32) -> u32 {
+    let flags = flags_of(interface, PLAIN);
+    if flags & WIREGUARD != 0 && wireguard::carries_node_address(backend) {
+        return node;
+    }
+    // A backend on the host network replies over WireGuard only to a pod address.
+    let interface = if flags & GUARDED != 0 && maps::is_peer(backend) {
+        wireguard::device().unwrap_or(interface)
+    } else {
+        interface
+    };
     if let Some(overlay) = maps::overlay(interface, backend) {
         return overlay;
     }
@@ -108,10 +126,26 @@ pub(crate) extern "C" fn snat_source(interface: u32, backend: u32, node: u32) ->
     }
 }
 
+/// 1 if the link's flags forbid the packet. It may have been decapsulated and parsed again.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn link_drops(skb: *mut __sk_buff, packet: *mut Packet) -> u32 {
+    // SAFETY: the only caller passes a `&mut Packet`. The verifier assumes that it may be null.
+    let Some(packet) = (unsafe { packet.as_mut() }) else {
+        return 1;
+    };
+    let link = packet.link;
+    u32::from(
+        link & CLOSED != 0 && closed_link_drops(skb, packet) != 0
+            || link & (GUARDED | WIREGUARD) != 0
+                && wireguard::wireguard_ingress(skb, packet) == TC_ACT_SHOT,
+    )
+}
+
 /// 1 if a closed link must drop the packet, which is then counted.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
+extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const Packet) -> u32 {
     // SAFETY: the only caller passes a `&Packet`. The verifier assumes that it may be null.
     let Some(packet) = (unsafe { packet.as_ref() }) else {
         return 1;
@@ -131,7 +165,7 @@ pub(crate) extern "C" fn closed_link_drops(skb: *mut __sk_buff, packet: *const P
 
 /// Whether the frame is for a VLAN or macvlan interface. The kernel receives one with VLAN ID 0 on this link.
 #[inline(always)]
-fn is_for_other_link(ctx: &TcContext) -> bool {
+pub(crate) fn is_for_other_link(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the whole program.
     let kind = unsafe { (*ctx.skb.skb).pkt_type };
     // SAFETY: as above.
@@ -141,12 +175,18 @@ fn is_for_other_link(ctx: &TcContext) -> bool {
     kind == PACKET_OTHERHOST || is_tagged && tag & VLAN_ID != 0
 }
 
+/// Whether the kernel may find an IP packet in a frame where the parser found no addresses. It strips further tags
+/// with ID 0 without running the program again.
+#[inline(always)]
+pub(crate) fn may_hide_ip(ctx: &TcContext, packet: &Packet) -> bool {
+    packet.is_ip() || matches!(ether_type(ctx), ETH_P_8021Q | ETH_P_8021AD)
+}
+
 /// Whether the packet is for a pod, a ClusterIP or VXLAN, or the parser cannot rule that out.
 #[inline(always)]
 fn may_be_internal(ctx: &TcContext, packet: &Packet) -> bool {
     if !packet.is(HAS_ADDRESSES) {
-        // The kernel strips further tags with ID 0 without running the program again.
-        return packet.is_ip() || matches!(ether_type(ctx), ETH_P_8021Q | ETH_P_8021AD);
+        return may_hide_ip(ctx, packet);
     }
     if packet.is(TO_POD | TO_CLUSTER_IP) {
         return true;

@@ -48,12 +48,13 @@ mod remote;
 mod route;
 mod socket;
 mod uplink;
+mod wireguard;
 mod zero;
 
 use aya_ebpf::bindings::{__sk_buff, TC_ACT_OK, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::macros::{cgroup_sock, cgroup_sock_addr, classifier, xdp};
 use aya_ebpf::programs::{SockAddrContext, SockContext, TcContext, XdpContext};
-use pintle_ebpf_abi::link::{CLOSED, KERNEL, KERNEL_6};
+use pintle_ebpf_abi::link::{CLOSED, GUARDED, KERNEL, KERNEL_6, WIREGUARD};
 use pintle_ebpf_abi::{INSIDE, OF_POD, OUTSIDE};
 
 use packet::{ICMP_ERROR, Packet, TO_CLUSTER_IP, TO_POD};
@@ -238,7 +239,7 @@ pub fn uplink_ingress(ctx: TcContext) -> i32 {
             return verdict;
         }
     }
-    if packet.link & CLOSED != 0 && link::closed_link_drops(skb, packet) != 0 {
+    if packet.link & (CLOSED | GUARDED | WIREGUARD) != 0 && link::link_drops(skb, packet) != 0 {
         return TC_ACT_SHOT;
     }
     if forwarded::is_request(&ctx, packet) {
@@ -310,6 +311,21 @@ pub fn uplink_egress(ctx: TcContext) -> i32 {
     let packet = &mut Packet::empty();
     packet.parse_on(&ctx, link::flags(&ctx));
     translated(ctx.skb.skb, packet)
+}
+
+/// The same while WireGuard is on.
+#[classifier]
+pub fn guarded_egress(ctx: TcContext) -> i32 {
+    let skb = ctx.skb.skb;
+    let packet = &mut Packet::empty();
+    packet.parse_on(&ctx, link::flags(&ctx));
+    if !exit::take_tag(&ctx) && !maps::is_quiet() {
+        if noted(&ctx, translated(skb, packet) as u32) as i32 == TC_ACT_SHOT {
+            return TC_ACT_SHOT;
+        }
+        packet.parse_on(&ctx, packet.link);
+    }
+    wireguard::wireguard_egress(skb, packet)
 }
 
 #[inline(never)]

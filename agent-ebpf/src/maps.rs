@@ -533,6 +533,12 @@ pub(crate) fn has_uplink() -> bool {
     NODE.get(NODE_ADDRESS).is_some_and(|address| *address != 0)
 }
 
+/// The index of the VXLAN or WireGuard device.
+#[inline(always)]
+pub(crate) fn overlay_interface() -> Option<u32> {
+    NODE.get(OVERLAY_INTERFACE).copied()
+}
+
 /// The node's address on an interface that leads to nodes behind routers, of the family that `other` is of;
 /// `None`: it is another one.
 #[inline(always)]

@@ -17,7 +17,7 @@ use aya_ebpf::bindings::bpf_check_mtu_flags::BPF_MTU_CHK_SEGS;
 use aya_ebpf::helpers::generated::bpf_check_mtu;
 use aya_ebpf::programs::TcContext;
 use pintle_ebpf_abi::LIMITED;
-use pintle_ebpf_abi::link::KERNEL;
+use pintle_ebpf_abi::link::{KERNEL, WIREGUARD};
 
 use crate::exit::{Exit, hop};
 use crate::packet::{FRAGMENT, FROM_POD, ICMP_ERROR, Packet, TO_POD, is_elsewhere};
@@ -70,7 +70,11 @@ pub(crate) fn leave(ctx: &TcContext, packet: &Packet) -> i32 {
     let Some(exit) = Exit::resolved(ctx, packet) else {
         return TC_ACT_OK;
     };
-    if exit.link & KERNEL != 0 || !fits(ctx, exit.interface) || hop(ctx, packet).is_err() {
+    // `fits` would count the Ethernet header against WireGuard's MTU, which the route lookup has checked.
+    if exit.link & KERNEL != 0
+        || exit.link & WIREGUARD == 0 && !fits(ctx, exit.interface)
+        || hop(ctx, packet).is_err()
+    {
         return TC_ACT_OK;
     }
     exit.take(ctx)

@@ -37,7 +37,7 @@ pub(crate) mod xdp;
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_RECLASSIFY, TC_ACT_REDIRECT};
 use aya_ebpf::helpers::generated::bpf_redirect_neigh;
 use aya_ebpf::programs::TcContext;
-use pintle_ebpf_abi::link::EXCLUDED;
+use pintle_ebpf_abi::link::{EXCLUDED, GUARDED, WIREGUARD};
 use pintle_ebpf_abi::{
     DIRECT, Flow, FlowKey, HASHED, INSIDE, LIMITED, Pod, Reason, THROUGH, UNTOUCHED,
 };
@@ -273,7 +273,10 @@ fn open(
         if maps::is_own(key.destination) {
             return Opened::NotOurs;
         }
-        if announce::announce_drain(ctx.skb.skb) == TC_ACT_REDIRECT {
+        // The previous holder would get the packet in clear.
+        if packet.link & (GUARDED | WIREGUARD) == 0
+            && announce::announce_drain(ctx.skb.skb) == TC_ACT_REDIRECT
+        {
             return Opened::Draining;
         }
         // Of a connection that is forgotten, or that came by way of another node. With direct server return its

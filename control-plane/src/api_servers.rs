@@ -488,10 +488,14 @@ impl Publishing {
             let listeners = self.all_listeners(&members).await?;
             while edits.try_next().is_some() {}
             let virtual_ip = api_address(&settings).map(|it| SocketAddr::new(it, port));
+            let spec = settings.get(cluster_config::NAME);
+            let is_encrypted = spec.and_then(|it| Spec::of(&it.object).wireguard) == Some(true);
             // Writes nothing where all is as it should be.
             let published = async {
                 self.api.advertise(client, &addresses, port).await?;
-                self.api.reserve(client, &listeners, virtual_ip).await
+                self.api
+                    .reserve(client, &listeners, virtual_ip, is_encrypted)
+                    .await
             };
             match published.await {
                 // An object was deleted between two of those requests.

@@ -80,6 +80,9 @@ enum Task {
         /// Only the checks of requests and limits
         #[arg(long, conflicts_with = "systemd")]
         limits: bool,
+        /// Test WireGuard between two VMs instead; --kernel is the server's, and the worker has the other
+        #[arg(long, conflicts_with_all = ["limits", "systemd", "arm64"])]
+        wireguard: bool,
         /// Test the package on Debian with systemd instead: these parts, or all
         #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "kernel")]
         systemd: Option<Vec<vm::Part>>,
@@ -173,6 +176,8 @@ enum Bench {
     },
     /// A short set against the last release; fails on a loss beyond the spread
     Compare(bench::compare::Options),
+    /// TCP between pods over WireGuard, beside plain WireGuard between the same two VMs
+    Wireguard(vm::wireguard::Options),
     /// One round of the data path for `bench compare`
     #[command(hide = true)]
     NetRound { file: PathBuf },
@@ -251,6 +256,12 @@ enum Bench {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
         rounds: u8,
     },
+    /// From a drain until BIRD and FRR have dropped the node's route
+    Bgp {
+        /// A binary built before, instead of a fresh release build
+        #[arg(long, value_name = "FILE")]
+        pintle: Option<PathBuf>,
+    },
     /// From a lost machine's last heartbeat to its pods' replacements
     NodeFailure {
         /// A binary built before, instead of a fresh release build
@@ -307,6 +318,15 @@ fn run(task: Task) -> Result<()> {
             pintle,
             ..
         } => vm::run_systemd(&workspace, &binary(&workspace, pintle)?, &parts),
+        Task::Vm {
+            wireguard: true,
+            kernel,
+            pintle,
+            ..
+        } => vm::wireguard::test(&workspace, &binary(&workspace, pintle)?, kernel),
+        Task::Bench {
+            bench: Bench::Wireguard(options),
+        } => vm::wireguard::bench(&workspace, options),
         Task::Vm {
             kernel,
             limits,
@@ -382,6 +402,9 @@ fn run(task: Task) -> Result<()> {
         Task::Bench {
             bench: Bench::Failover { pintle, rounds },
         } => bench::failover::run(&workspace, &binary(&workspace, pintle)?, rounds),
+        Task::Bench {
+            bench: Bench::Bgp { pintle },
+        } => bench::bgp::run(&workspace, &binary(&workspace, pintle)?),
         Task::Bench {
             bench: Bench::NodeFailure { pintle },
         } => bench::node_failure::run_node_failure(&workspace, &binary(&workspace, pintle)?),

@@ -172,6 +172,11 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
                 vm::run_systemd(workspace, &packaged, &scripts)
             })?;
         }
+        if options.full && options.includes(Part::Wireguard) {
+            step("WireGuard VMs", || {
+                vm::wireguard::test(workspace, &pintle, None)
+            })?;
+        }
         if options.full && options.includes(Part::Arm64) {
             step("arm64 VMs", || vm::run_arm64(workspace, None, &[]))?;
         }

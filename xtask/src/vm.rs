@@ -12,6 +12,7 @@ mod console;
 mod kernel;
 mod qemu;
 mod systemd;
+pub(crate) mod wireguard;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -67,6 +68,8 @@ pub(crate) enum Checks {
     Limits,
     /// Both, and those of isolation.
     All,
+    /// Those of [`wireguard`], which has two guests.
+    WireGuard,
 }
 
 /// Boots the VM, with each kernel or with this one, and fails unless every check passed.
@@ -152,6 +155,9 @@ fn initramfs(
             "runtime-tests",
         )?;
     }
+    if checks == Checks::WireGuard {
+        wireguard::add_programs(workspace, &root)?;
+    }
     pack(workspace, &root, &images::run(workspace)?, modules, checks)
 }
 
@@ -182,7 +188,7 @@ fn pack(
         let name = archive.file_name().context("an archive has a name")?;
         fs::copy(archive, root.join("vm").join(name))?;
     }
-    let loaded = add_modules(root, modules)?;
+    let loaded = add_modules(root, modules, checks)?;
     let guest = fs::read_to_string(workspace.join("tests/vm/guest.sh"))?;
     let guest = guest.replace("ALL_CHECKS", &(checks == Checks::All).to_string());
     fs::write(root.join("init"), guest.replace("MODULES", &loaded))?;
@@ -224,7 +230,7 @@ fn add_program(root: &Path, program: &Path, name: &str) -> Result<()> {
 }
 
 /// Copies the needed modules with all they depend on, and gives the names for modprobe.
-fn add_modules(root: &Path, modules: &Path) -> Result<String> {
+fn add_modules(root: &Path, modules: &Path, checks: Checks) -> Result<String> {
     let version = modules.file_name().context("a modules folder has a name")?;
     let base = modules
         .ancestors()
@@ -242,6 +248,11 @@ fn add_modules(root: &Path, modules: &Path) -> Result<String> {
             .unwrap_or_default();
         if let Some(name) = MODULES
             .iter()
+            .chain(
+                wireguard::MODULES
+                    .iter()
+                    .filter(|_| checks == Checks::WireGuard),
+            )
             .find(|name| module.replace('-', "_") == **name)
         {
             found.push(*name);

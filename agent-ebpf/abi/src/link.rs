@@ -24,13 +24,26 @@ pub const CLOSED: u32 = 1 << 6;
 pub const HAS_NODES: u32 = 1 << 7;
 /// Flag: [`KERNEL`], but only for IPv6 ClusterIPs.
 pub const KERNEL_6: u32 = 1 << 8;
+/// Flag: WireGuard is on, so no traffic of pods and Services between nodes passes this link in clear.
+pub const GUARDED: u32 = 1 << 9;
+/// Flag: it is the node's WireGuard device, which takes the overlay's entries of the node's maps.
+pub const WIREGUARD: u32 = 1 << 10;
+/// Flag of that device: the node has no IPv6 InternalIP, so peers accept only its pod gateway as an IPv6 source.
+pub const NO_NODE_6: u32 = 1 << 11;
 /// The flags of an Ethernet link without restrictions.
 pub const PLAIN: u32 = ETHERNET;
+
+/// The egress program of [`GUARDED`] and [`WIREGUARD`] links.
+pub const GUARDED_EGRESS: &str = "guarded_egress";
+/// The trie of the connections between node addresses whose replies take WireGuard.
+pub const TUNNELLED_MAP: &str = "TUNNELLED";
+/// The UDP port of WireGuard. It is not 51820, which a VPN of the host may have.
+pub const WIREGUARD_PORT: u16 = 8473;
 
 entry! {
     /// A link that has the TC programs.
     Link, 12 {
-        /// [`ETHERNET`], [`EXCLUDED`], [`KERNEL`], [`CLOSED`], [`HAS_NODES`] and [`KERNEL_6`].
+        /// The flags of this module.
         flags: u32,
         /// The SNAT source for backends outside the cluster that are routed over this link; 0: the node's address.
         address: u32,

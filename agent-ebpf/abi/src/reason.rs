@@ -50,6 +50,7 @@ reasons! {
     OfLink = 13, "of-link", "link-scoped IPv6 traffic of a pod";
     ClosedInterface = 14, "closed-interface", "traffic for a pod, a ClusterIP or VXLAN arrived on an interface in closeInterfaces";
     TooBig = 15, "too-big", "the packet exceeds the MTU of its route, and cannot be fragmented";
+    Unencrypted = 16, "unencrypted", "WireGuard is on, and traffic between nodes arrived or would have left in clear";
 }
 
 impl Reason {

@@ -13,7 +13,7 @@ pub fn is_own_link(name: &str) -> bool {
     let short = name.strip_prefix("pt").and_then(|rest| rest.get(..4));
     let rest = name.get(6..).unwrap_or_default();
     short.is_some_and(|short| short.bytes().all(|digit| digit.is_ascii_hexdigit()))
-        && (rest == "gw" || rest == "vx" || rest.len() == 9)
+        && (matches!(rest, "gw" | "vx" | "wg") || rest.len() == 9)
 }
 
 /// Name of the host side of a pod's pair: the same for the same pod, 15 characters at most.

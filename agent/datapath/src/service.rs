@@ -24,6 +24,7 @@ mod orphans;
 pub(crate) mod pins;
 mod places;
 pub mod reserved;
+mod served;
 mod shares;
 mod sizes;
 mod sock_diag;
@@ -62,9 +63,10 @@ pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
 pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;
 pub use reserved::release_endpoints;
+pub use served::{Served, ServedBy};
 pub use sizes::{default_memory, parse_memory};
 pub use sock_diag::{Listeners, has_dual_stack_listener, probe as probe_ending};
-pub use uplink::{ClusterAccess, ServedLink, Uplink};
+pub use uplink::{ClusterAccess, Guard, ServedLink, Uplink};
 
 /// Changes taken at once; several changes of one Service cost one comparison.
 const BATCH: usize = 1_024;
@@ -138,6 +140,7 @@ pub struct ServiceHandle {
     reserved: watch::Sender<Reserved>,
     api: watch::Sender<Option<ApiFrontend>>,
     status: watch::Sender<ServiceStatus>,
+    served: watch::Sender<Option<Served>>,
 }
 
 impl ServiceProxy {
@@ -161,6 +164,7 @@ impl ServiceProxy {
                 reserved: watch::Sender::default(),
                 api: watch::Sender::default(),
                 status: watch::Sender::default(),
+                served: watch::Sender::default(),
             },
             changes,
             queries,
@@ -266,6 +270,7 @@ impl ServiceProxy {
             if let Some(events) = &self.events {
                 synchroniser.record(events);
             }
+            self.handle.publish_served(&synchroniser);
             let needs_retry = status.problem.is_some() || status.unattached.is_some();
             if needs_retry && !has_failed {
                 retry.as_mut().reset(Instant::now() + RETRY);
@@ -350,6 +355,23 @@ impl ServiceHandle {
     pub fn set_api_frontend(&self, frontend: Option<ApiFrontend>) {
         self.api
             .send_if_modified(|known| std::mem::replace(known, frontend) != frontend);
+    }
+
+    /// Follows the addresses in the maps; `None` until they are known. They are computed only while a receiver exists.
+    pub fn served(&self) -> watch::Receiver<Option<Served>> {
+        self.served.send_replace(None);
+        let receiver = self.served.subscribe();
+        // Wakes the synchroniser.
+        self.apply(ClusterChange::Barrier(mpsc::channel(1).0));
+        receiver
+    }
+
+    fn publish_served(&self, synchroniser: &Synchroniser) {
+        if !self.served.is_closed() {
+            let served = synchroniser.served();
+            self.served
+                .send_if_modified(|known| std::mem::replace(known, served) != *known);
+        }
     }
 
     /// Follows the state of the data path.

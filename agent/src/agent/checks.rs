@@ -78,7 +78,9 @@ impl Agent {
         checks.extend(interfaces::checks(&inner.net));
         checks.extend(inner.announcements.check());
         checks.extend(inner.announcements.api_check());
+        checks.extend(inner.bgp.checks(inner.view.state.node().as_deref()));
         checks.extend(inner.net.paths.check());
+        checks.extend(super::wireguard::status(&inner.net));
         checks.extend(shims::check(&inner.runtime.list_all()));
         checks.extend(inner.storage.orphan_checks());
         checks.extend(inner.static_pods.checks());

@@ -14,9 +14,9 @@ use pintle_kube_types::cidr::nth;
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
 
-use super::Networking;
 use super::checks::check;
 use super::network::{pod_cidrs, ranges};
+use super::{Networking, wireguard};
 use crate::node::{LinkAddress, NodeAddress};
 use crate::session::SessionHandle;
 
@@ -36,21 +36,19 @@ pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
 fn plan(net: &Networking) -> Result<Option<Uplink>, NetlinkError> {
     let (links, config) = (net.address.update()?, &net.config);
     let routes = pod_cidrs(net).routes;
-    let second = |peer: &PeerRoute| Some(IpAddr::V6(peer.ipv6?.address?));
-    let peers = routes.iter().map(|peer| IpAddr::V4(peer.address));
-    let peers = peers.chain(routes.iter().filter_map(second)).collect();
-    let uplink = Uplink::plan(
+    let peers = routes.iter().flat_map(PeerRoute::addresses).collect();
+    let mut uplink = Uplink::plan(
         &links,
         net.address.by_family(),
         peers,
         &config.interfaces,
         config.pod_plugins.is_some(),
     );
-    let Some(network) = net.slot.get() else {
-        return Ok(uplink);
-    };
-    let overlay = overlay_name(&config.instance_id);
-    Ok(uplink.map(|it| it.with_overlay(&overlay, network.gateway(), network.gateway_6())))
+    if let Some(network) = net.slot.get() {
+        let overlay = overlay_name(&config.instance_id);
+        uplink = uplink.map(|it| it.with_overlay(&overlay, network.gateway(), network.gateway_6()));
+    }
+    Ok(uplink.map(|it| wireguard::guard(net, &links, it)))
 }
 
 /// Plans again whenever a link, an address or a route changes.

@@ -22,7 +22,7 @@ use pintle_util::error::chain;
 use tokio::sync::mpsc;
 
 use super::interfaces::{self, uplink};
-use super::{AgentError, View, dns, pod_cidr, repair, reserved};
+use super::{AgentError, View, dns, pod_cidr, repair, reserved, wireguard};
 use crate::config::AgentConfig;
 use crate::node::NodeAddress;
 use crate::pod::Message;
@@ -49,6 +49,7 @@ pub(super) struct Networking {
     pub(super) slot: NetworkSlot,
     pub(super) services: ServiceHandle,
     pub(super) paths: PathReport,
+    pub(super) control_plane: Arc<dyn pintle_view::ControlPlane>,
     pub(super) dns: Arc<OnceLock<DnsHandle>>,
     /// Serves DNS and announcements also while a stalled disk blocks the agent's other tasks.
     pub(super) main_runtime: tokio::runtime::Handle,
@@ -185,6 +186,10 @@ async fn keep_network(
             enforce(policies);
         }
         let network = network.with_policies(handle.clone());
+        if wireguard::is_on(net) {
+            net.services.set_uplink(uplink(net));
+            wireguard::before_pods(net, &network).await;
+        }
         net.slot.set(network.clone()).await;
         let next = tokio::select! {
             biased;
@@ -255,6 +260,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
         }
     };
     let mut is_incremental = false;
+    let mut encryption = wireguard::Encryption::default();
     loop {
         peers.borrow_and_update();
         // Before the first delta nothing is known, which is not the same as no peers.
@@ -268,6 +274,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
                 reported = conflicts;
             }
             tracing::debug!(?routes, "routes to other nodes");
+            encryption.before_pass(net, network);
             // The routes' MTUs follow the pods'. `follow_addresses` reports a failure.
             if let Err(error) = network.sync_mtu(net.address.known()).await {
                 tracing::debug!(%error, "failed to update the MTU of pods");
@@ -279,6 +286,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
                 Ok(paths) => prober.set_paths(paths),
                 Err(error) => tracing::error!("routes to other nodes: {}", chain(&error)),
             }
+            encryption.after_pass(net, network);
             // There may be an overlay now, or none any more.
             net.services.set_uplink(uplink(net));
         }
@@ -297,6 +305,7 @@ async fn follow_peers(net: &Networking, network: &Network) {
                 is_incremental = links.is_some();
             }
             () = prober.rerouted() => {}
+            () = encryption.changed(net) => {}
             Ok(()) = moves.changed() => {}
             heard = heard => {
                 if let Err(error) = heard {

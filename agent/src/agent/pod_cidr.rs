@@ -3,6 +3,8 @@
 //! The field is immutable, but the Node may be deleted, or be missing from a restored snapshot, and its successor may
 //! get another one. The checkpoint's may therefore belong to another node by now.
 
+use std::net::{Ipv4Addr, Ipv6Addr};
+
 use pintle_datapath::cidr::{CidrError, ClusterCidr};
 
 use super::Networking;
@@ -17,6 +19,16 @@ fn current(net: &Networking) -> Result<ClusterCidr, Option<String>> {
     let text = net.config.pod_cidr.clone().or_else(of_node).ok_or(None)?;
     text.parse()
         .map_err(|error: CidrError| Some(format!("PodCIDR `{text}`: {error}")))
+}
+
+/// The node's pod gateways, also before the network is built.
+pub(super) fn gateways(net: &Networking) -> Option<(Ipv4Addr, Option<Ipv6Addr>)> {
+    if let Some(network) = net.slot.get() {
+        return Some((network.gateway(), network.gateway_6()));
+    }
+    let ClusterCidr { v4, v6 } = current(net).ok()?;
+    // Only IPv6 counts the network address as a host.
+    Some((v4.hosts().next()?, v6.and_then(|it| it.hosts().nth(1))))
 }
 
 fn is_assigned(net: &Networking, cidr: ClusterCidr) -> bool {

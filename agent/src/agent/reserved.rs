@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pintle_datapath::service::reserved::Endpoints;
 use pintle_ebpf_abi::OVERLAY_PORT;
+use pintle_ebpf_abi::link::WIREGUARD_PORT;
 use pintle_kube_types::external::{ExternalPort, Reserved};
 
 use super::Networking;
@@ -45,7 +46,12 @@ async fn follow(net: &Networking, mut endpoints: Endpoints) {
 fn publish(net: &Networking, endpoints: &Endpoints) {
     let config = &net.config;
     let mut reserved = Reserved::of_cidrs(&config.cluster_cidr, &config.service_cidr);
-    for (port, protocol) in [(Some(OVERLAY_PORT), "UDP"), (config.kubelet_port, "TCP")] {
+    let wireguard = super::wireguard::is_on(net).then_some(WIREGUARD_PORT);
+    for (port, protocol) in [
+        (Some(OVERLAY_PORT), "UDP"),
+        (wireguard, "UDP"),
+        (config.kubelet_port, "TCP"),
+    ] {
         let port = port.map_or(0, i32::from);
         let own = ExternalPort::new(Ipv4Addr::UNSPECIFIED.into(), port, Some(protocol));
         reserved.endpoints.extend(own);

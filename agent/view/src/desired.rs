@@ -4,6 +4,7 @@
 //! No I/O. Who reacts next: the pod manager ([`PodChange`]), the service data path and DNS
 //! ([`ClusterChange`]), the pod network ([`ClusterState::watch_peers`], [`PolicyChange`]).
 
+mod bgp;
 mod policies;
 mod static_pods;
 mod storage;
@@ -16,10 +17,13 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 use pintle_kube_codec::Codec;
+use pintle_kube_types::external::API_SERVICE;
+use pintle_kube_types::wireguard;
 use pintle_proto::node::{Change, Delta, Resource};
 use tokio::sync::{mpsc, watch};
 
 use crate::{ClusterChange, PodChange, PolicyChange, StorageChange};
+pub use bgp::BgpState;
 use policies::Policies;
 use static_pods::StaticPods;
 pub use storage::RESOURCES;
@@ -55,6 +59,7 @@ struct Inner {
     resyncs: watch::Sender<()>,
     policies: Policies,
     storage: Storage,
+    bgp: bgp::Bgp,
     cluster_subscribers: Vec<mpsc::UnboundedSender<ClusterChange>>,
     pod_subscribers: Vec<mpsc::UnboundedSender<PodChange>>,
 }
@@ -173,7 +178,12 @@ impl ClusterState {
         self.0.lock().peers.values().cloned().collect()
     }
 
-    /// Sees each change of [`peers`](Self::peers).
+    /// The cluster's `wireGuard` setting, if it is known.
+    pub fn wireguard(&self) -> Option<bool> {
+        self.0.lock().wireguard()
+    }
+
+    /// Sees each change of [`peers`](Self::peers) and [`wireguard`](Self::wireguard).
     pub fn watch_peers(&self) -> watch::Receiver<u64> {
         self.2.subscribe()
     }
@@ -260,6 +270,7 @@ impl ClusterState {
         let mut inner = self.0.lock();
         let mut news = News::default();
         let peers_before = inner.peer_changes;
+        let wireguard_before = inner.wireguard();
         if delta.snapshot {
             inner.drop_missing(delta, &mut news);
         }
@@ -272,7 +283,8 @@ impl ClusterState {
             inner.revision.max(delta.revision)
         };
         let peers = inner.peer_changes;
-        let changed = news.has_api_pods
+        let changed = inner.apply_bgp(delta)
+            || news.has_api_pods
             || !news.cluster.is_empty()
             || !news.pods.is_empty()
             || !news.policies.is_empty()
@@ -307,11 +319,12 @@ impl ClusterState {
             inner.static_pods.wake();
         }
         inner.notify(news, is_current);
+        let is_switched = inner.wireguard() != wireguard_before;
         drop(inner);
         if endpoints_changed {
             self.1.send_modify(|count| *count += 1);
         }
-        if peers != peers_before {
+        if peers != peers_before || is_switched {
             self.2.send_replace(peers);
         }
         changed || delta.snapshot
@@ -329,6 +342,7 @@ impl ClusterState {
         encode(&mut changes, Resource::EndpointSlice, &inner.slices);
         inner.policies.snapshot(&mut changes);
         inner.storage.snapshot(&mut changes);
+        inner.bgp.snapshot(&mut changes);
         encode(&mut changes, Resource::Pod, &inner.api_pods);
         Delta {
             revision: inner.revision,
@@ -525,6 +539,18 @@ impl Inner {
         }
     }
 
+    /// Only a server turns it off: the checkpoint may have lost its tail.
+    fn wireguard(&self) -> Option<bool> {
+        let annotations = self
+            .services
+            .get(API_SERVICE)?
+            .metadata
+            .annotations
+            .as_ref()?;
+        let is_on = annotations.get(wireguard::ENABLED)?.parse().ok()?;
+        (is_on || self.is_current).then_some(is_on)
+    }
+
     fn change(&mut self, change: &Change, news: &mut News) {
         let key = change.key.clone();
         match change.resource() {
@@ -572,6 +598,7 @@ impl Inner {
             Resource::NetworkPolicy | Resource::Namespace | Resource::PeerPod => {
                 self.policies.change(change, &mut news.policies);
             }
+            Resource::Unspecified if bgp::is_config(change) => {}
             Resource::Unspecified => news.storage.extend(self.storage.change(change)),
         }
     }
@@ -699,6 +726,29 @@ mod tests {
         assert_eq!(copy.revision(), 7);
         assert_eq!(copy.pods(), state.pods());
         assert_eq!(copy.services("d"), state.services("d"));
+    }
+
+    #[test]
+    fn only_a_server_turns_wireguard_off() {
+        let setting = |value: &str| {
+            let service =
+                serde_json::json!({"metadata": {"annotations": {wireguard::ENABLED: value}}});
+            delta(
+                1,
+                true,
+                vec![change(Resource::Service, API_SERVICE, &service.to_string())],
+            )
+        };
+        let state = ClusterState::new();
+        for (value, known) in [("true", Some(true)), ("false", None)] {
+            state.recall(&setting(value));
+            assert_eq!(state.wireguard(), known);
+        }
+        let seen = state.watch_peers();
+        state.apply(&delta(2, false, Vec::new()));
+        assert!(state.wireguard() == Some(false) && seen.has_changed().unwrap());
+        state.apply(&delta(3, true, Vec::new()));
+        assert_eq!(state.wireguard(), None);
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! - What concerns a node alone (its object, its pods, what they use, its [`storage`]) goes to the inboxes of its
 //!   sessions as keys.
 
+mod bgp;
 mod peers;
 mod storage;
 
@@ -27,6 +28,7 @@ use parking_lot::Mutex;
 use pintle_api::auth::graph::Graph;
 use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
 use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_kube_types::wireguard;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -76,6 +78,7 @@ pub(super) struct Informers {
     pub(super) graph: Graph,
     pub(super) attachments: Informer<VolumeAttachment>,
     pub(super) csi_nodes: Informer<CSINode>,
+    pub(super) bgp: bgp::Bgp,
 }
 
 impl Informers {
@@ -300,6 +303,7 @@ impl Board {
                     },
                     attachments: client.informer(),
                     csi_nodes: client.informer(),
+                    bgp: bgp::Bgp::new(client),
                 },
                 state: Mutex::default(),
                 newest: watch::Sender::new(0),
@@ -318,8 +322,8 @@ impl Board {
             self.inner.newest.send_replace(newest);
             nodes
         });
-        let both = futures_util::future::join(self.follow(), announce);
-        shutdown.run_until_cancelled(both).await;
+        let all = futures_util::future::join3(self.follow(), self.follow_bgp(), announce);
+        shutdown.run_until_cancelled(all).await;
     }
 
     async fn follow(&self) {
@@ -439,6 +443,7 @@ impl Board {
         let mut complete = self.inner.complete.subscribe();
         // The sender lives in `inner`: this cannot fail.
         let _closed = complete.wait_for(|complete| *complete).await.is_err();
+        self.inner.informers.bgp.synced().await;
         let inbox = Arc::<Inbox>::default();
         let node: Arc<str> = node.into();
         let mut state = self.inner.state.lock();
@@ -453,7 +458,7 @@ impl Board {
             inbox.put((Watched::Pod, Arc::clone(key)));
         }
         drop(state);
-        for entry in self.inner.informers.storage_of(&node) {
+        for entry in self.inner.informers.storage_of(&node).chain(bgp::entries()) {
             inbox.put(entry);
         }
         let mut reader = Reader {
@@ -596,7 +601,7 @@ fn peer(node: &Node) -> Option<Bytes> {
         .flat_map(|status| status.addresses.iter().flatten())
         .filter(|address| address.type_ == "InternalIP")
         .collect();
-    let object = serde_json::json!({
+    let mut object = serde_json::json!({
         "metadata": {
             "name": node.metadata.name,
             "uid": node.metadata.uid,
@@ -605,6 +610,13 @@ fn peer(node: &Node) -> Option<Bytes> {
         "spec": {"podCIDR": spec.pod_cidr, "podCIDRs": spec.pod_cidrs},
         "status": {"addresses": addresses},
     });
+    if let Some(key) = wireguard::PublicKey::of(node) {
+        object["metadata"]["annotations"][wireguard::KEY] = key.to_string().into();
+        if wireguard::is_disconnected(node) {
+            object["status"]["conditions"] =
+                serde_json::json!([{"type": "Ready", "status": "Unknown"}]);
+        }
+    }
     Some(Bytes::from(object.to_string()))
 }
 

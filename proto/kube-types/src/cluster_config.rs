@@ -50,6 +50,8 @@ pub const NOT_READY_SECONDS: &str = "defaultNotReadyTolerationSeconds";
 pub const UNREACHABLE_SECONDS: &str = "defaultUnreachableTolerationSeconds";
 /// The key of [`Spec::anonymous_auth`].
 pub const ANONYMOUS_AUTH: &str = "anonymousAuth";
+/// The key of [`Spec::wireguard`].
+pub const WIREGUARD: &str = "wireGuard";
 
 /// How often a node renews its Lease.
 const HEARTBEAT: Duration = Duration::from_secs(10);
@@ -118,6 +120,8 @@ pub struct Spec {
     pub unreachable_seconds: Option<i64>,
     /// Whether a request without credentials is authorized as `system:anonymous` instead of refused.
     pub anonymous_auth: Option<bool>,
+    /// Whether pod and Service traffic between nodes is encrypted.
+    pub wireguard: Option<bool>,
 }
 
 /// A setting whose value is out of range.
@@ -162,6 +166,7 @@ impl Spec {
             not_ready_seconds: spec[NOT_READY_SECONDS].as_i64(),
             unreachable_seconds: spec[UNREACHABLE_SECONDS].as_i64(),
             anonymous_auth: spec[ANONYMOUS_AUTH].as_bool(),
+            wireguard: spec[WIREGUARD].as_bool(),
         }
     }
 
@@ -170,7 +175,7 @@ impl Spec {
         let ranges = &self.load_balancer_ranges;
         let ranges: Option<Value> =
             (!ranges.is_empty()).then(|| ranges.iter().map(ToString::to_string).collect());
-        let all: [(&str, Value); 13] = [
+        let all: [(&str, Value); 14] = [
             (
                 API_ADDRESS,
                 self.api_address.map(|it| it.to_string()).into(),
@@ -190,6 +195,7 @@ impl Spec {
             (NOT_READY_SECONDS, self.not_ready_seconds.into()),
             (UNREACHABLE_SECONDS, self.unreachable_seconds.into()),
             (ANONYMOUS_AUTH, self.anonymous_auth.into()),
+            (WIREGUARD, self.wireguard.into()),
         ];
         let set = all.into_iter().filter(|(_, value)| !value.is_null());
         set.map(|(key, value)| (key.to_owned(), value)).collect()

@@ -24,6 +24,8 @@ pub(crate) enum Part {
     Chaos,
     /// The data path, isolation and limits on both kernels
     Kernels,
+    /// WireGuard between two VMs, with a capture of their link
+    Wireguard,
     /// The static arm64 binary with 4 and 16 KiB pages, with and without BTF
     Arm64,
     /// cgroups, workloads and the upgrade under systemd
@@ -50,7 +52,7 @@ impl Part {
             Self::Upgrade => ignored(UPGRADE),
             Self::Networks => ignored(NETWORKS),
             Self::Package => ignored(PACKAGE),
-            Self::Chaos | Self::Kernels | Self::Arm64 | Self::Systemd => None,
+            Self::Chaos | Self::Kernels | Self::Wireguard | Self::Arm64 | Self::Systemd => None,
         }
     }
 

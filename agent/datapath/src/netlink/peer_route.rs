@@ -19,6 +19,8 @@ pub(crate) enum NextHop {
     Neighbour(IpAddr),
     /// The destination is on the link with this index.
     Link(u32),
+    /// A link without neighbours, and the source of the host's own packets.
+    Tunnel { index: u32, source: IpAddr },
     /// A gateway on the link, outside its subnets, and the source of the host's own packets.
     OnLink {
         index: u32,
@@ -46,6 +48,10 @@ impl Netlink {
                 route
             }
             NextHop::Link(index) => route.scope(RouteScope::Link).output_interface(index),
+            NextHop::Tunnel { index, source } => {
+                attributes.push(RouteAttribute::PrefSource(source.into()));
+                route.scope(RouteScope::Link).output_interface(index)
+            }
             NextHop::OnLink {
                 index,
                 gateway,

@@ -8,6 +8,7 @@
 //! table ip pintle-<instance> {            and the same in `ip6` where pods have IPv6
 //!   chain postrouting {
 //!     type nat hook postrouting priority srcnat; policy accept;
+//!     ip daddr { <other nodes> } accept     only with WireGuard
 //!     ip saddr <pod_cidr> tcp sport < 32768 tcp dport >= 61000 tcp flags & ack != 0 accept
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 \
 //!       th sport >= 1024 masquerade to :1024-60999 fully-random
@@ -45,6 +46,8 @@ const NEW_TABLE: u16 = SUBSYSTEM << 8;
 const DELETE_TABLE: u16 = (SUBSYSTEM << 8) | 2;
 const NEW_CHAIN: u16 = (SUBSYSTEM << 8) | 3;
 const NEW_RULE: u16 = (SUBSYSTEM << 8) | 6;
+const NEW_SET: u16 = (SUBSYSTEM << 8) | 9;
+const NEW_ELEMENTS: u16 = (SUBSYSTEM << 8) | 0xc;
 const GET_TABLE: u16 = (SUBSYSTEM << 8) | 1;
 const GET_CHAIN: u16 = (SUBSYSTEM << 8) | 4;
 const GET_RULE: u16 = (SUBSYSTEM << 8) | 7;
@@ -72,7 +75,12 @@ const FULLY_RANDOM: u32 = 1 << 4;
 const PORTS: [u16; 2] = [1_024, FIRST_PORT - 1];
 
 /// Puts the table in place, replacing one that is there.
-pub(super) fn install<A: Address>(name: &str, pods: A::Net, cluster: A::Net) -> io::Result<()> {
+pub(super) fn install<A: Address>(
+    name: &str,
+    pods: A::Net,
+    cluster: A::Net,
+    exempt: &[IpAddr],
+) -> io::Result<()> {
     let layout = Layout::of::<A>();
     let (pods, cluster, multicast) = (pods.into(), cluster.into(), layout.multicast);
     let mut batch = Batch {
@@ -92,6 +100,7 @@ pub(super) fn install<A: Address>(name: &str, pods: A::Net, cluster: A::Net) -> 
         });
         chain.string(7, "nat");
     });
+    batch.accept_destinations(name, &layout, &of_family::<A>(exempt));
     batch.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
         rule.string(1, name);
         rule.string(2, CHAIN);
@@ -133,12 +142,13 @@ pub(super) fn remove<A: Address>(name: &str) -> io::Result<()> {
 
 /// The table, its chain and its rules as the kernel lists them, to be compared with a later listing.
 /// `None` if they are not as many as [`install`] makes, or cannot be listed.
-pub(super) fn listing<A: Address>(name: &str) -> Option<Vec<u8>> {
+pub(super) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u8>> {
     let mut request = Attributes(vec![Layout::of::<A>().family, 0, 0, 0]);
     // Only the dump of rules is filtered by it.
     request.string(1, name);
     let mut listing = Vec::new();
-    for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, 1), (GET_RULE, 3)] {
+    let rules = 3 + usize::from(!of_family::<A>(exempt).is_empty());
+    for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, 1), (GET_RULE, rules)] {
         let mut objects = raw::dump(NETLINK_NETFILTER, kind, &request.0).ok()?;
         objects.retain(|object| table_of(object) == Some(name));
         if objects.len() != count {
@@ -154,6 +164,18 @@ pub(super) fn listing<A: Address>(name: &str) -> Option<Vec<u8>> {
 /// The table that a message about a table, chain or rule names.
 pub(super) fn table_of(payload: &[u8]) -> Option<&str> {
     raw::string(payload, GENERIC_HEADER, 1)
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+fn of_family<A: Address>(addresses: &[IpAddr]) -> Vec<IpAddr> {
+    let all = addresses.iter().copied();
+    all.filter(|it| A::try_from_ip(*it).is_some()).collect()
 }
 
 /// What differs between the families.
@@ -196,6 +218,54 @@ struct Batch {
 impl Batch {
     fn table(&mut self, kind: u16, name: &str) {
         self.message(kind, NLM_F_CREATE, |table| table.string(1, name));
+    }
+
+    /// A rule with an anonymous set, which no other program can edit.
+    fn accept_destinations(&mut self, table: &str, layout: &Layout, addresses: &[IpAddr]) {
+        const NAME: &str = "__set%d";
+        const ID: u32 = 1;
+        const ANONYMOUS_CONSTANT: u32 = 3;
+        /// An attribute has at most 64 KiB.
+        const ELEMENTS_PER_MESSAGE: usize = 1_000;
+        // The type numbers of the `nft` program, and the lengths.
+        let (kind, length) = match addresses.first() {
+            Some(IpAddr::V4(_)) => (7, 4),
+            Some(IpAddr::V6(_)) => (8, 16),
+            None => return,
+        };
+        self.message(NEW_SET, NLM_F_CREATE, |set| {
+            set.string(1, table);
+            set.string(2, NAME);
+            set.word(3, ANONYMOUS_CONSTANT);
+            set.word(4, kind);
+            set.word(5, length);
+            set.word(10, ID);
+        });
+        for chunk in addresses.chunks(ELEMENTS_PER_MESSAGE) {
+            self.message(NEW_ELEMENTS, NLM_F_CREATE, |elements| {
+                elements.string(1, table);
+                elements.string(2, NAME);
+                elements.word(4, ID);
+                elements.nested(3, |list| {
+                    for address in chunk {
+                        list.nested(1, |element| element.data(1, &octets(*address)));
+                    }
+                });
+            });
+        }
+        self.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
+            rule.string(1, table);
+            rule.string(2, CHAIN);
+            rule.nested(4, |list| {
+                list.load(NETWORK_HEADER, layout.destination, length);
+                list.expression("lookup", |lookup| {
+                    lookup.string(1, NAME);
+                    lookup.word(2, REGISTER);
+                    lookup.word(4, ID);
+                });
+                list.accept();
+            });
+        });
     }
 
     fn message(&mut self, kind: u16, flags: u16, fill: impl FnOnce(&mut Attributes)) {
@@ -343,8 +413,6 @@ impl Attributes {
         const META_L4PROTO: u32 = 16;
         const TCP: u8 = 6;
         const ACK: u8 = 0x10;
-        const VERDICT_REGISTER: u32 = 0;
-        const ACCEPT: u32 = 1;
         self.expression("meta", |meta| {
             meta.word(1, REGISTER);
             meta.word(2, META_L4PROTO);
@@ -357,6 +425,12 @@ impl Attributes {
         self.load(TRANSPORT_HEADER, 13, 1);
         self.mask(1, &[ACK]);
         self.require(NOT_EQUAL, &[0]);
+        self.accept();
+    }
+
+    fn accept(&mut self) {
+        const VERDICT_REGISTER: u32 = 0;
+        const ACCEPT: u32 = 1;
         self.expression("immediate", |immediate| {
             immediate.word(1, VERDICT_REGISTER);
             immediate.nested(2, |data| data.nested(2, |verdict| verdict.word(1, ACCEPT)));
@@ -384,13 +458,9 @@ impl Attributes {
 
     /// Goes on only when the address at `offset` of the IP header is (not) in the range.
     fn compare(&mut self, offset: u32, operator: u32, range: IpNet) {
-        let bytes = |address| match address {
-            IpAddr::V4(address) => address.octets().to_vec(),
-            IpAddr::V6(address) => address.octets().to_vec(),
-        };
         let length = u32::from(range.max_prefix_len() / 8);
         self.load(NETWORK_HEADER, offset, length);
-        self.mask(length, &bytes(range.netmask()));
-        self.require(operator, &bytes(range.network()));
+        self.mask(length, &octets(range.netmask()));
+        self.require(operator, &octets(range.network()));
     }
 }

@@ -38,6 +38,7 @@ pub(crate) use report::PathStatus;
 pub(crate) enum Transport {
     Direct,
     Vxlan,
+    WireGuard,
 }
 
 impl Transport {
@@ -45,7 +46,7 @@ impl Transport {
     pub(super) fn probe_address(self, pods: IpNet) -> IpAddr {
         match self {
             Self::Direct => pods.broadcast(),
-            Self::Vxlan => pods.network(),
+            Self::Vxlan | Self::WireGuard => pods.network(),
         }
     }
 }
@@ -55,6 +56,7 @@ impl fmt::Display for Transport {
         f.write_str(match self {
             Self::Direct => "a direct route",
             Self::Vxlan => "VXLAN",
+            Self::WireGuard => "WireGuard",
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A route is direct, via the node's address, if the kernel accepts that as a next hop and the
 //! [probes](super::paths) have not chosen VXLAN. Otherwise it leads through the [`overlay`]. The routes also record
-//! what the probes chose, so a restarted agent keeps it.
+//! what the probes chose, so a restarted agent keeps it. While [`wireguard`] is on, it is the only transport.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -15,6 +15,7 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 use super::node::{destination_of, is_own_route, route_metric};
 use super::overlay::{self, Overlay, overlay_name};
 use super::paths::{Choice, Choices, Mode, Path, Transport, gateway, minimum_mtu};
+use super::wireguard::{self, Tunnel};
 use super::{NetworkConfig, NetworkError, PeerRoute};
 use crate::cidr::Address;
 use crate::netlink::path::PathTo;
@@ -23,7 +24,8 @@ use crate::netlink::{GsoSize, Netlink, NetlinkError, NextHop};
 /// The node that the routes start from.
 pub(super) struct Peers<'a> {
     pub(super) config: &'a NetworkConfig,
-    /// Of the link with the node's address.
+    pub(super) tunnel: Option<&'a Tunnel>,
+    /// Of the pods.
     pub(super) mtu: u32,
     pub(super) gso_size: GsoSize,
     pub(super) settled: Settled,
@@ -196,6 +198,7 @@ impl Pass<'_> {
         let before = self.present(pods).map(|(transport, _)| transport);
         let node = self.node;
         if let Some((known, path)) = node.settled.get(&pods)
+            && node.tunnel.is_none()
             && (known, path.choice, Some(path.transport)) == (peer, choice, before)
         {
             if path.transport == Transport::Vxlan {
@@ -215,6 +218,10 @@ impl Pass<'_> {
             overlay: None,
             choice,
         };
+        if let Some(tunnel) = node.tunnel {
+            self.route_over_wireguard(target, tunnel, &mut path)?;
+            return Ok(path);
+        }
         if choice.mode != Mode::Default {
             match self.add_probe_routes(target) {
                 Ok(is_on_link) => path.is_on_link = is_on_link,
@@ -244,6 +251,38 @@ impl Pass<'_> {
             tracing::info!(node = peer.name, %pods, "using {} to reach a node's pods", path.transport);
         }
         Ok(path)
+    }
+
+    /// A node that is not a peer of the device gets no route, and its path fails.
+    fn route_over_wireguard(
+        &mut self,
+        target: Target<'_>,
+        tunnel: &Tunnel,
+        path: &mut Path,
+    ) -> Result<(), NetlinkError> {
+        let Target { peer, pods, .. } = target;
+        (path.transport, path.choice.mode) = (Transport::WireGuard, Mode::Default);
+        let Some(index) = tunnel
+            .index
+            .filter(|_| tunnel.peers.contains_key(&peer.name))
+        else {
+            return Ok(());
+        };
+        if let Some((_, underlay)) = self.mtus_to(peer.address.into())? {
+            let inner = underlay.saturating_sub(wireguard::HEADERS);
+            path.link_mtu = inner.min(self.node.mtu).max(minimum_mtu(pods));
+        }
+        let mtu = Some(path.mtu()).filter(|mtu| *mtu < self.node.mtu);
+        let mut add = |source| self.add(pods, NextHop::Tunnel { index, source }, mtu);
+        // As on a direct route, so that `ipBlock`s match and a UDP server replies from the address that the pod used.
+        let own = tunnel
+            .addresses
+            .iter()
+            .find(|it| it.is_ipv4() == pods.addr().is_ipv4());
+        if own.is_some_and(|own| add(*own).is_ok()) {
+            return Ok(());
+        }
+        add(gateway(target.own_pods))
     }
 
     fn route_over_vxlan(

@@ -12,6 +12,7 @@ use pintle_ebpf_abi::{
     ANYWHERE, ANYWHERE_6, Backend, BackendKey, ELSEWHERE, Frontend, FrontendKey, INSIDE, OUTSIDE,
     RESTRICTED, STRICT, map,
 };
+use pintle_kube_types::wireguard::PublicKey;
 use serde::Serialize;
 
 use super::firewall::{Block, Connection, local_addresses};
@@ -565,6 +566,16 @@ impl View {
             return self.filter(source, end, None, trace);
         }
         let node = self.node_of(end.address);
+        let is_between_hosts = source.is_node && self.names.node(end.address).is_some();
+        let is_encrypted = node.is_some()
+            && node != own
+            && !is_between_hosts
+            && self.state.wireguard() == Some(true);
+        if is_encrypted && let Some(name) = self.without_key(node.as_deref()) {
+            let words = format!("WireGuard is on, and node {name} has published no key");
+            trace.block("route", words);
+            return Ok(());
+        }
         let node = node.map_or_else(String::new, |node| format!("to node {node} "));
         let input = self.pods()?.get(&source.address).map(|pod| pod.ifindex);
         let way = way_to(end.address, Some((source.address, input)))?;
@@ -575,7 +586,8 @@ impl View {
                     |gateway| format!("via {gateway} on"),
                 );
                 let interface = way.interface.unwrap_or_default();
-                let words = format!("{node}{by} {interface} (route {})", way.range);
+                let how = if is_encrypted { ", over WireGuard" } else { "" };
+                let words = format!("{node}{by} {interface} (route {}){how}", way.range);
                 trace.step("route", Outcome::Ok, words);
                 self.filter(source, end, Some(interface), trace)?;
             }
@@ -637,6 +649,20 @@ impl View {
         let (peers, own) = (self.state.peers(), self.state.node());
         let cidrs = PodCidrs::resolve(&self.cluster_cidrs(), own.as_deref(), &peers);
         cidrs.owner(address).map(str::to_owned)
+    }
+
+    /// This node or `peer`, if it lacks a WireGuard key.
+    fn without_key(&self, peer: Option<&str>) -> Option<String> {
+        let peer = self
+            .state
+            .peers()
+            .into_iter()
+            .find(|it| it.metadata.name.as_deref() == peer);
+        let mut both = self.state.node().into_iter().chain(peer);
+        both.find(|it| PublicKey::of(it).is_none())?
+            .metadata
+            .name
+            .clone()
     }
 
     /// The cluster's pod CIDRs, or all addresses if its settings are unknown.

@@ -8,17 +8,11 @@
 
 use std::io;
 
-use rtnetlink::packet_core::NLM_F_ACK;
 use rtnetlink::packet_route::link::InfoKind;
-use rtnetlink::sys::{Socket, protocols::NETLINK_GENERIC};
+use rtnetlink::sys::protocols::NETLINK_GENERIC;
 
-use crate::netlink::{Netlink, NetlinkError, raw};
+use crate::netlink::{Netlink, NetlinkError, generic, raw};
 
-/// The family that tells the numbers of the others, its request for that, and the attributes.
-const CONTROL: u16 = 0x10;
-const GET_FAMILY: u8 = 3;
-const FAMILY_ID: u16 = 1;
-const FAMILY_NAME: u16 = 2;
 /// The request for what a device can.
 const GET_DEVICE: u8 = 1;
 const DEVICE_INDEX: u16 = 1;
@@ -87,40 +81,11 @@ impl Driver {
 /// `None`: this kernel does not tell.
 fn features(index: u32) -> io::Result<Option<u64>> {
     let socket = raw::connect(NETLINK_GENERIC)?;
-    let family = match ask(
-        &socket,
-        (CONTROL, GET_FAMILY),
-        (FAMILY_NAME, b"netdev\0"),
-        FAMILY_ID,
-    ) {
+    let family = match generic::family(&socket, c"netdev") {
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(None),
         family => family?,
     };
-    let family = u16::from_ne_bytes(exactly(&family)?);
     let device = (DEVICE_INDEX, &index.to_ne_bytes()[..]);
-    let features = ask(&socket, (family, GET_DEVICE), device, DEVICE_FEATURES)?;
-    Ok(Some(u64::from_ne_bytes(exactly(&features)?)))
-}
-
-/// Sends a request with one attribute, and gives the wanted one of the answer.
-fn ask(
-    socket: &Socket,
-    (family, command): (u16, u8),
-    (name, value): (u16, &[u8]),
-    wanted: u16,
-) -> io::Result<Vec<u8>> {
-    // `struct genlmsghdr`.
-    let header = [command, 1, 0, 0];
-    let request = [&header[..], &raw::encode_attribute(name, value)?].concat();
-    let responses = raw::request(socket, family, NLM_F_ACK, &request)?;
-    let value = responses
-        .first()
-        .and_then(|it| raw::attribute(it, header.len(), wanted));
-    Ok(value.ok_or(io::ErrorKind::InvalidData)?.to_vec())
-}
-
-fn exactly<const LENGTH: usize>(bytes: &[u8]) -> io::Result<[u8; LENGTH]> {
-    bytes
-        .try_into()
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    let features = generic::query(&socket, (family, GET_DEVICE), device, DEVICE_FEATURES)?;
+    Ok(Some(u64::from_ne_bytes(features)))
 }

@@ -35,6 +35,16 @@ pub struct ServedLink {
     pub cluster: ClusterAccess,
 }
 
+/// What the programs need while WireGuard is on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Guard {
+    /// The links that serve nothing, but must not leak either.
+    pub(super) other_links: Vec<ServedLink>,
+    /// Whether the uplink's overlay is the WireGuard device.
+    pub(super) has_device: bool,
+    pub(super) has_node_6: bool,
+}
+
 /// The links and addresses by which other machines reach the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uplink {
@@ -50,6 +60,8 @@ pub struct Uplink {
     pub overlay: Option<(u32, Ipv4Addr, Option<Ipv6Addr>)>,
     /// Addresses of the other nodes, which may hand on what is for ports there.
     pub peers: BTreeSet<IpAddr>,
+    /// Set while WireGuard is on.
+    pub guard: Option<Guard>,
 }
 
 impl Uplink {
@@ -114,6 +126,7 @@ impl Uplink {
             links,
             addresses: host.usable().map(|(_, it)| it.ip).collect(),
             overlay: None,
+            guard: None,
             peers,
         })
     }
@@ -139,6 +152,37 @@ impl Uplink {
         links
             .filter(|link| link.has(self.address.into()))
             .min_by_key(|link| (link.is_stub, !link.is_up))
+    }
+
+    /// With WireGuard on. `device` replaces the overlay, and `has_node_6` says that there is an IPv6 InternalIP.
+    #[must_use]
+    pub fn guarded(
+        mut self,
+        host: &HostLinks,
+        device: Option<(u32, Ipv4Addr, Option<Ipv6Addr>)>,
+        has_node_6: bool,
+    ) -> Self {
+        let others = host
+            .iter()
+            .filter(|it| it.takes_programs() && !self.links.contains_key(&it.index));
+        let others = others.map(|link| ServedLink {
+            link: link.clone(),
+            is_external: false,
+            cluster: ClusterAccess::Kernel,
+        });
+        self.guard = Some(Guard {
+            other_links: others.collect(),
+            has_device: device.is_some(),
+            has_node_6,
+        });
+        self.overlay = device.or(self.overlay);
+        self
+    }
+
+    /// The host's links that get the programs.
+    pub(super) fn attached(&self) -> impl Iterator<Item = &ServedLink> {
+        let others = self.guard.iter().flat_map(|it| &it.other_links);
+        self.links.values().chain(others)
     }
 
     /// With the overlay's interface, on which the node has these addresses.

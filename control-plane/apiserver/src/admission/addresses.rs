@@ -243,7 +243,11 @@ impl Addresses {
 
 /// Keeps the list of the servers' listeners under their own control.
 fn check_api_service(old: Option<&Object>, new: &Object) -> Result<(), String> {
-    for name in [SERVER_ENDPOINTS, API_ADDRESS] {
+    for name in [
+        SERVER_ENDPOINTS,
+        API_ADDRESS,
+        pintle_kube_types::wireguard::ENABLED,
+    ] {
         if new.annotation(name) != old.and_then(|old| old.annotation(name)) {
             return Err(format!("only the servers may change the annotation {name}"));
         }

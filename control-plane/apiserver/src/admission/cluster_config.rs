@@ -15,7 +15,7 @@ use pintle_kube_types::announce::Report;
 use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, NAME, PLURAL, RANGES, Spec};
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
-use pintle_kube_types::{Object, Status, cidr};
+use pintle_kube_types::{Object, Status, bgp, cidr};
 use serde_json::Value;
 
 pub(crate) struct ClusterConfig {
@@ -53,6 +53,10 @@ impl Plugin for ClusterConfig {
             review.warnings.push(format!(
                 "kubeconfigs that name {old} stop working; the servers rewrite their own"
             ));
+        }
+        if after.wireguard == Some(true) && before.wireguard != Some(true) {
+            let warning = "the pods of a node are cut off unless it runs this release, has the wireguard module and receives UDP 8473; see `pintle status`";
+            review.warnings.push(warning.to_owned());
         }
         let api_address = before.api_address;
         let (before, after) = (before.load_balancer_ranges, after.load_balancer_ranges);
@@ -107,9 +111,15 @@ impl ClusterConfig {
             return Ok(Some(format!("belongs to {owner}")));
         }
         let is_host = |subnet: &IpNet| subnet.network() < wanted && wanted < subnet.broadcast();
+        let mut is_routed = false;
+        for neighbor in self.lister.list_decoded(GROUP, bgp::PLURAL, None)? {
+            is_routed |= items(at(&neighbor, "/spec/announce"))
+                .iter()
+                .any(|it| it["type"] == "APIAddress");
+        }
         // At bootstrap no node has reported yet.
-        let is_usable = subnets.is_empty() || subnets.iter().any(is_host);
-        Ok((!is_usable).then(|| "is not a host address of any node's subnet".to_owned()))
+        let is_usable = is_routed || subnets.is_empty() || subnets.iter().any(is_host);
+        Ok((!is_usable).then(|| "is not a host address of any node's subnet, and no BGPNeighbor announces APIAddress".to_owned()))
     }
 
     /// The addresses that no node would announce, each with its owner. The API's virtual IP is exempt: it may be in

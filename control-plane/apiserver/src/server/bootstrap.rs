@@ -18,9 +18,9 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pintle_api::auth::UserInfo;
-use pintle_kube_types::Status;
 use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
 use pintle_kube_types::external::{API_ADDRESS, SERVER_ENDPOINTS};
+use pintle_kube_types::{Status, wireguard};
 use serde_json::json;
 
 use super::ApiServer;
@@ -130,15 +130,21 @@ impl ApiServer {
     }
 
     /// Publishes the servers' listeners and virtual IP on the `kubernetes` Service, so that admission and the nodes reserve them.
+    /// The nodes read the `wireGuard` setting there too.
     pub async fn reserve(
         &self,
         client: &Client,
         listeners: &BTreeSet<SocketAddr>,
         api_address: Option<SocketAddr>,
+        is_encrypted: bool,
     ) -> Result<(), Status> {
         let all: BTreeSet<_> = listeners.iter().chain(&api_address).collect();
         let listed: Vec<String> = all.iter().map(ToString::to_string).collect();
-        let annotations = json!({SERVER_ENDPOINTS: listed.join(","), API_ADDRESS: api_address});
+        let annotations = json!({
+            SERVER_ENDPOINTS: listed.join(","),
+            API_ADDRESS: api_address,
+            wireguard::ENABLED: is_encrypted.to_string(),
+        });
         let patch = json!({"metadata": {"annotations": annotations}});
         let patch = Patch::Merge(patch);
         let patched = client.patch::<Service>(Some("default"), NAME, &patch, None);

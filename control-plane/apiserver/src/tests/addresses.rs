@@ -21,7 +21,10 @@ async fn start(adjust: fn(&mut ApiConfig)) -> Api {
     let listeners = ["192.0.2.1:6443", "192.0.2.2:30001", "[2001:db8::1]:6443"];
     let listeners = listeners.map(|at| at.parse().unwrap()).into();
     let client = api.server.client(UserInfo::apiserver());
-    api.server.reserve(&client, &listeners, None).await.unwrap();
+    api.server
+        .reserve(&client, &listeners, None, true)
+        .await
+        .unwrap();
     api
 }
 
@@ -146,6 +149,7 @@ async fn reserved_addresses_are_refused_in_every_field() {
         );
         for annotations in [
             json!({SERVER_ENDPOINTS: null}),
+            json!({pintle_kube_types::wireguard::ENABLED: "false"}),
             json!({API_ADDRESS: "192.0.2.9:6443"}),
         ] {
             let patch = json!({"metadata": {"annotations": annotations}});

@@ -79,6 +79,28 @@ async fn the_next_pod_gets_the_new_default_tolerations() {
 }
 
 #[tokio::test]
+async fn a_wireguard_key_must_be_valid_and_no_other_nodes() {
+    use pintle_kube_types::wireguard::{KEY, PublicKey};
+    let api = start().await;
+    let [own, other] = [1, 0xff].map(|byte| PublicKey([byte; 32]).to_string());
+    for (name, annotations) in [("n1", json!({KEY: other, "decoy": own})), ("n2", json!({}))] {
+        let node = json!({"metadata": {"name": name, "annotations": annotations}});
+        api.create("/api/v1/nodes", node).await;
+    }
+    for (path, key, expected) in [
+        ("n2", other.as_str(), "belongs to node n1"),
+        ("n2/status", other.as_str(), "belongs to node n1"),
+        ("n2", other.trim_end_matches('='), "32 bytes in base64"),
+        ("n2", own.as_str(), own.as_str()),
+    ] {
+        let patch = json!({"metadata": {"annotations": {KEY: key}}});
+        let path = format!("/api/v1/nodes/{path}");
+        let body = api.patch(&path, "merge-patch+json", patch).await.body;
+        assert!(body.to_string().contains(expected), "{path}: {body}");
+    }
+}
+
+#[tokio::test]
 async fn a_change_of_ranges_warns_of_the_services_that_it_affects() {
     let api = start().await;
     let spec =

@@ -1,4 +1,4 @@
-//! Gives pods the MTU of the link that has the node's address, and follows its changes.
+//! Gives pods the MTU of the link that has the node's address, less WireGuard's headers, and follows its changes.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -8,7 +8,7 @@ use crate::link_names::link_name;
 use crate::links::HostLinks;
 use crate::netlink::{Link, Netlink};
 use crate::network::pod::{INSIDE, Inside};
-use crate::network::{NetworkConfig, NetworkError};
+use crate::network::{NetworkConfig, NetworkError, wireguard};
 
 /// While the node has no link.
 const USUAL: u32 = 1_500;
@@ -32,9 +32,10 @@ pub(super) fn node_link(
     }
 }
 
-pub(super) fn of_pods(config: &NetworkConfig, link: Option<&Link>) -> u32 {
+pub(super) fn of_pods(config: &NetworkConfig, link: Option<&Link>, overhead: u32) -> u32 {
     let mtu = config.mtu.or(link.map(|it| it.mtu)).unwrap_or(USUAL);
-    mtu.clamp(config.ipv6.map_or(0, |_| IPV6_MINIMUM), MAXIMUM)
+    mtu.saturating_sub(overhead)
+        .clamp(config.ipv6.map_or(0, |_| IPV6_MINIMUM), MAXIMUM)
 }
 
 impl Node {
@@ -49,7 +50,9 @@ impl Node {
         let Some(link) = node_link(netlink, Some(node_ip))? else {
             return Ok(());
         };
-        let mtu = of_pods(&self.config, Some(&link));
+        let is_encrypted = self.wireguard.lock().settings.is_some();
+        let overhead = if is_encrypted { wireguard::HEADERS } else { 0 };
+        let mtu = of_pods(&self.config, Some(&link), overhead);
         if mtu == self.mtu() {
             return Ok(());
         }

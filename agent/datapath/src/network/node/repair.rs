@@ -23,7 +23,9 @@ use crate::netlink::{Link, Netlink, NetlinkError, ROUTE_PROTOCOL, raw};
 use crate::network::overlay::overlay_name;
 use crate::network::paths::Choices;
 use crate::network::pod::{Connected, Inside, host_route, pod_mac};
-use crate::network::{Bandwidth, Drift, NetworkConfig, NetworkError, PeerRoute, bandwidth, nft};
+use crate::network::{
+    Bandwidth, Drift, NetworkConfig, NetworkError, PeerRoute, bandwidth, nft, wireguard,
+};
 
 /// `TC_H_CLSACT` with `TC_H_MIN_INGRESS` and `TC_H_MIN_EGRESS`.
 const CLSACT_PARENTS: [u32; 2] = [0xffff_fff2, 0xffff_fff3];
@@ -37,6 +39,8 @@ pub(super) struct Desired {
     pub(super) sandboxes: HashMap<String, Sandbox>,
     /// The masquerade tables as the kernel listed them after they were installed.
     pub(super) tables: Option<Vec<u8>>,
+    /// The destinations that they exempt.
+    pub(super) exempt: Vec<IpAddr>,
 }
 
 /// What a pod was connected with.
@@ -129,7 +133,9 @@ impl Inventory {
                 && route.attributes.iter().any(
                     |it| matches!(it, RouteAttribute::Oif(index) if self.name(*index).is_some()),
                 );
-            if is_to_pod || is_own_route(&route, instance) {
+            // BGP adds those while a repair runs.
+            let is_blackhole = crate::network::blackholes::is_for_bgp::<A>(&route);
+            if is_to_pod || (is_own_route(&route, instance) && !is_blackhole) {
                 self.items.insert(route_item(destination_of::<A>(&route)));
             }
         }
@@ -159,11 +165,11 @@ fn has_filters(index: u32) -> Result<bool, NetlinkError> {
 }
 
 /// The masquerade tables of all families; `None` if one is missing or incomplete.
-pub(super) fn tables(config: &NetworkConfig) -> Option<Vec<u8>> {
+pub(super) fn tables(config: &NetworkConfig, exempt: &[IpAddr]) -> Option<Vec<u8>> {
     let name = table_name(&config.instance_id);
-    let mut tables = nft::listing::<Ipv4Addr>(&name)?;
+    let mut tables = nft::listing::<Ipv4Addr>(&name, exempt)?;
     if config.ipv6.is_some() {
-        tables.extend(nft::listing::<Ipv6Addr>(&name)?);
+        tables.extend(nft::listing::<Ipv6Addr>(&name, exempt)?);
     }
     Some(tables)
 }
@@ -179,7 +185,11 @@ impl Node {
         let instance = &self.config.instance_id;
         let is_concerned = (state.ipam.leases())
             .map(|(uid, _)| link_name(instance, uid))
-            .chain([gateway_name(instance), overlay_name(instance)])
+            .chain([
+                gateway_name(instance),
+                overlay_name(instance),
+                wireguard::device_name(instance),
+            ])
             .any(|name| drift.concerns(&name));
         if !drift.is_general && !is_concerned {
             return repair;
@@ -205,18 +215,36 @@ impl Node {
         Ok(())
     }
 
+    /// With WireGuard, pods keep their addresses towards other nodes, whose replies are then routed into it.
+    pub(super) fn sync_masquerade(&self, peers: &[PeerRoute]) -> Result<(), NetworkError> {
+        let mut desired = self.desired.lock();
+        let mut exempt = BTreeSet::new();
+        if self.wireguard.lock().settings.is_some() {
+            exempt.extend(peers.iter().flat_map(PeerRoute::addresses));
+        }
+        if !desired.exempt.iter().eq(&exempt) {
+            (desired.exempt, desired.tables) = (Vec::from_iter(exempt), None);
+        } else if desired.tables.is_some() || exempt.is_empty() {
+            return Ok(());
+        }
+        self.repair_masquerade(&mut desired, &mut BTreeSet::new())
+    }
+
     fn repair_masquerade(
         &self,
         desired: &mut Desired,
         restored: &mut BTreeSet<String>,
     ) -> Result<(), NetworkError> {
         let is_wanted = self.has_pods && self.problem.is_none();
-        if !is_wanted || (desired.tables.is_some() && desired.tables == tables(&self.config)) {
+        if !is_wanted
+            || (desired.tables.is_some() && desired.tables == tables(&self.config, &desired.exempt))
+        {
             return Ok(());
         }
         let name = table_name(&self.config.instance_id);
-        install_masquerade(&self.config).map_err(failed("install the masquerade table"))?;
-        desired.tables = tables(&self.config);
+        install_masquerade(&self.config, &desired.exempt)
+            .map_err(failed("install the masquerade table"))?;
+        desired.tables = tables(&self.config, &desired.exempt);
         restored.insert(format!("nftables table {name}"));
         Ok(())
     }

@@ -14,7 +14,7 @@ use super::{Path, Transport};
 
 /// The problems that the check names.
 const NAMED: usize = 5;
-const UNREACHABLE_HINT: &str = "if Pintle runs on that node, allow UDP 8472 between the nodes, and ICMP echo from them and from the pod CIDR; then run `pintle net check`";
+const UNREACHABLE_HINT: &str = "if Pintle runs on that node, allow UDP 8472 (with WireGuard, 8473) between the nodes, and ICMP echo from them and from the pod CIDR; then run `pintle net check`";
 const MTU_HINT: &str = "pod traffic uses the measured size, but the hosts' own does not; correct the MTU of the nodes' interfaces or of the network between them";
 
 #[derive(Clone, Debug)]
@@ -80,6 +80,7 @@ impl PathReport {
             let transport = match path.transport {
                 Transport::Direct => "direct",
                 Transport::Vxlan => "vxlan",
+                Transport::WireGuard => "wireguard",
             };
             let labels = [
                 ("peer", path.node.clone()),
@@ -110,6 +111,7 @@ fn summary(all: &[PathStatus]) -> String {
     let counts = [
         (over(Transport::Direct), "direct"),
         (over(Transport::Vxlan), "over VXLAN"),
+        (over(Transport::WireGuard), "over WireGuard"),
         (
             up().filter(|it| !it.is_mtu_measured).count(),
             "with small packets only",

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use pintle_ebpf_abi::OVERLAY_PORT;
+use pintle_ebpf_abi::link::WIREGUARD_PORT;
 use tokio::time::Instant;
 
 use super::measure::{Measurement, Reply};
@@ -62,6 +63,9 @@ impl State {
     pub(super) fn rerouted(&mut self, path: Path, now: Instant) {
         if (path.address, path.transport) != (self.path.address, self.path.transport) {
             self.is_up.take_if(|is_up| *is_up);
+        }
+        if path.transport == Transport::WireGuard {
+            self.choice.mode = Mode::Default;
         }
         (self.path, self.failures) = (path, 0);
         (self.due, self.is_urgent) = (now, true);
@@ -153,6 +157,7 @@ impl State {
         let lost = |over: &str| format!("{address} responds, but probes over {over} are lost");
         let cause = match (self.last.node, self.choice.mode, transport) {
             (None, ..) => format!("{address} does not respond"),
+            (.., Transport::WireGuard) => lost(&format!("WireGuard (UDP {WIREGUARD_PORT})")),
             (_, Mode::Default, Transport::Direct) => lost("the direct route"),
             (_, Mode::Default, Transport::Vxlan) => lost(&vxlan),
             _ => lost(&format!("the direct route and {vxlan}")),

@@ -219,8 +219,10 @@ impl Tracer<'_> {
             checks.push(Stage::Socket.check(Outcome::Unknown, detail));
             return Ok(None);
         };
-        // Only traffic between pods keeps its source address.
-        let kept = self.client_pod().filter(|_| is_pod);
+        // Without WireGuard, only traffic between pods keeps its source address.
+        let kept = self
+            .client_pod()
+            .filter(|_| is_pod || self.view.state.wireguard() == Some(true));
         match kept.map_or_else(|| source_towards(address), Ok) {
             Ok(from) => Ok(Some((node, from))),
             Err(error) => {

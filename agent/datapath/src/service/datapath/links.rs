@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use aya::Ebpf;
-use aya::maps::{Array, HashMap, MapData};
-use pintle_ebpf_abi::Entry;
+use aya::maps::{Array, HashMap, LpmTrie, MapData};
 use pintle_ebpf_abi::link::{
-    CLOSED, ETHERNET, EXCLUDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP, PLAIN, PLAIN_MAP, SLOTS,
+    CLOSED, ETHERNET, EXCLUDED, GUARDED, HAS_NODES, KERNEL, KERNEL_6, Link, MAP, NO_NODE_6, PLAIN,
+    PLAIN_MAP, SLOTS, TUNNELLED_MAP, WIREGUARD,
 };
+use pintle_ebpf_abi::{Entry, FlowKey};
 
-use super::{DataPath, DataPathError, collect, map_error, take, take_array};
+use super::{
+    DataPath, DataPathError, collect, map_error, remove_range, take, take_array, take_trie,
+};
 use crate::links::HostLink;
 use crate::service::uplink::{ClusterAccess, ServedLink, Uplink};
 
@@ -20,6 +23,9 @@ pub(super) type Links = BTreeMap<u32, Link>;
 pub(super) struct LinkMaps {
     links: HashMap<MapData, u32, <Link as Entry>::Bytes>,
     plain: Array<MapData, u32>,
+    /// This process has attached the programs for WireGuard.
+    pub(super) is_guarded: bool,
+    tunnelled: LpmTrie<MapData, <FlowKey as Entry>::Bytes, u32>,
 }
 
 impl LinkMaps {
@@ -27,14 +33,36 @@ impl LinkMaps {
         Ok(Self {
             links: take(ebpf, MAP)?,
             plain: take_array(ebpf, PLAIN_MAP)?,
+            is_guarded: false,
+            tunnelled: take_trie(ebpf, TUNNELLED_MAP)?,
         })
     }
 
-    /// The links that are closed now, also by an earlier agent.
-    pub(super) fn closed(&self) -> Result<Links, DataPathError> {
+    /// The links that have any of these flags now, also from an earlier agent.
+    pub(super) fn with(&self, flags: u32) -> Result<Links, DataPathError> {
         let links = collect(MAP, self.links.iter())?.into_iter();
         let links = links.map(|(index, link)| (index, Link::from_bytes(link)));
-        Ok(links.filter(|(_, link)| link.flags & CLOSED != 0).collect())
+        Ok(links.filter(|(_, link)| link.flags & flags != 0).collect())
+    }
+
+    pub(super) fn needs_guard(&self, index: u32) -> bool {
+        let link = self.links.get(&index, 0).map(Link::from_bytes);
+        link.is_ok_and(|it| it.flags & (GUARDED | WIREGUARD) != 0)
+    }
+
+    pub(super) fn add_wireguard(&mut self, index: u32) -> Result<(), DataPathError> {
+        let link = Link {
+            flags: WIREGUARD,
+            ..Link::default()
+        };
+        let added = self.links.insert(index, link.to_bytes(), 0);
+        added.map_err(|source| map_error(MAP, source))
+    }
+
+    pub(super) fn clear_tunnelled(&mut self) -> Result<(), DataPathError> {
+        collect(TUNNELLED_MAP, self.tunnelled.keys())?
+            .iter()
+            .try_for_each(|key| remove_range(TUNNELLED_MAP, &mut self.tunnelled, key))
     }
 
     /// Adds or updates these links. The programs need a link's entry from their first packet on it.
@@ -63,6 +91,11 @@ impl LinkMaps {
 }
 
 impl DataPath {
+    /// Whether the host's links drop clear traffic between nodes.
+    pub(crate) fn is_guarded(&self) -> bool {
+        self.inner.loaded.lock().maps.links.is_guarded
+    }
+
     /// The entries of the served links and the overlay.
     pub(super) fn link_entries(&self, uplink: &Uplink) -> Links {
         let node_6 = uplink.address_6.filter(|_| self.inner.dual_stack);
@@ -70,6 +103,7 @@ impl DataPath {
         let mut own = uplink.node_link().into_iter().flat_map(HostLink::usable);
         let is_elsewhere = node_6.is_some() && !own.any(|it| it.ip.is_ipv6());
         let restriction = if is_elsewhere { KERNEL_6 } else { 0 };
+        let guard = uplink.guard.as_ref();
         let entry = |served: &ServedLink| {
             let nodes = [Some(uplink.address.into()), node_6.map(Into::into)];
             let [address, address_6] = nodes.map(|node: Option<IpAddr>| {
@@ -79,17 +113,21 @@ impl DataPath {
                 Some(self.inner.aliases.wire(own.min_by_key(|it| it.state)?.ip))
             });
             Link {
-                flags: flags(served) | restriction,
+                flags: flags(served) | restriction | guard.map_or(0, |_| GUARDED),
                 address: address.unwrap_or(0),
                 address_6: address_6.unwrap_or(0),
             }
         };
-        let plain = Link {
-            flags: PLAIN,
+        let tunnel = Link {
+            flags: match guard.filter(|it| it.has_device) {
+                Some(guard) if guard.has_node_6 => WIREGUARD,
+                Some(_) => WIREGUARD | NO_NODE_6,
+                None => PLAIN,
+            },
             ..Link::default()
         };
-        let overlay = uplink.overlay.map(|(index, ..)| (index, plain));
-        let served = uplink.links.iter().map(|(index, it)| (*index, entry(it)));
+        let overlay = uplink.overlay.map(|(index, ..)| (index, tunnel));
+        let served = uplink.attached().map(|it| (it.link.index, entry(it)));
         served.chain(overlay).collect()
     }
 }

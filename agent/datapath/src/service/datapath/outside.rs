@@ -9,6 +9,7 @@ use std::path::Path;
 
 use aya::maps::{HashMap, MapData};
 use aya::programs::tc::TcAttachType;
+use pintle_ebpf_abi::link::{CLOSED, GUARDED, GUARDED_EGRESS, WIREGUARD};
 use pintle_ebpf_abi::{
     EXTERNAL, MAX_ADDRESSES, NODE_ADDRESS, ONLY_CLUSTER_IPS, OVERLAY_ADDRESS, OVERLAY_INTERFACE,
     OWN, PEER, map, program,
@@ -26,10 +27,6 @@ use super::{
 /// Beginning of the names of what is pinned for these interfaces.
 const PINS: &str = "uplink-";
 const DRIVER: &str = "uplink-xdp";
-const PROGRAMS: [(&str, &str, TcAttachType); 2] = [
-    (program::UPLINK_INGRESS, "ingress", TcAttachType::Ingress),
-    (program::UPLINK_EGRESS, "egress", TcAttachType::Egress),
-];
 
 /// What clients outside may reach by way of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +98,7 @@ impl DataPath {
     }
 
     /// Puts the node's interfaces on the path of Services that are reached from outside, in place of
-    /// those before; `None`: there is none now, and only closed links keep their programs.
+    /// those before; `None`: there is none now, and only closed and guarded links keep their programs.
     pub(in crate::service) fn set_uplink(
         &self,
         uplink: Option<&Uplink>,
@@ -132,7 +129,7 @@ impl DataPath {
         let links = self.inner.bpffs_dir.join("links");
         let pin = links.join(DRIVER);
         let Some(uplink) = uplink else {
-            let closed = loaded.maps.links.closed()?;
+            let closed = loaded.maps.links.with(CLOSED | GUARDED | WIREGUARD)?;
             loaded.maps.links.put(&closed)?;
             remove_others(&mut loaded, &links, &closed)?;
             return remove_pin(&pin).map(|()| Outside::default());
@@ -143,7 +140,9 @@ impl DataPath {
         served.retain(|link| !failed.contains_key(&link.index));
         let mut how = Vec::new();
         // XDP only returns packets over the link to the other nodes, and drivers pay for having a program.
+        // It would also bypass the egress program that redirects to WireGuard.
         if let Some(link) = uplink.node_link()
+            && uplink.guard.is_none()
             && reach == Reach::OtherNodes
             && link.kind.has_ethernet_header()
             && served.contains(&link)
@@ -185,12 +184,16 @@ impl DataPath {
             }
         }
         remove_others(loaded, pins, &entries)?;
+        if uplink.guard.is_none() {
+            loaded.maps.links.clear_tunnelled()?;
+        }
         let closed = uplink
             .links
             .values()
             .filter(|it| matches!(it.cluster, ClusterAccess::NodesOnly | ClusterAccess::Closed));
         let mut required = closed.map(|it| &it.link).chain(uplink.node_link());
         let error = required.find_map(|link| failed.remove(&link.index));
+        loaded.maps.links.is_guarded = uplink.guard.is_some() && error.is_none();
         error.map_or(Ok(failed), Err)
     }
 
@@ -246,6 +249,22 @@ impl DataPath {
         Ok(true)
     }
 
+    /// Attaches the programs to a new WireGuard device, ahead of the next [`set_uplink`](Self::set_uplink).
+    pub(crate) fn attach_wireguard(
+        &self,
+        index: u32,
+        interface: &str,
+    ) -> Result<(), DataPathError> {
+        let mut loaded = self.inner.loaded.lock();
+        loaded.maps.links.add_wireguard(index)?;
+        self.attach_outside(
+            &mut loaded,
+            &self.inner.bpffs_dir.join("links"),
+            index,
+            interface,
+        )
+    }
+
     fn attach_outside(
         &self,
         loaded: &mut Loaded,
@@ -253,7 +272,11 @@ impl DataPath {
         index: u32,
         interface: &str,
     ) -> Result<(), DataPathError> {
-        for (program, way, direction) in PROGRAMS {
+        let egress = egress_program(loaded, index)?;
+        for (program, way, direction) in [
+            (program::UPLINK_INGRESS, "ingress", TcAttachType::Ingress),
+            (egress, "egress", TcAttachType::Egress),
+        ] {
             let hook = Hook {
                 program,
                 interface,
@@ -278,10 +301,27 @@ impl DataPath {
     }
 }
 
+/// The one for WireGuard is loaded at its first use.
+fn egress_program(loaded: &mut Loaded, index: u32) -> Result<&'static str, DataPathError> {
+    if !loaded.maps.links.needs_guard(index) {
+        return Ok(program::UPLINK_EGRESS);
+    }
+    let program = classifier(&mut loaded.ebpf, GUARDED_EGRESS)?;
+    if program.fd().is_err() {
+        program
+            .load()
+            .map_err(|source| DataPathError::LoadProgram {
+                name: GUARDED_EGRESS,
+                source: Box::new(source),
+            })?;
+    }
+    Ok(GUARDED_EGRESS)
+}
+
 /// All by which clients, or answers to them, come: by index, with their names.
 fn interfaces(uplink: &Uplink) -> BTreeMap<u32, String> {
-    let links = uplink.links.iter();
-    let links = links.map(|(index, it)| (*index, it.link.name.clone()));
+    let links = uplink.attached();
+    let links = links.map(|it| (it.link.index, it.link.name.clone()));
     let overlay = uplink.overlay.and_then(|(index, ..)| {
         let name = nix::net::if_::if_indextoname(index).ok()?;
         Some((index, name.into_string().ok()?))

@@ -20,6 +20,8 @@ use pintle_kube_types::validation::not_negative;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, cidr};
 use serde_json::{Map, Value, json};
 
+use super::schema::{integer, list, object, string};
+
 pub(crate) fn resource() -> Resource {
     Resource::of::<ClusterConfig>(ClusterConfig, &TABLE).with_generation()
 }
@@ -39,15 +41,10 @@ impl Defined for ClusterConfig {
     const NAME: &'static str = "io.pintle.config.v1alpha1.ClusterConfig";
 
     fn definition() -> Value {
-        let string = |about: &str| json!({"type": "string", "description": about});
         let number =
             |about: &str| json!({"type": "number", "format": "double", "description": about});
-        let integer =
-            |about: &str| json!({"type": "integer", "format": "int64", "description": about});
-        let list = |about: &str, items: &Value| json!({"type": "array", "items": items, "description": about});
-        let object = |about: &str, properties: &Value| json!({"type": "object", "properties": properties, "description": about});
         let settings = json!({
-            config::API_ADDRESS: string("An unused IPv4 address on the servers' subnet, at which a healthy server serves the API."),
+            config::API_ADDRESS: string("An unused IPv4 address on the servers' subnet or announced by BGP, at which a healthy server serves the API."),
             config::RANGES: list("CIDRs of unused addresses on the nodes' link, for Services of type LoadBalancer.", &json!({"type": "string"})),
             config::SCORING: string("LeastAllocated (the default) spreads pods, and MostAllocated packs them."),
             config::GRACE: string("The time without a heartbeat before a node becomes Unknown. More than 10s; defaults to 50s."),
@@ -59,6 +56,7 @@ impl Defined for ClusterConfig {
             config::TERMINATED_PODS: integer("Terminated pods to keep; 0 keeps all. Defaults to 12500."),
             config::NOT_READY_SECONDS: integer("How long new pods tolerate the not-ready taint. Defaults to 300."),
             config::UNREACHABLE_SECONDS: integer("How long new pods tolerate the unreachable taint. Defaults to 300."),
+            config::WIREGUARD: {"type": "boolean", "description": "Encrypts pod and Service traffic between nodes, and drops what cannot be encrypted. Defaults to false."},
             config::ANONYMOUS_AUTH: {"type": "boolean", "description": "Serves requests without credentials as system:anonymous, with what RBAC grants that user. Defaults to false."},
         });
         let file = json!({

@@ -111,7 +111,14 @@ fn a_closed_link_fails_closed() {
         }
         assert!(set(Some(&uplink)).is_err());
         set(None).unwrap();
-        let closed = data_path.inner.loaded.lock().maps.links.closed().unwrap();
+        let closed = data_path
+            .inner
+            .loaded
+            .lock()
+            .maps
+            .links
+            .with(pintle_ebpf_abi::link::CLOSED)
+            .unwrap();
         assert!(closed.contains_key(&programs.uplink));
         let is_pinned = |name| {
             data_path

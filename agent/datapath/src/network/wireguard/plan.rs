@@ -1,0 +1,125 @@
+//! Decides the device's peers. Pure.
+//!
+//! Nodes report their own keys and InternalIPs. An InternalIP that two of them claim stays with the peer that has it in
+//! the kernel, and otherwise goes to neither.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use pintle_ebpf_abi::link::WIREGUARD_PORT;
+
+use super::{Settings, Tunnel};
+use crate::netlink::wireguard::{Peer, Peers};
+use crate::network::PeerRoute;
+
+pub(super) fn peers(settings: &Settings, routes: &[PeerRoute], present: &Peers) -> (Peers, Tunnel) {
+    let mut claims = BTreeMap::<IpAddr, usize>::new();
+    for address in routes.iter().flat_map(PeerRoute::addresses) {
+        *claims.entry(address).or_default() += 1;
+    }
+    let holders: BTreeMap<&IpNet, &Peer> = present
+        .values()
+        .flat_map(|peer| peer.allowed.iter().map(move |cidr| (cidr, peer)))
+        .collect();
+    let own = settings.key.as_ref().map(|it| it.public);
+    let (mut peers, mut tunnel) = (Peers::new(), Tunnel::default());
+    tunnel.addresses.clone_from(&settings.addresses);
+    for route in routes {
+        let (name, pods) = (&route.name, IpNet::V4(route.pods));
+        let Some(&key) = settings.peers.get(name) else {
+            tunnel
+                .problems
+                .push(format!("node {name} has published no key"));
+            continue;
+        };
+        if own == Some(key) || peers.contains_key(&key) {
+            tunnel
+                .problems
+                .push(format!("node {name} has the key of another node"));
+            continue;
+        }
+        let mut peer = Peer {
+            endpoint: Some((route.address, WIREGUARD_PORT).into()),
+            allowed: [pods].into(),
+        };
+        peer.allowed.extend(route.ipv6.map(|it| IpNet::V6(it.pods)));
+        for address in route.addresses() {
+            let holder = holders.get(&IpNet::from(address));
+            let is_held = holder.is_some_and(|it| it.allowed.contains(&pods));
+            if (claims[&address] == 1 || is_held) && !settings.addresses.contains(&address) {
+                peer.allowed.insert(address.into());
+            } else {
+                tunnel.problems.push(format!(
+                    "node {name} shares the InternalIP {address} with another node"
+                ));
+            }
+        }
+        peers.insert(key, peer);
+        tunnel.peers.insert(name.clone(), key);
+    }
+    (peers, tunnel)
+}
+
+#[cfg(test)]
+mod tests {
+    use pintle_kube_types::wireguard::PublicKey;
+
+    use super::*;
+
+    /// Each node is the last byte of its address and the bytes of its key, 0 for none. This node has address 9.
+    fn plan(nodes: &[(u8, u8)], present: &Peers) -> (Peers, Vec<String>) {
+        let mut settings = Settings::default();
+        settings.addresses.push([192, 0, 2, 9].into());
+        let mut routes = Vec::new();
+        for (number, &(address, key)) in nodes.iter().enumerate() {
+            let name = format!("n{number}");
+            settings
+                .peers
+                .extend((key != 0).then(|| (name.clone(), PublicKey([key; 32]))));
+            routes.push(PeerRoute {
+                name,
+                pods: format!("10.244.{number}.0/24").parse().unwrap(),
+                address: [192, 0, 2, address].into(),
+                ipv6: None,
+            });
+        }
+        let (peers, tunnel) = peers(&settings, &routes, present);
+        (peers, tunnel.problems)
+    }
+
+    fn allowed(peers: &Peers) -> Vec<String> {
+        peers
+            .values()
+            .map(|it| format!("{:?}", it.allowed))
+            .collect()
+    }
+
+    #[test]
+    fn an_older_node_cannot_take_an_address_even_during_a_rotation() {
+        let (before, problems) = plan(&[(1, 1), (2, 2)], &Peers::new());
+        assert!(problems.is_empty());
+        let (after, problems) = plan(&[(2, 1), (2, 3)], &before);
+        assert_eq!(
+            allowed(&after),
+            ["{10.244.0.0/24}", "{10.244.1.0/24, 192.0.2.2/32}"]
+        );
+        assert_eq!(
+            problems,
+            ["node n0 shares the InternalIP 192.0.2.2 with another node"]
+        );
+    }
+
+    #[test]
+    fn contested_addresses_and_keys_go_to_no_new_peer() {
+        for (nodes, count) in [
+            (&[(2, 1), (2, 0)][..], 2),
+            (&[(9, 1)], 1),
+            (&[(9, 1), (2, 1)], 2),
+        ] {
+            let (peers, problems) = plan(nodes, &Peers::new());
+            assert_eq!(allowed(&peers), ["{10.244.0.0/24}"]);
+            assert_eq!(problems.len(), count, "{problems:?}");
+        }
+    }
+}
