@@ -50,6 +50,8 @@ pub(super) struct Reconciler {
     kept: BTreeMap<Id, String>,
     events: Option<EventRecorder>,
     last_warning: String,
+    /// The problems of the last pass. Only the log has them all.
+    logged: BTreeSet<String>,
 }
 
 impl Reconciler {
@@ -62,6 +64,7 @@ impl Reconciler {
             kept: BTreeMap::new(),
             events: None,
             last_warning: String::new(),
+            logged: BTreeSet::new(),
         }
     }
 
@@ -84,9 +87,13 @@ impl Reconciler {
             .iter()
             .map(|(id, reason)| format!("{id} ({reason})"))
             .collect();
+        let problems: BTreeSet<_> = report.problems.iter().map(|it| summary([it], "")).collect();
+        for problem in problems.difference(&self.logged) {
+            tracing::warn!(problem, "failed to reconcile the add-ons");
+        }
+        self.logged = problems;
         let warning = summary(&report.problems, "; ");
         if warning != self.last_warning && !warning.is_empty() {
-            tracing::warn!(problems = warning, "failed to reconcile the add-ons");
             self.event("Warning", "AddonFailed", &warning);
         }
         self.last_warning = warning;

@@ -85,7 +85,7 @@ impl Report {
             parts.extend((!items.is_empty()).then(|| format!("{title}: {items}")));
         }
         let hint = if !self.problems.is_empty() {
-            "nothing is pruned until every file is applied; the server retries by itself"
+            "nothing is pruned until every file is applied; the server logs each error and retries by itself"
         } else if !self.missing.is_empty() {
             "restore the missing file or mount; to prune its objects, create the file with only a comment in it"
         } else if !differing.is_empty() {
