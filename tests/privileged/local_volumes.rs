@@ -104,6 +104,7 @@ fn a_claim_keeps_its_data_until_it_is_deleted() {
     fs::rename(&directory, node.path("unmounted")).unwrap();
     create(&node, "db", None);
     wait_for_event(&node, "the volume's data is missing");
+    wait_for_event(&node, "backup.pintle.io/restore=true");
     fs::rename(node.path("unmounted"), &directory).unwrap();
     wait_for_starts(&node, "db", 3);
 

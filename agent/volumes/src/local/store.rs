@@ -36,7 +36,7 @@ const INCOMING: &str = "incoming";
 pub enum StoreError {
     /// The volume was in use before, and its directory is gone.
     #[error(
-        "the volume's data is missing from {}: mount its disk or restore the directory, or delete the claim to start with an empty volume",
+        "the volume's data is missing from {}: mount its disk or restore the directory; if it has a backup, annotate its PersistentVolume with backup.pintle.io/restore=true; otherwise delete the claim to start with an empty volume",
         .0.display()
     )]
     Lost(PathBuf),

@@ -117,7 +117,7 @@ async fn a_volume_with_data_outlives_its_node() {
     let created = json!({"metadata": {"annotations": {LOCAL_CREATED: "true"}}});
     merge::<PersistentVolume>(&cluster, &used, created).await;
     delete::<Node>(&cluster, None, "node2").await;
-    until_event(&cluster, "VolumeNodeNotFound", "delete the claim").await;
+    until_event(&cluster, "VolumeNodeNotFound", "backup, or delete the").await;
     for claim in ["used", "unused"] {
         delete::<PersistentVolumeClaim>(&cluster, Some("default"), claim).await;
     }

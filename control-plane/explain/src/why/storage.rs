@@ -2,7 +2,9 @@
 
 use pintle_kube_types::Quantity;
 use pintle_kube_types::lookup::{items, text};
-use pintle_kube_types::storage::{BETA_CLASS, NO_PROVISIONER, SELECTED_NODE};
+use pintle_kube_types::storage::{
+    BETA_CLASS, LOCAL_NODE, NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
+};
 
 use super::document::{Document, plain};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
@@ -36,7 +38,12 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
         let link = Link::new(&resource.kind, namespace, &name);
         match inquiry.get(&resource, namespace, &name, Need::Detail).await {
             // A failed expansion holds up no pod.
-            Lookup::Found(claim) if claim["status"]["phase"] == "Bound" && !claim.is_deleted() => {}
+            Lookup::Found(claim) if claim["status"]["phase"] == "Bound" && !claim.is_deleted() => {
+                let message = text(&pod.condition("PodScheduled")["message"]);
+                if message.contains("PersistentVolume's node affinity") {
+                    causes.extend(missing_node(inquiry, &claim).await.map(|it| it.at(link)));
+                }
+            }
             Lookup::Found(claim) => causes.extend(inquiry.follow(&claim).await),
             Lookup::Missing if is_ephemeral => {
                 let events = inquiry.events(pod, Need::Verdict).await;
@@ -69,6 +76,27 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
     }
     causes.retain(|cause| cause.severity != Severity::Note);
     causes
+}
+
+/// A claim whose built-in volume is on a node that was deleted.
+async fn missing_node(inquiry: &mut Inquiry<'_>, claim: &Document) -> Option<Cause> {
+    let name = claim["spec"]["volumeName"].as_str()?;
+    let volume = inquiry
+        .get(&Resource::PERSISTENT_VOLUME, "", name, Need::Detail)
+        .await
+        .found()?;
+    let node = volume["metadata"]["annotations"][LOCAL_NODE].as_str()?;
+    let Lookup::Missing = inquiry.get(&Resource::NODE, "", node, Need::Detail).await else {
+        return None;
+    };
+    let summary = format!("volume {name} is on node {node}, which does not exist");
+    let cause = Cause::problem(Code::VolumeFailed, summary)
+        .advise(format!("Join that machine, or a new one, as {node}"))
+        .step(
+            "If the data is lost and has a backup, restore it",
+            volume.kubectl("annotate", &[&format!("{RESTORE_REQUESTED}=true")]),
+        );
+    Some(cause.advise("Or replace the claim to start with an empty volume"))
 }
 
 pub(super) async fn claim(inquiry: &mut Inquiry<'_>, claim: &Document) -> Finding {

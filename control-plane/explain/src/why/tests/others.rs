@@ -36,6 +36,21 @@ fn a_claim_may_wait_for_its_consumer() {
 }
 
 #[test]
+fn a_volume_on_a_deleted_node_leads_to_its_backup() {
+    let fake = cluster(&[
+        "{apiVersion: v1, kind: PersistentVolume, metadata: {name: disk, annotations: {local.pintle.io/node: gone}}}",
+        "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {volumeName: disk}, status: {phase: Bound}}",
+        "{apiVersion: v1, kind: Pod, metadata: {name: db}, spec: {volumes: [{name: d, persistentVolumeClaim: {claimName: data}}]},
+          status: {phase: Pending, conditions: [{type: PodScheduled, status: 'False', reason: Unschedulable,
+          message: \"0/1 nodes are available: 1 node(s) didn't match PersistentVolume's node affinity.\"}]}}",
+    ]);
+    let advice = ["node gone, which does not", "backup.pintle.io/restore=true"];
+    problem(&fake, "pod/db", &[Code::VolumeFailed], &advice);
+    fake.apply("{apiVersion: v1, kind: Node, metadata: {name: gone}}");
+    problem(&fake, "pod/db", &[Code::Unschedulable], &[]);
+}
+
+#[test]
 fn a_failed_expansion_is_a_problem_until_the_volume_has_grown() {
     let claim = |size| {
         format!(
