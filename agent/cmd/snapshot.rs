@@ -62,13 +62,35 @@ pub(crate) enum SnapshotCommand {
 pub(crate) async fn run(instance: &Instance, command: SnapshotCommand) -> Result<()> {
     match command {
         SnapshotCommand::Save { file, output } => save(&instance.run_dir, &file, output).await,
-        SnapshotCommand::Status { file, output } => show(&snapshot::verify(&file)?, output),
+        SnapshotCommand::Status { file, output } => {
+            refuse_backup(&file, "verify")?;
+            show(&snapshot::verify(&file)?, output)
+        }
         SnapshotCommand::Restore { file } => {
+            refuse_backup(&file, "restore")?;
             restore(&file, &file.to_string_lossy(), &instance.data_dir, |_| {
                 Ok(())
             })
         }
     }
+}
+
+/// Keeps a good backup from being reported as a corrupt snapshot.
+fn refuse_backup(path: &Path, verb: &str) -> Result<()> {
+    const AGE: [u8; 4] = *b"age-";
+    const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+    let mut magic = [0; 4];
+    // A pipe can be read only once.
+    if path.is_file()
+        && File::open(path).is_ok_and(|mut it| it.read_exact(&mut magic).is_ok())
+        && matches!(magic, AGE | ZSTD)
+    {
+        bail!(
+            "{} is encrypted or compressed; for a backup, use `pintle backup {verb}`",
+            path.display()
+        );
+    }
+    Ok(())
 }
 
 /// Bytes after which the disk is told to take what there is, so that it does so while more arrives.
@@ -350,7 +372,9 @@ pub(crate) fn restore(
     say(&format!(
         "restored {} keys of cluster {} as of revision {}; the cluster resumes at revision {}\n\
          Start it with `pintle up` and the previous settings, without --join. On the other \
-         servers, run `pintle member rejoin` before you start them; it keeps their pods and volumes.",
+         servers, run `pintle member rejoin` before you start them; it keeps their pods and volumes.\n\
+         Certificates and tokens that were revoked since then are valid again: repeat any later \
+         `pintle ca rotate`.",
         restored.info.keys, restored.info.cluster_id, restored.info.revision, restored.revision,
     ))
 }

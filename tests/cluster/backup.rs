@@ -21,6 +21,18 @@ fn metric(server: &Node, name: &str) -> u64 {
         .unwrap()
 }
 
+/// The path that `backup now` prints names the backup, and leads from `pintle snapshot` to the right command.
+fn back_up_and_use_the_path(server: &Node) -> String {
+    let saved = run(&mut server.pintle(&["backup", "now"]));
+    let mut words = saved.split([' ', ',']);
+    let path = words.find(|it| it.starts_with('/')).unwrap();
+    run(&mut server.pintle(&["backup", "verify", path]));
+    for (verb, advice) in [("status", "backup verify"), ("restore", "backup restore")] {
+        says(&refused(server.pintle(&["snapshot", verb, path])), advice);
+    }
+    path.to_owned()
+}
+
 #[test]
 fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
     let Some(lan) = lan() else { return };
@@ -67,7 +79,8 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
     assert!(!server.path("data/control-plane").exists());
     fs::write(&key, stored_key).unwrap();
     says(&run(&mut backup("verify")), "REVISION KEYS");
-    run(&mut backup("restore"));
+    says(&refused(server.pintle(&["backup", "restore"])), "--config");
+    says(&run(&mut backup("restore")), "pintle ca rotate");
     let before = run(&mut backup("list")).lines().count();
     server.configure(&config.replace("interval: 1s", "keep: 1"));
     server.up();
@@ -75,7 +88,7 @@ fn a_scheduled_backup_restores_a_lost_server_only_with_its_key() {
     server.wait("the first backup", |it| metric(it, "size_bytes") > 0);
     let lines = || run(&mut server.pintle(&["backup", "list"])).lines().count();
     assert_eq!(lines(), before + 1);
-    run(&mut server.pintle(&["backup", "now"]));
+    back_up_and_use_the_path(&server);
     assert_eq!(lines(), 2);
 }
 
@@ -87,10 +100,7 @@ fn local_snapshots_need_no_setting_and_leave_the_disk_its_reserve() {
     };
     server.machine().disk().use_tmpfs(400).unwrap();
     server.up();
-    says(
-        &run(&mut server.pintle(&["backup", "now"])),
-        "data/backups/",
-    );
+    says(&back_up_and_use_the_path(&server), "data/backups/");
     let stats = rustix::fs::statvfs(server.path("data")).unwrap();
     let ballast = fs::File::create(server.path("data/ballast")).unwrap();
     let bytes = stats.f_bavail * stats.f_frsize - (55 << 20);

@@ -38,7 +38,9 @@ pub enum BackupError {
         reason: String,
     },
     /// No backup matches.
-    #[error("no matching backup in {0}; see `pintle backup list`")]
+    #[error(
+        "no matching backup in {0}; `pintle backup list` shows the names, and --config selects another destination"
+    )]
     NotFound(String),
     /// Backups of several clusters match.
     #[error("the destination has backups of several clusters; select one with --cluster: {}", .0.join(", "))]

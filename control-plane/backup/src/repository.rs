@@ -106,11 +106,13 @@ impl Repository {
         Ok(backups)
     }
 
-    /// The backup with this name or file name, or else the newest. It never guesses the cluster.
+    /// The backup with this name, file name or location, or else the newest. It never guesses the cluster.
     pub fn find(&self, cluster: Option<&str>, name: Option<&str>) -> Result<Backup, BackupError> {
         let mut found = self.list(cluster)?;
         found.retain(|it| {
-            name.is_none_or(|name| it.name == name.trim_end_matches(self.extension()))
+            name.is_none_or(|name| {
+                it.name == name.trim_end_matches(self.extension()) || self.location(it) == name
+            })
         });
         let mut clusters: Vec<_> = found.iter().map(|it| it.cluster.clone()).collect();
         clusters.dedup();
