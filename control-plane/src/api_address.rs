@@ -206,7 +206,7 @@ impl ApiAddress {
             None => "no response yet".to_owned(),
         };
         let hint = format!(
-            "it must be an unused address on the servers' subnet; change it with `kubectl --server https://{} edit clusterconfig cluster`",
+            "it must be an unused address on the servers' subnet or announced by BGP; change it with `kubectl --server https://{} edit clusterconfig cluster`",
             self.local
         );
         Some(line(

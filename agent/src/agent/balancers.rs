@@ -132,6 +132,7 @@ impl Task {
         let (mut uplink, mut reserved) = (net.services.uplink(), net.services.reserved());
         let (mut health, mut session) = (net.view.health.watch(), self.session.watch());
         let (mut backend, mut keys) = (config.api_backend.clone(), self.session.election_key());
+        let mut bgp = state.watch_bgp();
         let mut links = LinkMonitor::open(&config.instance_id)?;
         let leaving = self.shared.leaving.clone();
         self.services.clear();
@@ -183,6 +184,7 @@ impl Task {
                 () = leaving.cancelled(), if !fitness[0].is_leaving => {}
                 Ok(()) = node.changed() => {}
                 Ok(()) = peers.changed() => {}
+                Ok(()) = bgp.changed() => {}
                 Ok(()) = uplink.changed() => {}
                 Ok(()) = reserved.changed() => {}
                 Ok(()) = health.changed() => is_stale = false,
@@ -266,7 +268,9 @@ impl Task {
             services.uplink().borrow().clone(),
             services.reserved().borrow().clone(),
         );
+        let bgp = Arc::clone(&state.watch_bgp().borrow().config);
         let situation = Situation {
+            bgp: &bgp,
             node: &node,
             has_peers: !state.peers().is_empty(),
             has_key,

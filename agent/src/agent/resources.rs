@@ -104,9 +104,13 @@ impl Agent {
             return;
         }
         let inner = &self.inner;
-        inner.view.health.set_shutting_down();
+        let pods_stopped = async {
+            inner.bgp.leave().await;
+            inner.view.health.set_shutting_down();
+            inner.pods_stopped.cancelled().await;
+        };
         let handed_over = inner.announcements.hand_over(&inner.view.state);
-        let stopped = async { tokio::join!(handed_over, inner.pods_stopped.cancelled()) };
+        let stopped = async { tokio::join!(pods_stopped, handed_over) };
         let stopped = tokio::time::timeout(self.shutdown_timeout(), stopped);
         if stopped.await.is_err() {
             tracing::warn!("timed out stopping the pods");

@@ -293,7 +293,11 @@ impl Link {
             agent_version: self.config.version.clone(),
             resume_revision: self.checkpoint.resume_revision(&self.state),
             cluster_id: self.cluster_id.value.clone(),
-            resources: RESOURCES.map(str::to_owned).into(),
+            resources: RESOURCES
+                .into_iter()
+                .chain([pintle_kube_types::bgp::GROUP_RESOURCE])
+                .map(str::to_owned)
+                .collect(),
             agent_id: self.agent_id.clone(),
             standby: self.is_standby,
             peers_digest: self.peers_digest.clone(),

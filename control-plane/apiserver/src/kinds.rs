@@ -42,7 +42,9 @@ pub(crate) mod certificates {
     pub(crate) mod signing_request;
 }
 pub(crate) mod config {
+    pub(crate) mod bgp_neighbor;
     pub(crate) mod cluster_config;
+    mod schema;
 }
 pub(crate) mod coordination {
     pub(crate) mod lease;
@@ -192,6 +194,7 @@ pub(crate) fn builtin(pools: Pools) -> Registry {
         resource::slice::resource(),
         flowcontrol::flow_schema::resource(),
         flowcontrol::priority_level::resource(),
+        config::bgp_neighbor::resource(),
         config::cluster_config::resource(),
         journey::resource(),
         node_metrics,

@@ -32,6 +32,7 @@ mod audit;
 mod autoscalers;
 mod bad_input;
 mod batch;
+mod bgp;
 mod certificates;
 mod cluster_config;
 mod crud;
@@ -348,7 +349,8 @@ impl Frames {
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 /// The built-in kinds without a protobuf encoding.
-const JSON_ONLY: [&str; 5] = [
+const JSON_ONLY: [&str; 6] = [
+    "BGPNeighbor",
     "ClusterConfig",
     "Journey",
     "NodeMetrics",

@@ -1,6 +1,7 @@
 //! Controllers that say where a Service's traffic may go.
 
 mod balancing;
+pub(crate) mod bgp;
 mod contested;
 pub(crate) mod endpoints;
 pub(crate) mod endpointslice;

@@ -195,6 +195,7 @@ impl State {
         };
         let is_cluster_scoped = kind.starts_with("Cluster")
             || ([
+                "BGPNeighbor",
                 "Class",
                 "Configuration",
                 "Definition",

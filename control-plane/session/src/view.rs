@@ -53,6 +53,10 @@ pub(super) enum Watched {
     Namespace,
     /// Every pod as policies see it, while there is one.
     PeerPod,
+    /// The node's share of the BGPNeighbors.
+    Bgp,
+    /// Their passwords.
+    BgpPasswords,
     /// Every CSIDriver.
     CsiDriver,
     /// The node's CSINode.
@@ -82,11 +86,14 @@ impl Watched {
             Self::Namespace => Resource::Namespace,
             Self::PeerPod => Resource::PeerPod,
             Self::ConfigMap => Resource::ConfigMap,
-            Self::Secret => Resource::Secret,
+            Self::Secret | Self::BgpPasswords => Resource::Secret,
             Self::Pod => Resource::Pod,
-            Self::CsiDriver | Self::CsiNode | Self::Attachment | Self::Volume | Self::Claim => {
-                Resource::Unspecified
-            }
+            Self::Bgp
+            | Self::CsiDriver
+            | Self::CsiNode
+            | Self::Attachment
+            | Self::Volume
+            | Self::Claim => Resource::Unspecified,
         }
     }
 
@@ -98,7 +105,8 @@ impl Watched {
 }
 
 /// The kinds that an agent receives only if its Hello names them.
-const ON_REQUEST: [(Watched, &str); 5] = [
+const ON_REQUEST: [(Watched, &str); 6] = [
+    (Watched::Bgp, pintle_kube_types::bgp::GROUP_RESOURCE),
     (Watched::CsiDriver, "csidrivers.storage.k8s.io"),
     (Watched::CsiNode, "csinodes.storage.k8s.io"),
     (Watched::Attachment, "volumeattachments.storage.k8s.io"),
@@ -367,6 +375,7 @@ impl View {
                     self.uses.contains_key(entry)
                 }
                 Watched::Volume => self.uses.contains_key(entry) || source.holds(&entry.1),
+                Watched::BgpPasswords => self.resources.includes(Watched::Bgp),
                 Watched::Pod => source.pod(&entry.1).is_some(),
                 _ => true,
             }

@@ -1,6 +1,7 @@
 //! A node as the control plane sees it: joins with a token, holds a session, reports, and serves
 //! logs and exec to the real kubectl.
 
+mod bgp;
 mod holder;
 mod restriction;
 mod storage;

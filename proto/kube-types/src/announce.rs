@@ -126,7 +126,7 @@ impl Announcer {
     }
 }
 
-fn is_ready(node: &Node) -> bool {
+pub(crate) fn is_ready(node: &Node) -> bool {
     let mut conditions = node
         .status
         .iter()

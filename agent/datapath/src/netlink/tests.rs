@@ -149,3 +149,40 @@ async fn the_filter_drops_only_our_own_additions() {
         assert_eq!(heard.is_ok(), is_reported, "{command}: {heard:?}");
     }
 }
+
+#[test]
+fn the_blackholes_of_bgp_leave_that_of_wireguard_alone() {
+    let Some(mut netlink) = isolated() else {
+        return;
+    };
+    let route = Route::<Ipv4Addr> {
+        destination: "10.244.0.0/16".parse().unwrap(),
+        via: Via::Blackhole {
+            metric: 0x8000_abcd,
+        },
+        source: None,
+    };
+    netlink.add_route(&route).unwrap();
+    for (addresses, expected) in [
+        ("203.0.113.1 203.0.113.2 2001:db8::1", 4),
+        ("203.0.113.2", 2),
+        ("", 1),
+    ] {
+        let addresses = addresses
+            .split_whitespace()
+            .map(|it| it.parse().unwrap())
+            .collect();
+        crate::network::set_blackholes("0000abcd", &addresses).unwrap();
+        let all = [
+            netlink.routes().unwrap(),
+            netlink.routes_of::<Ipv6Addr>().unwrap(),
+        ]
+        .concat();
+        assert_eq!(
+            all.iter()
+                .filter(|it| it.header.kind == RouteType::BlackHole)
+                .count(),
+            expected
+        );
+    }
+}

@@ -24,6 +24,7 @@ use super::datapath::{DataPath, DataPathError, Outside, Reach};
 use super::desired::{self, DesiredPort, Site};
 use super::health_check::{HealthCheck, HealthChecks};
 use super::orphans::{Departures, Orphan};
+use super::served::Served;
 use super::shares::Shares;
 use super::stranded::{Stranded, is_nowhere};
 use super::table::{Op, TABLES, Table};
@@ -449,6 +450,20 @@ impl Synchroniser {
         };
         let error = |owner: &Owner| self.failed.get(owner).map(|it| it.words.clone());
         arrivals.report(keys, (&self.cluster, table, &self.site.aliases), error)
+    }
+
+    /// `None` before the first sync.
+    pub(super) fn served(&self) -> Option<Served> {
+        let external = self.table.as_ref()?.external();
+        if self.broken.is_some() || self.serving.is_none() {
+            return Some(Served::default());
+        }
+        let written = external.map(|it| self.site.aliases.address(it)).collect();
+        Some(Served::of(
+            &self.cluster,
+            self.site.api.map(|it| it.address.ip()),
+            &written,
+        ))
     }
 
     /// What load balancers are told, by port.

@@ -86,7 +86,7 @@ impl Announcements {
     /// Why other machines may not reach the API's address. A server reaches it even then.
     pub(in crate::agent) fn api_check(&self) -> Option<Check> {
         let detail = self.api_problem.borrow().clone()?;
-        let hint = "it must be an unused address on the subnet of a running server; see `kubectl get clusterconfig cluster -o yaml`";
+        let hint = "it must be an unused address on the subnet of a running server, or a BGPNeighbor must announce it; see `kubectl get clusterconfig cluster -o yaml`";
         Some(check(
             "data path",
             "api address",

@@ -87,6 +87,9 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, service: &Document) -> Fi
     {
         causes.push(no_address(inquiry, service).await);
     }
+    if ready > Some(0) {
+        causes.extend(super::announcement::of_service(inquiry, service).await);
+    }
     causes.extend(not_served(inquiry, service).await);
     let summary = ready.map_or_else(
         || "its endpoints are unknown".to_owned(),

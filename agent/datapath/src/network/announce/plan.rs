@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pintle_ebpf_abi::announce::Address;
 use pintle_kube_types::announce::{Announcer, EXCLUDED};
+use pintle_kube_types::bgp::{NodeConfig, covers};
 use pintle_kube_types::external::Reserved;
 
 use super::election::{BEST, CURRENT, Candidacy, ELIGIBLE, SCHEDULABLE, SERVING};
@@ -75,6 +76,8 @@ pub struct Situation<'a> {
     pub services: &'a BTreeMap<String, Arc<Service>>,
     /// At least the slices of those that [need a local endpoint](is_local).
     pub slices: &'a [Arc<EndpointSlice>],
+    /// The addresses that BGP announces need no subnet.
+    pub bgp: &'a NodeConfig,
     /// For Services.
     pub fitness: Fitness,
     /// The API's address.
@@ -195,7 +198,7 @@ impl Situation<'_> {
             };
             plan.candidacies.insert(encode(address), candidacy);
             plan.expected.insert(address);
-        } else if fitness.can_serve {
+        } else if fitness.can_serve && !self.bgp.routes_api {
             plan.problems.insert(
                 address,
                 format!("the API address {address} is on no link of this server"),
@@ -223,9 +226,11 @@ impl Situation<'_> {
             // A router may treat it as on-link all the same.
             let own = self.uplink.and_then(Uplink::node_link);
             link = self.links().find(|it| it.is_up && Some(*it) == own);
-            plan.problems.insert(address, format!(
-                "{address} of Service {key} is in no node's subnet, so clients need a route to it"
-            ));
+            if !covers(&self.bgp.routed, address) {
+                plan.problems.insert(address, format!(
+                    "{address} of Service {key} is in no node's subnet, so clients need a route to it"
+                ));
+            }
         }
         if is_expected && (link.is_some() || announcer.node.is_none()) {
             plan.expected.insert(address);

@@ -65,6 +65,7 @@ fn standing(
         node: &from_value(node).unwrap(),
         has_peers: true,
         has_key: true,
+        bgp: &NodeConfig::default(),
         uplink: uplink.as_ref(),
         reserved: &Reserved {
             peers: [[192, 0, 2, 2].into()].into(),

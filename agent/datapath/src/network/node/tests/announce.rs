@@ -27,6 +27,7 @@ async fn claim(bpffs_dir: &Path, address: IpAddr) {
         node: &k8s_openapi::api::core::v1::Node::default(),
         has_peers: false,
         has_key: true,
+        bgp: &pintle_kube_types::bgp::NodeConfig::default(),
         uplink: uplink.as_ref(),
         reserved: &Reserved::default(),
         services: &BTreeMap::new(),

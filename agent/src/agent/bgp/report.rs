@@ -1,0 +1,179 @@
+//! This node's BGP sessions: in `pintle status`, metrics, Events and the Node's annotation.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Node;
+use pintle_bgp::{State, Status};
+use pintle_kube_types::bgp::{self, ESTABLISHED, Neighbor, SESSIONS};
+use pintle_metrics::node::{BGP_ESTABLISHED, BGP_ROUTES, BGP_SESSION_UP};
+use pintle_proto::admin::{Check, Health};
+use pintle_view::{ClusterState, ControlPlane};
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::plan::Plan;
+use crate::agent::View;
+use crate::agent::checks::check;
+
+/// Limits the rate of writes to the Node.
+const REPORT_DELAY: Duration = Duration::from_millis(200);
+const REPORT_RETRY: Duration = Duration::from_secs(2);
+
+/// By neighbor.
+pub(super) type Sessions = BTreeMap<String, Session>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Session {
+    router: String,
+    pub(super) is_up: bool,
+    /// Why the node announces nothing, or less than it should.
+    error: Option<String>,
+    warning: Option<String>,
+    routes: usize,
+    established_total: u64,
+    lacks_restart: bool,
+}
+
+impl Session {
+    pub(super) fn of(
+        name: &str,
+        neighbor: &Neighbor,
+        plan: &Plan,
+        status: Option<&Status>,
+    ) -> Self {
+        let mut session = Self {
+            router: format!("{} (AS {})", neighbor.address, neighbor.peer_asn),
+            error: plan
+                .errors
+                .get(name)
+                .cloned()
+                .or_else(|| plan.note.map(str::to_owned)),
+            ..Self::default()
+        };
+        if let Some(status) = status.filter(|_| plan.peers.contains_key(name)) {
+            session.is_up = status.state == State::Established;
+            session.error = status.error.clone().or(session.error);
+            session.warning.clone_from(&status.warning);
+            session.routes = status.announced;
+            session.established_total = status.established_total;
+            session.lacks_restart = neighbor.restart_time_seconds > 0 && !status.graceful_restart;
+        }
+        session
+    }
+
+    /// For the annotation. It has no count of routes, or each new Service would cause a write to every Node.
+    fn state(&self) -> String {
+        match (&self.error, &self.warning) {
+            (Some(error), _) => error.clone(),
+            _ if !self.is_up => "waiting for the data path or the router".to_owned(),
+            (_, Some(warning)) => format!("{ESTABLISHED}, but {warning}"),
+            _ => ESTABLISHED.to_owned(),
+        }
+    }
+
+    pub(super) fn check(&self, name: &str, node: Option<&Node>) -> Check {
+        let (name, router, state) = (format!("bgp {name}"), &self.router, self.state());
+        if state != ESTABLISHED {
+            let hint = "compare `kubectl get bgpneighbors -o yaml` with the router's configuration and log";
+            return check(
+                "data path",
+                &name,
+                Health::Degraded,
+                format!("{router}: {state}"),
+                hint,
+            );
+        }
+        let notes = [
+            (
+                self.lacks_restart,
+                "; the router offers no graceful restart",
+            ),
+            (node.is_some_and(bgp::is_cordoned), "; the node is cordoned"),
+            (
+                node.is_some_and(bgp::is_excluded),
+                "; the node is excluded from load balancers",
+            ),
+        ];
+        let mut detail = format!("{ESTABLISHED} with {router}, routes: {}", self.routes);
+        detail.extend(
+            notes
+                .into_iter()
+                .filter_map(|(holds, text)| holds.then_some(text)),
+        );
+        check("data path", &name, Health::Ok, detail, "")
+    }
+}
+
+/// Updates the metrics, and records an Event for each change of a session.
+pub(super) fn record(view: &View, old: &Sessions, new: &Sessions) {
+    for family in [&BGP_SESSION_UP, &BGP_ROUTES] {
+        family.retain(|[name]| new.contains_key(name));
+    }
+    BGP_ESTABLISHED.retain(|[name]| new.contains_key(name));
+    for (name, session) in new {
+        let old = old.get(name).cloned().unwrap_or_default();
+        let labels = [name.as_str()];
+        BGP_SESSION_UP.with(labels).set(session.is_up.into());
+        BGP_ROUTES
+            .with(labels)
+            .set(session.routes.try_into().unwrap_or(i64::MAX));
+        BGP_ESTABLISHED.with(labels).inc_by(
+            session
+                .established_total
+                .saturating_sub(old.established_total),
+        );
+        let reason = match (old.is_up, session.is_up) {
+            (false, true) => "BGPSessionEstablished",
+            (_, false) if session.error.is_some() && session.error != old.error => "BGPSessionDown",
+            _ => continue,
+        };
+        let message = format!(
+            "BGPNeighbor {name}, {}: {}",
+            session.router,
+            session.state()
+        );
+        view.events.node(
+            view.state.node().as_deref(),
+            !session.is_up,
+            reason,
+            message,
+        );
+    }
+}
+
+/// Keeps the Node's annotation current. Never returns.
+pub(super) async fn publish(
+    mut sessions: watch::Receiver<Sessions>,
+    state: &ClusterState,
+    control_plane: &dyn ControlPlane,
+) {
+    let mut nodes = state.watch_node();
+    loop {
+        control_plane.connected().await;
+        let states: BTreeMap<_, _> = sessions
+            .borrow_and_update()
+            .iter()
+            .map(|(name, it)| (name.clone(), it.state()))
+            .collect();
+        let text = (!states.is_empty()).then(|| json!(states).to_string());
+        if let Some(node) = state.node().filter(|it| bgp::report(it) != text.as_deref()) {
+            let name = node.metadata.name.as_deref().unwrap_or_default();
+            let patch = json!({"metadata": {"annotations": {SESSIONS: text}}});
+            if let Some(error) = control_plane
+                .patch::<Node>(None, name, &patch, None)
+                .await
+                .err()
+            {
+                tracing::warn!(%error, "failed to report the BGP sessions");
+                tokio::time::sleep(REPORT_RETRY).await;
+                continue;
+            }
+            tokio::time::sleep(REPORT_DELAY).await;
+        }
+        tokio::select! {
+            Ok(()) = sessions.changed() => {}
+            _ = nodes.changed() => {}
+        }
+    }
+}

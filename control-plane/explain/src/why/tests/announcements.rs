@@ -1,0 +1,40 @@
+//! Load-balancer addresses without a route.
+
+use super::*;
+
+const OBJECTS: &str = "
+{apiVersion: v1, kind: Service, metadata: {name: web, annotations: {pintle.io/announced-by: n1}},
+ spec: {type: LoadBalancer, externalTrafficPolicy: Local}, status: {loadBalancer: {ingress: [{ip: 203.0.113.1}]}}}
+---
+{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: web, labels: {kubernetes.io/service-name: web}},
+ endpoints: [{addresses: [10.244.0.2], nodeName: n1}]}
+---
+{apiVersion: config.pintle.io/v1alpha1, kind: ClusterConfig, metadata: {name: cluster}, spec: {loadBalancerRanges: [203.0.113.0/28]}}";
+const NEIGHBOR: &str = "
+{apiVersion: config.pintle.io/v1alpha1, kind: BGPNeighbor, metadata: {name: tor},
+ spec: {address: 192.0.2.1, port: 179, peerASN: 1, localASN: 2, holdTimeSeconds: 9, restartTimeSeconds: 0,
+  nodeSelector: {matchLabels: {rack: a}}, announce: [{type: LoadBalancer}]},
+ status: {nodes: 1, established: 0, failures: [{node: n1, message: bad peer AS}]}}";
+
+#[test]
+fn an_address_without_a_bgp_route_is_traced_to_its_nodes() {
+    let (fake, codes) = (cluster(&[OBJECTS]), [Code::NotAnnounced]);
+    healthy(&fake, "svc/web", &codes);
+    fake.apply(NEIGHBOR);
+    problem(&fake, "bgpneighbors/tor", &codes, &["bad peer AS"]);
+    problem(&fake, "svc/web", &codes, &["select no node"]);
+    let report = |labels: &str, state: &str| {
+        let metadata =
+            format!(r#"rack: a, {labels}}}, annotations: {{pintle.io/bgp: '{{"tor":"{state}"}}'"#);
+        fake.apply(&node("n1", "", "True").replace("disk: hdd", &metadata));
+    };
+    report("", "connection refused");
+    problem(&fake, "svc/web", &codes, &["connection refused"]);
+    report(
+        "node.kubernetes.io/exclude-from-external-load-balancers: ''",
+        "Established",
+    );
+    problem(&fake, "svc/web", &codes, &["has the label"]);
+    report("", "Established");
+    healthy(&fake, "svc/web", &[]);
+}

@@ -1,0 +1,232 @@
+//! Derives each node's share of the BGPNeighbors. It watches Nodes, Secrets and settings only while one exists.
+//!
+//! A node receives the neighbors that select it, and of their Secrets only the password. The passwords travel as one
+//! synthetic Secret, which the agent's checkpoint encrypts like any other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Node, Secret};
+use pintle_client::{Client, DynamicObject, Informer, InformerEvent, object_key};
+use pintle_kube_types::bgp::{
+    self, ESTABLISHED, Neighbor, NodeConfig, RouteKind, SECRET_NAMESPACE, SESSION_KEY, Successors,
+};
+use pintle_kube_types::cluster_config::{self, Spec};
+use pintle_kube_types::lookup::at;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::watch;
+
+use super::{Board, Informers, json, key};
+use crate::view::{Current, Entry, Watched};
+
+pub(crate) struct Bgp {
+    neighbors: Informer<DynamicObject>,
+    settings: Informer<DynamicObject>,
+    /// `None` until the informers have synced. An incomplete one would make nodes withdraw their routes.
+    snapshot: watch::Sender<Option<Arc<Snapshot>>>,
+}
+
+#[derive(Default)]
+struct Snapshot {
+    neighbors: BTreeMap<String, Neighbor>,
+    /// By neighbor.
+    passwords: BTreeMap<String, ByteString>,
+    cordoned: BTreeSet<String>,
+    successors: Vec<Successors>,
+}
+
+/// The two objects of a node.
+pub(super) fn entries() -> [Entry; 2] {
+    [Watched::Bgp, Watched::BgpPasswords].map(|kind| (kind, SESSION_KEY.into()))
+}
+
+impl Bgp {
+    pub(super) fn new(client: &Client) -> Self {
+        Self {
+            neighbors: client.dyn_informer(&bgp::RESOURCE),
+            settings: client.dyn_informer(&cluster_config::RESOURCE),
+            snapshot: watch::Sender::default(),
+        }
+    }
+
+    pub(super) async fn synced(&self) {
+        drop(self.snapshot.subscribe().wait_for(Option::is_some).await);
+    }
+
+    /// One of the [`entries`], if the node is to have it.
+    pub(crate) fn current(&self, kind: Watched, node: &Node) -> Option<Current> {
+        let snapshot = self
+            .snapshot
+            .borrow()
+            .clone()
+            .filter(|it| !it.neighbors.is_empty())?;
+        let config = snapshot.config(node);
+        let object = if kind == Watched::Bgp {
+            serde_json::to_vec(&config).ok()?.into()
+        } else {
+            let mut passwords = snapshot.passwords.clone();
+            passwords.retain(|name, _| config.neighbors.contains_key(name));
+            if passwords.is_empty() {
+                return None;
+            }
+            json(&Secret {
+                data: Some(passwords),
+                ..Secret::default()
+            })?
+        };
+        Some(Current {
+            version: hex::encode(Sha256::digest(&object)),
+            object,
+        })
+    }
+}
+
+impl Snapshot {
+    fn read(informers: &Informers) -> Self {
+        let settings = informers.bgp.settings.get(cluster_config::NAME);
+        let settings = settings.map(|it| Spec::of(&it.object)).unwrap_or_default();
+        let nodes = informers.nodes.list();
+        let cordoned = nodes.iter().filter(|it| bgp::is_cordoned(it));
+        let mut snapshot = Self {
+            cordoned: cordoned.map(|it| object_key(&it.metadata)).collect(),
+            ..Self::default()
+        };
+        for object in informers.bgp.neighbors.list() {
+            let name = object_key(&object.metadata);
+            let Some(neighbor) = Neighbor::resolve(at(&object.object, "/spec"), &settings) else {
+                tracing::error!(name, "failed to decode a BGPNeighbor");
+                continue;
+            };
+            let secret = secret_key(&neighbor).and_then(|it| informers.secrets.get(&it));
+            if let Some(password) = secret.and_then(|it| it.data.as_ref()?.get("password").cloned())
+            {
+                snapshot.passwords.insert(name.clone(), password);
+            }
+            snapshot.neighbors.insert(name, neighbor);
+        }
+        if !snapshot.cordoned.is_empty() {
+            for (name, neighbor) in &snapshot.neighbors {
+                let able = nodes.iter().filter(|it| {
+                    neighbor.selects(it)
+                        && !bgp::is_cordoned(it)
+                        && !bgp::is_excluded(it)
+                        && bgp::session_state(it, name).starts_with(ESTABLISHED)
+                });
+                snapshot.successors.push(Successors {
+                    cidrs: neighbor.cidrs(RouteKind::LoadBalancer),
+                    nodes: able.map(|it| object_key(&it.metadata)).collect(),
+                });
+            }
+        }
+        snapshot
+    }
+
+    fn config(&self, node: &Node) -> NodeConfig {
+        let mut config = NodeConfig::default();
+        for (name, neighbor) in &self.neighbors {
+            config
+                .routed
+                .extend(neighbor.cidrs(RouteKind::LoadBalancer));
+            config.routes_api |= neighbor
+                .announce
+                .iter()
+                .any(|it| it.kind == RouteKind::ApiAddress);
+            if neighbor.selects(node) {
+                config.neighbors.insert(name.clone(), neighbor.clone());
+            }
+        }
+        config.routed.sort_unstable();
+        config.routed.dedup();
+        if !config.neighbors.is_empty() && self.cordoned.contains(&object_key(&node.metadata)) {
+            config.successors.clone_from(&self.successors);
+        }
+        config
+    }
+}
+
+fn secret_key(neighbor: &Neighbor) -> Option<String> {
+    Some(format!(
+        "{SECRET_NAMESPACE}/{}",
+        neighbor.password_secret.as_ref()?
+    ))
+}
+
+/// The name of the node, if the event may affect BGP.
+fn affected(event: &InformerEvent<Node>) -> Option<String> {
+    match event {
+        InformerEvent::Updated { old, new } if !bgp::is_affected(old, new) => None,
+        _ => key(event),
+    }
+}
+
+impl Board {
+    /// Never returns.
+    pub(super) async fn follow_bgp(&self) {
+        let informers = self.informers();
+        let bgp = &informers.bgp;
+        let mut neighbors = bgp.neighbors.subscribe();
+        tokio::join!(
+            bgp.neighbors.synced(),
+            bgp.settings.synced(),
+            informers.nodes.synced(),
+            informers.secrets.synced()
+        );
+        let (mut inputs, mut changed) = (None, BTreeSet::new());
+        loop {
+            while neighbors.try_next().is_some() {}
+            if bgp.neighbors.list().is_empty() {
+                inputs = None;
+                self.publish_bgp(&Arc::default(), std::mem::take(&mut changed));
+                neighbors.next().await;
+                continue;
+            }
+            let (nodes, secrets, settings) = inputs.get_or_insert_with(|| {
+                (
+                    informers.nodes.subscribe(),
+                    informers.secrets.subscribe(),
+                    bgp.settings.subscribe(),
+                )
+            });
+            while let Some(event) = nodes.try_next() {
+                changed.extend(affected(&event));
+            }
+            let snapshot = Arc::new(Snapshot::read(informers));
+            self.publish_bgp(&snapshot, std::mem::take(&mut changed));
+            let used: BTreeSet<_> = snapshot.neighbors.values().filter_map(secret_key).collect();
+            // The board's other futures share this task.
+            tokio::task::yield_now().await;
+            while changed.is_empty() {
+                tokio::select! {
+                    _ = neighbors.next() => break,
+                    _ = settings.next() => break,
+                    Some(event) = secrets.next() => if key(&event).is_some_and(|it| used.contains(&it)) {
+                        break;
+                    },
+                    Some(event) = nodes.next() => changed.extend(affected(&event)),
+                }
+            }
+        }
+    }
+
+    /// Wakes the sessions of the `changed` nodes, and of those whose share may differ in the new snapshot.
+    fn publish_bgp(&self, new: &Arc<Snapshot>, mut changed: BTreeSet<String>) {
+        let old = self
+            .informers()
+            .bgp
+            .snapshot
+            .send_replace(Some(Arc::clone(new)))
+            .unwrap_or_default();
+        let state = self.inner.state.lock();
+        if old.neighbors != new.neighbors || old.passwords != new.passwords {
+            changed.extend(state.of_node.keys().map(ToString::to_string));
+        } else if old.successors != new.successors || old.cordoned != new.cordoned {
+            changed.extend(old.cordoned.union(&new.cordoned).cloned());
+        }
+        for node in changed {
+            for (kind, key) in entries() {
+                state.tell_node(&node, kind, &key);
+            }
+        }
+    }
+}
