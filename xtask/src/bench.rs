@@ -2,6 +2,7 @@
 //! one summary line, and fails when a figure misses what it must be.
 
 pub(crate) mod api;
+pub(crate) mod bgp;
 pub(crate) mod churn;
 pub(crate) mod compare;
 pub(crate) mod failover;

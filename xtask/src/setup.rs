@@ -64,6 +64,7 @@ pub(crate) fn run_setup(workspace: &Path) -> Result<()> {
 /// The same, and what only the tests need.
 pub(crate) fn run_test_setup(workspace: &Path) -> Result<()> {
     run_setup(workspace)?;
+    routers(workspace)?;
     kube_apiserver(workspace);
     Ok(())
 }
@@ -254,6 +255,23 @@ pub(crate) fn cni_plugins(workspace: &Path) -> Result<PathBuf> {
         unpack(&download(&target.join("debs"), CNI_PACKAGE)?, &dir)?;
     }
     Ok(plugins)
+}
+
+/// Unpacks BIRD and FRR for `pintle_lab::Router`, and returns target/tools. Installing them would start their services.
+pub(crate) fn routers(workspace: &Path) -> Result<PathBuf> {
+    // With the libraries that a minimal Debian 12 with iproute2 lacks.
+    const PACKAGES: &str = "bird2 libssh-gcrypt-4 frr libc-ares2 libjson-c5 libyang2";
+    let target = crate::target_dir(workspace);
+    let tools = target.join("tools");
+    let (dir, partial) = (tools.join("routers"), tools.join("routers.partial"));
+    if !dir.exists() {
+        println!("setup: unpacking Debian's BIRD and FRR");
+        for package in PACKAGES.split_whitespace() {
+            unpack(&download(&target.join("debs"), package)?, &partial)?;
+        }
+        std::fs::rename(partial, dir)?;
+    }
+    Ok(tools)
 }
 
 /// A kube-apiserver to compare with and to run on Pintle's store, under target/tools. Two tests need it,

@@ -22,6 +22,7 @@ mod tunnel;
 
 // Layer: machines
 mod machine;
+mod router;
 
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ pub use instance::{Instance, SHARED_DISK};
 pub use lan::{Lan, Nic};
 pub use machine::Machine;
 pub use netns::Netns;
+pub use router::{Daemon, Router, RouterConfig};
 pub use sys::{attach_xdp, enable_bpf_stats, send_file};
 pub use tunnel::Tunnel;
 pub use wait::Wait;
