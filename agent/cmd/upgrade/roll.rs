@@ -19,6 +19,8 @@ use crate::staged::protocol::{Phase, Report, Request};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Covers an election, and agents that move to another server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// A longer wait for a machine is explained, also where no terminal shows the progress.
+const QUIET_WAIT: Duration = Duration::from_secs(3);
 const RESUME: &str =
     "if `pintle upgrade FILE` is not running, repeat it or run `pintle upgrade --rollback`";
 const DECIDE: &str = "run `pintle upgrade --finalize` to keep it, or `pintle upgrade --rollback`";
@@ -357,7 +359,9 @@ impl<C: Cluster> Roll<'_, C> {
             let (name, started) = (&machine.name, Instant::now());
             self.cluster
                 .progress(&format!("{name}: waiting for its report"));
-            let report = retry(left, async || {
+            let hint = (!machine.server).then(|| format!("; `--skip {name}` leaves it out"));
+            let hint = hint.unwrap_or_default();
+            let attempt = async || {
                 let report = self.report(machine).await?;
                 let is_settled = match report.phase() {
                     Some(Phase::Trial) => false,
@@ -369,14 +373,23 @@ impl<C: Cluster> Roll<'_, C> {
                     require_healthy(&report)?;
                 }
                 Ok(report)
-            });
-            match report.await {
+            };
+            let mut report = retry(left.min(QUIET_WAIT), &attempt).await;
+            if let Err(error) = &report
+                && error.is::<Transient>()
+                && let Some(rest) = left.checked_sub(started.elapsed())
+            {
+                let seconds = rest.as_secs();
+                self.cluster.say(&format!(
+                    "{name}: waiting up to {seconds}s: {error:#}{hint}"
+                ));
+                report = retry(rest, &attempt).await;
+            }
+            match report {
                 Ok(report) => reports.push((machine.clone(), report)),
                 Err(error) => {
                     left = left.saturating_sub(started.elapsed());
-                    let hint =
-                        (!machine.server).then(|| format!("; `--skip {name}` leaves it out"));
-                    problems.push(format!("{name}: {error:#}{}", hint.unwrap_or_default()));
+                    problems.push(format!("{name}: {error:#}{hint}"));
                 }
             }
         }

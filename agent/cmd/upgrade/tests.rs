@@ -98,6 +98,7 @@ struct Fake {
     state: RefCell<UpgradeState>,
     restarts: RefCell<Vec<&'static str>>,
     has_snapshot: Cell<bool>,
+    last_line: RefCell<String>,
 }
 
 impl Cluster for Fake {
@@ -147,7 +148,10 @@ impl Cluster for Fake {
         Ok(())
     }
 
-    fn say(&self, _: &str) {}
+    fn say(&self, line: &str) {
+        self.last_line.replace(line.to_owned());
+    }
+
     fn progress(&self, _: &str) {}
 }
 
@@ -286,6 +290,20 @@ async fn nodes_that_join_or_return_catch_up() {
     fake.fails("finalize", "w1: runs 0.3.0").await;
     fake.run("0.4.0").await.unwrap();
     assert_eq!(fake.restarted(), "w1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_for_an_offline_worker_is_explained_and_ends_when_it_returns() {
+    let fake = Fake::new();
+    fake.run("0.4.0").await.unwrap();
+    fake.nodes.borrow_mut()[3].fault = "offline";
+    let (summary, ()) = tokio::join!(fake.run("finalize"), async {
+        sleep(Duration::from_secs(5)).await;
+        let line = fake.last_line.take();
+        assert!(line.contains("not connected; `--skip w1`"), "{line}");
+        fake.nodes.borrow_mut()[3].fault = "";
+    });
+    summary.unwrap();
 }
 
 /// An arm64 ELF header that announces 100 bytes.
