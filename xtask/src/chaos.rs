@@ -5,6 +5,7 @@
 
 mod client;
 mod cluster;
+mod equipment;
 mod faults;
 mod invariants;
 mod schedule;
@@ -18,7 +19,7 @@ use std::thread;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{command, images, released, setup, sim, target_dir};
+use crate::{build, command, images, released, setup, sim, target_dir};
 use cluster::Programs;
 use schedule::Kind;
 
@@ -42,6 +43,9 @@ pub(crate) struct Options {
     /// A binary built before, instead of a fresh release build
     #[arg(long, value_name = "FILE")]
     pintle: Option<PathBuf>,
+    /// The same for the example `dra-driver`
+    #[arg(long, value_name = "FILE")]
+    dra_driver: Option<PathBuf>,
     /// Print the schedules and run nothing
     #[arg(long)]
     dry_run: bool,
@@ -78,13 +82,19 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         ("mkfs.ext4", "e2fsprogs"),
         ("faketime", "faketime"),
         ("openssl", "openssl"),
+        ("kubectl", "kubernetes-client"),
     ])?;
     let current = crate::binary(workspace, options.pintle)?;
     let upgrades = seeds.clone().any(|it| plan(it)[0].kind == Kind::Upgrade);
+    let build_driver = || build::example(workspace, "pintle", "dra-driver");
+    let find = |file: &Path| {
+        file.canonicalize()
+            .with_context(|| format!("failed to find {}", file.display()))
+    };
     let programs = Programs {
-        current: current
-            .canonicalize()
-            .with_context(|| format!("failed to find {}", current.display()))?,
+        current: find(&current)?,
+        dra_driver: find(&options.dra_driver.map_or_else(build_driver, Ok)?)?,
+        routers: setup::routers(workspace)?,
         released: upgrades
             .then(|| released::binary(workspace, &released::LAST))
             .transpose()?,

@@ -54,7 +54,11 @@ impl Site {
 
     /// The body of a page behind a machine's NodePort.
     pub(crate) fn fetch(&self, machine: usize, port: u16, path: &str) -> Result<String> {
-        let mut stream = self.connect(machine, port)?;
+        self.fetch_at(address(machine), port, path)
+    }
+
+    pub(crate) fn fetch_at(&self, host: Ipv4Addr, port: u16, path: &str) -> Result<String> {
+        let mut stream = self.connect(host, port)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut response = String::new();
@@ -66,8 +70,8 @@ impl Site {
         Ok(body.trim().to_owned())
     }
 
-    fn connect(&self, machine: usize, port: u16) -> Result<TcpStream> {
-        let to = (address(machine), port).into();
+    fn connect(&self, host: Ipv4Addr, port: u16) -> Result<TcpStream> {
+        let to = (host, port).into();
         let stream = self
             .machine
             .netns()
@@ -100,7 +104,7 @@ impl Client<'_> {
 
     fn open(&self) -> Result<Connection> {
         // Much cheaper than starting openssl for a server that is down.
-        self.site.connect(self.server, API_PORT)?;
+        self.site.connect(address(self.server), API_PORT)?;
         let machine = &self.site.machine;
         let identity = self.is_admin.then(|| machine.dir().join("admin.pem"));
         Connection::start(
@@ -143,6 +147,14 @@ impl Client<'_> {
 
     pub(crate) fn create(&mut self, path: &str, object: &Value) -> Result<Value> {
         self.call(&Request::post(path, object))
+    }
+
+    /// Takes a YAML list of pairs: a collection's path, and an object.
+    pub(crate) fn create_all(&mut self, yaml: &str) -> Result<()> {
+        for (path, object) in serde_saphyr::from_str::<Vec<(String, Value)>>(yaml)? {
+            self.create(&path, &object).context(path)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn delete(&mut self, path: &str) -> Result<()> {

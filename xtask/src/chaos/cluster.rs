@@ -16,7 +16,7 @@ use super::client::{HOSTS, NAMES, SERVERS, Site, address, api_address, text};
 const DISK_MIB: u32 = 1024;
 /// Evictions follow a node's failure at once, and disk pressure ends with its cause.
 const NODE_CONFIG: &str = "dataPathMemory: 8Mi\nevictionPressureTransitionPeriod: 1s\n";
-const SERVER_CONFIG: &str = "loadBalancerRanges: [198.18.0.224/29]
+const SERVER_CONFIG: &str = "loadBalancerRanges: [198.18.0.224/29, 198.19.0.0/29]
 defaultNotReadyTolerationSeconds: 2
 defaultUnreachableTolerationSeconds: 2";
 
@@ -25,6 +25,9 @@ pub(crate) struct Programs {
     /// The last release, if any schedule upgrades from it.
     pub(crate) released: Option<PathBuf>,
     pub(crate) image: PathBuf,
+    pub(crate) dra_driver: PathBuf,
+    /// The directory that BIRD is unpacked in.
+    pub(crate) routers: PathBuf,
 }
 
 pub(crate) struct Node {
@@ -45,6 +48,11 @@ pub(crate) struct Container {
 impl Node {
     pub(crate) fn instance(&self) -> Instance {
         self.machine.pintle(&self.binary)
+    }
+
+    /// A power loss empties it, like /var/run/cdi.
+    pub(crate) fn cdi_dir(&self) -> PathBuf {
+        self.machine.dir().join("run/cdi")
     }
 
     /// Whether a `pintle` command succeeded, and its output. An error means that it hung.
@@ -174,19 +182,17 @@ impl Cluster {
             self.nodes[at].wait_ready()?;
             self.nodes[at].pintle(&["image", "import", &image.to_string_lossy()])?;
         }
-        let kubeconfig = fs::read_to_string(self.nodes[0].instance().kubeconfig())?;
-        let kubeconfig: Value = serde_saphyr::from_str(&kubeconfig)?;
+        let kubeconfig = self.kubeconfig()?;
         let pem = |key: &str| BASE64_STANDARD.decode(text(&kubeconfig["users"][0]["user"][key]));
         let identity = [pem("client-certificate-data")?, pem("client-key-data")?];
         fs::write(site.machine.dir().join("admin.pem"), identity.join(&b'\n'))?;
+        site.client(0).create_all(include_str!("workloads.yaml"))
+    }
 
-        let workloads: Vec<(String, Value)> =
-            serde_saphyr::from_str(include_str!("workloads.yaml"))?;
-        let mut client = site.client(0);
-        for (path, object) in workloads {
-            client.create(&path, &object).context(path)?;
-        }
-        Ok(())
+    /// The administrator's.
+    pub(crate) fn kubeconfig(&self) -> Result<Value> {
+        let file = fs::read_to_string(self.nodes[0].instance().kubeconfig())?;
+        Ok(serde_saphyr::from_str(&file)?)
     }
 
     /// Starts a daemon, which joins `via` another server if that is given. Does not wait, since it may need a quorum.
@@ -197,7 +203,8 @@ impl Cluster {
             ("agent", "nodeLabels: {role: agent}".to_owned())
         };
         let instance = self.nodes[at].instance();
-        let mut daemon = instance.daemon(&[role], &format!("{NODE_CONFIG}{config}"))?;
+        let cdi = format!("cdiSpecDirs: [{}]\n", self.nodes[at].cdi_dir().display());
+        let mut daemon = instance.daemon(&[role], &format!("{NODE_CONFIG}{cdi}{config}"))?;
         if let Some(via) = via {
             let server = self.nodes[via].instance();
             Wait::default().retry("a join token", || {

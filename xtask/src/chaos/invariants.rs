@@ -3,6 +3,7 @@
 
 pub(super) mod bystanders;
 pub(super) mod convergence;
+pub(super) mod devices;
 mod durability;
 pub(super) mod exclusivity;
 pub(super) mod leaks;
@@ -10,6 +11,7 @@ mod linearizability;
 mod ownership;
 mod quota;
 pub(super) mod revocation;
+pub(super) mod routes;
 pub(super) mod status;
 mod volumes;
 mod watches;
@@ -38,7 +40,7 @@ type Step<'a> = Box<dyn FnMut() -> Result<()> + Send + 'a>;
 type ApiStep = fn(&Record, &mut Client) -> Result<()>;
 
 /// The clients of each server, with their mean pause in milliseconds.
-const API_CLIENTS: [(u64, ApiStep); 8] = [
+const API_CLIENTS: [(u64, ApiStep); 9] = [
     (150, |it, client| {
         linearizability::step(&it.linearizability, &it.watches, client)
     }),
@@ -48,6 +50,7 @@ const API_CLIENTS: [(u64, ApiStep); 8] = [
     (2000, |it, client| {
         exclusivity::step(&it.exclusivity, client)
     }),
+    (1000, |it, client| devices::step(&it.devices, client)),
     (700, |it, client| quota::step(&it.quota, client)),
     (2000, |it, client| ownership::step(&it.ownership, client)),
     (2000, |it, client| {
@@ -74,6 +77,8 @@ pub(super) struct Record {
     pub(super) bystanders: Mutex<bystanders::Observed>,
     pub(super) convergence: Mutex<convergence::Observed>,
     pub(super) leaks: Mutex<leaks::Observed>,
+    pub(super) devices: Mutex<devices::Observed>,
+    pub(super) routes: Mutex<routes::Observed>,
     pub(super) status: Mutex<status::Observed>,
 }
 
@@ -133,7 +138,7 @@ impl Record {
         results.into_iter().collect()
     }
 
-    pub(super) fn verdicts(&self) -> [(&'static str, Result<String>); 12] {
+    pub(super) fn verdicts(&self) -> [(&'static str, Result<String>); 14] {
         [
             ("durability", durability::check(&lock(&self.durability))),
             (
@@ -149,6 +154,8 @@ impl Record {
             ("bystanders", bystanders::check(&lock(&self.bystanders))),
             ("convergence", convergence::check(&lock(&self.convergence))),
             ("leaks", leaks::check(&lock(&self.leaks))),
+            ("devices", devices::check(&lock(&self.devices))),
+            ("routes", routes::check(&lock(&self.routes))),
             ("status", status::check(&lock(&self.status))),
         ]
     }

@@ -14,8 +14,11 @@ use serde_json::json;
 
 use super::client::{NAMES, SERVERS, Site};
 use super::cluster::{Cluster, Programs};
+use super::equipment::Equipment;
 use super::faults::Active;
-use super::invariants::{Record, bystanders, convergence, exclusivity, leaks, revocation, status};
+use super::invariants::{
+    Record, bystanders, convergence, devices, exclusivity, leaks, revocation, routes, status,
+};
 use super::lock;
 use super::schedule::{Fault, Kind};
 use super::timeline::Timeline;
@@ -44,6 +47,7 @@ pub(super) fn run(seed: u64, faults: &[Fault], programs: &Programs, dir: &Path) 
     let (record, running) = (Record::default(), RwLock::new(true));
     let mut trial = Trial {
         cluster,
+        equipment: None,
         site: &site,
         record: &record,
         running: &running,
@@ -62,6 +66,7 @@ pub(super) fn run(seed: u64, faults: &[Fault], programs: &Programs, dir: &Path) 
 
 struct Trial<'a> {
     cluster: Cluster,
+    equipment: Option<Equipment>,
     site: &'a Site,
     record: &'a Record,
     /// Clients hold a read lock for each step, so the write lock suspends them. False ends them.
@@ -84,6 +89,7 @@ impl Trial<'_> {
         let (site, record, running) = (self.site, self.record, self.running);
         self.cluster.bootstrap(site, &self.programs.image)?;
         self.converge()?;
+        self.equip()?;
         let schedule = thread::scope(|scope| -> Result<()> {
             let _stop = StopOnDrop(running);
             for (pause, mut step) in record.clients(site) {
@@ -130,6 +136,19 @@ impl Trial<'_> {
         Ok(())
     }
 
+    /// Brings BGP and device claims into use, as soon as no node runs the last release.
+    fn equip(&mut self) -> Result<()> {
+        let mut nodes = self.cluster.nodes.iter();
+        if self.equipment.is_some() || nodes.any(|it| it.binary != self.programs.current) {
+            return Ok(());
+        }
+        self.site
+            .timeline
+            .note("starting the BGP router and the DRA drivers");
+        self.equipment = Some(Equipment::install(&self.cluster, self.site, self.programs)?);
+        self.converge()
+    }
+
     fn apply(&mut self, fault: Fault, title: &str) -> Result<()> {
         let mut active = Active::new(fault, self.cluster.leader()?);
         match fault.kind {
@@ -142,7 +161,7 @@ impl Trial<'_> {
                 if let Some(is_current) = self.site.is_current.get(at) {
                     is_current.store(true, Ordering::Relaxed);
                 }
-                Ok(())
+                self.equip()
             }),
             Kind::Restore => self.restore(&active, title),
             _ => {
@@ -182,6 +201,10 @@ impl Trial<'_> {
 
     fn delete_pods(&mut self) {
         let mut client = self.site.client(0);
+        if let Err(error) = devices::replace_pods(&mut client) {
+            let note = format!("  failed to delete the pods with devices: {error:#}");
+            self.site.timeline.note(note);
+        }
         for pod in [
             format!("db-{}", self.rng.u8(..5)),
             format!("roaming-{}", self.rng.u8(..3)),
@@ -203,7 +226,8 @@ impl Trial<'_> {
         timeline.note(format!("{title}: {}", names.join(", ")));
         let began = timeline.now();
         active.inject(&mut self.cluster, site)?;
-        let end = timeline.now() + active.fault.duration;
+        let injected = timeline.now();
+        let end = injected + active.fault.duration;
         while timeline.now() < end {
             if active.fault.kind == Kind::FullDisk {
                 // Evictions free some space.
@@ -214,6 +238,9 @@ impl Trial<'_> {
             }
             status::sample(&record.status, &self.cluster, timeline, Some(active));
             exclusivity::sample_containers(&record.exclusivity, &self.cluster, timeline);
+            if let Some(Equipment { router, .. }) = &self.equipment {
+                routes::sample_fault(&record.routes, router, active, injected, timeline.now())?;
+            }
             thread::sleep(end.saturating_sub(timeline.now()).min(SAMPLE_INTERVAL));
         }
         active.heal(&mut self.cluster, &site.machine.dir().join("snapshot"))?;
@@ -246,14 +273,21 @@ impl Trial<'_> {
                 exclusivity::sample_containers(&record.exclusivity, &self.cluster, timeline);
             }
             let is_last_attempt = timeline.now() >= healed + convergence::LIMIT;
-            let state = convergence::observe(&self.cluster, &mut clients);
+            let state = (self.equipment.iter_mut())
+                .try_for_each(|it| it.maintain(&self.cluster, &mut clients[0]))
+                .and_then(|()| convergence::observe(&self.cluster, &mut clients));
             let waited = timeline.now().saturating_sub(healed);
             lock(&record.convergence).insert(
                 healed,
                 (waited, state.as_ref().err().map(|it| format!("{it:#}"))),
             );
             let outcome = state.and_then(|state| {
-                leaks::sample(&record.leaks, &self.cluster, &state, healed)?;
+                if let Some(Equipment { router, .. }) = &self.equipment {
+                    devices::sample(&record.devices, &self.cluster, &state, &mut clients[0])?;
+                    routes::sample(&record.routes, router, &state, site)?;
+                }
+                let is_upgraded = self.equipment.is_some();
+                leaks::sample(&record.leaks, &self.cluster, &state, healed, is_upgraded)?;
                 ensure!(
                     status::sample(&record.status, &self.cluster, timeline, None),
                     "pintle status fails"
@@ -283,13 +317,14 @@ impl Trial<'_> {
                 status.map_or_else(|it| it.to_string(), |it| it.1),
             )?;
         }
-        for resource in ["nodes", "pods", "persistentvolumes", "events"] {
-            let list = (0..SERVERS).find_map(|at| {
-                self.site
-                    .client(at)
-                    .get(&format!("/api/v1/{resource}"))
-                    .ok()
-            });
+        if let Some(Equipment { router, .. }) = &self.equipment {
+            fs::write(dir.join("router.status"), router.describe())?;
+        }
+        let core =
+            ["nodes", "pods", "persistentvolumes", "events"].map(|it| format!("/api/v1/{it}"));
+        for path in core.iter().map(String::as_str).chain([devices::CLAIMS]) {
+            let resource = path.rsplit('/').next().unwrap_or_default();
+            let list = (0..SERVERS).find_map(|at| self.site.client(at).get(path).ok());
             fs::write(
                 dir.join(format!("{resource}.json")),
                 format!("{:#}", list.context("no server responds")?),

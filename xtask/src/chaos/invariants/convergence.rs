@@ -24,7 +24,7 @@ const WORKLOADS: [(&str, usize, bool); 4] = [
 pub(crate) type Observed = BTreeMap<Duration, (Duration, Option<String>)>;
 
 pub(crate) struct State {
-    nodes: Vec<Value>,
+    pub(super) nodes: Vec<Value>,
     pub(super) pods: Vec<Value>,
     pub(super) claims: Vec<Value>,
     slices: Vec<Value>,
@@ -81,7 +81,12 @@ impl State {
         Ok(())
     }
 
-    fn check_workloads(&self, workloads: &[(&str, usize, bool)]) -> Result<()> {
+    pub(super) fn live_pods(&self, app: &str) -> impl Iterator<Item = &Value> {
+        (self.pods.iter())
+            .filter(move |it| it["metadata"]["labels"]["app"] == app && !has_ended(it))
+    }
+
+    pub(super) fn check_workloads(&self, workloads: &[(&str, usize, bool)]) -> Result<()> {
         for (app, replicas, has_service) in workloads {
             let mut addresses = BTreeSet::new();
             for pod in self

@@ -25,6 +25,9 @@ const DIRECTORIES: [&str; 7] = [
     "data/volumes",
 ];
 
+/// The kinds that pods of the last release lack.
+const RECENT: [&str; 2] = ["data/kubelet/pods", "netns"];
+
 /// The last inventory after each healing, by its time and the machine.
 pub(crate) type Observed = BTreeMap<(Duration, usize), Inventory>;
 
@@ -41,6 +44,7 @@ pub(crate) fn sample(
     cluster: &Cluster,
     state: &State,
     healed: Duration,
+    is_upgraded: bool,
 ) -> Result<()> {
     for (at, node) in cluster.nodes.iter().enumerate() {
         let pods = state
@@ -50,9 +54,11 @@ pub(crate) fn sample(
         let owners = pods
             .chain(&state.claims)
             .map(|it| text(&it["metadata"]["uid"]).to_owned());
+        let mut found = scan(node)?;
+        found.retain(|kind, _| is_upgraded || !RECENT.contains(kind));
         let inventory = Inventory {
             owners: owners.collect(),
-            found: scan(node)?,
+            found,
         };
         lock(observed).insert((healed, at), inventory);
     }
