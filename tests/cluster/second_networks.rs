@@ -311,7 +311,7 @@ fn a_pod_never_starts_without_its_interfaces() {
             "lan,late",
             "NetworkAttachmentDefinition late does not exist",
         ),
-        ("typo", "lan,typo", "nope0"),
+        ("typo", "lan,typo", "Link not found"),
         ("absent", "absent", "Install the CNI plugin"),
         ("idle", "idle", "did not provide the interface net1"),
         ("subnet", "subnet", "invalid CIDR"),
@@ -343,12 +343,13 @@ fn a_pod_never_starts_without_its_interfaces() {
         assert!(why.contains(cause), "{why}");
     }
     assert!(!server.field("events", "{..reason}").contains("Started"));
-    for name in ["late", "typo"] {
+    for name in ["late", "typo", "dhcp"] {
         define(&server, name, &with("ipam", json!({})));
     }
     for name in ["late", "typo"] {
         ready(&server, name).ip("link show net2").unwrap();
     }
+    ready(&server, "dhcp");
     // The plugin fails DEL without its parent interface.
     let host = server.machine().netns();
     host.ip("link add parent0 up type veth peer name peer0")

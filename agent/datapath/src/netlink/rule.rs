@@ -57,11 +57,25 @@ impl Netlink {
     }
 
     /// Of IPv4. A kernel without policy routing has none.
-    pub(crate) fn has_lookup_rule(&mut self, priority: u32, table: u8) -> bool {
+    pub(crate) fn has_lookup_rule(
+        &mut self,
+        priority: u32,
+        table: u8,
+    ) -> Result<bool, NetlinkError> {
         let rules = self.handle.rule().get(IpVersion::V4).execute();
-        let rules = self.list("list routing rules", rules).unwrap_or_default();
+        let rules = match self.list("list routing rules", rules) {
+            Err(error)
+                if matches!(
+                    error.source.raw_os_error(),
+                    Some(libc::EAFNOSUPPORT | libc::EOPNOTSUPP)
+                ) =>
+            {
+                return Ok(false);
+            }
+            rules => rules?,
+        };
         let priority = RuleAttribute::Priority(priority);
-        (rules.iter()).any(|it| it.header.table == table && it.attributes.contains(&priority))
+        Ok((rules.iter()).any(|it| it.header.table == table && it.attributes.contains(&priority)))
     }
 
     pub(crate) fn add_route_to_table<A: Address>(

@@ -159,9 +159,11 @@ pub(super) fn decodable(message: raw::Message<'_>) -> io::Result<Vec<u8>> {
         raw::ERROR | raw::DONE => return Ok(message.bytes.to_vec()),
         libc::RTM_NEWLINK | libc::RTM_DELLINK => (16, Some(libc::IFLA_LINKINFO)),
         libc::RTM_NEWADDR | libc::RTM_DELADDR => (8, None),
-        libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH => {
-            (12, None)
-        }
+        libc::RTM_NEWROUTE
+        | libc::RTM_DELROUTE
+        | libc::RTM_NEWNEIGH
+        | libc::RTM_DELNEIGH
+        | libc::RTM_NEWRULE => (12, None),
         _ => return Err(io::ErrorKind::Unsupported.into()),
     };
     let check = |mut bytes: Vec<u8>| {

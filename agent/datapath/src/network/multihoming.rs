@@ -70,7 +70,7 @@ pub(super) fn add_primary_route<A: Address>(
     pod: &mut Netlink,
     route: &Route<A>,
 ) -> Result<(), NetlinkError> {
-    if pod.has_lookup_rule(PRIORITY, TABLE) {
+    if pod.has_lookup_rule(PRIORITY, TABLE)? {
         pod.add_route_to_table(route, TABLE)?;
         if pod.routes_of::<A>()?.iter().any(is_default) {
             return Ok(());

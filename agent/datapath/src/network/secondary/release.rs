@@ -29,7 +29,7 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Calls every plugin, and returns the first error that may have leaked something.
 ///
-/// A plugin that has just reported `failed_add` has undone its work, and those after it never ran. Their errors are
+/// A plugin that has just reported `failed_add` holds no lease, and those after it never ran. Their errors are
 /// ignored, since an invalid configuration fails DEL too.
 pub(super) async fn release(
     joined: &Joined,
@@ -44,9 +44,10 @@ pub(super) async fn release(
     for (index, plugin) in plugins.iter().enumerate().rev() {
         let name = kind(plugin);
         let mut result = joined.del_one(name, plugin, netns, PATIENCE).await;
-        if NAMESPACED.contains(&name) && (result.is_err() || netns.is_none()) {
+        let has_failed = result.is_err();
+        if NAMESPACED.contains(&name) && (has_failed || netns.is_none()) {
             if let Err(error) = result {
-                tracing::info!(pod = joined.container, %error, "releasing only the IPAM lease");
+                tracing::debug!(pod = joined.container, %error, "releasing only the IPAM lease");
             }
             result = match ipam(plugin) {
                 Some(ipam) => joined.del_one(ipam, plugin, netns, PATIENCE).await,
@@ -58,6 +59,12 @@ pub(super) async fn release(
             && !error.to_string().contains(NO_DHCP_DAEMON)
         {
             outcome = outcome.and(Err(error));
+        } else if has_failed && netns.is_some() {
+            // Plugins stop at an error of IPAM, and the interface that they leave would fail the next ADD.
+            let mut plugin = plugin.clone();
+            if plugin.remove("ipam").is_some() {
+                drop(joined.del_one(name, &plugin, netns, PATIENCE).await);
+            }
         }
     }
     outcome
