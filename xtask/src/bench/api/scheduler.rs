@@ -48,6 +48,8 @@ pub(super) enum Part {
     Templates,
     /// Gangs of 100 against the same Deployments without gangs; Pintle only
     Gangs,
+    /// One pod per node, each with a claim from a template, against the same without claims; Pintle only
+    Claims,
     /// 5 000 nodes and 50 000 pods of 500 templates; Pintle only, and one round unless it is named
     Large,
 }
@@ -98,6 +100,7 @@ impl Load {
             Part::AntiAffinity => ("anti-affinity", 10, pods),
             Part::Templates => ("templates", pods / 10, pods),
             Part::Gangs => ("gangs", pods / GANG, pods / GANG * GANG),
+            Part::Claims => ("claims", 1, pods),
             Part::Large => ("large", pods / 100, pods),
         };
         Self {
@@ -136,6 +139,11 @@ impl Load {
             Part::Templates | Part::Large => {
                 spec["containers"][0]["resources"]["requests"]["cpu"] =
                     json!(format!("{}m", 10 + index));
+            }
+            Part::Claims => {
+                spec["resourceClaims"] =
+                    json!([{"name": "gpu", "resourceClaimTemplateName": "gpu"}]);
+                spec["containers"][0]["resources"]["claims"] = json!([{"name": "gpu"}]);
             }
             Part::Gangs => spec["schedulingGroup"] = json!({"podGroupName": name}),
         }
@@ -272,6 +280,45 @@ pub(super) fn add_nodes(server: &Server<'_>, count: usize) -> Result<()> {
     })
 }
 
+/// Publishes eight devices on each node, their class, and a template that selects half of them.
+fn add_devices(server: &Server<'_>, nodes: usize) -> Result<()> {
+    let post = |path: &str, kind: &str, name: &str, spec: Value| {
+        let object = json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+        Request::post(&format!("/apis/resource.k8s.io/v1/{path}"), &object)
+    };
+    let selectors = |expression: &str| json!([{"cel": {"expression": expression}}]);
+    let class = json!({"selectors": selectors("device.driver == 'gpu.example.com'")});
+    let large =
+        selectors("device.capacity['gpu.example.com'].memory.isGreaterThan(quantity('40Gi'))");
+    let request = json!({"name": "gpu", "exactly": {"deviceClassName": "gpu", "selectors": large}});
+    let template = json!({"spec": {"devices": {"requests": [request]}}});
+    let mut requests = vec![
+        post("deviceclasses", "DeviceClass", "gpu", class),
+        post(
+            "namespaces/bench/resourceclaimtemplates",
+            "ResourceClaimTemplate",
+            "gpu",
+            template,
+        ),
+    ];
+    let device = |index: usize| {
+        json!({
+            "name": format!("gpu-{index}"), "attributes": {"index": {"int": index}},
+            "capacity": {"memory": {"value": format!("{}Gi", 10 * index)}},
+        })
+    };
+    requests.extend((0..nodes).map(|index| {
+        let name = format!("n{index}");
+        let spec = json!({
+            "driver": "gpu.example.com", "nodeName": name, "devices": (1..=8).map(device).collect::<Value>(),
+            "pool": {"name": name, "generation": 1, "resourceSliceCount": 1},
+        });
+        post("resourceslices", "ResourceSlice", &name, spec)
+    }));
+    call_all(&mut connect(server)?, &requests)?;
+    Ok(())
+}
+
 /// Measures the server's idle CPU once its backlog is done, which would otherwise be subtracted from every load.
 fn await_idle(server: &mut Server<'_>) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
@@ -314,6 +361,9 @@ impl Bench<'_> {
         let mut process = place.start_server()?;
         let prepare = |server: &mut Server<'_>| {
             add_nodes(server, nodes)?;
+            if loads.iter().any(|it| it.part == Part::Claims) {
+                add_devices(server, nodes)?;
+            }
             await_idle(server)
         };
         let measure = |server: &Server<'_>| -> Result<Vec<Measured>> {
@@ -408,7 +458,7 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         Part::Templates,
     ];
     compared.retain(wanted);
-    let (gangs, large) = (wanted(&Part::Gangs), wanted(&Part::Large));
+    let large = wanted(&Part::Large);
     let mut bench = Bench {
         workspace,
         pintle: std::path::absolute(crate::binary(workspace, options.pintle)?)?,
@@ -434,18 +484,24 @@ pub(crate) fn run(workspace: &Path, options: Options) -> Result<()> {
         if bench.peer.is_some() {
             figures.extend(bench.against_peer(nodes, &compared)?);
         }
-        if gangs {
-            let gangs = Load::new(Part::Gangs, nodes);
+        for (load, without, aim) in [
+            (Load::new(Part::Gangs, nodes), "no-gangs", 1.25),
+            (Load::of_pods(Part::Claims, nodes), "no-claims", 2.0),
+        ] {
+            if !wanted(&load.part) {
+                continue;
+            }
             let plain = Load {
-                name: "no-gangs",
+                name: without,
                 part: Part::Plain,
-                ..gangs
+                ..load
             };
-            let ours = bench.run(nodes, &[plain, gangs], false)?.ours;
+            let name = load.name;
+            let ours = bench.run(nodes, &[plain, load], false)?.ours;
             figures.extend(time_and_cpu(
-                "gangs",
+                name,
                 [("with", &ours[1]), ("without", &ours[0])],
-                Some(1.25),
+                Some(aim),
             ));
         }
         // Last, because the figures of rounds are matched by position.

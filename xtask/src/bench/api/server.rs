@@ -42,6 +42,7 @@ rules:
     verbs: [create, get, list, patch, watch]
   - {apiGroups: [apiextensions.k8s.io, bench.example], resources: ["*"], verbs: [create, patch]}
   - {apiGroups: ["", apps, scheduling.k8s.io], resources: [services, deployments, podgroups], verbs: [create]}
+  - {apiGroups: [resource.k8s.io], resources: [deviceclasses, resourceclaimtemplates, resourceslices], verbs: [create]}
   - {apiGroups: ["*"], resources: ["*"], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
