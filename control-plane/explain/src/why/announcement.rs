@@ -13,12 +13,13 @@ use serde_json::Value;
 
 use super::document::Document;
 use super::inquiry::{Inquiry, Need};
-use super::words::kubectl;
+use super::words::{kubectl, some};
 use super::{Cause, Code, Finding};
 use crate::Resource;
 
 const NEIGHBOR: Resource = Resource::new(GROUP, VERSION, bgp::PLURAL, bgp::KIND, false);
-const CONFIG: Resource = Resource::new(GROUP, VERSION, config::PLURAL, config::KIND, false);
+pub(super) const CONFIG: Resource =
+    Resource::new(GROUP, VERSION, config::PLURAL, config::KIND, false);
 /// Seconds that an election or a new session may take.
 const TIMEOUT: i64 = 15;
 const MAX_FACTS: usize = 5;
@@ -87,7 +88,8 @@ async fn of_address(
     if is_elected && announcer.node.is_some() {
         return None;
     }
-    let neighbors = neighbors_of(inquiry, address).await?;
+    let (neighbors, others): (Vec<_>, Vec<_>) = (all_neighbors(inquiry).await?.into_iter())
+        .partition(|(_, it)| covers(&it.cidrs(RouteKind::LoadBalancer), address));
     let severity = inquiry.overdue(service.created(), TIMEOUT);
     let cause = Cause::new(
         Code::NotAnnounced,
@@ -108,18 +110,29 @@ async fn of_address(
         let summary = format!(
             "{address} is in no subnet that a node has reported, and no BGPNeighbor announces it"
         );
-        // Without an announcer, the address is another controller's.
+        let facts = others.iter().take(MAX_FACTS).map(|(name, it)| {
+            let cidrs = some(
+                it.cidrs(RouteKind::LoadBalancer)
+                    .iter()
+                    .map(ToString::to_string),
+            );
+            format!("LoadBalancer CIDRs of BGPNeighbor {name}: {cidrs}")
+        });
+        let change = if others.is_empty() {
+            "Create a BGPNeighbor"
+        } else {
+            "Add it to a BGPNeighbor's spec.announce"
+        };
         let cause = Cause::note(Code::NotAnnounced, summary)
-            .advise("Create a BGPNeighbor, or route the address to a node");
+            .facts(facts)
+            .advise(format!("{change}, or route the address to a node"));
+        // Without an announcer, the address is another controller's.
         announcer.node.is_some().then_some(cause)
     }
 }
 
-/// The neighbors that are to get a route to the address; `None` if that is unknown.
-async fn neighbors_of(
-    inquiry: &mut Inquiry<'_>,
-    address: IpAddr,
-) -> Option<Vec<(String, Neighbor)>> {
+/// The neighbors with their names; `None` if they are unknown.
+async fn all_neighbors(inquiry: &mut Inquiry<'_>) -> Option<Vec<(String, Neighbor)>> {
     let list = match inquiry.body(&NEIGHBOR.collection("")).await {
         // The server predates BGP.
         Err(error) if error.is_not_found() => Value::Null,
@@ -140,10 +153,7 @@ async fn neighbors_of(
             Neighbor::resolve(&it["spec"], &settings)?,
         ))
     });
-    Some(
-        all.filter(|(_, it)| covers(&it.cidrs(RouteKind::LoadBalancer), address))
-            .collect(),
-    )
+    Some(all.collect())
 }
 
 /// Why the selected nodes do not announce the Service; `None` if one does, or if that is unknown.

@@ -116,6 +116,7 @@ pub enum Code {
     NodeNotReady,
     NodePressure,
     NodeCordoned,
+    WireGuardFailed,
     DrainBlocked,
     ReferenceMissing,
     RequestMissing,

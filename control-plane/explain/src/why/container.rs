@@ -54,6 +54,9 @@ pub(super) async fn blocked(
             pod,
             "Set securityContext.runAsUser to a UID other than 0",
         )
+    } else if message.contains("unresolvable CDI devices") {
+        let node = text(&pod["spec"]["nodeName"]);
+        cause.advise(format!("Check that the device's driver has written a CDI spec to one of cdiSpecDirs on node {node}"))
     } else {
         fix(cause, pod, "Correct the container's spec")
     }

@@ -38,6 +38,20 @@ pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
         cause.advise(format!("Run the CNI plugins' `dhcp daemon` on node {node}"))
     } else if message.contains("resources.limits") {
         fix(cause, pod, "Request the device")
+    } else if message.contains("Link not found") {
+        let cause = cause.step(
+            format!("Create the definition's parent interface on node {node}, or correct its name"),
+            edit,
+        );
+        fix(
+            cause,
+            pod,
+            "Or select the nodes that have it with a nodeSelector",
+        )
+    } else if message.contains("missing IP config") || message.contains("in CIDR notation") {
+        let change =
+            "With static IPAM, set \"ips\": [\"ADDRESS/PREFIX\"] in the networks annotation";
+        fix(cause, pod, change).step("Or correct the definition's ipam", edit)
     } else {
         cause.step(
             format!(

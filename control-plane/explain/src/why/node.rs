@@ -1,14 +1,18 @@
 //! Nodes that are lost, not ready or under pressure.
 
 use pintle_kube_types::lookup::text;
+use pintle_kube_types::{cluster_config, wireguard};
 
+use super::announcement::CONFIG;
 use super::document::{Document, describe};
-use super::inquiry::{Inquiry, Lookup, Need};
+use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::{Cause, Code, Finding, Link};
 use crate::{ApiError, ApiPath, Resource};
 
 const CHECK_MACHINE: &str =
     "Check the machine's power and its route to the servers, then run `pintle status` on it";
+/// Seconds that a new node may take to publish its WireGuard key.
+const KEY_TIMEOUT: i64 = 30;
 const PRESSURE: [(&str, &str); 4] = [
     ("MemoryPressure", "is low on memory, and evicts pods"),
     ("DiskPressure", "is low on disk space, and evicts pods"),
@@ -30,6 +34,7 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
         causes.push(cause);
         "Ready at its last report"
     } else {
+        causes.extend(without_key(inquiry, node).await);
         "Ready"
     };
     for (type_, what) in PRESSURE {
@@ -50,6 +55,32 @@ pub(super) async fn explain(inquiry: &mut Inquiry<'_>, node: &Document) -> Findi
         causes.extend(super::budget::of_node(inquiry, node).await);
     }
     Finding::new(summary, causes)
+}
+
+/// A node that fails to create its WireGuard device stays Ready, and publishes no key.
+async fn without_key(inquiry: &mut Inquiry<'_>, node: &Document) -> Option<Cause> {
+    if node["metadata"]["annotations"][wireguard::KEY].is_string() {
+        return None;
+    }
+    let config = inquiry
+        .get(&CONFIG, "", cluster_config::NAME, Need::Detail)
+        .await
+        .found()?;
+    if config["spec"][cluster_config::WIREGUARD] != true {
+        return None;
+    }
+    let events = inquiry.events(node, Need::Detail).await;
+    let failure = events.iter().find(|it| it.reason == "WireGuardFailed");
+    let summary = format!(
+        "wireGuard is on, but node {} has published no key",
+        node.name()
+    );
+    let severity = inquiry.overdue(node.created(), KEY_TIMEOUT);
+    let cause = Cause::new(Code::WireGuardFailed, severity, summary)
+        .facts(failure.map(Event::describe))
+        .fact("its pods are cut off from other nodes; with `podNetwork: cni`, their traffic is not encrypted")
+        .advise("Run `pintle status` on the machine; it needs this release and the wireguard module");
+    Some(cause)
 }
 
 pub(super) fn health_page(name: &str) -> ApiPath {

@@ -23,9 +23,14 @@ pub(super) fn missing(user: &Document, field: &str, link: Link) -> Cause {
         "" => String::new(),
         namespace => format!(" in namespace {namespace}"),
     };
+    let advice = match link.kind.as_str() {
+        // A claim's spec is immutable, as is a template's.
+        "DeviceClass" => "Install the DRA driver that provides it, or recreate the claim and its template with another class".to_owned(),
+        _ => format!("Create it{place}, or correct {field}"),
+    };
     Cause::problem(code, format!("{} {} does not exist", link.kind, link.name))
         .fact(format!("{} names it in {field}", user.link()))
-        .advise(format!("Create it{place}, or correct {field}"))
+        .advise(advice)
         .at(link)
 }
 

@@ -3,6 +3,7 @@
 mod announcements;
 mod connections;
 mod devices;
+mod networks;
 mod others;
 mod pods;
 mod purposes;

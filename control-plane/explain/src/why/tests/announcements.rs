@@ -38,3 +38,17 @@ fn an_address_without_a_bgp_route_is_traced_to_its_nodes() {
     report("", "Established");
     healthy(&fake, "svc/web", &[]);
 }
+
+#[test]
+fn neighbors_whose_cidrs_miss_the_address_are_named() {
+    let neighbor = NEIGHBOR.replace("LoadBalancer", "LoadBalancer, cidrs: [198.51.100.0/28]");
+    let fake = cluster(&[OBJECTS, &neighbor]);
+    let parts = ["BGPNeighbor tor: 198.51.100.0/28", "spec.announce"];
+    expect(
+        &fake,
+        "svc/web",
+        Verdict::Healthy,
+        &[Code::NotAnnounced],
+        &parts,
+    );
+}

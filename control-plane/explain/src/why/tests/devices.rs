@@ -39,7 +39,12 @@ fn a_missing_claim_class_or_driver_is_named() {
     );
     fake.apply(&claim("name: c", ""));
     let chain = "pod/p → resourceclaim/c → deviceclass/gpu";
-    problem(&fake, "pod/p", &[Code::ReferenceMissing], &[chain]);
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::ReferenceMissing],
+        &[chain, "Install the DRA driver"],
+    );
     fake.apply(CLASS);
     problem(
         &fake,
@@ -127,5 +132,17 @@ fn a_pod_on_a_node_needs_a_reservation_and_the_driver() {
         "resourceclaim/c",
         &[Code::Finalizer],
         &["kubectl delete pod/holder"],
+    );
+}
+
+#[test]
+fn a_missing_cdi_spec_is_traced_to_the_driver() {
+    let message = "CDI device injection failed: unresolvable CDI devices a.b/gpu=0";
+    let fake = cluster(&[&POD.waiting("p", "CreateContainerConfigError", message)]);
+    problem(
+        &fake,
+        "pod/p",
+        &[Code::StartFailed],
+        &["cdiSpecDirs on node n1"],
     );
 }
