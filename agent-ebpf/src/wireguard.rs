@@ -9,6 +9,7 @@
 //! | to a pod | dropped |
 //! | from a pod or pod gateway to a node | redirected |
 //! | forwarded with SNAT to a node, and its replies ([`TUNNELLED`]) | redirected |
+//! | an ICMP error to a node, which may quote such a packet | redirected |
 //! | forwarded for DSR | encapsulated, since WireGuard selects and checks peers by address |
 //!
 //! The `extern` functions are global, so that the verifier checks each of them once.
@@ -29,7 +30,7 @@ use crate::drops::{shot, shot_unseen};
 use crate::ip::{IPPROTO_UDP, fold, opens};
 use crate::maps::OF_OTHERS;
 use crate::nat::icmp::Quoted;
-use crate::packet::{FROM_POD, HAS_ADDRESSES, Packet, TO_POD};
+use crate::packet::{FROM_POD, HAS_ADDRESSES, ICMP_ERROR, Packet, TO_POD};
 use crate::policy::node::is_forwarded;
 use crate::route::words;
 use crate::{alias, link, maps, nat};
@@ -116,7 +117,7 @@ fn needs_tunnel(ctx: &TcContext, packet: &Packet) -> bool {
     if maps::node(packet.key.destination) != Some(packet.key.source) {
         return false;
     }
-    if is_forwarded(ctx) {
+    if packet.is(ICMP_ERROR) || is_forwarded(ctx) {
         return true;
     }
     let key = exact(packet.key);

@@ -126,7 +126,9 @@ fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
         [0; 5],
         "without an agent, and with another program's route"
     );
-    assert!(run(&mut server.pintle(&["net", "drops"])).contains("unencrypted"));
+    let drops = run(&mut server.pintle(&["net", "drops"]));
+    let count = drops.lines().find_map(|it| it.strip_prefix("unencrypted"));
+    assert!(!count.unwrap().trim_start().starts_with('0'), "{drops}");
     server.up();
     assert_eq!(matrix(), [0; 5], "after a restart");
 

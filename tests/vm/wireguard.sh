@@ -34,7 +34,8 @@ if [ "$guest" = 2 ]; then
     ip route add default via 2001:db8:2::1
     mkfifo /tmp/command /tmp/result
     nc -ll -p 7000 -e sh -c 'head -n 1 >/tmp/command; cat /tmp/result' &
-    while read -r command </tmp/command; do
+    # A child's exit would interrupt `read`.
+    while command=$(cat /tmp/command); do
         eval "$command" >/tmp/output 2>&1
         echo "status $?" | cat /tmp/output - >/tmp/result
     done &
@@ -154,7 +155,8 @@ bulk() {
         copies outside 198.18.1.1 30002 && copies outside 2001:db8:1::1 30002 && copies outside 198.18.1.1 30004
 }
 check bulk-transfers-pass bulk
-check net-check-passes pintle net check --skip-external
+# From one node, since the echo servers have a short backlog.
+check net-check-passes pintle net check --local --skip-external
 traced() { pintle net trace client "$pod4:7" | grep 'over WireGuard'; }
 check trace-names-wireguard traced
 
@@ -181,10 +183,11 @@ exchange without-agents
 ip link delete "$(device)"
 ip route add "$pod4" via 198.18.1.2
 send without-a-device
-dropped() { pintle net drops | grep unencrypted && ! reaches in_pod "$pod4" 7 && ! grep -l without-a-device /tmp/echo/*; }
+dropped() { pintle net drops | grep '^unencrypted  *[1-9]' && ! reaches in_pod "$pod4" 7 && ! grep -l without-a-device /tmp/echo/*; }
 check dropped-without-a-device dropped
 ip route delete "$pod4"
 start_server
+require device-restored status '1 of 1 peers have a session'
 exchange after-a-restart
 same_keys() { keys | cmp - /tmp/keys; }
 check keys-survive-a-restart same_keys
