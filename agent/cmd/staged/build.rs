@@ -35,6 +35,10 @@ impl Build {
             .chain(pintle_view::formats::CURRENT)
             .chain([
                 ("devices", pintle_agent::device::CHECKPOINT_VERSION),
+                (
+                    "networks",
+                    pintle_datapath::network::secondary::RECORD_VERSION,
+                ),
                 ("shim", pintle_shim::protocol::FORMAT),
                 ("volumeRecords", pintle_volumes::manager::RECORD_VERSION),
             ])
@@ -129,7 +133,7 @@ mod tests {
     fn no_format_is_new_before_finalizing() {
         let released = serde_json::json!({
             "checkpoint": 1, "devices": 1, "encryptedObject": 2, "ipam": 1, "object": 1, "podRecords": 1,
-            "shim": 1, "snapshot": 2, "state": 3, "storeIdentity": 1, "volumeRecords": 1, "wal": 2,
+            "networks": 1, "shim": 1, "snapshot": 2, "state": 3, "storeIdentity": 1, "volumeRecords": 1, "wal": 2,
             "caRotation": 1,
         });
         let written = Build::own().unwrap().formats_until_finalized;

@@ -32,7 +32,8 @@ use crate::cni::chain::{Joined, kind};
 use crate::cni::exec::CallError;
 use crate::netlink::{Netlink, NetlinkError};
 
-const RECORD_VERSION: u64 = 1;
+/// The format of the attachment records.
+pub const RECORD_VERSION: u64 = 1;
 
 /// Why a pod's secondary networks were not attached or detached.
 #[derive(Debug, thiserror::Error)]
