@@ -17,8 +17,8 @@ use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT};
 
 use crate::exit::{Exit, FOUND, hop};
 use crate::ip::opens;
-use crate::packet::{FRAGMENT, FROM_POD, Packet, TO_POD, VALID_LENGTH, is_elsewhere};
 use crate::maps;
+use crate::packet::{FRAGMENT, FROM_POD, Packet, TO_POD, VALID_LENGTH, is_elsewhere};
 
 /// In place of an interface: the paths are asymmetric, so both directions are left to the stack and its `rp_filter`.
 const STACK: u32 = 0;
