@@ -179,13 +179,16 @@ exchange after-deleting-the-api-service
 both stop
 exchange without-agents
 
-# With a direct route too, as a routing daemon might add.
+# The worker's pod gateway gets a direct route, as from a routing daemon. Not the pod: the kernel soon aborts
+# a connection of the host whose segments TC drops.
 ip link delete "$(device)"
-ip route add "$pod4" via 198.18.1.2
+ip route add "${pod4%.*}.1" via 198.18.1.2
 send without-a-device
-dropped() { pintle net drops | grep '^unencrypted  *[1-9]' && ! reaches in_pod "$pod4" 7 && ! grep -l without-a-device /tmp/echo/*; }
+dropped() {
+    ! reaches in_pod "${pod4%.*}.1" 7 && pintle net drops | grep '^unencrypted  *[1-9]' && ! grep -l without-a-device /tmp/echo/*
+}
 check dropped-without-a-device dropped
-ip route delete "$pod4"
+ip route delete "${pod4%.*}.1"
 start_server
 require device-restored status '1 of 1 peers have a session'
 exchange after-a-restart
