@@ -49,7 +49,11 @@ impl Plugin for SecondaryNetworks {
                 let Ok(pod) = review.attributes.read(review.context.storage()) else {
                     return Ok(());
                 };
-                if selection(new).is_none() && selection(&pod.object()?).is_none() {
+                // Only a pod that mentions the annotation is decoded.
+                let is_mentioned =
+                    String::from_utf8_lossy(&pod.value.json_unversioned()).contains(NETWORKS);
+                let is_selected = is_mentioned && selection(&pod.object()?).is_some();
+                if selection(new).is_none() && !is_selected {
                     return Ok(());
                 }
                 self.check_node(review, new, text(at(new, "/target/name")))
