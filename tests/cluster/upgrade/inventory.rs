@@ -50,10 +50,15 @@ impl Inventory {
             {
                 new.truncate(old.len());
             }
-            // `view`, and so `edit` and `admin`, gain read access to VolumeSnapshots.
+            // `view`, and so `edit` and `admin`, gain read access to two kinds, and the scheduler may bind claims.
+            let added = [
+                json!(["volumesnapshots"]),
+                json!(["bgpneighbors", "bgpneighbors/status"]),
+                json!(["resourceclaims/binding"]),
+            ];
             if let Some(rules) = after.get_mut("rules").and_then(Value::as_array_mut) {
                 rules.retain(|rule| {
-                    rule["resources"] != json!(["volumesnapshots"])
+                    !added.contains(&rule["resources"])
                         || before["rules"]
                             .as_array()
                             .is_some_and(|old| old.contains(rule))
