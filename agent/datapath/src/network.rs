@@ -63,7 +63,7 @@ pub(crate) use way::next_hops;
 pub use way::{Way, way_to};
 
 pub use node::gateway_name;
-pub use node::{Release, Repair};
+pub use node::{Release, Repair, upgrade_masquerade};
 
 use node::Node;
 use plugins::Plugins;

@@ -13,7 +13,7 @@ use pintle_datapath::cidr::ClusterCidr;
 use pintle_datapath::dns::DnsHandle;
 use pintle_datapath::network::{
     Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, PathReport, PodCidrs, Policies,
-    Prober,
+    Prober, upgrade_masquerade,
 };
 use pintle_datapath::service::{DataPath, ServiceHandle, ServiceProxy};
 use pintle_kube_types::cidr::IpNet;
@@ -71,6 +71,15 @@ impl Networking {
         };
         if let Some(text) = &config.pod_cidr {
             cidr("pod-cidr", text)?;
+        }
+        // The Service data path does not wait for the pod network. A table with WireGuard's rule is recent enough.
+        if config.pod_plugins.is_none()
+            && !wireguard::is_on(self)
+            && !runtime.list_all().is_empty()
+            && let Ok(own) = pod_cidr::current(self)
+            && let Err(error) = upgrade_masquerade(&network_config(self, &ranges, own))
+        {
+            tracing::warn!(%error, "failed to update the masquerade table");
         }
         let (mut moves, workers) = (self.address.watch(), news.clone());
         supervisor.spawn_cancellable("host IPs", Kind::Work, async move {

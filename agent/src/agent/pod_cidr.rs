@@ -10,7 +10,7 @@ use pintle_datapath::cidr::{CidrError, ClusterCidr};
 use super::Networking;
 
 /// The node's `podCIDR`, or why it has none.
-fn current(net: &Networking) -> Result<ClusterCidr, Option<String>> {
+pub(super) fn current(net: &Networking) -> Result<ClusterCidr, Option<String>> {
     let of_node = || {
         let spec = net.view.state.node()?.spec.clone()?;
         let all = spec.pod_cidrs.filter(|all| !all.is_empty());

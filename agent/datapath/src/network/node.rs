@@ -742,6 +742,15 @@ fn masquerade(config: &NetworkConfig) -> Option<String> {
     Some(problem)
 }
 
+/// Replaces an outdated masquerade table. Call it before the uplinks get this build's programs: forwarded requests then
+/// bypass conntrack, so the table of 0.2.0 would masquerade their replies and reset the connections.
+pub fn upgrade_masquerade(config: &NetworkConfig) -> std::io::Result<()> {
+    if repair::tables(config, &[]).is_some() {
+        return Ok(());
+    }
+    install_masquerade(config, &[])
+}
+
 fn install_masquerade(config: &NetworkConfig, exempt: &[IpAddr]) -> std::io::Result<()> {
     let name = table_name(&config.instance_id);
     nft::install::<Ipv4Addr>(&name, config.pod_cidr, config.cluster_cidr, exempt)?;
