@@ -1,10 +1,11 @@
 //! A rolling upgrade keeps every address, and loses no request to a load balancer or to cluster DNS.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::net::{IpAddr, TcpListener, UdpSocket};
 
 use nix::sys::signal::Signal;
-use pintle_lab::{Machine, Nic};
+use pintle_lab::{Lan, Machine, Nic};
 use serde_json::json;
 
 use super::{NODES, Release};
@@ -59,11 +60,9 @@ fn addresses(server: &Node) -> [String; 4] {
     .map(|(kind, path)| server.kubectl(&format!("get {kind} -o jsonpath={path}")))
 }
 
-#[test]
-#[ignore = "full: needs the released binary"]
-fn load_balancers_and_dns_serve_throughout() {
-    let Some(lan) = lan() else { return };
-    let machine = |name, host| Machine::on(&lan, name, [Nic::dual_stack(0, host)]).unwrap();
+/// A client, and a server and an agent of the last release with a pod each.
+fn released_cluster(lan: &Lan) -> (Machine, Node, Node) {
+    let machine = |name, host| Machine::on(lan, name, [Nic::dual_stack(0, host)]).unwrap();
     let client = machine("client", 9);
     let mut server = Node::on(machine(NODES[0], 1), CONFIG);
     server.install_from(&Release::Last.binary());
@@ -77,6 +76,40 @@ fn load_balancers_and_dns_serve_throughout() {
         deploy(&server, node);
     }
     server.kubectl("wait --for=condition=Ready pod --all --timeout=60s");
+    (client, server, agent)
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn forwarded_connections_work_before_the_pod_network_is_up() {
+    let Some(lan) = lan() else { return };
+    let (client, server, mut agent) = released_cluster(&lan);
+    let port = server.field("service/node2-cluster", "{.spec.ports[0].nodePort}");
+    let address = format!("198.18.0.1:{port}").parse().unwrap();
+    let get = || client.netns().run(|| http::get(address));
+    server.wait("the NodePort to respond", |_| get().is_ok());
+
+    agent.install();
+    agent.signal(Signal::SIGTERM);
+    // Only the pod network needs this directory.
+    let (leases, saved) = (agent.path("data/agent/ipam"), agent.path("data/ipam"));
+    fs::rename(&leases, &saved).unwrap();
+    fs::write(&leases, "").unwrap();
+    agent.launch(agent.agent_command(&[]));
+    agent.wait("the uplink's new programs", |it| {
+        it.log().contains("external traffic is served")
+    });
+    let response = get();
+    fs::remove_file(&leases).unwrap();
+    fs::rename(saved, leases).unwrap();
+    response.unwrap();
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn load_balancers_and_dns_serve_throughout() {
+    let Some(lan) = lan() else { return };
+    let (client, server, agent) = released_cluster(&lan);
     let mut balancers = BTreeSet::<IpAddr>::new();
     server.wait("eight addresses to respond", |server| {
         let ips = server.fields("services", BALANCERS);
