@@ -39,8 +39,9 @@ if [ "$guest" = 2 ]; then
         eval "$command" >/tmp/output 2>&1
         echo "status $?" | cat /tmp/output - >/tmp/result
     done &
-    sleep 10
-    while grep -q 1 /sys/class/net/eth0/carrier; do sleep 5; done
+    # QEMU keeps the carrier up when its peer exits.
+    for _ in $(seq 60); do ping -c 1 198.18.2.1 && break; done >/dev/null
+    while ping -c 10 198.18.2.1; do :; done >/dev/null
     echo "vm: done"
     poweroff -f
 fi
