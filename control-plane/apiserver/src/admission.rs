@@ -26,6 +26,7 @@ pub(crate) mod runtime_class;
 pub(crate) mod service_account;
 pub(crate) mod service_addresses;
 pub(crate) mod storage;
+pub(crate) mod storage_annotations;
 pub(crate) mod webhook;
 pub(crate) mod wireguard;
 

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use pintle_kube_types::storage::annotation;
+use pintle_kube_types::storage::{BACKUP_EXCLUDED, annotation};
 use pintle_metrics::server::VOLUME_BACKUP_TIME;
 use pintle_proto::admin::{Check, Health};
 
 use super::{Volume, VolumeBackups};
 
-/// Annotation of a claim.
-pub(super) const EXCLUDE: &str = "backup.pintle.io/exclude";
 const EXPORT_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_SKEW_SECONDS: i64 = 300;
 
@@ -31,7 +29,7 @@ impl VolumeBackups {
     pub(super) fn is_excluded(&self, volume: &Volume) -> bool {
         let claims = self.client.informer::<PersistentVolumeClaim>();
         let claim = volume.claim.as_ref().and_then(|key| claims.get(key));
-        claim.is_some_and(|it| annotation(&it.metadata, EXCLUDE) == Some("true"))
+        claim.is_some_and(|it| annotation(&it.metadata, BACKUP_EXCLUDED) == Some("true"))
     }
 
     pub(super) fn is_included(&self, volume: &Volume) -> bool {

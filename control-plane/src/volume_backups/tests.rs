@@ -213,8 +213,7 @@ async fn a_snapshot_is_kept_while_a_backup_names_it() {
         assert_eq!((kept.len(), kept.contains(&first)), (2, is_named));
     }
 
-    let metadata =
-        json!({"namespace": "default", "name": "db", "annotations": {status::EXCLUDE: "true"}});
+    let metadata = json!({"namespace": "default", "name": "db", "annotations": {"backup.pintle.io/exclude": "true"}});
     it.put("PersistentVolumeClaim", json!({"metadata": metadata}))
         .await;
     until(|| {

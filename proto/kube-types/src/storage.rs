@@ -54,6 +54,8 @@ pub const SHARED_DISK: &str = "shared";
 pub const LOCAL_OVERCOMMIT: &str = "local.pintle.io/overcommit";
 /// Annotation of a built-in volume whose data is to be restored from its backup if it is missing.
 pub const RESTORE_REQUESTED: &str = "backup.pintle.io/restore";
+/// Annotation of a claim whose volume is left out of backups.
+pub const BACKUP_EXCLUDED: &str = "backup.pintle.io/exclude";
 
 /// The disk that holds a node's built-in volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

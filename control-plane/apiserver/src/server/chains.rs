@@ -24,6 +24,7 @@ use crate::admission::policy::{mutating::MutatingPolicies, validating::Validatin
 use crate::admission::policy_dns::PolicyDns;
 use crate::admission::service_addresses::ServiceAddresses;
 use crate::admission::storage::{ClaimResize, DefaultStorageClass, InUseProtection};
+use crate::admission::storage_annotations::StorageAnnotations;
 use crate::admission::webhook::{self, Phase, Webhooks};
 use crate::admission::wireguard::WireGuardKey;
 use crate::admission::{certificate, escalation, namespace, node, pod, service_account};
@@ -55,6 +56,7 @@ pub(super) fn admission(
         Box::new(pod::DefaultTolerationSeconds::new(lister)),
         Box::new(DefaultStorageClass(lister.clone())),
         Box::new(InUseProtection),
+        Box::new(StorageAnnotations),
         Box::new(ClaimResize(lister.clone())),
         Box::new(DefaultIngressClass(lister.clone())),
         Box::new(PolicyDns(lister.clone(), config.exempt_dns)),

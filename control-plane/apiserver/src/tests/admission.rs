@@ -14,6 +14,7 @@ mod pod_updates;
 mod policy_dns;
 mod quota;
 mod secrets;
+mod storage_annotations;
 
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 const LIMITS: &str = "/api/v1/namespaces/default/limitranges";

@@ -1,0 +1,42 @@
+//! The annotations of the built-in storage.
+
+use super::*;
+
+#[tokio::test]
+async fn an_annotation_that_would_be_ignored_is_refused() {
+    let api = Api::start().await;
+    let volumes = "/api/v1/persistentvolumes";
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    let classes = "/apis/storage.k8s.io/v1/storageclasses";
+    for (path, fields) in [
+        (
+            volumes,
+            "spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi}, hostPath: {path: /a}}",
+        ),
+        (
+            claims,
+            "spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}",
+        ),
+        (classes, "provisioner: local.pintle.io"),
+    ] {
+        api.create(path, named("a", fields)).await;
+    }
+    for (annotation, owner) in [
+        ("backup.pintle.io/restore: 'true'", volumes),
+        ("backup.pintle.io/exclude: 'true'", claims),
+        ("local.pintle.io/freeze-timeout: 1m", claims),
+        ("local.pintle.io/overcommit: 'false'", classes),
+    ] {
+        let patch = format!("metadata: {{annotations: {{{annotation}}}}}");
+        for path in [volumes, claims, classes] {
+            let answer = merge(&api, path, "a", &patch).await;
+            if path == owner {
+                assert_eq!(answer.code, 200, "{}", answer.body);
+            } else {
+                refused(&answer, 403, "set it on the");
+            }
+        }
+    }
+    let patch = "metadata: {annotations: {backup.pintle.io/exclude: 'True'}}";
+    refused(&merge(&api, claims, "a", patch).await, 403, "expected");
+}
