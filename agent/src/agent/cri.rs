@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_cri::{Host, HostError, PodInfo, Server, v1};
 use pintle_datapath::network::PodRequest;
-use pintle_kube_types::networks::{self, NETWORKS};
+use pintle_kube_types::networks::{self, DEFAULT_NETWORK, NETWORKS};
 use pintle_view::{ClusterChange, HealthReport};
 
 use super::{AgentError, Networking};
@@ -127,7 +127,7 @@ impl Host for Node {
             && !self.net.config.secondary_networks().is_delegated()
         {
             return Err(format!(
-                "{NETWORKS} on a CRI client's sandbox requires Multus and `podNetwork: cni`"
+                "{DEFAULT_NETWORK} or {NETWORKS} on a CRI client's sandbox requires Multus and `podNetwork: cni`"
             ));
         }
         Ok(())

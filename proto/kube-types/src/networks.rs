@@ -21,12 +21,23 @@ pub const STATUS: &str = "k8s.v1.cni.cncf.io/network-status";
 /// Annotation of a definition: the device plugin's resource from which each attachment takes a device.
 pub const RESOURCE_NAME: &str = "k8s.v1.cni.cncf.io/resourceName";
 
+/// Annotation of a pod with which Multus replaces the primary network. Without Multus it is refused.
+pub const DEFAULT_NETWORK: &str = "v1.multus-cni.io/default-network";
+
 const MAX_SELECTIONS: usize = 32;
 
-/// An invalid [`NETWORKS`] annotation.
+/// A selection that cannot be honoured.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid annotation {NETWORKS}: {0}")]
-pub struct SelectionError(String);
+pub enum SelectionError {
+    /// The [`NETWORKS`] annotation is invalid.
+    #[error("invalid annotation {NETWORKS}: {0}")]
+    Invalid(String),
+    /// The pod has [`DEFAULT_NETWORK`].
+    #[error(
+        "invalid annotation {DEFAULT_NETWORK}: only Multus can replace the first network; use {NETWORKS} with default-route"
+    )]
+    DefaultNetwork,
+}
 
 /// One attachment. An empty string is an absent key, as in Go.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -70,14 +81,19 @@ pub fn is_empty(text: &str) -> bool {
 
 /// Whether the annotations select a network, validly or not.
 pub fn is_requested(annotations: Option<&BTreeMap<String, String>>) -> bool {
-    let text = annotations.and_then(|all| all.get(NETWORKS));
-    text.is_some_and(|text| !is_empty(text))
+    [NETWORKS, DEFAULT_NETWORK]
+        .into_iter()
+        .filter_map(|key| annotations?.get(key))
+        .any(|text| !is_empty(text))
 }
 
 /// The attachments of a pod, in order.
 pub fn of_pod(pod: &Pod) -> Result<Vec<Selection>, SelectionError> {
     let meta = &pod.metadata;
     let annotation = |key: &str| meta.annotations.as_ref()?.get(key);
+    if annotation(DEFAULT_NETWORK).is_some_and(|it| !is_empty(it)) {
+        return Err(SelectionError::DefaultNetwork);
+    }
     let all = parse(
         annotation(NETWORKS).map_or("", String::as_str),
         meta.namespace.as_deref().unwrap_or_default(),
@@ -94,7 +110,7 @@ pub fn of_pod(pod: &Pod) -> Result<Vec<Selection>, SelectionError> {
     } else {
         return Ok(all);
     };
-    Err(SelectionError(format!(
+    Err(SelectionError::Invalid(format!(
         "a {kind} cannot have secondary networks"
     )))
 }
@@ -104,18 +120,18 @@ pub fn parse(text: &str, namespace: &str) -> Result<Vec<Selection>, SelectionErr
     let mut all: Vec<Selection> = if is_empty(text) {
         Vec::new()
     } else if text.contains(['[', '{', '"']) {
-        serde_json::from_str(text).map_err(|error| SelectionError(error.to_string()))?
+        serde_json::from_str(text).map_err(|error| SelectionError::Invalid(error.to_string()))?
     } else {
         let items = text.split(',').take(MAX_SELECTIONS + 1);
         items.map(Selection::from_short).collect()
     };
     if all.len() > MAX_SELECTIONS {
-        return Err(SelectionError(format!(
+        return Err(SelectionError::Invalid(format!(
             "expected at most {MAX_SELECTIONS} networks"
         )));
     }
     if all.iter().filter(|it| it.default_route.is_some()).count() > 1 {
-        return Err(SelectionError(
+        return Err(SelectionError::Invalid(
             "expected default-route on at most one network".to_owned(),
         ));
     }
@@ -127,9 +143,11 @@ pub fn parse(text: &str, namespace: &str) -> Result<Vec<Selection>, SelectionErr
         for address in [&mut selection.mac, &mut selection.infiniband_guid] {
             *address = address.to_ascii_lowercase().replace('-', ":");
         }
-        selection.check(namespace).map_err(SelectionError)?;
+        selection
+            .check(namespace)
+            .map_err(SelectionError::Invalid)?;
         if !interfaces.insert(selection.interface.clone()) {
-            return Err(SelectionError(format!(
+            return Err(SelectionError::Invalid(format!(
                 "interface {} is already in use",
                 selection.interface
             )));
@@ -257,6 +275,17 @@ mod tests {
         ] {
             let error = parse(&text, "ns").unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn another_default_network_is_a_request_that_fails() {
+        for (value, is_refused) in [("kube-system/lan", true), ("", false)] {
+            let mut pod = Pod::default();
+            pod.metadata.annotations =
+                Some([(DEFAULT_NETWORK.to_owned(), value.to_owned())].into());
+            assert_eq!(is_requested(pod.metadata.annotations.as_ref()), is_refused);
+            assert_eq!(of_pod(&pod).is_err(), is_refused);
         }
     }
 

@@ -9,16 +9,18 @@ use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_client::from_object;
 use pintle_kube_types::lookup::{at, text};
-use pintle_kube_types::networks::{self, GROUP, NETWORKS, PLURAL};
+use pintle_kube_types::networks::{self, DEFAULT_NETWORK, GROUP, NETWORKS, PLURAL};
 use pintle_kube_types::{Object, Status, node_features};
 
 use super::MIRROR;
 
+const KEYS: [&str; 2] = [NETWORKS, DEFAULT_NETWORK];
+
 pub(crate) struct SecondaryNetworks(pub(crate) Lister);
 
-fn selection(pod: &Object) -> Option<&str> {
-    pod.annotation(NETWORKS)
-        .filter(|it| !networks::is_empty(it))
+fn selection(pod: &Object) -> Option<[Option<&str>; 2]> {
+    let values = KEYS.map(|key| pod.annotation(key).filter(|it| !networks::is_empty(it)));
+    values.iter().any(Option::is_some).then_some(values)
 }
 
 #[async_trait]
@@ -49,9 +51,10 @@ impl Plugin for SecondaryNetworks {
                 let Ok(pod) = review.attributes.read(review.context.storage()) else {
                     return Ok(());
                 };
-                // Only a pod that mentions the annotation is decoded.
-                let is_mentioned =
-                    String::from_utf8_lossy(&pod.value.json_unversioned()).contains(NETWORKS);
+                // Only a pod that mentions an annotation is decoded.
+                let json = pod.value.json_unversioned();
+                let json = String::from_utf8_lossy(&json);
+                let is_mentioned = KEYS.iter().any(|key| json.contains(key));
                 let is_selected = is_mentioned && selection(&pod.object()?).is_some();
                 if selection(new).is_none() && !is_selected {
                     return Ok(());
@@ -65,9 +68,7 @@ impl Plugin for SecondaryNetworks {
 
 impl SecondaryNetworks {
     fn check_pod(&self, review: &mut Review<'_>, new: &Object) -> Result<(), Status> {
-        let state = |pod: &Object| {
-            selection(pod).map(|it| (it.to_owned(), pod.annotation(MIRROR).is_some()))
-        };
+        let state = |pod| selection(pod).map(|it| (it, Object::annotation(pod, MIRROR).is_some()));
         if state(new) == review.old.and_then(state) {
             return Ok(());
         }

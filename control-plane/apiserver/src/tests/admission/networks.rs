@@ -1,6 +1,6 @@
 //! Secondary networks: the definitions' API, access to them, and agents of older releases.
 
-use pintle_kube_types::networks::{GROUP, NETWORKS, PLURAL, STATUS};
+use pintle_kube_types::networks::{DEFAULT_NETWORK, GROUP, NETWORKS, PLURAL, STATUS};
 use pintle_kube_types::node_features::SECONDARY_NETWORKS;
 
 use super::*;
@@ -118,7 +118,10 @@ async fn mistakes_get_a_warning() {
     api.create(PODS, pod("running")).await;
     merge(&api, PODS, "running/status", "status: {podIP: 10.244.0.9}").await;
     let annotate = format!("metadata: {{annotations: {{{NETWORKS}: a}}}}");
+    let mut replacing = pod("c");
+    replacing["metadata"]["annotations"] = json!({DEFAULT_NETWORK: "a"});
     for (answer, warning) in [
+        (api.post(PODS, replacing).await, "only Multus"),
         (define(&api, "default", "a", "{,}").await, "line 1 column 2"),
         (
             api.post(PODS, selecting("a", "", "other/a")).await,
