@@ -373,6 +373,7 @@ pub(crate) fn restore(
         "restored {} keys of cluster {} as of revision {}; the cluster resumes at revision {}\n\
          Start it with `pintle up` and the previous settings, without --join. On the other \
          servers, run `pintle member rejoin` before you start them; it keeps their pods and volumes.\n\
+         If this machine is new, also set `bind` to its address. Other new machines join with a token.\n\
          Certificates and tokens that were revoked since then are valid again: repeat any later \
          `pintle ca rotate`.",
         restored.info.keys, restored.info.cluster_id, restored.info.revision, restored.revision,
