@@ -5,7 +5,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use pintle_lab::{Machine, Netns, Nic};
+use pintle_lab::{Machine, Netns, Nic, Tunnel};
 
 use crate::harness::node::{Node, lan, run, text};
 use crate::network_policy::apply;
@@ -66,6 +66,18 @@ fn delivered(from: &[UdpSocket], to: &[UdpSocket]) -> usize {
     from.iter().zip(to).filter(arrives).count()
 }
 
+/// Runs `check` while the server routes the addresses of `to` by a link that gets no BPF programs.
+fn over_infiniband(server: &Node, worker: &Node, to: &[UdpSocket], check: impl FnOnce()) {
+    let [near, far] = [server, worker].map(|it| it.machine().netns());
+    let ends = [(near, "198.18.9.1/24"), (far, "198.18.9.2/24")];
+    let _link = Tunnel::with_link_type(nix::libc::ARPHRD_INFINIBAND, "ib0", 1500, ends).unwrap();
+    for socket in to {
+        let address = socket.local_addr().unwrap().ip();
+        near.ip(&format!("route add {address} dev ib0")).unwrap();
+    }
+    check();
+}
+
 #[test]
 fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
     let Some(lan) = lan() else { return };
@@ -112,6 +124,15 @@ fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
     server.wait("an Event", |it| {
         it.kubectl("get events -A").contains("WireGuardFailed")
     });
+    over_infiniband(&server, &worker, &far_host, || {
+        server.wait("the hosts' own traffic", |_| {
+            delivered(&host, &far_host) == 2
+        });
+        // The kernel drops the first packet of a masqueraded flow whose link has changed.
+        assert_eq!([(); 3].map(|()| delivered(&pod, &far_host)), [0; 3]);
+        let status = text(&server.pintle(&["status"]).output().unwrap().stdout);
+        assert!(status.contains("pods cannot reach node node2"), "{status}");
+    });
     let rules = run(server.machine().command("nft").args(["list", "ruleset"]));
     assert!(rules.contains("198.18.0.2"), "{rules}");
 
@@ -135,4 +156,9 @@ fn without_a_working_device_pod_traffic_is_dropped_in_both_directions() {
     switch(&server, false);
     server.wait("traffic in clear again", |_| matrix() == [2; 5]);
     assert!(!has_failed(&server));
+    over_infiniband(&server, &worker, &far_host, || {
+        server.wait("traffic over InfiniBand", |_| {
+            delivered(&pod, &far_host) == 2
+        });
+    });
 }

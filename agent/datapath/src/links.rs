@@ -25,7 +25,7 @@ pub use node_ip::NodeRoutes;
 pub use settings::{InterfacePattern, InterfaceSettings, InvalidPattern};
 
 /// Hardware types whose packets start at the IP header (the kernel's `dev_is_mac_header_xmit`).
-const LAYER_3: [u16; 9] = [
+pub(crate) const LAYER_3: [u16; 9] = [
     libc::ARPHRD_NONE,
     libc::ARPHRD_VOID,
     libc::ARPHRD_PPP,

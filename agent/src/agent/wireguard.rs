@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use k8s_openapi::api::core::v1::Node;
-use pintle_datapath::links::HostLinks;
-use pintle_datapath::network::Network;
+use pintle_datapath::links::{HostLinks, LinkKind};
+use pintle_datapath::netlink::NetlinkError;
 use pintle_datapath::network::wireguard::{KeyError, Keys, Settings, device_name, sessions};
+use pintle_datapath::network::{Network, way_to};
 use pintle_datapath::service::Uplink;
 use pintle_kube_types::wireguard::{KEY, PublicKey, ROTATE, is_disconnected};
 use pintle_proto::admin::{Check, Health};
@@ -16,6 +17,7 @@ use pintle_util::error::chain;
 use serde_json::json;
 
 use super::checks::check;
+use super::network::pod_cidrs;
 use super::{Networking, pod_cidr};
 
 /// The check, and the parts of the node's health that hold the problems of the key files and of the annotation.
@@ -201,6 +203,30 @@ async fn publish(net: Networking, key: Option<PublicKey>) {
     tokio::time::sleep(RETRY).await;
 }
 
+/// Names a node whose address is routed by a link without BPF programs, where pods' packets for it are dropped.
+fn unsupported_route(net: &Networking) -> Result<Option<String>, NetlinkError> {
+    let links = HostLinks::read()?;
+    let unsupported = links
+        .iter()
+        .filter(|it| it.is_up && it.kind == LinkKind::Unsupported);
+    let unsupported: Vec<_> = unsupported.map(|it| &it.name).collect();
+    if unsupported.is_empty() {
+        return Ok(None);
+    }
+    for peer in pod_cidrs(net).routes {
+        for address in peer.addresses() {
+            let link = way_to(address, None)?.and_then(|it| it.interface);
+            if let Some(link) = link.filter(|it| unsupported.contains(&it)) {
+                return Ok(Some(format!(
+                    "pods cannot reach node {}: the link type of {link} is not supported",
+                    peer.name
+                )));
+            }
+        }
+    }
+    Ok(None)
+}
+
 /// `None` while the setting is off.
 pub(super) fn status(net: &Networking) -> Option<Check> {
     let report = |health, detail, hint| Some(check("data path", NAME, health, detail, hint));
@@ -225,6 +251,7 @@ pub(super) fn status(net: &Networking) -> Option<Check> {
         .flatten()
         .filter(|it| !it.is_empty())
         .collect();
+    problems.extend(unsupported_route(net).unwrap_or_else(|error| Some(chain(&error))));
     if tunnel.index.is_none() {
         return report(Health::Failed, problems.join("; "), HINT);
     }

@@ -20,7 +20,7 @@ pub(crate) fn shut_down_ext4(mount_point: &File) -> Result<()> {
 }
 
 /// Creates a tun device in the thread's network namespace. It exists while the file is open.
-pub(crate) fn open_tun(name: &str) -> Result<File> {
+pub(crate) fn open_tun(name: &str, link_type: u16) -> Result<File> {
     ensure!(name.len() < libc::IFNAMSIZ, "invalid link name {name}");
     let file = File::options()
         .read(true)
@@ -32,6 +32,9 @@ pub(crate) fn open_tun(name: &str) -> Result<File> {
     request[libc::IFNAMSIZ..][..2].copy_from_slice(&flags.to_ne_bytes());
     // SAFETY: TUNSETIFF copies one `ifreq` from and to the buffer, which has that size.
     Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) })?;
+    let link_type = libc::c_ulong::from(link_type);
+    // SAFETY: TUNSETLINK takes its argument by value.
+    Errno::result(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETLINK, link_type) })?;
     Ok(file)
 }
 

@@ -19,9 +19,19 @@ impl Tunnel {
     /// Creates the device `name` at both ends, each with an address and its prefix length. It adds no routes.
     /// To reach a whole LAN, put one end into the namespace of its router, `Lan::netns`.
     pub fn new(name: &str, mtu: u32, ends: [(&Netns, &str); 2]) -> Result<Self> {
+        Self::with_link_type(nix::libc::ARPHRD_NONE, name, mtu, ends)
+    }
+
+    /// The same with devices that report another `ARPHRD_` type, such as InfiniBand's.
+    pub fn with_link_type(
+        link_type: u16,
+        name: &str,
+        mtu: u32,
+        ends: [(&Netns, &str); 2],
+    ) -> Result<Self> {
         let [one, other] = ends.map(|(netns, address)| {
             let device = netns
-                .run(|| sys::open_tun(name))
+                .run(|| sys::open_tun(name, link_type))
                 .context("failed to create a tun device")?;
             netns.ip(&format!("link set dev {name} mtu {mtu} up"))?;
             add_addresses(netns, name, &[address]).map(|()| device)

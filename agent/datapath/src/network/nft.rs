@@ -8,11 +8,15 @@
 //! table ip pintle-<instance> {            and the same in `ip6` where pods have IPv6
 //!   chain postrouting {
 //!     type nat hook postrouting priority srcnat; policy accept;
-//!     ip daddr { <other nodes> } accept     only with WireGuard
+//!     ip daddr @nodes accept                only with WireGuard
 //!     ip saddr <pod_cidr> tcp sport < 32768 tcp dport >= 61000 tcp flags & ack != 0 accept
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 \
 //!       th sport >= 1024 masquerade to :1024-60999 fully-random
 //!     ip saddr <pod_cidr> ip daddr != <cluster_cidr> ip daddr != 224.0.0.0/4 masquerade fully-random
+//!   }
+//!   chain wireguard {                       only with WireGuard
+//!     type filter hook postrouting priority filter; policy accept;
+//!     meta oiftype != { <those with BPF programs> } ip saddr <pod_cidr> ip daddr @nodes drop
 //!   }
 //! }
 //! ```
@@ -24,12 +28,14 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use nix::libc::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
 use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
 use nix::sys::time::{TimeVal, TimeValLike};
 use pintle_ebpf_abi::{FIRST_EPHEMERAL_PORT, FIRST_PORT};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use crate::cidr::Address;
+use crate::links::LAYER_3;
 use crate::netlink::raw;
 
 const NLM_F_REQUEST: u16 = 0x1;
@@ -60,6 +66,8 @@ const UNSPECIFIED: u8 = 0;
 const CHAIN: &str = "postrouting";
 const HOOK_POSTROUTING: u32 = 4;
 const PRIORITY_SRCNAT: u32 = 100;
+const DROP: u32 = 0;
+const ACCEPT: u32 = 1;
 const REGISTER: u32 = 1;
 /// Those of the first and the last port.
 const PORT_REGISTERS: [u32; 2] = [2, 3];
@@ -91,16 +99,8 @@ pub(super) fn install<A: Address>(
     batch.table(NEW_TABLE, name);
     batch.table(DELETE_TABLE, name);
     batch.table(NEW_TABLE, name);
-    batch.message(NEW_CHAIN, NLM_F_CREATE, |chain| {
-        chain.string(1, name);
-        chain.string(3, CHAIN);
-        chain.nested(4, |hook| {
-            hook.word(1, HOOK_POSTROUTING);
-            hook.word(2, PRIORITY_SRCNAT);
-        });
-        chain.string(7, "nat");
-    });
-    batch.accept_destinations(name, &layout, &of_family::<A>(exempt));
+    batch.chain(name, CHAIN, "nat", PRIORITY_SRCNAT);
+    batch.wireguard(name, &layout, pods, &of_family::<A>(exempt));
     batch.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
         rule.string(1, name);
         rule.string(2, CHAIN);
@@ -147,8 +147,12 @@ pub(super) fn listing<A: Address>(name: &str, exempt: &[IpAddr]) -> Option<Vec<u
     // Only the dump of rules is filtered by it.
     request.string(1, name);
     let mut listing = Vec::new();
-    let rules = 3 + usize::from(!of_family::<A>(exempt).is_empty());
-    for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, 1), (GET_RULE, rules)] {
+    let (chains, rules) = if of_family::<A>(exempt).is_empty() {
+        (1, 3)
+    } else {
+        (2, 5)
+    };
+    for (kind, count) in [(GET_TABLE, 1), (GET_CHAIN, chains), (GET_RULE, rules)] {
         let mut objects = raw::dump(NETLINK_NETFILTER, kind, &request.0).ok()?;
         objects.retain(|object| table_of(object) == Some(name));
         if objects.len() != count {
@@ -220,11 +224,24 @@ impl Batch {
         self.message(kind, NLM_F_CREATE, |table| table.string(1, name));
     }
 
-    /// A rule with an anonymous set, which no other program can edit.
-    fn accept_destinations(&mut self, table: &str, layout: &Layout, addresses: &[IpAddr]) {
-        const NAME: &str = "__set%d";
+    fn chain(&mut self, table: &str, name: &str, kind: &str, priority: u32) {
+        self.message(NEW_CHAIN, NLM_F_CREATE, |chain| {
+            chain.string(1, table);
+            chain.string(3, name);
+            chain.nested(4, |hook| {
+                hook.word(1, HOOK_POSTROUTING);
+                hook.word(2, priority);
+            });
+            chain.string(7, kind);
+        });
+    }
+
+    /// The rules for pods' packets to other nodes. Their set is constant, so no other program can edit it.
+    fn wireguard(&mut self, table: &str, layout: &Layout, pods: IpNet, addresses: &[IpAddr]) {
+        const GUARD: &str = "wireguard";
+        const NAME: &str = "nodes";
         const ID: u32 = 1;
-        const ANONYMOUS_CONSTANT: u32 = 3;
+        const CONSTANT: u32 = 2;
         /// An attribute has at most 64 KiB.
         const ELEMENTS_PER_MESSAGE: usize = 1_000;
         // The type numbers of the `nft` program, and the lengths.
@@ -236,7 +253,7 @@ impl Batch {
         self.message(NEW_SET, NLM_F_CREATE, |set| {
             set.string(1, table);
             set.string(2, NAME);
-            set.word(3, ANONYMOUS_CONSTANT);
+            set.word(3, CONSTANT);
             set.word(4, kind);
             set.word(5, length);
             set.word(10, ID);
@@ -253,19 +270,26 @@ impl Batch {
                 });
             });
         }
-        self.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
-            rule.string(1, table);
-            rule.string(2, CHAIN);
-            rule.nested(4, |list| {
-                list.load(NETWORK_HEADER, layout.destination, length);
-                list.expression("lookup", |lookup| {
-                    lookup.string(1, NAME);
-                    lookup.word(2, REGISTER);
-                    lookup.word(4, ID);
+        self.chain(table, GUARD, "filter", 0);
+        for (chain, verdict) in [(CHAIN, ACCEPT), (GUARD, DROP)] {
+            self.message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, |rule| {
+                rule.string(1, table);
+                rule.string(2, chain);
+                rule.nested(4, |list| {
+                    if chain == GUARD {
+                        list.require_unsupported_link();
+                        list.compare(layout.source, EQUAL, pods);
+                    }
+                    list.load(NETWORK_HEADER, layout.destination, length);
+                    list.expression("lookup", |lookup| {
+                        lookup.string(1, NAME);
+                        lookup.word(2, REGISTER);
+                        lookup.word(4, ID);
+                    });
+                    list.verdict(verdict);
                 });
-                list.accept();
             });
-        });
+        }
     }
 
     fn message(&mut self, kind: u16, flags: u16, fill: impl FnOnce(&mut Attributes)) {
@@ -425,15 +449,26 @@ impl Attributes {
         self.load(TRANSPORT_HEADER, 13, 1);
         self.mask(1, &[ACK]);
         self.require(NOT_EQUAL, &[0]);
-        self.accept();
+        self.verdict(ACCEPT);
     }
 
-    fn accept(&mut self) {
+    /// Ends the rule unless the output link is of a type that gets no BPF programs, such as InfiniBand.
+    fn require_unsupported_link(&mut self) {
+        const META_OIFTYPE: u32 = 9;
+        for supported in [ARPHRD_ETHER, ARPHRD_LOOPBACK].into_iter().chain(LAYER_3) {
+            self.expression("meta", |meta| {
+                meta.word(1, REGISTER);
+                meta.word(2, META_OIFTYPE);
+            });
+            self.require(NOT_EQUAL, &supported.to_ne_bytes());
+        }
+    }
+
+    fn verdict(&mut self, code: u32) {
         const VERDICT_REGISTER: u32 = 0;
-        const ACCEPT: u32 = 1;
         self.expression("immediate", |immediate| {
             immediate.word(1, VERDICT_REGISTER);
-            immediate.nested(2, |data| data.nested(2, |verdict| verdict.word(1, ACCEPT)));
+            immediate.nested(2, |data| data.nested(2, |verdict| verdict.word(1, code)));
         });
     }
 
