@@ -18,6 +18,10 @@ use crate::pod::PodInfo;
 
 /// That of DynamicResources, the only plugin with a score.
 const PLUGIN_WEIGHT: i64 = 2;
+/// The smallest cluster for [`optimistic`]. From this size on, Kubernetes does not normalise over exactly the nodes that fit either.
+const LARGE_CLUSTER: usize = 100;
+
+type States<'a> = &'a [(usize, PluginState)];
 
 /// Why no node fits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,28 +82,31 @@ pub(crate) fn prepare(cluster: &mut Cluster, pod: &Arc<PodInfo>) -> Result<Prepa
 struct Filters<'a> {
     cluster: &'a Cluster,
     prepared: &'a Prepared,
+    /// Of the plugins to ask.
+    states: States<'a>,
     spread: pod_topology_spread::Filter<'a>,
     affinity: inter_pod_affinity::Filter<'a>,
 }
 
 impl<'a> Filters<'a> {
-    fn new(cluster: &'a Cluster, prepared: &'a Prepared) -> Self {
+    fn new(cluster: &'a Cluster, prepared: &'a Prepared, states: States<'a>) -> Self {
         Self {
             cluster,
             prepared,
+            states,
             spread: prepared.spread.read(cluster),
             affinity: prepared.affinity.read(cluster),
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.spread.is_empty() && self.affinity.is_empty() && self.prepared.states.is_empty()
+        self.spread.is_empty() && self.affinity.is_empty() && self.states.is_empty()
     }
 
     #[inline]
     fn check(&self, node: NodeId) -> Option<Unfit> {
         let unfit = (self.spread.check(node)).or_else(|| self.affinity.check(node));
-        if unfit.is_some() || self.prepared.states.is_empty() {
+        if unfit.is_some() || self.states.is_empty() {
             return unfit;
         }
         self.check_plugins(node)
@@ -107,7 +114,7 @@ impl<'a> Filters<'a> {
 
     fn check_plugins(&self, node: NodeId) -> Option<Unfit> {
         let node = self.cluster.node(node).node.as_ref()?;
-        let rejection = (self.prepared.states.iter())
+        let rejection = (self.states.iter())
             .find_map(|(index, state)| self.cluster.plugins[*index].filter(state, node))?;
         let resolvable = rejection.resolvable;
         let mut known = self.prepared.rejections.borrow_mut();
@@ -123,7 +130,7 @@ impl<'a> Filters<'a> {
 
 fn check_pods(cluster: &Cluster, prepared: &Prepared, node: NodeId) -> Option<Unfit> {
     node_resources::filter(&prepared.pod, cluster.node(node))
-        .or_else(|| Filters::new(cluster, prepared).check(node))
+        .or_else(|| Filters::new(cluster, prepared, &prepared.states).check(node))
 }
 
 /// The filters that depend on a node's pods. The pod must pass them both without and with the pods
@@ -156,10 +163,11 @@ pub(crate) fn check(cluster: &mut Cluster, prepared: &Prepared, node: NodeId) ->
         .or_else(|| check_occupancy(cluster, prepared, node))
 }
 
-/// Visits every node id in order, with the result of all filters.
+/// Visits every node id in order, with the result of the built-in filters and of those of `states`.
 fn scan(
     cluster: &mut Cluster,
     prepared: &Prepared,
+    states: States<'_>,
     view: usize,
     mut visit: impl FnMut(NodeId, Option<Unfit>),
 ) {
@@ -170,7 +178,7 @@ fn scan(
         .map(|node| (node, check_occupancy(cluster, prepared, node)))
         .collect();
     let rows = &cluster.view(view).rows;
-    let filters = Filters::new(cluster, prepared);
+    let filters = Filters::new(cluster, prepared, states);
     let unfiltered = filters.is_empty();
     let mut start = 0;
     for (end, exception) in exceptions.into_iter().chain([(rows.len(), None)]) {
@@ -200,7 +208,7 @@ pub(crate) fn verdicts(cluster: &mut Cluster, prepared: &Prepared) -> Vec<(NodeI
     }
     let mut verdicts = Vec::with_capacity(cluster.node_count());
     let view = cluster.refresh_view(&prepared.pod);
-    scan(cluster, prepared, view, |node, unfit| {
+    scan(cluster, prepared, &prepared.states, view, |node, unfit| {
         if unfit != Some(Unfit::Absent) {
             verdicts.push((node, unfit));
         }
@@ -223,16 +231,10 @@ pub(crate) fn select(
     }
     if only.is_none() {
         let view = cluster.refresh_view(pod);
-        let mut feasible = Vec::with_capacity(cluster.node_count());
-        scan(cluster, prepared, view, |node, unfit| {
-            if unfit.is_none() {
-                feasible.push(node);
-            }
-        });
-        match feasible[..] {
-            [] => {}
-            [node] => return Ok(node),
-            _ => return Ok(best(cluster, prepared, view, feasible, tie)),
+        if let Some(node) = optimistic(cluster, prepared, view, tie)
+            .or_else(|| best(cluster, prepared, &prepared.states, view, tie))
+        {
+            return Ok(node);
         }
     }
     let mut reasons = Reasons::default();
@@ -260,15 +262,38 @@ pub(crate) fn scores(
     totals
 }
 
+/// The best node without regard to plugins, if they accept it and have no score. Their filters cost many times the others.
+fn optimistic(cluster: &mut Cluster, prepared: &Prepared, view: usize, tie: u64) -> Option<NodeId> {
+    if prepared.states.is_empty() || cluster.node_count() < LARGE_CLUSTER {
+        return None;
+    }
+    let id = best(cluster, prepared, &[], view, tie)?;
+    let node = cluster.node(id).node.as_ref()?;
+    let is_accepted = prepared.states.iter().all(|(index, state)| {
+        let plugin = &cluster.plugins[*index];
+        plugin.filter(state, node).is_none() && plugin.score(state, node).is_none()
+    });
+    is_accepted.then_some(id)
+}
+
 fn best(
     cluster: &mut Cluster,
     prepared: &Prepared,
+    states: States<'_>,
     view: usize,
-    mut nodes: Vec<NodeId>,
     tie: u64,
-) -> NodeId {
+) -> Option<NodeId> {
+    let mut nodes = Vec::with_capacity(cluster.node_count());
+    scan(cluster, prepared, states, view, |node, unfit| {
+        if unfit.is_none() {
+            nodes.push(node);
+        }
+    });
+    if nodes.len() < 2 {
+        return nodes.pop();
+    }
     let mut totals = scores(cluster, &prepared.pod, view, &nodes);
-    for (index, state) in &prepared.states {
+    for (index, state) in states {
         let score =
             |id: &NodeId| cluster.plugins[*index].score(state, cluster.node(*id).node.as_ref()?);
         let raw: Vec<i64> = nodes.iter().map_while(score).collect();
@@ -284,7 +309,7 @@ fn best(
         nodes[tied] = nodes[index];
         tied += usize::from(total == highest);
     }
-    nodes[pick(tie, tied)]
+    Some(nodes[pick(tie, tied)])
 }
 
 /// An index below `count`, which must not be zero.

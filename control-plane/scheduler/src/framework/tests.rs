@@ -224,8 +224,9 @@ fn a_what_if_is_rolled_back_or_bound_as_a_set() {
     assert_eq!(it.cluster.node(0).requested.milli_cpu, 4000);
 }
 
-/// Admits a pod only on the node that its label `node` names, and logs its reservations.
-struct Pinning(Arc<Mutex<Vec<String>>>);
+/// Admits a pod only on the nodes whose names begin with its label `node`; an empty one prefers `n7`. Logs its
+/// reservations and counts the calls of its filter.
+struct Pinning(Arc<Mutex<Vec<String>>>, Arc<Mutex<usize>>);
 
 impl Plugin for Pinning {
     fn synced(&mut self) -> BoxFuture<'_, ()> {
@@ -246,10 +247,20 @@ impl Plugin for Pinning {
     }
 
     fn filter(&self, state: &PluginState, node: &Node) -> Option<Rejection> {
-        (state.downcast_ref::<String>() != node.metadata.name.as_ref()).then(|| Rejection {
+        *self.1.lock().unwrap() += 1;
+        let prefix = state.downcast_ref::<String>()?;
+        (!node.metadata.name.as_ref()?.starts_with(prefix)).then(|| Rejection {
             reasons: vec!["wrong node".into()],
             resolvable: false,
         })
+    }
+
+    fn score(&self, state: &PluginState, node: &Node) -> Option<i64> {
+        let is_preferred = node.metadata.name.as_deref() == Some("n7");
+        state
+            .downcast_ref::<String>()?
+            .is_empty()
+            .then_some(is_preferred.into())
     }
 
     fn reserve(&mut self, _: &PluginState, pod: &PodInfo, _: &Node) -> Result<(), String> {
@@ -274,7 +285,9 @@ impl Plugin for Pinning {
 fn a_plugin_decides_for_each_pod_of_a_template() {
     let mut it = framework(&["n1", "n2"]);
     let log = Arc::default();
-    it.cluster.plugins.push(Box::new(Pinning(Arc::clone(&log))));
+    it.cluster
+        .plugins
+        .push(Box::new(Pinning(Arc::clone(&log), Arc::default())));
     for (name, node) in [("a", "n3"), ("b", "n2"), ("c", "n2")] {
         it.add(pod(name).label("node", node));
     }
@@ -285,6 +298,28 @@ fn a_plugin_decides_for_each_pod_of_a_template() {
     it.apply(Input::Plugin, None);
     assert_eq!(it.run(), [rejected]);
     assert_eq!(*log.lock().unwrap(), ["+b", "+c", "-b"]);
+}
+
+#[test]
+fn in_a_large_cluster_a_plugin_sees_other_nodes_only_if_it_rejects_or_scores_the_best() {
+    let names: Vec<_> = (0..100).map(|it| format!("n{it}")).collect();
+    let mut it = framework(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    for name in &names[1..] {
+        it.add_on(name, sized(name, "1", 0));
+    }
+    let calls = Arc::default();
+    it.cluster
+        .plugins
+        .push(Box::new(Pinning(Arc::default(), Arc::clone(&calls))));
+    for (name, prefix, node, expected) in [
+        ("a", "n42", "n42", 101),
+        ("b", "", "n7", 101),
+        ("c", "n", "n0", 1),
+    ] {
+        it.add(pod(name).label("node", prefix));
+        assert_eq!(it.run(), [format!("bind {name} {node}")]);
+        assert_eq!(std::mem::take(&mut *calls.lock().unwrap()), expected);
+    }
 }
 
 /// Plays the API for a random history, and returns all actions.
