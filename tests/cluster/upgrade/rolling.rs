@@ -254,7 +254,12 @@ fn a_machine_survives_faults_at_each_phase() {
     node.up();
 
     let filler = node.path("data/filler");
-    run(Command::new("fallocate").args(["-l", "750M"]).arg(&filler));
+    // Leaves room for the spare 256 MiB, but not for a binary too.
+    let space = rustix::fs::statvfs(node.path("data")).unwrap();
+    let bytes = space.f_bavail * space.f_frsize - (280 << 20);
+    run(Command::new("fallocate")
+        .args(["-l", &bytes.to_string()])
+        .arg(&filler));
     builds.fails(&node, "new", "not enough space");
     fs::remove_file(filler).unwrap();
     let config = fs::read(node.path("config.yaml")).unwrap();
