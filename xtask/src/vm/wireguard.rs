@@ -93,6 +93,9 @@ fn boot(
         )?;
         let parameters = format!("suite=wireguard guest={number} {parameters}");
         let mut machine = qemu::machine(workspace, &image, &parameters)?;
+        // Four vCPUs would oversubscribe a small host. A guest then spins on the locks of a preempted vCPU, and can crash
+        // on a stale `int3` while its kernel patches code.
+        machine.args(["-smp", "1"]);
         machine.arg("-initrd").arg(initrd);
         let listens = if number == 1 { "on" } else { "off" };
         for (index, link) in LINKS.into_iter().enumerate() {
