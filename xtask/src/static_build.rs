@@ -131,6 +131,10 @@ fn cargo(workspace: &Path, arch: Arch) -> Result<Command> {
             "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS",
             "-Crelocation-model=static",
         );
+        cargo.env(
+            "RUSTC_WRAPPER",
+            workspace.join("xtask/src/static_build/rustc-wrapper.sh"),
+        );
     }
     Ok(cargo)
 }
