@@ -118,6 +118,10 @@ impl Client<'_> {
     /// The status code and the body. After an error, the outcome is unknown.
     pub(crate) fn exchange(&mut self, request: &Request) -> Result<(u16, Value)> {
         let (code, body) = self.with(|it| it.exchange(request))?;
+        // A server that is not ready closes the connection after these.
+        if matches!(code, 503 | 504) {
+            self.connection = None;
+        }
         let text = || Value::from(String::from_utf8_lossy(&body));
         Ok((
             code,
