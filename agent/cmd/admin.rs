@@ -172,8 +172,8 @@ impl Admin for AdminService {
             }
         };
         let disk = async { Some(is_thorough.then(|| self.disk.check())?.await) };
-        let (members, disk) = tokio::join!(members, disk);
-        let mut status = self.running.status();
+        let status = self.disk.status(&self.running);
+        let (members, disk, mut status) = tokio::join!(members, disk, status);
         let checks = &mut status.checks;
         checks.extend(disk);
         checks.extend(crate::telemetry::check());

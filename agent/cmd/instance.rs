@@ -67,7 +67,15 @@ impl Running {
         }
     }
 
+    /// Blocks while the disk is stalled: the agent holds locks during its writes.
     pub(crate) fn status(&self) -> StatusResponse {
+        let mut of_node = self.inner.agent.status();
+        of_node.extend(crate::staged::Slot::of(&self.inner.settings.data_dir).check());
+        self.status_with(of_node)
+    }
+
+    /// The status with these checks in place of the node's own.
+    pub(crate) fn status_with(&self, of_node: Vec<Check>) -> StatusResponse {
         let Inner {
             settings,
             server,
@@ -77,14 +85,12 @@ impl Running {
         } = &*self.inner;
         let mut checks = server.as_ref().map(Server::status).unwrap_or_default();
         checks.extend(crate::addresses::lost(settings));
-        let of_node = agent.status();
         // The node knows better whether other machines reach it.
         let is_api_address = |it: &Check| it.name == "api address";
         if of_node.iter().any(is_api_address) {
             checks.retain(|it| !is_api_address(it));
         }
         checks.extend(of_node);
-        checks.extend(crate::staged::Slot::of(&settings.data_dir).check());
         let started = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -342,3 +342,34 @@ fn whoever_dies_while_a_container_is_connected_nothing_is_left() {
     assert!(down.status.success(), "{}", text(&down.stderr));
     assert_eq!(node.traces(), Vec::<String>::new());
 }
+
+#[test]
+#[ignore = "full: waits for the detection of a stalled disk"]
+fn status_responds_while_an_address_lease_waits_for_the_disk() {
+    let Some(mut node) = Node::prepare("") else {
+        return;
+    };
+    node.machine().disk().use_ext4(300).unwrap();
+    node.up();
+    let (plugin, container) = (Plugin::install(&node), Container::new(&node, "guest"));
+    let status = || node.pintle(&["status"]).output().unwrap();
+    node.wait("a healthy node", |_| status().status.success());
+
+    node.machine().disk().stall(true).unwrap();
+    let add = plugin.start("ADD", Some(&container), &plugin.config);
+    node.wait("a report of the blocked agent", |node| {
+        let mut command = node.pintle(&["status"]);
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        node.wait_up_to(Duration::from_secs(20), "the end of pintle status", |_| {
+            child.try_wait().unwrap().is_some()
+        });
+        let output = child.wait_with_output().unwrap();
+        let table = text(&output.stdout);
+        assert!(!output.status.success(), "{table}");
+        assert!(table.contains("stalled: a write"), "{table}");
+        table.contains("blocked: its checks")
+    });
+    node.machine().disk().stall(false).unwrap();
+    answer(add.wait_with_output()).unwrap();
+    node.wait("a healthy node", |_| status().status.success());
+}
