@@ -38,7 +38,12 @@ async fn follow(pods: u8, awaits_pruning: bool) {
     fs::remove_file(path.join("a.yaml")).unwrap();
     shows("about to prune").await;
     if awaits_pruning {
-        shows("objects applied: 0").await;
+        // The count drops before the deletion, while the line still ends with "about to prune".
+        until("the end of the pruning", async || {
+            let mut status = follower.control_plane.status().into_iter();
+            status.find(|it| it.detail.ends_with("objects applied: 0"))
+        })
+        .await;
     }
     let client = leader.control_plane.client(UserInfo::apiserver());
     assert_eq!(
