@@ -12,6 +12,8 @@ mod crash;
 #[cfg(test)]
 mod disks;
 #[cfg(test)]
+mod failover;
+#[cfg(test)]
 mod group;
 #[cfg(test)]
 mod hand_over;

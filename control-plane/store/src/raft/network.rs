@@ -142,6 +142,8 @@ pub(crate) struct Remote {
     pub(super) announcer: Announcer,
     /// How far the peer may be told that entries are committed.
     told: Option<LogId<u64>>,
+    /// The first entry that a probe found missing at the peer.
+    missing: Option<LogId<u64>>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
@@ -158,6 +160,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
             appends: Appends::default(),
             announcer: Announcer::default(),
             told: None,
+            missing: None,
         }
     }
 }
@@ -213,6 +216,48 @@ impl Remote {
 
     async fn ask(&self, kind: Kind, body: Bytes) -> Result<Bytes, MailError> {
         self.mail.send(self.peer.clone(), kind, body).await
+    }
+
+    async fn heartbeat(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> RpcResult<AppendEntriesResponse<u64>> {
+        let body = self.encoded(message::encode_append(rpc))?;
+        let answer = self.ask(Kind::Append, body).await;
+        self.decoded(message::decode_appended(
+            answer.map_err(|error| unreachable(&error))?,
+        ))
+    }
+
+    /// Asks whether the peer already has these entries, if they are of earlier terms. `None` means that they must be sent.
+    ///
+    /// A new leader commits nothing until openraft has found the end of a follower's log. It bisects, with 300 entries per
+    /// step, which can add up to the whole log. By the Log Matching property, a peer that has the last entry has them all.
+    async fn probe(
+        &mut self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> RpcResult<Option<AppendEntriesResponse<u64>>> {
+        let last = rpc.entries.last().map(|entry| entry.log_id);
+        let may_have = |last: LogId<u64>| {
+            last.leader_id.term < rpc.vote.leader_id().term
+                && self.missing.is_none_or(|missing| last < missing)
+        };
+        if !last.is_some_and(may_have) {
+            return Ok(None);
+        }
+        let probe = AppendEntriesRequest {
+            prev_log_id: last,
+            entries: Vec::new(),
+            ..*rpc
+        };
+        match self.heartbeat(&probe).await? {
+            // Not for openraft, which would take it for a conflict before the first entry.
+            AppendEntriesResponse::Conflict => {
+                self.missing = last;
+                Ok(None)
+            }
+            response => Ok(Some(response)),
+        }
     }
 
     /// Sends until the follower has everything and installed it.
@@ -301,14 +346,13 @@ impl RaftNetwork<TypeConfig> for Remote {
         self.check_leading(&rpc.vote)?;
         rpc.leader_commit = self.committed(rpc.leader_commit).await;
         if !rpc.entries.is_empty() {
-            return self.replicate(rpc).await;
+            return match self.probe(&rpc).await? {
+                Some(response) => Ok(response),
+                None => self.replicate(rpc).await,
+            };
         }
         self.appends.committed = rpc.leader_commit.max(self.appends.committed);
-        let body = self.encoded(message::encode_append(&rpc))?;
-        let answer = self.ask(Kind::Append, body).await;
-        self.decoded(message::decode_appended(
-            answer.map_err(|error| unreachable(&error))?,
-        ))
+        self.heartbeat(&rpc).await
     }
 
     async fn vote(

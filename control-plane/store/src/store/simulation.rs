@@ -47,6 +47,7 @@ struct State {
     repeated: u32,
     lost: u32,
     messages: BTreeMap<i32, u64>,
+    delivered_bytes: usize,
 }
 
 impl Network {
@@ -60,6 +61,7 @@ impl Network {
             repeated: 0,
             lost: 0,
             messages: BTreeMap::new(),
+            delivered_bytes: 0,
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -76,6 +78,11 @@ impl Network {
     pub(crate) fn sent(&self, kind: Kind) -> u64 {
         let state = self.state.lock();
         state.messages.get(&i32::from(kind)).copied().unwrap_or(0)
+    }
+
+    /// Bytes of the requests that reached a member since the last call.
+    pub(crate) fn take_delivered_bytes(&self) -> usize {
+        std::mem::take(&mut self.state.lock().delivered_bytes)
     }
 
     /// Cuts a member off from all others.
@@ -184,6 +191,7 @@ async fn carry(
             service.handle(request).await;
         });
     }
+    network.state.lock().delivered_bytes += request.body.len();
     // Who gives up waiting does not call the message back.
     let answer = tokio::spawn(async move { service.handle(request).await });
     let answer = answer
