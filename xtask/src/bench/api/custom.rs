@@ -1,5 +1,6 @@
 //! Custom resources: writes under CEL rules, and the cost of many large definitions.
 
+use std::ops::Range;
 use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -55,8 +56,23 @@ pub(super) fn many(
     let count = size.definitions;
     let kib = large(0).to_string().len() / 1024;
     println!("\n{count} definitions of {kib} KiB");
-    let (our_memory, costs) = fill(ours, pintle.id(), count)?;
-    let (peer_memory, _) = fill(peer, peer.last_process()?, count)?;
+    let batch = count / BATCHES;
+    let batches = || (0..count).step_by(batch).map(|first| first..first + batch);
+    let mut costs = Vec::new();
+    let our_memory = added_memory(pintle.id(), || {
+        for range in batches() {
+            costs.push(ours.cost(batch, || define(ours, range))?);
+        }
+        Ok(())
+    })?;
+    let peer_memory = added_memory(peer.last_process()?, || {
+        batches().try_for_each(|range| define(peer, range))?;
+        // With hundreds of definitions it can stay busy for minutes, and only its memory is compared.
+        if let Err(error) = peer.settle() {
+            println!("warning: the peer's memory may not have settled: {error:#}");
+        }
+        Ok(())
+    })?;
     let (early, late) = (costs[1], costs[BATCHES - 1]);
 
     kill(Pid::from_raw(pintle.id().try_into()?), Signal::SIGTERM)?;
@@ -74,26 +90,26 @@ pub(super) fn many(
     Ok(figures)
 }
 
-/// Creates the definitions and lists each kind once. Returns the MiB that the process grew by, and the CPU
-/// milliseconds per definition of each batch.
-fn fill(server: &Server<'_>, process: u32, count: usize) -> Result<(f64, Vec<f64>)> {
+/// Creates these definitions and lists each kind once.
+fn define(server: &Server<'_>, range: Range<usize>) -> Result<()> {
+    let run = || {
+        // Settling can take longer than a server keeps an idle connection.
+        let mut connection = server.connect()?;
+        for i in range.clone() {
+            connection.call(&Request::post(DEFINITIONS, &large(i)))?;
+        }
+        (range.clone()).try_for_each(|i| retry(&mut connection, &list(i)))
+    };
+    run().with_context(|| format!("{}, from definition {}", server.name, range.start))
+}
+
+/// The MiB by which a process grows through `work`.
+fn added_memory(process: u32, work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let before = pss_mib(process)?;
-    let mut costs = Vec::new();
-    let batch = count / BATCHES;
-    for first in (0..count).step_by(batch) {
-        let cost = server.cost(batch, || {
-            // Settling can take longer than a server keeps an idle connection.
-            let mut connection = server.connect()?;
-            for i in first..first + batch {
-                connection.call(&Request::post(DEFINITIONS, &large(i)))?;
-            }
-            (first..first + batch).try_for_each(|i| retry(&mut connection, &list(i)))
-        });
-        costs.push(cost.with_context(|| format!("{}, from definition {first}", server.name))?);
-    }
+    work()?;
     // Both allocators return freed pages with a delay.
     sleep(Duration::from_secs(15));
-    Ok((pss_mib(process)? - before, costs))
+    Ok(pss_mib(process)? - before)
 }
 
 /// Repeats a request until its definition is established.

@@ -239,7 +239,7 @@ impl<'a> Server<'a> {
     }
 
     /// Waits until background work, such as garbage collection and controllers, has ended.
-    fn settle(&self) -> Result<()> {
+    pub(super) fn settle(&self) -> Result<()> {
         Wait::up_to(TIMEOUT)
             .every(Duration::ZERO)
             .retry("an idle server", || {
