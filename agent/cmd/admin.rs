@@ -35,7 +35,6 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status};
 
 use crate::containers::Containers;
-use crate::disk::DiskProbe;
 use crate::instance::{Report, Running};
 
 /// Name of the socket in the run directory.
@@ -101,7 +100,6 @@ pub(crate) fn refused(status: Status) -> anyhow::Error {
 /// Answers until `shutdown`; the socket is there before this returns its future's first await.
 pub(crate) async fn serve(
     running: Running,
-    disk: DiskProbe,
     run_dir: &Path,
     shutdown: CancellationToken,
 ) -> Result<()> {
@@ -122,7 +120,7 @@ pub(crate) async fn serve(
     Server::builder()
         .add_service(ContainerNetworkServer::new(containers))
         .add_service(crate::upgrade_service::server(running.clone()))
-        .add_service(AdminServer::new(AdminService { running, disk }))
+        .add_service(AdminServer::new(AdminService { running }))
         .serve_with_incoming_shutdown(
             UnixListenerStream::new(listener),
             shutdown.cancelled_owned(),
@@ -145,7 +143,6 @@ fn file_of(request: &Request<SaveSnapshotRequest>) -> Result<File> {
 
 struct AdminService {
     running: Running,
-    disk: DiskProbe,
 }
 
 type ProgressStream<T> = Pin<Box<ReceiverStream<Result<T, Status>>>>;
@@ -171,8 +168,8 @@ impl Admin for AdminService {
                 _ => Vec::new(),
             }
         };
-        let disk = async { Some(is_thorough.then(|| self.disk.check())?.await) };
-        let status = self.disk.status(&self.running);
+        let disk = async { Some(is_thorough.then(|| self.running.check_disk())?.await) };
+        let status = self.running.status();
         let (members, disk, mut status) = tokio::join!(members, disk, status);
         let checks = &mut status.checks;
         checks.extend(disk);

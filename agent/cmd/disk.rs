@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pintle_proto::admin::{Check, Health, StatusResponse};
+use pintle_proto::admin::{Check, Health};
 use tokio::sync::Mutex;
 
-use crate::instance::Running;
-
+/// The check that fails while the agent is blocked.
+pub(crate) const AGENT_CHECK: &str = "agent";
 const TIMEOUT: Duration = Duration::from_secs(4);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -29,28 +29,31 @@ impl DiskProbe {
         }
     }
 
-    /// The instance's status. If the agent is blocked, one failed check replaces the agent's.
-    pub(crate) async fn status(&self, running: &Running) -> StatusResponse {
+    /// Runs `checks`, which take locks that the agent holds during its writes. After a timeout, one failed check replaces them.
+    pub(crate) async fn agent_checks(
+        &self,
+        checks: impl FnOnce() -> Vec<Check> + Send + 'static,
+    ) -> Vec<Check> {
         let complete = async {
-            let (guard, running) = (self.agent.clone().lock_owned().await, running.clone());
+            let guard = self.agent.clone().lock_owned().await;
             let checks = tokio::task::spawn_blocking(move || {
                 let _guard = guard;
-                running.status()
+                checks()
             });
             checks.await
         };
         let detail = match tokio::time::timeout(AGENT_TIMEOUT, complete).await {
-            Ok(Ok(status)) => return status,
+            Ok(Ok(checks)) => return checks,
             Ok(Err(error)) => format!("failed to run its checks: {error}"),
             Err(_elapsed) => format!("blocked: its checks take more than {AGENT_TIMEOUT:?}"),
         };
-        running.status_with(vec![Check {
+        vec![Check {
             component: "node".to_owned(),
-            name: "agent".to_owned(),
+            name: AGENT_CHECK.to_owned(),
             health: Health::Failed.into(),
             detail,
             hint: "see the `disk` check and the log".to_owned(),
-        }])
+        }]
     }
 
     pub(crate) async fn check(&self) -> Check {

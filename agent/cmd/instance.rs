@@ -29,6 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Settings;
+use crate::disk::DiskProbe;
 use crate::server::Server;
 
 /// What an image job calls with each step: stage, bytes done, bytes in all.
@@ -41,6 +42,7 @@ pub(crate) struct Running {
 }
 
 struct Inner {
+    disk: DiskProbe,
     settings: Settings,
     server: Option<Server>,
     agent: Agent,
@@ -58,6 +60,7 @@ impl Running {
     ) -> Self {
         Self {
             inner: Arc::new(Inner {
+                disk: DiskProbe::new(&settings.data_dir),
                 settings,
                 server,
                 agent,
@@ -67,15 +70,23 @@ impl Running {
         }
     }
 
-    /// Blocks while the disk is stalled: the agent holds locks during its writes.
-    pub(crate) fn status(&self) -> StatusResponse {
-        let mut of_node = self.inner.agent.status();
-        of_node.extend(crate::staged::Slot::of(&self.inner.settings.data_dir).check());
-        self.status_with(of_node)
+    /// If a stalled disk blocks the agent, one failed check replaces the agent's.
+    pub(crate) async fn status(&self) -> StatusResponse {
+        let inner = Arc::clone(&self.inner);
+        let of_node = self.inner.disk.agent_checks(move || {
+            let mut checks = inner.agent.status();
+            checks.extend(crate::staged::Slot::of(&inner.settings.data_dir).check());
+            checks
+        });
+        self.status_with(of_node.await)
+    }
+
+    pub(crate) async fn check_disk(&self) -> Check {
+        self.inner.disk.check().await
     }
 
     /// The status with these checks in place of the node's own.
-    pub(crate) fn status_with(&self, of_node: Vec<Check>) -> StatusResponse {
+    fn status_with(&self, of_node: Vec<Check>) -> StatusResponse {
         let Inner {
             settings,
             server,

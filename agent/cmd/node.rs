@@ -17,7 +17,6 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Role, Settings};
-use crate::disk::DiskProbe;
 use crate::instance::Running;
 use crate::server::Launch;
 use crate::{addresses, admin, erase, notify, start_flags};
@@ -210,8 +209,7 @@ async fn supervise(
     node.spawn_on(run_agent, agent_runtime);
     node.spawn({
         let (run_dir, stop) = (settings.run_dir.clone(), shutdown.clone());
-        let disk = DiskProbe::new(&settings.data_dir);
-        async move { admin::serve(running, disk, &run_dir, stop).await }
+        async move { admin::serve(running, &run_dir, stop).await }
     });
 
     let mut announced = false;
@@ -259,7 +257,7 @@ async fn report_delays(running: Running, ready: notify::Ready) {
     let mut reported = Vec::new();
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let mut checks = running.status().checks.into_iter();
+        let mut checks = running.status().await.checks.into_iter();
         if let Some(check) = checks.find(|it| it.health() == Health::Failed)
             && !reported.contains(&check.name)
         {

@@ -369,6 +369,9 @@ fn status_responds_while_an_address_lease_waits_for_the_disk() {
         assert!(table.contains("stalled: a write"), "{table}");
         table.contains("blocked: its checks")
     });
+    let upgrade = node.pintle(&["upgrade", "--status"]).output().unwrap();
+    let table = text(&upgrade.stdout);
+    assert!(table.trim_end().ends_with("none"), "{upgrade:?}");
     node.machine().disk().stall(false).unwrap();
     answer(add.wait_with_output()).unwrap();
     node.wait("a healthy node", |_| status().status.success());

@@ -88,7 +88,7 @@ impl fmt::Display for Record {
 }
 
 /// Checks that are never tolerated.
-const ESSENTIAL: [&str; 3] = ["api", "store", "session"];
+const ESSENTIAL: [&str; 4] = [crate::disk::AGENT_CHECK, "api", "store", "session"];
 /// Checks that follow the leader and depend on other systems.
 const UNRELATED: [&str; 3] = ["backups", "volume backups", "CA rotation"];
 
@@ -108,5 +108,27 @@ pub(crate) fn problem(status: &StatusResponse, tolerated: &[String]) -> Option<S
     match failed(status).find(|it| !tolerated.contains(&it.name)) {
         Some(check) => Some(format!("{}: {}", check.name, check.detail)),
         None => (!status.ready).then(|| "the node is not Ready".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blocked_agent_prevents_an_upgrade() {
+        let checks = ["dns", crate::disk::AGENT_CHECK].map(|name| Check {
+            name: name.to_owned(),
+            health: Health::Failed.into(),
+            detail: "blocked".to_owned(),
+            ..Check::default()
+        });
+        let status = StatusResponse {
+            checks: checks.into(),
+            ready: true,
+            ..StatusResponse::default()
+        };
+        let problem = problem(&status, &tolerable(&status));
+        assert_eq!(problem.as_deref(), Some("agent: blocked"));
     }
 }

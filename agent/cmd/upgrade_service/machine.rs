@@ -81,7 +81,7 @@ impl Machine {
             }
         });
         let sha256 = sha256.await?.clone();
-        let status = self.running.status();
+        let status = self.running.status().await;
         Ok(serde_json::to_vec(&Report {
             build: Build::own()?,
             sha256,
@@ -157,7 +157,7 @@ impl Machine {
         let record = Record {
             installed: fallback().await?,
             timeout,
-            tolerated: protocol::tolerable(&self.running.status()),
+            tolerated: protocol::tolerable(&self.running.status().await),
             ..record
         };
         let mut terminate = signal(SignalKind::terminate())?;
