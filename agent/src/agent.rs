@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use pintle_datapath::cidr::CidrError;
-use pintle_datapath::network::{NetworkError, PathReport};
+use pintle_datapath::network::{NetworkError, PathReport, PodCidrCache};
 use pintle_datapath::observe::check::{Checker, Report, Scope};
 use pintle_datapath::observe::flows::FlowReader;
 use pintle_datapath::observe::traffic::Collector;
@@ -318,6 +318,7 @@ impl Agent {
                     address,
                     slot,
                     paths,
+                    pod_cidrs: PodCidrCache::new(pod_ips.ranges()),
                     control_plane: Arc::new(session.clone()),
                     services: service.handle(),
                     dns: Arc::default(),

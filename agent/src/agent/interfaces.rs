@@ -35,7 +35,7 @@ pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
 
 fn plan(net: &Networking) -> Result<Option<Uplink>, NetlinkError> {
     let (links, config) = (net.address.update()?, &net.config);
-    let routes = pod_cidrs(net).routes;
+    let routes = &pod_cidrs(net).routes;
     let peers = routes.iter().flat_map(PeerRoute::addresses).collect();
     let mut uplink = Uplink::plan(
         &links,

@@ -12,8 +12,8 @@ use std::sync::{Arc, OnceLock};
 use pintle_datapath::cidr::ClusterCidr;
 use pintle_datapath::dns::DnsHandle;
 use pintle_datapath::network::{
-    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, PathReport, PodCidrs, Policies,
-    Prober, upgrade_masquerade,
+    Ipv6Ranges, LinkMonitor, Network, NetworkConfig, NetworkError, PathReport, PodCidrCache,
+    PodCidrs, Policies, Prober, upgrade_masquerade,
 };
 use pintle_datapath::service::{DataPath, ServiceHandle, ServiceProxy};
 use pintle_kube_types::cidr::IpNet;
@@ -49,6 +49,7 @@ pub(super) struct Networking {
     pub(super) slot: NetworkSlot,
     pub(super) services: ServiceHandle,
     pub(super) paths: PathReport,
+    pub(super) pod_cidrs: PodCidrCache,
     pub(super) control_plane: Arc<dyn pintle_view::ControlPlane>,
     pub(super) dns: Arc<OnceLock<DnsHandle>>,
     /// Serves DNS and announcements also while a stalled disk blocks the agent's other tasks.
@@ -167,7 +168,7 @@ async fn keep_network(
     news: &mpsc::UnboundedSender<Message>,
 ) {
     pod_cidr::assigned(net).await;
-    let (policies, handle) = Policies::new(data_path.clone(), ranges.cluster.ranges());
+    let (policies, handle) = Policies::new(data_path.clone(), net.pod_cidrs.clone());
     super::observe::tell_of_policies(net.view.clone(), handle.problems(), tasks);
     let enforce = |policies: Policies| {
         let run = policies.run(net.view.state.subscribe_policies(), tasks.shutdown());
@@ -274,13 +275,12 @@ async fn follow_peers(net: &Networking, network: &Network) {
         peers.borrow_and_update();
         // Before the first delta nothing is known, which is not the same as no peers.
         if net.view.state.revision() > 0 {
-            let PodCidrs {
-                routes, conflicts, ..
-            } = pod_cidrs(net);
+            let resolved = pod_cidrs(net);
+            let (routes, conflicts) = (resolved.routes.clone(), &resolved.conflicts);
             // CNI plugins route pods themselves.
             if net.config.pod_plugins.is_none() {
-                report_conflicts(net, &conflicts, &reported);
-                reported = conflicts;
+                report_conflicts(net, conflicts, &reported);
+                reported.clone_from(conflicts);
             }
             tracing::debug!(?routes, "routes to other nodes");
             encryption.before_pass(net, network);
@@ -354,9 +354,9 @@ async fn follow_addresses(net: &Networking, network: &Network) {
     }
 }
 
-pub(super) fn pod_cidrs(net: &Networking) -> PodCidrs {
-    let (cluster, state) = (ranges(&net.config.cluster_cidr), &net.view.state);
-    PodCidrs::resolve(&cluster, state.node().as_deref(), &state.peers())
+pub(super) fn pod_cidrs(net: &Networking) -> Arc<PodCidrs> {
+    let state = &net.view.state;
+    net.pod_cidrs.resolve(state.node(), state.peers())
 }
 
 fn report_conflicts(net: &Networking, conflicts: &[String], reported: &[String]) {

@@ -213,7 +213,7 @@ fn unsupported_route(net: &Networking) -> Result<Option<String>, NetlinkError> {
     if unsupported.is_empty() {
         return Ok(None);
     }
-    for peer in pod_cidrs(net).routes {
+    for peer in &pod_cidrs(net).routes {
         for address in peer.addresses() {
             let link = way_to(address, None)?.and_then(|it| it.interface);
             if let Some(link) = link.filter(|it| unsupported.contains(&it)) {

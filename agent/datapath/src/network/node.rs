@@ -470,7 +470,7 @@ impl Node {
     ) -> Result<Vec<PeerPath>, NetworkError> {
         let mut settled = std::mem::take(&mut *self.settled.lock());
         if !is_incremental {
-            settled.clear();
+            settled = Settled::default();
         }
         let mut wireguard = self.wireguard.lock();
         wireguard.sync(

@@ -31,9 +31,15 @@ pub(super) struct Peers<'a> {
     pub(super) settled: Settled,
 }
 
-/// The paths of the last pass that need not be written again while their peer is the same. The kernel compares each
-/// written route with those of all other peers.
-pub(super) type Settled = BTreeMap<IpNet, (PeerRoute, Path)>;
+/// What the last pass left in the kernel.
+#[derive(Debug, Default)]
+pub(super) struct Settled {
+    /// Not written again while their peer is the same. The kernel compares each written route with those of all other
+    /// peers.
+    paths: BTreeMap<IpNet, (PeerRoute, Path)>,
+    /// The overlay's neighbours, if they are known. They are listed again only when one has to be removed.
+    neighbours: Option<BTreeSet<IpAddr>>,
+}
 
 /// The result of a pass.
 #[derive(Default)]
@@ -94,7 +100,7 @@ impl Peers<'_> {
             neighbours: BTreeSet::new(),
             problems: Vec::new(),
         };
-        let (mut paths, mut settled) = (Vec::new(), Settled::new());
+        let (mut paths, mut settled) = (Vec::new(), Vec::new());
         for target in peers.iter().flat_map(|peer| self.targets(peer)) {
             let choice = choices.get(&target.pods).copied();
             let choice = choice.unwrap_or_else(|| pass.recorded_choice(target.pods));
@@ -102,7 +108,7 @@ impl Peers<'_> {
             match pass.route(target, choice) {
                 Ok(path) => {
                     if choice.mode == Mode::Default && pass.problems.len() == problems {
-                        settled.insert(path.pods, (target.peer.clone(), path.clone()));
+                        settled.push((path.pods, (target.peer.clone(), path.clone())));
                     }
                     paths.push(path);
                 }
@@ -116,11 +122,14 @@ impl Peers<'_> {
         for path in &mut paths {
             path.overlay = pass.overlay.map(|it| it.index);
         }
-        let problems = pass.finish()?;
+        pass.remove_stale()?;
         Ok(Routed {
             paths,
-            problems,
-            settled,
+            problems: pass.problems,
+            settled: Settled {
+                paths: BTreeMap::from_iter(settled),
+                neighbours: Some(pass.neighbours),
+            },
         })
     }
 
@@ -197,7 +206,7 @@ impl Pass<'_> {
         } = target;
         let before = self.present(pods).map(|(transport, _)| transport);
         let node = self.node;
-        if let Some((known, path)) = node.settled.get(&pods)
+        if let Some((known, path)) = node.settled.paths.get(&pods)
             && node.tunnel.is_none()
             && (known, path.choice, Some(path.transport)) == (peer, choice, before)
         {
@@ -375,17 +384,20 @@ impl Pass<'_> {
         ));
     }
 
-    /// Removes what no peer needs, and returns the problems.
-    fn finish(self) -> Result<Vec<String>, NetlinkError> {
+    /// Removes what no peer needs.
+    fn remove_stale(&mut self) -> Result<(), NetlinkError> {
         let config = self.node.config;
-        for route in self.stale.into_values() {
+        for route in std::mem::take(&mut self.stale).into_values() {
             self.netlink.delete_listed_route(route)?;
         }
         if let Some(overlay) = self.overlay {
-            overlay.retain(self.netlink, config, &self.neighbours)?;
+            let before = self.node.settled.neighbours.as_ref();
+            if !before.is_some_and(|it| it.is_subset(&self.neighbours)) {
+                overlay.retain(self.netlink, config, &self.neighbours)?;
+            }
         } else if let Some(link) = self.netlink.link(&overlay_name(&config.instance_id))? {
             self.netlink.delete_link(link.index)?;
         }
-        Ok(self.problems)
+        Ok(())
     }
 }

@@ -4,6 +4,8 @@
 //! the others the oldest Node wins. A node reports its addresses itself, so they never cost a third node its CIDR: an
 //! InternalIP inside an owned CIDR is ignored instead. Pure.
 
+mod cache;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::cidr::overlaps;
 
+pub use self::cache::PodCidrCache;
 use super::{PeerRoute, PeerRoute6};
 use crate::cidr::{self, Address as _};
 
@@ -75,7 +78,7 @@ impl PodCidrs {
                 .extend(cidrs.map(|cidr| (*cidr, own.name.to_owned())));
         }
         let mut peers: Vec<Claim<'_>> = peers.iter().map(|node| Claim::of(node)).collect();
-        peers.sort_by_key(|peer| (peer.created, peer.is_irregular(), peer.name));
+        peers.sort_by_cached_key(|peer| (peer.created, peer.is_irregular(), peer.name));
         for peer in &peers {
             for cidr in &peer.cidrs {
                 let name = peer.name.to_owned();

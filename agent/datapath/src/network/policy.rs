@@ -25,12 +25,12 @@ mod table;
 
 use std::time::Duration;
 
-use ipnet::IpNet;
 use pintle_view::PolicyChange;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::NetworkError;
+use crate::network::PodCidrCache;
 use crate::service::DataPath;
 use sync::Synchroniser;
 
@@ -59,11 +59,11 @@ pub struct PolicyHandle {
 
 impl Policies {
     /// For the pods of a data path that are connected already, and those to come.
-    pub fn new(data_path: DataPath, cluster_cidrs: Vec<IpNet>) -> (Self, PolicyHandle) {
+    pub fn new(data_path: DataPath, pod_cidrs: PodCidrCache) -> (Self, PolicyHandle) {
         let (ask, asked) = mpsc::unbounded_channel();
         let (sender, problem) = watch::channel(None);
         let policies = Self {
-            synchroniser: Synchroniser::new(data_path, cluster_cidrs),
+            synchroniser: Synchroniser::new(data_path, pod_cidrs),
             asked,
             problem: sender,
         };

@@ -92,3 +92,23 @@ proptest! {
         prop_assert_eq!(resolve(&peers).routes, all.routes);
     }
 }
+
+#[test]
+fn the_cache_resolves_once_for_each_change_of_the_nodes() {
+    let cache = PodCidrCache::new(cluster_cidrs());
+    let (first, own) = (owner(), node("own", 30, &["10.244.2.0/24"], "192.0.2.1"));
+    let moved = node("owner", 10, &["10.244.3.0/24"], "192.0.2.2");
+    for (own, peers, expected, routes) in [
+        (None, vec![first.clone()], Some("owner"), 1),
+        (Some(first.clone()), vec![], Some("owner"), 0),
+        (Some(own), vec![first.clone()], Some("own"), 0),
+        (None, vec![first], Some("owner"), 1),
+        (None, vec![moved], None, 1),
+        (None, vec![], None, 0),
+    ] {
+        let resolved = cache.resolve(own.clone(), peers.clone());
+        assert_eq!(resolved.owner([10, 244, 2, 9].into()), expected);
+        assert_eq!(resolved.routes.len(), routes);
+        assert!(Arc::ptr_eq(&resolved, &cache.clone().resolve(own, peers)));
+    }
+}

@@ -6,14 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::cluster_dns;
 use pintle_view::PolicyChange;
 
 use super::rules::{NamedPort, Policy, container_port};
-use crate::network::PodCidrs;
+use crate::network::{PodCidrCache, PodCidrs};
 
 type Labels = BTreeMap<String, String>;
 
@@ -46,9 +46,8 @@ pub(super) struct Cluster {
     by_address: BTreeMap<IpAddr, BTreeSet<String>>,
     /// Pods of this node with a network of their own.
     pods: BTreeMap<String, Member>,
-    /// The cluster's pod CIDRs; empty if they are unknown.
-    cidrs: Vec<IpNet>,
-    owners: PodCidrs,
+    cidrs: PodCidrCache,
+    owners: Arc<PodCidrs>,
 }
 
 /// What changes concern.
@@ -62,7 +61,7 @@ pub(super) struct Touched {
 }
 
 impl Cluster {
-    pub(super) fn new(cidrs: Vec<IpNet>) -> Self {
+    pub(super) fn new(cidrs: PodCidrCache) -> Self {
         Self {
             cidrs,
             ..Self::default()
@@ -108,8 +107,8 @@ impl Cluster {
                 let object = object.filter(|pod| !has_nodes_network(pod));
                 self.pod(key, object.map(|object| member(&object)), touched);
             }
-            PolicyChange::Nodes(own, others) if !self.cidrs.is_empty() => {
-                let owners = PodCidrs::resolve(&self.cidrs, own.as_deref(), &others);
+            PolicyChange::Nodes(own, others) if self.cidrs.has_cluster_cidrs() => {
+                let owners = self.cidrs.resolve(own, others);
                 for peer in self.peers.values() {
                     let differs = |at: &IpAddr| {
                         peer.may_have(*at, &owners) != peer.may_have(*at, &self.owners)

@@ -17,6 +17,7 @@ use super::compile::{Direction, MAX_COMPLEXITY, Ranges, Recipe};
 use super::ports::{PortRange, Ports};
 use super::table::{Op, Table, Wanted};
 use crate::cidr;
+use crate::network::PodCidrCache;
 use crate::service::{DataPath, DataPathError, Isolation, RemoteRange};
 
 /// State of the synchroniser's task.
@@ -61,10 +62,10 @@ impl LocalPod {
 }
 
 impl Synchroniser {
-    pub(crate) fn new(data_path: DataPath, cluster_cidrs: Vec<IpNet>) -> Self {
+    pub(crate) fn new(data_path: DataPath, pod_cidrs: PodCidrCache) -> Self {
         Self {
             data_path,
-            cluster: Cluster::new(cluster_cidrs),
+            cluster: Cluster::new(pod_cidrs),
             capacity: Entries::default(),
             is_complete: false,
             table: None,

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use aya::maps::{HashMap, MapData};
+use aya::maps::{HashMap, IterableMap as _, MapData};
 use aya::programs::tc::TcAttachType;
 use pintle_ebpf_abi::link::{CLOSED, GUARDED, GUARDED_EGRESS, WIREGUARD};
 use pintle_ebpf_abi::{
@@ -21,8 +22,9 @@ use super::super::uplink::{ClusterAccess, Uplink};
 use super::super::xdp;
 use super::links::Links;
 use super::{
-    DataPath, DataPathError, Loaded, classifier, collect, is_not_found, map_error, remove_pin, wire,
+    DataPath, DataPathError, Loaded, classifier, is_not_found, map_error, remove_pin, wire,
 };
+use crate::sys::bpf::entries::entries;
 
 /// Beginning of the names of what is pinned for these interfaces.
 const PINS: &str = "uplink-";
@@ -46,6 +48,13 @@ pub(in crate::service) struct Outside {
     pub(in crate::service) how: Option<String>,
     /// Why a link that the cluster does not depend on has no programs.
     pub(in crate::service) unattached: Option<String>,
+}
+
+/// In batches: the map has an entry for every node.
+fn read_addresses(
+    addresses: &HashMap<MapData, u32, u32>,
+) -> Result<Vec<(u32, u32)>, DataPathError> {
+    entries(addresses.map().fd().as_fd()).map_err(|source| map_error(map::ADDRESSES, source.into()))
 }
 
 impl DataPath {
@@ -75,17 +84,19 @@ impl DataPath {
         let named = wanted.keys().copied();
         loaded.maps.aliases.write(aliases, named)?;
         let known = &mut loaded.maps.addresses;
+        let mut gone = BTreeMap::from_iter(read_addresses(known)?);
         for (address, whose) in &wanted {
+            if gone.remove(address) == Some(*whose) {
+                continue;
+            }
             known
                 .insert(address, whose, 0)
                 .map_err(|source| map_error(map::ADDRESSES, source))?;
         }
-        let mut gone = collect(map::ADDRESSES, known.iter())?;
-        gone.retain(|(address, _)| !wanted.contains_key(address));
         if gone.iter().any(|(_, whose)| *whose == EXTERNAL) {
             // Pods go on with connections to a Service that has lost the address.
             let in_use = self.in_use()?;
-            gone.retain(|(address, whose)| *whose != EXTERNAL || !in_use.contains(address));
+            gone.retain(|address, whose| *whose != EXTERNAL || !in_use.contains(address));
         }
         for (address, _) in gone {
             if let Err(source) = known.remove(&address)
@@ -204,8 +215,10 @@ impl DataPath {
         addresses: &HashMap<MapData, u32, u32>,
     ) -> Result<bool, DataPathError> {
         let in_use = self.in_use()?;
-        let addresses = collect(map::ADDRESSES, addresses.keys())?;
-        Ok(addresses.iter().any(|address| in_use.contains(address)))
+        let addresses = read_addresses(addresses)?;
+        Ok(addresses
+            .iter()
+            .any(|(address, _)| in_use.contains(address)))
     }
 
     /// Says which addresses of IPv6 the node has, and on the overlay's interface.

@@ -4,6 +4,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_kube_types::cluster_dns::ClusterDns;
 
 use super::*;
+use crate::network::PodCidrCache;
 use crate::network::pod_cidrs::tests::{cluster_cidrs, node};
 
 const DNS: &str = "10.96.0.10";
@@ -25,7 +26,7 @@ fn kube_system(labels: &str) -> PolicyChange {
 
 /// A local pod under one strict policy.
 fn cluster_with(spec: &Value) -> Cluster {
-    let mut cluster = Cluster::new(cluster_cidrs());
+    let mut cluster = Cluster::new(PodCidrCache::new(cluster_cidrs()));
     let object = json!({"metadata": {"namespace": "a"}, "spec": spec});
     let mut policy: NetworkPolicy = serde_json::from_value(object).unwrap();
     let dns = ClusterDns {
