@@ -12,12 +12,12 @@
 //!   sessions as keys.
 
 mod bgp;
+mod pacing;
 mod peers;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret, Service};
@@ -39,11 +39,6 @@ use super::view::{Entry, News, Watched};
 const KINDS: usize = 13;
 /// Deletions that are remembered; a session that missed more gets a snapshot.
 const DELETIONS: usize = 4096;
-
-/// The pause between two announcements of changed peer nodes, for each node and at most. Without it, N nodes that
-/// join or leave cost N² messages. Any other delta carries the pending peers, so routes never arrive after endpoints.
-const PEER_PAUSE: Duration = Duration::from_millis(1);
-const MAX_PEER_PAUSE: Duration = Duration::from_secs(1);
 
 /// Key of what is said of all objects of a kind.
 const ALL: &str = "";
@@ -315,7 +310,7 @@ impl Board {
 
     /// Follows the informers until `shutdown`.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
-        let announce = paced(&self.inner.peers_changed, || {
+        let announce = pacing::run(&self.inner.peers_changed, || {
             let state = self.inner.state.lock();
             let (newest, nodes) = (state.posts.newest, state.posts.peer_count);
             drop(state);
@@ -554,15 +549,6 @@ impl Drop for Reader {
     }
 }
 
-/// Calls `wake` after each change, and then pauses in proportion to the number of nodes that it returns.
-async fn paced(changed: &Notify, wake: impl Fn() -> usize) {
-    loop {
-        changed.notified().await;
-        let nodes = u32::try_from(wake()).unwrap_or(u32::MAX);
-        tokio::time::sleep((PEER_PAUSE * nodes).min(MAX_PEER_PAUSE)).await;
-    }
-}
-
 fn hash(object: Option<&Bytes>) -> u128 {
     let digest = object.and_then(|it| Sha256::digest(it).first_chunk().copied());
     digest.map_or(0, u128::from_le_bytes)
@@ -769,27 +755,5 @@ mod tests {
             kept += usize::from(news.keeps_peers);
         }
         assert!(kept > 10);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_thousand_joins_in_five_seconds_wake_the_sessions_six_times() {
-        let (changed, woken) = (Notify::new(), std::cell::Cell::new(0));
-        let wake = || {
-            woken.set(woken.get() + 1);
-            5000
-        };
-        let joins = async {
-            for _ in 0..1000 {
-                changed.notify_one();
-                tokio::time::sleep(Duration::from_millis(5)).await;
-                assert!(woken.get() > 0, "the first one is not delayed");
-            }
-            tokio::time::sleep(Duration::from_mins(1)).await;
-        };
-        tokio::select! {
-            () = paced(&changed, wake) => {}
-            () = joins => {}
-        }
-        assert_eq!(woken.get(), 6);
     }
 }
