@@ -17,6 +17,11 @@ import() { pintle image import /vm/busybox-1.36.tar; }
 status() { pintle status | tee /tmp/status; for text; do grep -q "$text" /tmp/status || return 1; done; }
 state() { wg; ip route; pintle status; pintle net drops; tail -n 20 /tmp/log; }
 no_traces() { ! { ip link; ip route; ip -6 route; } | grep -E 'wg|blackhole'; }
+behind_a_router() {
+    peer=$((3 - guest))
+    ip route replace 198.18.1.0/24 via "198.18.1.$peer" dev eth0 onlink &&
+        ip route add "2001:db8:1::$peer" via "2001:db8:1::$peer" dev eth0 onlink
+}
 # In a namespace of its own, so that none of Pintle's programs is on it.
 plain_wireguard() { # PEER
     for number in 1 2; do printf '%016d%016d' $number 0 | base64 >/tmp/key$number; done
@@ -223,6 +228,23 @@ send during-the-switch
 require direct-again both "status 'verified: 2 direct' && no_traces && ! ls /var/lib/pintle/agent/wireguard*"
 exchange after-switching-off
 check pod-mtu-restored pod_mtu 1500
+
+# As between racks: the kernel refuses a next hop that is itself behind a gateway, so the nodes use VXLAN.
+both behind_a_router
+require over-vxlan both "status 'verified: 2 over VXLAN'"
+rm /tmp/in/* /tmp/echo/*
+connect_all Vxlan
+exchange over-vxlan
 switch true
+send during-the-switch
 require encrypted-again encrypted
+worker ": capture-begin $(cd /tmp/in && echo *);"
+exchange after-switching-from-vxlan
+worker ': capture-end'
+switch false
+require over-vxlan-again both "status 'verified: 2 over VXLAN'"
+exchange after-switching-back-to-vxlan
+
+switch true
+require encrypted-before-down encrypted
 check down-removes-wireguard worker 'clean && no_traces'

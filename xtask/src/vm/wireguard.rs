@@ -1,7 +1,7 @@
 //! WireGuard between two VMs with different kernels, which run tests/vm/wireguard.sh.
 //!
-//! QEMU captures the link between the nodes. Each connection of the guests carries `payload-NAME.`, and they mark the
-//! time in which WireGuard is on with `capture-begin NAME…;` and `capture-end`.
+//! QEMU captures the link between the nodes. Each connection of the guests carries `payload-NAME.`, and they mark each
+//! period in which WireGuard is on with `capture-begin NAME…;` and `capture-end`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -152,7 +152,10 @@ fn check_capture(capture: &str) -> Result<usize> {
             "{name} is not visible without WireGuard, so its absence proves nothing"
         );
     }
-    Ok(names.split(' ').count())
+    let later = after
+        .contains("capture-begin ")
+        .then(|| check_capture(after));
+    Ok(names.split(' ').count() + later.transpose()?.unwrap_or(0))
 }
 
 #[cfg(test)]
@@ -169,5 +172,9 @@ mod tests {
         };
         assert!(passes("payload-a.", ""));
         assert!(!passes("payload-a.", "payload-b.") && !passes("", ""));
+        let period =
+            |during| format!("payload-a. capture-begin a; {during} capture-end payload-a.");
+        assert_eq!(check_capture(&period("").repeat(2)).unwrap(), 2);
+        assert!(check_capture(&(period("") + &period("payload-a."))).is_err());
     }
 }
