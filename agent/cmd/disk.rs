@@ -9,8 +9,8 @@ use std::time::Duration;
 use pintle_proto::admin::{Check, Health};
 use tokio::sync::Mutex;
 
-/// The check that fails while the agent is blocked.
-pub(crate) const AGENT_CHECK: &str = "agent";
+use crate::staged::protocol::AGENT_CHECK;
+
 const TIMEOUT: Duration = Duration::from_secs(4);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 

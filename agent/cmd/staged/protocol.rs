@@ -87,8 +87,10 @@ impl fmt::Display for Record {
     }
 }
 
+/// The check that fails while the agent is blocked.
+pub(crate) const AGENT_CHECK: &str = "agent";
 /// Checks that are never tolerated.
-const ESSENTIAL: [&str; 4] = [crate::disk::AGENT_CHECK, "api", "store", "session"];
+const ESSENTIAL: [&str; 4] = [AGENT_CHECK, "api", "store", "session"];
 /// Checks that follow the leader and depend on other systems.
 const UNRELATED: [&str; 3] = ["backups", "volume backups", "CA rotation"];
 
@@ -117,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_blocked_agent_prevents_an_upgrade() {
-        let checks = ["dns", crate::disk::AGENT_CHECK].map(|name| Check {
+        let checks = ["dns", AGENT_CHECK].map(|name| Check {
             name: name.to_owned(),
             health: Health::Failed.into(),
             detail: "blocked".to_owned(),
