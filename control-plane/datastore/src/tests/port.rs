@@ -2,7 +2,7 @@
 //!
 //! Tests of the control plane use this file too.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A port of 127.0.0.1 that is still free when the server begins to listen. The kernel gives those from
@@ -10,9 +10,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
-        let number = std::process::id() % 200 * 100 + NEXT.fetch_add(1, Ordering::Relaxed) % 100;
-        let port = u16::try_from(10_000 + number).unwrap();
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+        let number = std::process::id() % 200 * 100 + NEXT.fetch_add(1, Ordering::Relaxed);
+        let port = u16::try_from(10_000 + number % 20_000).unwrap();
+        // The UDP port of the same number is a lock against other test processes, held until this one exits.
+        if let Ok(lock) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
+            && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        {
+            std::mem::forget(lock);
             return port;
         }
     }
