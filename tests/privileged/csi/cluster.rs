@@ -347,10 +347,11 @@ impl Cluster {
         ]);
         let found = text(&find.args(["-mindepth", "2"]).output().unwrap().stdout);
         let mounts = fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
+        let kubelet = self.kubelet("").display().to_string();
         let data = self.driver.volume("").display().to_string();
         let mounts = mounts
             .lines()
-            .filter(|line| line.contains("/data/kubelet/") || line.contains(&data));
+            .filter(|line| line.contains(&kubelet) || line.contains(&data));
         let status = &self.get(NODE)["status"];
         let listed = ["volumesInUse", "volumesAttached"].map(|field| status[field].as_array());
         let listed = listed.into_iter().flatten().flatten().map(Value::to_string);
