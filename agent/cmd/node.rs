@@ -181,9 +181,9 @@ async fn supervise(
         control.spawn(control_plane.run(control_stop.clone()));
     }
     let mut node_ready = agent.ready();
-    let mut delays = std::pin::pin!(report_delays(running.clone(), ready));
+    let delays = report_delays(running.clone(), ready);
     // The node may be Ready through another server first.
-    let mut all_ready = std::pin::pin!(async {
+    let all_ready = async {
         if let Some(server) = &server {
             server.started.cancelled().await;
         }
@@ -194,6 +194,13 @@ async fn supervise(
             ready.warn(&warning);
         }
         waited
+    };
+    // Drops `delays` once the node is ready. Left unpolled, it could keep the lock of the status checks.
+    let mut all_ready = Box::pin(async {
+        tokio::select! {
+            waited = all_ready => waited,
+            never = delays => match never {},
+        }
     });
     let run_agent = {
         let (agent, stop) = (agent.clone(), shutdown.clone());
@@ -227,7 +234,6 @@ async fn supervise(
                 #[cfg(feature = "jemalloc")]
                 pintle_agent::sys::release_idle_memory();
             }
-            () = &mut delays, if !announced => {}
             _ = terminate.recv() => {
                 crate::shutdown::on_sigterm(&agent, DRAIN).await;
                 break Ok(());
@@ -253,7 +259,7 @@ async fn supervise(
 }
 
 /// Tells whoever waits for the start why it takes long. Never returns.
-async fn report_delays(running: Running, ready: notify::Ready) {
+async fn report_delays(running: Running, ready: notify::Ready) -> std::convert::Infallible {
     let mut reported = Vec::new();
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
