@@ -138,7 +138,7 @@ pub struct Link {
     cluster_id: ClusterId,
     requests: mpsc::UnboundedReceiver<Pending>,
     streams: mpsc::UnboundedSender<OpenStream>,
-    channel: watch::Sender<Option<Channel>>,
+    published: Published,
     next_id: u64,
     /// Random for each process.
     agent_id: String,
@@ -155,6 +155,28 @@ pub struct Link {
     /// From the last delta. It spares the agent a copy of all other nodes after a failover.
     peers_digest: Bytes,
     filter: Option<Box<dyn DeltaFilter>>,
+}
+
+/// The current session, as the handles see it.
+#[derive(Clone, Debug, Default)]
+struct Published {
+    channel: watch::Sender<Option<Channel>>,
+    is_connected: watch::Sender<bool>,
+}
+
+impl Published {
+    fn set(&self, channel: Option<Channel>) {
+        let is_connected = channel.is_some();
+        self.channel.send_replace(channel);
+        self.is_connected.send_replace(is_connected);
+    }
+}
+
+/// A session holds a clone, so that a panic ends it for the handles too.
+impl Drop for Published {
+    fn drop(&mut self) {
+        self.set(None);
+    }
 }
 
 /// Edits each delta before it is applied. Thousands of hollow nodes in one process cannot each keep a whole view.
@@ -191,13 +213,14 @@ impl Link {
         );
         let (requests, incoming) = mpsc::unbounded_channel();
         let (streams, opened) = mpsc::unbounded_channel();
-        let channel = watch::Sender::new(None);
+        let published = Published::default();
         let refusal = watch::Sender::new(None);
         let election_key = Arc::new(ElectionKey::load(&config.identity_dir));
         let known = watch::Sender::new(config.servers.clone());
         let handle = SessionHandle {
             requests,
-            channel: channel.subscribe(),
+            channel: published.channel.subscribe(),
+            is_connected: published.is_connected.subscribe(),
             refusal: refusal.subscribe(),
             election_key: election_key.clone(),
             trust: Arc::new(NodeTrust::new(config.ca_pem.clone())),
@@ -215,7 +238,7 @@ impl Link {
             cluster_id,
             requests: incoming,
             streams,
-            channel,
+            published,
             next_id: 0,
             agent_id: format!("{:032x}", rand::random::<u128>()),
             is_standby: false,
@@ -238,17 +261,17 @@ impl Link {
     }
 
     /// Keeps a session until `shutdown`.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    pub async fn run(&mut self, shutdown: CancellationToken) {
         if let Err(error) = self.checkpoint.compact(&self.state) {
             tracing::warn!("{}", chain(&error));
         }
+        self.fail_waiting();
         let mut backoff = BACKOFF.first;
         loop {
             let mut began = None;
             let ended = shutdown
                 .run_until_cancelled(Box::pin(self.session(&mut began)))
                 .await;
-            self.channel.send_replace(None);
             self.fail_waiting();
             let Some(Err(error)) = ended else { return };
             // One that breaks as soon as it begins is a failure like any other.
@@ -301,6 +324,7 @@ impl Link {
             agent_id: self.agent_id.clone(),
             standby: self.is_standby,
             peers_digest: self.peers_digest.clone(),
+            accepts_settings: true,
         };
         post(outgoing, agent_message::Message::Hello(hello))?;
         let mut client = NodeSessionClient::new(channel.clone())
@@ -370,7 +394,8 @@ impl Link {
         (self.is_standby, self.watchdog) = (false, Watchdog::default());
         self.refusal.send_replace(None);
         *began = Some(Instant::now());
-        self.channel.send_replace(Some(channel.clone()));
+        let published = self.published.clone();
+        published.set(Some(channel.clone()));
         let mut renewed = Box::pin(self.renewal(validity, &channel));
         let mut trust = self.trust.subscribe();
         let mut waiting = HashMap::new();

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_kube_types::node_session::NetworkSettings;
 
 /// A change of the cluster state that the service data path and DNS follow.
 ///
@@ -21,6 +23,8 @@ pub enum ClusterChange {
     Pod(String, Option<Arc<Pod>>),
     /// This node is in another zone than before, or in none; nothing is said of none at first.
     Zone(Option<String>),
+    /// The settings changed; they start as the default.
+    Settings(NetworkSettings),
     /// Everything known so far has been sent.
     Synced,
     /// A subscriber drops this when the changes before it are in effect.
@@ -37,6 +41,8 @@ pub enum PolicyChange {
     Namespace(String, Option<Arc<Namespace>>),
     /// A pod of any node: its labels, addresses and named ports.
     Peer(String, Option<Arc<Pod>>),
+    /// Cluster DNS with `strictNetworkPolicy`, or `None` without it, as at the start.
+    Strict(Option<ClusterDns>),
     /// This node and all others, when any has changed.
     Nodes(Option<Arc<Node>>, Vec<Arc<Node>>),
     /// A pod of this node appeared or changed, or is gone.

@@ -128,7 +128,11 @@ impl Checkpoint {
         let (Some(file), Some(key)) = (&mut self.file, &self.key) else {
             return self.rewrite(state);
         };
-        if delta.snapshot || self.length > self.snapshot_length * 2 + SLACK_BYTES {
+        // The log has the settings only as objects of `state`.
+        if delta.snapshot
+            || delta.settings.is_some()
+            || self.length > self.snapshot_length * 2 + SLACK_BYTES
+        {
             return self.rewrite(state);
         }
         let written = key.seal(delta).and_then(|body| {

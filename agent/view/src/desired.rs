@@ -6,6 +6,7 @@
 
 mod bgp;
 mod policies;
+mod settings;
 mod static_pods;
 mod storage;
 
@@ -17,11 +18,11 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use parking_lot::Mutex;
 use pintle_kube_codec::Codec;
-use pintle_kube_types::external::API_SERVICE;
-use pintle_kube_types::wireguard;
+use pintle_kube_types::node_session::NetworkSettings;
 use pintle_proto::node::{Change, Delta, Resource};
 use tokio::sync::{mpsc, watch};
 
+use crate::settings::Settings;
 use crate::{ClusterChange, PodChange, PolicyChange, StorageChange};
 pub use bgp::BgpState;
 use policies::Policies;
@@ -60,6 +61,9 @@ struct Inner {
     policies: Policies,
     storage: Storage,
     bgp: bgp::Bgp,
+    settings: Settings,
+    /// The server sends them. Otherwise they are read from the objects.
+    receives_settings: bool,
     cluster_subscribers: Vec<mpsc::UnboundedSender<ClusterChange>>,
     pod_subscribers: Vec<mpsc::UnboundedSender<PodChange>>,
 }
@@ -275,8 +279,11 @@ impl ClusterState {
             inner.drop_missing(delta, &mut news);
         }
         for change in &delta.changes {
-            inner.change(change, &mut news);
+            // A panic would otherwise keep the changes before it from the subscribers for good.
+            let apply = || inner.change(change, &mut news);
+            drop(pintle_supervisor::contain_sync(&change.key, apply));
         }
+        inner.apply_settings(delta, &mut news);
         inner.revision = if delta.snapshot {
             delta.revision
         } else {
@@ -284,6 +291,7 @@ impl ClusterState {
         };
         let peers = inner.peer_changes;
         let changed = inner.apply_bgp(delta)
+            || delta.settings.is_some()
             || news.has_api_pods
             || !news.cluster.is_empty()
             || !news.pods.is_empty()
@@ -467,7 +475,10 @@ impl Inner {
         let zone = self.zone().map(|zone| ClusterChange::Zone(Some(zone)));
         let synced = self.synced.then_some(ClusterChange::Synced);
         let all = services.chain(slices).chain(pods).chain(zone).chain(synced);
-        all.collect()
+        let settings = self.settings.network.clone();
+        let settings = settings.filter(|it| *it != NetworkSettings::default());
+        let settings = settings.map(ClusterChange::Settings);
+        settings.into_iter().chain(all).collect()
     }
 
     /// The same for those of policies.
@@ -479,7 +490,9 @@ impl Inner {
         let synced = self.synced.then_some(PolicyChange::Synced);
         let has_nodes = !self.nodes.is_empty() || !self.peers.is_empty();
         let nodes = has_nodes.then(|| self.all_nodes()).into_iter();
+        let strict = self.settings.strict_dns;
         nodes
+            .chain(strict.map(|dns| PolicyChange::Strict(Some(dns))))
             .chain(self.policies.all())
             .chain(pods)
             .chain(synced)
@@ -539,18 +552,6 @@ impl Inner {
         }
     }
 
-    /// Only a server turns it off: the checkpoint may have lost its tail.
-    fn wireguard(&self) -> Option<bool> {
-        let annotations = self
-            .services
-            .get(API_SERVICE)?
-            .metadata
-            .annotations
-            .as_ref()?;
-        let is_on = annotations.get(wireguard::ENABLED)?.parse().ok()?;
-        (is_on || self.is_current).then_some(is_on)
-    }
-
     fn change(&mut self, change: &Change, news: &mut News) {
         let key = change.key.clone();
         match change.resource() {
@@ -606,6 +607,9 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
+    use pintle_kube_types::external::API_SERVICE;
+    use pintle_kube_types::wireguard;
+
     use super::*;
 
     fn change(resource: Resource, key: &str, object: &str) -> Change {

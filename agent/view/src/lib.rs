@@ -9,6 +9,7 @@ pub mod clock;
 pub mod formats;
 pub mod pod;
 pub mod resources;
+mod settings;
 pub mod static_pod;
 
 // Layer: what the node reports
@@ -16,9 +17,14 @@ mod events;
 pub mod health;
 pub mod requests;
 
-// Layer: the copy of the cluster, in memory and on disk
+// Layer: the copy of the cluster, in memory and on disk, and the reports that it is compared with
 pub mod checkpoint;
+mod compat;
 pub mod desired;
+pub mod report;
+
+// Layer: all of it together
+mod handles;
 
 // Layer: test support
 pub mod testing;
@@ -27,5 +33,6 @@ pub use change::{ClusterChange, PodChange, PolicyChange, StorageChange, StorageS
 pub use clock::Clock;
 pub use desired::ClusterState;
 pub use events::{Announcement, EventSink, Events};
+pub use handles::View;
 pub use health::{Health, HealthReport};
 pub use requests::{ApiObject, ApiRequest, ControlPlane, RequestError, Verb};

@@ -14,12 +14,15 @@
 mod bgp;
 mod pacing;
 mod peers;
+mod settings;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream, SelectAll};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -29,14 +32,12 @@ use pintle_api::auth::graph::Graph;
 use pintle_client::{Client, Informer, InformerEvent, Kind, object_key};
 use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::wireguard;
+use pintle_supervisor::{Supervisor, contain_sync};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, watch};
-use tokio_util::sync::CancellationToken;
 
 use super::view::{Entry, News, Watched};
 
-/// Kinds that are watched; the board is complete when all of their lists are in.
-const KINDS: usize = 13;
 /// Deletions that are remembered; a session that missed more gets a snapshot.
 const DELETIONS: usize = 4096;
 
@@ -219,6 +220,7 @@ impl Posts {
             has_gap: told < self.forgotten,
             peers_digest,
             keeps_peers,
+            settings: None,
         }
     }
 }
@@ -308,59 +310,83 @@ impl Board {
         }
     }
 
-    /// Follows the informers until `shutdown`.
-    pub(crate) async fn run(self, shutdown: CancellationToken) {
-        let announce = pacing::run(&self.inner.peers_changed, || {
-            let state = self.inner.state.lock();
-            let (newest, nodes) = (state.posts.newest, state.posts.peer_count);
-            drop(state);
-            self.inner.newest.send_replace(newest);
-            nodes
+    /// Follows the informers. The subscriptions outlive a restart, so it misses no deletion.
+    pub(crate) fn supervise(&self, supervisor: &Supervisor) {
+        let events = self.events();
+        let (board, unlisted) = (self.clone(), events.len());
+        let component = supervisor.component("server/session-fan-out");
+        component.restart_with((board, events, unlisted), |mut state| async move {
+            let (board, events, unlisted) = &mut *state;
+            let inner = &board.inner;
+            let follow = async {
+                while let Some(is_list) = events.next().await {
+                    *unlisted -= usize::from(is_list);
+                    if is_list && *unlisted == 0 {
+                        inner.complete.send_replace(true);
+                    }
+                }
+            };
+            let announce = pacing::run(&inner.peers_changed, || {
+                let state = inner.state.lock();
+                let (newest, nodes) = (state.posts.newest, state.posts.peer_count);
+                drop(state);
+                inner.newest.send_replace(newest);
+                nodes
+            });
+            tokio::join!(follow, board.follow_bgp(), announce);
         });
-        let all = futures_util::future::join3(self.follow(), self.follow_bgp(), announce);
-        shutdown.run_until_cancelled(all).await;
     }
 
-    async fn follow(&self) {
+    /// Handles an event for each item, which says whether that completed the list of a kind.
+    fn events(&self) -> SelectAll<BoxStream<'static, bool>> {
         let informers = &self.inner.informers;
-        let mut nodes = informers.nodes.subscribe();
-        let mut pods = informers.pods.subscribe();
-        let mut services = informers.services.subscribe();
-        let mut slices = informers.endpoint_slices.subscribe();
-        let mut policies = informers.network_policies.subscribe();
-        let mut namespaces = informers.namespaces.subscribe();
-        let mut config_maps = informers.config_maps.subscribe();
-        let mut secrets = informers.secrets.subscribe();
         informers.add_storage_indexes();
-        let mut claims = informers.graph.claims.subscribe();
-        let mut volumes = informers.graph.volumes.subscribe();
-        let mut drivers = informers.graph.drivers.subscribe();
-        let mut attachments = informers.attachments.subscribe();
-        let mut csi_nodes = informers.csi_nodes.subscribe();
-        let mut lists = 0;
-        loop {
-            let is_list = tokio::select! {
-                Some(event) = nodes.next() => self.node(&event),
-                Some(event) = pods.next() => self.pod(&event),
-                Some(event) = services.next() => self.shared(Watched::Service, &event),
-                Some(event) = slices.next() => self.shared(Watched::EndpointSlice, &event),
-                Some(event) = policies.next() => self.network_policy(&event),
-                Some(event) = namespaces.next() => self.namespace(&event),
-                Some(event) = config_maps.next() => self.used(Watched::ConfigMap, &event),
-                Some(event) = secrets.next() => self.used(Watched::Secret, &event),
-                Some(event) = claims.next() => self.used(Watched::Claim, &event),
-                Some(event) = volumes.next() => self.volume(&event),
-                Some(event) = drivers.next() => self.shared(Watched::CsiDriver, &event),
-                Some(event) = attachments.next() => self.attachment(&event),
-                Some(event) = csi_nodes.next() => self.csi_node(&event),
-            };
-            if is_list {
-                lists += 1;
-                if lists == KINDS {
-                    self.inner.complete.send_replace(true);
-                }
-            }
-        }
+        stream::select_all([
+            self.handle(&informers.nodes, Self::node),
+            self.handle(&informers.pods, Self::pod),
+            self.handle(&informers.services, |it, event| {
+                it.shared(Watched::Service, event)
+            }),
+            self.handle(&informers.endpoint_slices, |it, event| {
+                it.shared(Watched::EndpointSlice, event)
+            }),
+            self.handle(&informers.network_policies, Self::network_policy),
+            self.handle(&informers.namespaces, Self::namespace),
+            self.handle(&informers.config_maps, |it, event| {
+                it.used(Watched::ConfigMap, event)
+            }),
+            self.handle(&informers.secrets, |it, event| {
+                it.used(Watched::Secret, event)
+            }),
+            self.handle(&informers.graph.claims, |it, event| {
+                it.used(Watched::Claim, event)
+            }),
+            self.handle(&informers.graph.volumes, Self::volume),
+            self.handle(&informers.graph.drivers, |it, event| {
+                it.shared(Watched::CsiDriver, event)
+            }),
+            self.handle(&informers.attachments, Self::attachment),
+            self.handle(&informers.csi_nodes, Self::csi_node),
+        ])
+    }
+
+    fn handle<K: Kind>(
+        &self,
+        informer: &Informer<K>,
+        handle: fn(&Self, &InformerEvent<K>) -> bool,
+    ) -> BoxStream<'static, bool> {
+        let state = (self.clone(), informer.subscribe());
+        Box::pin(stream::unfold(
+            state,
+            move |(board, mut events)| async move {
+                let event = events.next().await?;
+                let object = std::fmt::from_fn(|f| {
+                    write!(f, "{} {}", K::KIND, key(&event).unwrap_or_default())
+                });
+                let is_list = contain_sync(&object, || handle(&board, &event)).unwrap_or(false);
+                Some((is_list, (board, events)))
+            },
+        ))
     }
 
     /// True when the event says that the list is in; so do the others.

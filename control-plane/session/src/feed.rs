@@ -9,11 +9,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_api::auth::graph::{Edges, Target, pod_edges};
 use pintle_client::Kind;
+use pintle_kube_types::external::API_SERVICE;
 use pintle_kube_types::storage::local_node;
-use pintle_proto::node::{Delta, Hello};
+use pintle_proto::node::{Delta, Hello, NodeSettings};
 
 use super::board::{Board, Informers, Reader, json};
-use super::view::{Current, Entry, Resources, Source, View, Watched};
+use super::view::{Current, Entry, News, Resources, Source, View, Watched};
 
 /// The objects as the informers hold them, seen by one node.
 struct Objects<'a> {
@@ -108,6 +109,16 @@ pub(super) struct Feed {
     is_first: bool,
     /// `Hello.peers_digest`, which holds until the first delta.
     known_peers: Vec<u8>,
+    /// `None` if the agent does not accept settings.
+    settings: Option<SentSettings>,
+}
+
+#[derive(Default)]
+struct SentSettings {
+    /// `None` until this session has sent any.
+    last: Option<NodeSettings>,
+    /// The node's share of the BGPNeighbors may have changed since.
+    is_stale: bool,
 }
 
 impl Feed {
@@ -131,6 +142,7 @@ impl Feed {
             snapshot_due,
             is_first: true,
             known_peers: hello.peers_digest.to_vec(),
+            settings: hello.accepts_settings.then(SentSettings::default),
         }
     }
 
@@ -155,10 +167,11 @@ impl Feed {
             .then(|| self.reader.news(self.view.told(), &[]))
             .filter(|news| !news.has_gap);
         let snapshot = news.is_none();
-        let news = news.unwrap_or_else(|| {
+        let mut news = news.unwrap_or_else(|| {
             self.view.begin_anew();
             self.reader.news(0, &known_peers)
         });
+        news.settings = self.due_settings(&news, snapshot);
         let objects = Objects {
             node: &self.node,
             informers: self.board.informers(),
@@ -185,6 +198,18 @@ impl Feed {
         delta.or_else(|| is_first.then(|| self.view.nothing_new()))
     }
 
+    /// The settings for the next delta, unless the node has them.
+    fn due_settings(&mut self, news: &News, snapshot: bool) -> Option<NodeSettings> {
+        let sent = self.settings.as_mut()?;
+        sent.last.take_if(|_| snapshot);
+        let mut entries = news.changes.iter().map(|(entry, _)| entry);
+        let is_stale = std::mem::take(&mut sent.is_stale)
+            || sent.last.is_none()
+            || entries.any(|(kind, key)| *kind == Watched::Service && **key == *API_SERVICE);
+        let new = is_stale.then(|| self.board.settings(&self.node))?;
+        (sent.last.replace(new.clone()).as_ref() != Some(&new)).then_some(new)
+    }
+
     /// What the node has been told, for the session after this one: nothing before its snapshot.
     pub(super) fn into_view(self) -> View {
         if self.snapshot_due {
@@ -200,6 +225,11 @@ impl Feed {
             informers: self.board.informers(),
         };
         for (kind, key) in self.reader.take() {
+            match (kind, &mut self.settings) {
+                (Watched::BgpPasswords, Some(_)) => continue,
+                (Watched::Bgp, Some(sent)) => sent.is_stale = true,
+                _ => {}
+            }
             self.view.touch(kind, &key, &objects);
         }
     }

@@ -9,6 +9,7 @@
 //! - [`board`]: what changes, looked at once for all sessions.
 //! - [`view`]: pure; what a node should know and what it was told.
 //! - [`feed`]: from the board into the view.
+//! - [`compat`]: what only agents of 0.3.0 need.
 //! - [`requests`]: the agent's writes and generic requests.
 //! - [`replaced`]: the end of sessions whose machine lost its name.
 //! - [`outage`]: the end of all sessions, while another server has to serve the nodes.
@@ -26,6 +27,7 @@ pub mod version_skew;
 
 // Layer: what a node is sent, and what it writes
 mod board;
+mod compat;
 mod feed;
 mod requests;
 mod view;

@@ -7,6 +7,7 @@
 //! objects run side by side, so that the store can sync them together.
 
 mod api_call;
+mod report;
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash as _, Hasher as _};
@@ -23,6 +24,7 @@ use pintle_client::{Client, DeleteParams, EventRecorder, Patch};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
+use pintle_kube_types::node_session::NodeReport;
 use pintle_kube_types::status::Status;
 use pintle_pki::clock;
 use pintle_pki::service_account::{Reference, ServiceAccountTokens, TokenSubject};
@@ -101,6 +103,7 @@ impl Requests {
             Some(Body::RenewLease(_)) => POD_LANES,
             Some(Body::RegisterNode(_) | Body::UpdateNodeStatus(_)) => POD_LANES + 1,
             Some(Body::CreateToken(_) | Body::RecordEvent(_)) | None => POD_LANES + 2,
+            Some(Body::ReportAnnouncements(_) | Body::ReportBgpSessions(_)) => POD_LANES + 3,
             Some(Body::ApiCall(r)) => POD_LANES + 3 + hash(&r.namespace, &r.name) % API_LANES,
         }
     }
@@ -131,7 +134,15 @@ impl Requests {
             Body::CreateToken(r) => self.create_token(r).await,
             Body::CreateMirrorPod(r) => self.create_mirror_pod(&decode::<Pod>(&r.pod)?).await,
             Body::ApiCall(r) => Box::pin(api_call::perform(&self.client, &r)).await,
+            Body::ReportAnnouncements(r) => self.store_report(report::announcements(&r)?).await,
+            Body::ReportBgpSessions(r) => self.store_report(report::bgp_sessions(r)).await,
         }
+    }
+
+    async fn store_report(&self, report: NodeReport) -> Result<Bytes, Status> {
+        let (client, patch) = (&self.client, Patch::Merge(report.patch()));
+        let patched = client.patch_raw::<Node>(None, &self.node, &patch, None);
+        patched.await.map(|_| Bytes::new())
     }
 
     async fn register_node(&self, node: Node) -> Result<Bytes, Status> {

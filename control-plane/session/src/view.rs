@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use k8s_openapi::api::core::v1::Pod;
-use pintle_proto::node::{Change, Delta, Resource};
+use pintle_proto::node::{Change, Delta, NodeSettings, Resource};
 
 /// No delta of ours has a number beyond this: an agent that names one is taken at no word.
 const HIGHEST: u64 = u64::MAX / 2;
@@ -34,6 +34,8 @@ pub(super) struct News {
     pub(super) peers_digest: [u8; 16],
     /// The node has those already, and `changes` has none.
     pub(super) keeps_peers: bool,
+    /// The node's settings, if they are due.
+    pub(super) settings: Option<NodeSettings>,
 }
 
 /// A kind of object a node is sent, in the order of a delta: what pods need comes before them.
@@ -55,7 +57,7 @@ pub(super) enum Watched {
     PeerPod,
     /// The node's share of the BGPNeighbors.
     Bgp,
-    /// Their passwords.
+    /// Their passwords, for an agent that does not accept settings.
     BgpPasswords,
     /// Every CSIDriver.
     CsiDriver,
@@ -283,7 +285,7 @@ impl View {
             // It removes what it does not name.
             changes.retain(|(_, object)| !object.is_empty());
         }
-        if changes.is_empty() && !snapshot {
+        if changes.is_empty() && !snapshot && news.settings.is_none() {
             return None;
         }
         changes.sort_by(|(one, _), (other, _)| match (one.0, other.0) {
@@ -297,6 +299,7 @@ impl View {
             snapshot,
             peers_digest: self.peers_digest.to_vec().into(),
             keeps_peers: news.keeps_peers,
+            settings: news.settings,
             changes: changes
                 .into_iter()
                 .map(|((kind, key), object)| Change {

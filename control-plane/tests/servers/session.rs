@@ -4,6 +4,7 @@
 mod bgp;
 mod holder;
 mod restriction;
+mod settings;
 mod storage;
 
 use std::net::SocketAddr;

@@ -1,6 +1,7 @@
 //! The BGPNeighbor kind, the share of it that a node receives, and the node's report of its sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Node;
@@ -21,15 +22,14 @@ pub const PLURAL: &str = "bgpneighbors";
 pub const RESOURCE: GroupVersionResource = GroupVersionResource::of(GROUP, VERSION, PLURAL);
 /// The name of [`NodeConfig`] in a node session.
 pub const GROUP_RESOURCE: &str = "bgpneighbors.config.pintle.io";
-/// The key of [`NodeConfig`] in a session, and of a synthetic Secret with the node's passwords by neighbor. The
-/// namespace is invalid, so no pod can refer to it.
+/// The key of [`NodeConfig`] in a session. The namespace is invalid, so no pod can refer to it.
 pub const SESSION_KEY: &str = ":bgp/node";
 /// The namespace of each `passwordSecret`.
 pub const SECRET_NAMESPACE: &str = "kube-system";
-/// Annotation of a Node: a JSON map from neighbor to [`ESTABLISHED`], which a warning may follow, or to an error.
+/// Annotation of a Node: a JSON map from neighbor to the text of a [`SessionState`].
 pub const SESSIONS: &str = "pintle.io/bgp";
-/// The state of a session that works.
-pub const ESTABLISHED: &str = "Established";
+const ESTABLISHED: &str = "Established";
+const DEGRADED: &str = "Established, but ";
 /// Nodes are not trusted to keep their reports short.
 const MAX_STATE_CHARS: usize = 300;
 
@@ -138,25 +138,55 @@ pub struct Successors {
     pub nodes: BTreeSet<String>,
 }
 
+/// The state of a node's session with one neighbor.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SessionState {
+    /// It works.
+    Established,
+    /// It is established, with this warning.
+    Degraded(String),
+    /// The node announces nothing, for this reason.
+    Down(String),
+}
+
+impl SessionState {
+    /// With or without a warning.
+    pub fn is_established(&self) -> bool {
+        !matches!(self, Self::Down(_))
+    }
+}
+
+impl fmt::Display for SessionState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Established => f.write_str(ESTABLISHED),
+            Self::Degraded(warning) => write!(f, "{DEGRADED}{warning}"),
+            Self::Down(reason) => f.write_str(reason),
+        }
+    }
+}
+
 /// The text of a Node's [`SESSIONS`].
-pub fn report(node: &Node) -> Option<&str> {
+fn report(node: &Node) -> Option<&str> {
     Some(node.metadata.annotations.as_ref()?.get(SESSIONS)?)
 }
 
 /// The state of a node's session with a neighbor, as far as the API knows it.
-pub fn session_state(node: &Node, neighbor: &str) -> String {
+pub fn session_state(node: &Node, neighbor: &str) -> SessionState {
     if !is_ready(node) {
-        return "the node is not Ready".to_owned();
+        return SessionState::Down("the node is not Ready".to_owned());
     }
     let states: Value = serde_json::from_str(report(node).unwrap_or_default()).unwrap_or_default();
-    let state = states[neighbor]
+    let text = states[neighbor]
         .as_str()
         .unwrap_or("the node has not reported this session; an agent of 0.2.0 has no BGP");
-    state
-        .chars()
-        .filter(|it| !it.is_control())
-        .take(MAX_STATE_CHARS)
-        .collect()
+    let printable = text.chars().filter(|it| !it.is_control());
+    let text: String = printable.take(MAX_STATE_CHARS).collect();
+    match text.strip_prefix(DEGRADED) {
+        Some(warning) => SessionState::Degraded(warning.to_owned()),
+        None if text == ESTABLISHED => SessionState::Established,
+        None => SessionState::Down(text),
+    }
 }
 
 /// Whether the node announces no load-balancer address.

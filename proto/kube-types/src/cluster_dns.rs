@@ -25,9 +25,6 @@ pub const SERVICE: &str = "kube-dns";
 pub const PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 /// Its value on the default [`SERVICE`], which has no endpoints since each node answers at that address.
 pub const PROXY: &str = "pintle-dns";
-/// With `strictNetworkPolicy`, servers add this to each policy that they send to nodes. It is not stored, so no user
-/// can remove it.
-const STRICT: &str = "pintle.io/strict-egress";
 
 type Labels = BTreeMap<String, String>;
 
@@ -41,27 +38,6 @@ pub struct ClusterDns {
 }
 
 impl ClusterDns {
-    /// Marks a policy as strict, or with `None` as not strict, whatever its author wrote.
-    pub fn mark(strict: Option<Self>, policy: &mut NetworkPolicy) {
-        let annotations = &mut policy.metadata.annotations;
-        if let Some(Self { address, pods }) = strict {
-            let annotations = annotations.get_or_insert_default();
-            annotations.insert(STRICT.to_owned(), format!("{address},{pods}"));
-        } else if let Some(annotations) = annotations {
-            annotations.remove(STRICT);
-        }
-    }
-
-    /// Reads that mark.
-    pub fn of_strict(policy: &NetworkPolicy) -> Option<Self> {
-        let mark = policy.metadata.annotations.as_ref()?.get(STRICT)?;
-        let (address, pods) = mark.split_once(',')?;
-        Some(Self {
-            address: address.parse().ok()?,
-            pods: pods.parse().ok()?,
-        })
-    }
-
     /// Whether an egress rule allows queries over `protocol`, `UDP` or `TCP`. `labels` are those of [`NAMESPACE`].
     pub fn is_allowed(
         &self,

@@ -51,6 +51,7 @@ pub mod external;
 pub mod job;
 pub mod networks;
 pub mod node_features;
+pub mod node_session;
 pub mod placement;
 pub mod qos;
 pub mod quota;

@@ -119,14 +119,14 @@ pub struct RelayRequest {
     #[prost(message, optional, tag = "4")]
     pub stream: ::core::option::Option<OpenStream>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentMessage {
     #[prost(oneof = "agent_message::Message", tags = "1, 2")]
     pub message: ::core::option::Option<agent_message::Message>,
 }
 /// Nested message and enum types in `AgentMessage`.
 pub mod agent_message {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Message {
         #[prost(message, tag = "1")]
         Hello(super::Hello),
@@ -159,6 +159,9 @@ pub struct Hello {
     /// Delta.peers_digest of the last Delta that this process applied, from any server.
     #[prost(bytes = "bytes", tag = "8")]
     pub peers_digest: ::prost::bytes::Bytes,
+    /// The agent understands Delta.settings. False before 0.4.0.
+    #[prost(bool, tag = "9")]
+    pub accepts_settings: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServerMessage {
@@ -241,6 +244,51 @@ pub struct Delta {
     /// A snapshot without peer nodes: the agent keeps those that Hello.peers_digest identifies.
     #[prost(bool, tag = "5")]
     pub keeps_peers: bool,
+    /// With Hello.accepts_settings: in the first batch of a session, in each snapshot, and when they have changed.
+    #[prost(message, optional, tag = "6")]
+    pub settings: ::core::option::Option<NodeSettings>,
+}
+/// All the settings of one node that can change. Holds secrets: never log it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeSettings {
+    /// Absent if unknown: the node keeps what it has.
+    #[prost(message, optional, tag = "1")]
+    pub network: ::core::option::Option<node_settings::Network>,
+    /// Present with strictNetworkPolicy: where policies expect cluster DNS.
+    #[prost(message, optional, tag = "2")]
+    pub strict_dns: ::core::option::Option<node_settings::StrictDns>,
+    /// By the name of each BGPNeighbor that selects the node.
+    #[prost(map = "string, bytes", tag = "3")]
+    pub bgp_passwords: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::bytes::Bytes,
+    >,
+}
+/// Nested message and enum types in `NodeSettings`.
+pub mod node_settings {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Network {
+        /// Absent if unknown: the node keeps its state.
+        #[prost(bool, optional, tag = "1")]
+        pub wireguard: ::core::option::Option<bool>,
+        /// Services use direct server return by default.
+        #[prost(bool, tag = "2")]
+        pub dsr: bool,
+        /// ADDRESS:PORT of the servers' listeners. Empty if unknown: the node keeps its list.
+        #[prost(string, repeated, tag = "3")]
+        pub server_endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// ADDRESS:PORT of the cluster's apiAddress.
+        #[prost(string, optional, tag = "4")]
+        pub api_address: ::core::option::Option<::prost::alloc::string::String>,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct StrictDns {
+        #[prost(string, tag = "1")]
+        pub address: ::prost::alloc::string::String,
+        /// The cluster's, in the family of that address.
+        #[prost(string, tag = "2")]
+        pub pod_cidr: ::prost::alloc::string::String,
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Change {
@@ -258,16 +306,16 @@ pub struct Change {
     pub group_resource: ::prost::alloc::string::String,
 }
 /// A write by the agent, answered by the Response with the same id.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Request {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "request::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub request: ::core::option::Option<request::Request>,
 }
 /// Nested message and enum types in `Request`.
 pub mod request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Request {
         /// Creates the Node object or brings labels/capacity of the existing one up to date.
         #[prost(message, tag = "2")]
@@ -289,6 +337,11 @@ pub mod request {
         CreateMirrorPod(super::CreateMirrorPod),
         #[prost(message, tag = "10")]
         ApiCall(super::ApiCall),
+        /// Servers before 0.4.0 respond to these two with 400.
+        #[prost(message, tag = "11")]
+        ReportAnnouncements(super::ReportAnnouncements),
+        #[prost(message, tag = "12")]
+        ReportBgpSessions(super::ReportBgpSessions),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -355,6 +408,33 @@ pub struct CreateToken {
 pub struct CreateMirrorPod {
     #[prost(bytes = "bytes", tag = "1")]
     pub pod: ::prost::bytes::Bytes,
+}
+/// The node's part in the elections of announced addresses.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportAnnouncements {
+    /// IP/PREFIX of its own addresses on the links where it can announce.
+    #[prost(string, repeated, tag = "1")]
+    pub links: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The election term of each address that it holds.
+    #[prost(map = "string, uint32", tag = "2")]
+    pub held: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+}
+/// All the node's BGP sessions, by the name of the BGPNeighbor.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportBgpSessions {
+    #[prost(map = "string, message", tag = "1")]
+    pub sessions: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        BgpSession,
+    >,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BgpSession {
+    #[prost(bool, tag = "1")]
+    pub established: bool,
+    /// A warning if the session is established, otherwise the reason why it is not.
+    #[prost(string, optional, tag = "2")]
+    pub problem: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// An API request as the node's user, authorized and admitted like any other.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -441,7 +521,7 @@ pub struct Response {
 pub mod response {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// JSON of the object after the write (empty for a status, FinalizePod and RecordEvent; the
+        /// JSON of the object after the write (empty for a status, a report, FinalizePod and RecordEvent; the
         /// Lease's spec at least for RenewLease; authentication.k8s.io/v1 TokenRequest for CreateToken).
         #[prost(bytes, tag = "2")]
         Object(::prost::bytes::Bytes),
@@ -656,7 +736,7 @@ pub struct ResticRepository {
 /// A step of `pintle upgrade`. No API route leads here. A binary follows on stdin, and the response is on stdout.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpgradeTarget {
-    /// JSON; see agent/cmd/staged/protocol.rs.
+    /// JSON; see agent/upgrade/src/staged/protocol.rs.
     #[prost(bytes = "bytes", tag = "1")]
     pub request: ::prost::bytes::Bytes,
 }

@@ -10,11 +10,9 @@ use foldhash::HashMap;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_kube_types::balancing::{Forwarding, USUAL_FORWARDING};
-use pintle_kube_types::external::{
-    API_SERVICE, Claim, Claims, ExternalPort, Field, Refusal, Reserved, SERVER_ENDPOINTS,
-    server_endpoints,
-};
+use pintle_kube_types::balancing::Forwarding;
+use pintle_kube_types::external::{Claim, Claims, ExternalPort, Field, Refusal, Reserved};
+use pintle_kube_types::node_session::NetworkSettings;
 use pintle_view::ClusterChange;
 
 use super::host_ports;
@@ -74,20 +72,15 @@ impl ClusterServices {
     pub(crate) fn apply(&mut self, change: ClusterChange) -> Vec<Owner> {
         match change {
             ClusterChange::Service(key, service) => {
-                let is_other = key == API_SERVICE && self.follow_usual(service.as_deref());
-                let api = service.as_deref().filter(|_| key == API_SERVICE);
-                let displaced = api.and_then(|api| self.follow_servers(api));
                 let after = service.as_deref().map(Claim::of);
                 let before = match service {
                     Some(service) => self.services.insert(key.clone(), service),
                     None => self.services.remove(&key),
                 };
                 let before = before.as_deref().map(Claim::of);
-                let mut concerned =
-                    self.reclaim(Owner::Service(key), before.as_ref(), after.as_ref());
-                concerned.extend(displaced.into_iter().flatten());
-                if is_other { self.owners() } else { concerned }
+                self.reclaim(Owner::Service(key), before.as_ref(), after.as_ref())
             }
+            ClusterChange::Settings(settings) => self.set_settings(&settings),
             ClusterChange::EndpointSlice(key, slice) => {
                 let services = self.set_slice(key, slice);
                 services.into_iter().map(Owner::Service).collect()
@@ -129,13 +122,19 @@ impl ClusterServices {
         self.claims.reserve(reserved)
     }
 
-    /// Reads the servers' listeners. The last list stays in force while the Service or its annotation is missing.
-    fn follow_servers(&mut self, api: &Service) -> Option<BTreeSet<Owner>> {
-        let listed = server_endpoints(api.metadata.annotations.as_ref()?.get(SERVER_ENDPOINTS)?);
+    /// Returns the owners that the new settings may affect.
+    fn set_settings(&mut self, settings: &NetworkSettings) -> Vec<Owner> {
+        let listed = settings.server_endpoints.iter().copied();
+        let listed = listed.map(ExternalPort::tcp);
         // These mean the server's own machine, whose agent knows them from its settings.
         let is_local = |at: &ExternalPort| at.address.is_unspecified() || at.address.is_loopback();
         self.published = listed.filter(|at| !is_local(at)).collect();
-        Some(self.reserve(self.reserved.clone()))
+        let displaced = self.reserve(self.reserved.clone());
+        if self.usual_forwarding == settings.forwarding {
+            return displaced.into_iter().collect();
+        }
+        self.usual_forwarding = settings.forwarding;
+        self.owners()
     }
 
     /// Whether an owner may use a port, whoever else claims it.
@@ -147,17 +146,6 @@ impl ClusterServices {
     ) -> Result<(), Refusal> {
         self.claims
             .check(self.claims.reserved(), owner.as_ref(), field, at)
-    }
-
-    /// Reads what is usual for Services; whether that is news. Somebody who deletes that Service gets it back.
-    fn follow_usual(&mut self, kubernetes: Option<&Service>) -> bool {
-        let Some(kubernetes) = kubernetes else {
-            return false;
-        };
-        let annotations = kubernetes.metadata.annotations.as_ref();
-        let usual = annotations.and_then(|all| all.get(USUAL_FORWARDING)?.parse().ok());
-        let usual = usual.unwrap_or_default();
-        std::mem::replace(&mut self.usual_forwarding, usual) != usual
     }
 
     /// Takes note of what somebody claims, and returns him and the others whom that concerns.

@@ -504,7 +504,8 @@ fn serves(endpoint: &Endpoint) -> bool {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::discovery::v1::{EndpointHints, ForZone};
-    use pintle_kube_types::balancing::{FORWARDING, USUAL_FORWARDING};
+    use pintle_kube_types::balancing::FORWARDING;
+    use pintle_kube_types::node_session::NetworkSettings;
 
     use super::super::cluster::fixtures::{
         adjusted, annotated, balanced, created, endpoint, labelled, service, slice,
@@ -723,28 +724,26 @@ mod tests {
                 ports.next().unwrap().node_port = Some(port);
             })
         };
-        let kubernetes = || service("kubernetes", "10.96.0.1", &[]);
         let mut cluster = cluster(vec![
             outside("web", "10.96.0.20", 30_080),
             annotated(outside("own", "10.96.0.21", 30_081), FORWARDING, "snat"),
-            kubernetes(),
         ]);
         let is_direct = |cluster: &ClusterServices, key| {
             let ports = ports(cluster, &site(), key);
             ports.iter().any(|port| port.id.direct)
         };
         assert!(!is_direct(&cluster, "default/web"));
-        let direct = || annotated(kubernetes(), USUAL_FORWARDING, "dsr");
+        let direct = || {
+            ClusterChange::Settings(NetworkSettings {
+                forwarding: "dsr".parse().unwrap(),
+                ..NetworkSettings::default()
+            })
+        };
         let concerned = cluster.apply(direct());
         assert!(concerned.contains(&Owner::Service("default/web".to_owned())));
         assert!(is_direct(&cluster, "default/web") && !is_direct(&cluster, "default/own"));
-        assert_eq!(cluster.apply(direct()).len(), 1, "nothing new");
-        cluster.apply(ClusterChange::Service(
-            "default/kubernetes".to_owned(),
-            None,
-        ));
-        assert!(is_direct(&cluster, "default/web"), "it comes back");
-        cluster.apply(kubernetes());
+        assert!(cluster.apply(direct()).is_empty(), "nothing new");
+        cluster.apply(ClusterChange::Settings(NetworkSettings::default()));
         assert!(!is_direct(&cluster, "default/web"));
     }
 

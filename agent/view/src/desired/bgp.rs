@@ -1,9 +1,9 @@
 //! The node's share of the BGPNeighbors.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Secret;
-use pintle_kube_types::bgp::{GROUP_RESOURCE, NodeConfig, SESSION_KEY};
+use pintle_kube_types::bgp::{GROUP_RESOURCE, NodeConfig};
 use pintle_proto::node::{Change, Delta};
 use tokio::sync::watch;
 
@@ -15,7 +15,7 @@ pub struct BgpState {
     /// Everything but the passwords.
     pub config: Arc<NodeConfig>,
     /// By neighbor. Like all Secrets, they are unknown from a reboot until the next session.
-    pub passwords: Option<Arc<Secret>>,
+    pub passwords: BTreeMap<String, Vec<u8>>,
 }
 
 impl ClusterState {
@@ -37,7 +37,7 @@ pub(super) fn is_config(change: &Change) -> bool {
 }
 
 impl super::Inner {
-    /// Applies the configuration in a batch whose Secrets are applied. Returns whether anything changed.
+    /// Applies the configuration in a batch whose settings are applied. Returns whether anything changed.
     pub(super) fn apply_bgp(&mut self, delta: &Delta) -> bool {
         let mut config = Arc::clone(&self.bgp.state.borrow().config);
         match delta.changes.iter().rfind(|it| is_config(it)) {
@@ -61,7 +61,7 @@ impl super::Inner {
         }
         let new = BgpState {
             config,
-            passwords: self.secrets.get(SESSION_KEY).cloned(),
+            passwords: self.settings.bgp_passwords.clone(),
         };
         self.bgp
             .state
@@ -77,6 +77,7 @@ impl Bgp {
 
 #[cfg(test)]
 mod tests {
+    use pintle_kube_types::bgp::SESSION_KEY;
     use pintle_proto::node::Resource;
 
     use super::*;
@@ -95,7 +96,7 @@ mod tests {
         };
         let known = |state: &ClusterState| {
             let bgp = state.watch_bgp().borrow().clone();
-            (bgp.config.routes_api, bgp.passwords.is_some())
+            (bgp.config.routes_api, !bgp.passwords.is_empty())
         };
         let (mut checkpoint, state) = start();
         for (resource, group_resource, object) in [

@@ -40,6 +40,10 @@ impl Policies {
         namespaces.chain(peers).chain(policies)
     }
 
+    pub(super) fn objects(&self) -> &BTreeMap<String, Arc<NetworkPolicy>> {
+        &self.objects
+    }
+
     /// The pods of all nodes.
     pub(super) fn peers(&self) -> impl Iterator<Item = (String, Arc<Pod>)> + '_ {
         let peers = self.peers.iter();
@@ -172,6 +176,7 @@ mod tests {
                 PolicyChange::Namespace(key, object) => format!("ns {key} {}", object.is_some()),
                 PolicyChange::Peer(key, object) => format!("peer {key} {}", object.is_some()),
                 PolicyChange::Pod(key, object) => format!("pod {key} {}", object.is_some()),
+                PolicyChange::Strict(dns) => format!("strict {}", dns.is_some()),
                 PolicyChange::Nodes(..) => "nodes".to_owned(),
                 PolicyChange::Synced => "synced".to_owned(),
             });

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_client::{Client, DynamicObject, Informer, Patch};
-use pintle_kube_types::bgp::{ESTABLISHED, Neighbor, RESOURCE, is_affected, session_state};
+use pintle_kube_types::bgp::{Neighbor, RESOURCE, SessionState, is_affected, session_state};
 use pintle_kube_types::cluster_config::Spec;
 use pintle_kube_types::lookup::{at, entries};
 use serde_json::{Value, json};
@@ -75,14 +75,14 @@ impl BgpNeighbors {
         states.sort_unstable();
         let established = states
             .iter()
-            .filter(|(_, state)| state.starts_with(ESTABLISHED))
+            .filter(|(_, state)| state.is_established())
             .count();
         let failures = states
             .iter()
-            .filter(|(_, state)| state != ESTABLISHED)
+            .filter(|(_, state)| *state != SessionState::Established)
             .take(MAX_FAILURES);
         let failures: Vec<_> = failures
-            .map(|(node, message)| json!({"node": node, "message": message}))
+            .map(|(node, state)| json!({"node": node, "message": state.to_string()}))
             .collect();
         let failures = Some(failures).filter(|it| !it.is_empty());
         json!({"nodes": states.len(), "established": established, "failures": failures})

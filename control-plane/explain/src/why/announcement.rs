@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Node, Service};
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::announce::{Announcer, EXCLUDED};
-use pintle_kube_types::bgp::{self, ESTABLISHED, Neighbor, RouteKind, covers};
+use pintle_kube_types::bgp::{self, Neighbor, RouteKind, covers};
 use pintle_kube_types::cluster_config::{self as config, GROUP, Spec, VERSION};
 use pintle_kube_types::lookup::{items, text};
 use serde_json::Value;
@@ -191,12 +191,11 @@ async fn obstacles(
     {
         let node: Node = inquiry.checked("nodes", object.decode(), Need::Detail)?;
         for (name, _) in neighbors.iter().filter(|(_, it)| it.selects(&node)) {
-            let mut state = bgp::session_state(&node, name);
-            if bgp::is_excluded(&node) {
-                state = format!("it has the label {EXCLUDED}");
-            } else if state.starts_with(ESTABLISHED) {
-                return None;
-            }
+            let state = match bgp::session_state(&node, name) {
+                _ if bgp::is_excluded(&node) => format!("it has the label {EXCLUDED}"),
+                bgp::SessionState::Down(reason) => reason,
+                _ => return None,
+            };
             facts.push(format!(
                 "node {}, BGPNeighbor {name}: {state}",
                 object.meta.name

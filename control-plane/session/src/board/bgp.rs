@@ -1,16 +1,15 @@
 //! Derives each node's share of the BGPNeighbors. It watches Nodes, Secrets and settings only while one exists.
 //!
-//! A node receives the neighbors that select it, and of their Secrets only the password. The passwords travel as one
-//! synthetic Secret, which the agent's checkpoint encrypts like any other.
+//! A node receives the neighbors that select it, and of their Secrets only the password.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::{Node, Secret};
+use k8s_openapi::api::core::v1::Node;
 use pintle_client::{Client, DynamicObject, Informer, InformerEvent, object_key};
 use pintle_kube_types::bgp::{
-    self, ESTABLISHED, Neighbor, NodeConfig, RouteKind, SECRET_NAMESPACE, SESSION_KEY, Successors,
+    self, Neighbor, NodeConfig, RouteKind, SECRET_NAMESPACE, SESSION_KEY, Successors,
 };
 use pintle_kube_types::cluster_config::{self, Spec};
 use pintle_kube_types::lookup::at;
@@ -18,6 +17,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
 use super::{Board, Informers, json, key};
+use crate::compat;
 use crate::view::{Current, Entry, Watched};
 
 pub(crate) struct Bgp {
@@ -54,6 +54,15 @@ impl Bgp {
         drop(self.snapshot.subscribe().wait_for(Option::is_some).await);
     }
 
+    /// The passwords of the neighbors that select the node.
+    pub(super) fn passwords(&self, node: &Node) -> BTreeMap<String, ByteString> {
+        let snapshot = self.snapshot.borrow().clone().unwrap_or_default();
+        let mut passwords = snapshot.passwords.clone();
+        let neighbors = &snapshot.neighbors;
+        passwords.retain(|name, _| neighbors.get(name).is_some_and(|it| it.selects(node)));
+        passwords
+    }
+
     /// One of the [`entries`], if the node is to have it.
     pub(crate) fn current(&self, kind: Watched, node: &Node) -> Option<Current> {
         let snapshot = self
@@ -61,19 +70,10 @@ impl Bgp {
             .borrow()
             .clone()
             .filter(|it| !it.neighbors.is_empty())?;
-        let config = snapshot.config(node);
         let object = if kind == Watched::Bgp {
-            serde_json::to_vec(&config).ok()?.into()
+            serde_json::to_vec(&snapshot.config(node)).ok()?.into()
         } else {
-            let mut passwords = snapshot.passwords.clone();
-            passwords.retain(|name, _| config.neighbors.contains_key(name));
-            if passwords.is_empty() {
-                return None;
-            }
-            json(&Secret {
-                data: Some(passwords),
-                ..Secret::default()
-            })?
+            json(&compat::bgp_secret(self.passwords(node))?)?
         };
         Some(Current {
             version: hex::encode(Sha256::digest(&object)),
@@ -111,7 +111,7 @@ impl Snapshot {
                     neighbor.selects(it)
                         && !bgp::is_cordoned(it)
                         && !bgp::is_excluded(it)
-                        && bgp::session_state(it, name).starts_with(ESTABLISHED)
+                        && bgp::session_state(it, name).is_established()
                 });
                 snapshot.successors.push(Successors {
                     cidrs: neighbor.cidrs(RouteKind::LoadBalancer),

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_client::InformerEvent;
-use pintle_kube_types::cluster_dns::ClusterDns;
 use serde_json::{Value, json};
 
 use super::super::view::Watched;
@@ -28,7 +27,7 @@ impl Board {
         let policy = informers.network_policies.get(&key);
         let policy = policy.and_then(|policy| {
             let mut policy = NetworkPolicy::clone(&policy);
-            ClusterDns::mark(self.inner.strict_dns, &mut policy);
+            crate::compat::mark(self.inner.strict_dns, &mut policy);
             encode(&policy)
         });
         self.post(|state| {

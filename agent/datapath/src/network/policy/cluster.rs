@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
-use pintle_kube_types::cluster_dns;
+use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_view::PolicyChange;
 
 use super::rules::{NamedPort, Policy, container_port};
@@ -48,6 +48,8 @@ pub(super) struct Cluster {
     pods: BTreeMap<String, Member>,
     cidrs: PodCidrCache,
     owners: Arc<PodCidrs>,
+    /// With `strictNetworkPolicy`.
+    pub(super) strict_dns: Option<ClusterDns>,
 }
 
 /// What changes concern.
@@ -81,6 +83,10 @@ impl Cluster {
                     Some(object) => self.policies.insert(key, Policy::read(&object)),
                     None => self.policies.remove(&key),
                 };
+            }
+            PolicyChange::Strict(dns) => {
+                self.strict_dns = dns;
+                touched.pods.extend(self.pods.keys().cloned());
             }
             PolicyChange::Namespace(name, object) => {
                 let labels =

@@ -194,15 +194,13 @@ fn complexity<'a>(rules: impl Iterator<Item = &'a Rule>) -> usize {
 
 /// The DNS address and what egress policies allow there, if they are strict.
 fn dns(policies: &[&Policy], cluster: &Cluster) -> Option<(IpAddr, Ports)> {
-    let (dns, _) = policies.iter().find_map(|it| it.strict.as_ref())?;
+    let dns = cluster.strict_dns?;
     let labels = cluster.namespace(cluster_dns::NAMESPACE);
     let mut ports = Ports::NONE;
-    for policy in policies {
-        let (Some((_, object)), Some([_, ..])) = (&policy.strict, policy.egress.as_deref()) else {
-            continue;
-        };
+    let has_rules = |it: &&&Policy| matches!(it.egress.as_deref(), Some([_, ..]));
+    for policy in policies.iter().filter(has_rules) {
         for (name, protocol) in [("UDP", IPPROTO_UDP), ("TCP", IPPROTO_TCP)] {
-            if dns.is_allowed(object, name, labels) {
+            if dns.is_allowed(&policy.object, name, labels) {
                 ports.extend([PortRange::one(protocol, cluster_dns::PORT)]);
             }
         }

@@ -12,7 +12,6 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as TypedSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pintle_kube_types::cluster_dns::ClusterDns;
 use pintle_kube_types::selector::LabelSelector;
 
 use super::ports::{PortRange, Ports};
@@ -29,8 +28,8 @@ pub(super) struct Policy {
     /// `None`: it says nothing of this direction.
     pub(super) ingress: Option<Vec<Rule>>,
     pub(super) egress: Option<Vec<Rule>>,
-    /// With `strictNetworkPolicy`: cluster DNS, and the object that says whether it is allowed.
-    pub(super) strict: Option<(ClusterDns, Arc<NetworkPolicy>)>,
+    /// With `strictNetworkPolicy`, it says whether cluster DNS is allowed.
+    pub(super) object: Arc<NetworkPolicy>,
 }
 
 /// Allows any of the ports with any of the peers.
@@ -96,7 +95,7 @@ impl Policy {
             pods: pods.unwrap_or_else(|_| LabelSelector::everything()),
             ingress: has("Ingress").then(|| ingress.filter(|_| is_valid).collect()),
             egress: has("Egress").then(|| egress.filter(|_| is_valid).collect()),
-            strict: ClusterDns::of_strict(object).map(|dns| (dns, object.clone())),
+            object: object.clone(),
         }
     }
 }

@@ -137,12 +137,11 @@ impl Bench {
     }
 
     /// As a new agent process, which is told everything again.
-    fn restart(&mut self, last: PolicyChange) {
+    fn restart(&mut self, mut changes: Vec<PolicyChange>) {
         let (config, open) = (self.test.config(), self.open);
         self.data_path = self.host.run(move || open(&config).unwrap());
         self.node = build(&self.host, self.state.path(), Some(self.data_path.clone()));
         *self.policies.lock() = Synchroniser::new(self.data_path.clone(), PodCidrCache::default());
-        let mut changes = vec![last];
         for (name, address) in &self.told {
             let key = format!("d/{name}");
             changes.push(PolicyChange::Peer(key.clone(), typed(pod(name, *address))));
@@ -292,7 +291,7 @@ fn check_ingress(name: &str, open: fn(&ServiceConfig) -> Result<DataPath, DataPa
 
     // It is enforced without an agent, and adopted by the next one.
     let rules = bench.isolations();
-    bench.restart(policy(allow));
+    bench.restart(vec![policy(allow)]);
     assert_eq!(bench.isolations(), rules);
     assert!(to_a.answers(WAIT) && from_a.answers(WAIT));
     bench.check_dropped(&c, (a_ip, 80), a_ip);

@@ -1,6 +1,7 @@
 //! Pinned maps and stored objects of a release without address ownership.
 
-use pintle_kube_types::external::{Reserved, SERVER_ENDPOINTS};
+use pintle_kube_types::external::Reserved;
+use pintle_kube_types::node_session::NetworkSettings;
 use serde_json::{Value, json};
 
 use super::*;
@@ -74,10 +75,13 @@ async fn stored_services_lose_only_their_reserved_addresses() {
         "externalIPs": ["0.0.0.0", "10.244.0.7", "2001:db8::2"],
     });
     assert_eq!(frontends(stored("a/s", &spec)), 5);
-    let api = || service("kubernetes", "10.96.0.1", &[]);
-    let servers = |list| annotated(api(), SERVER_ENDPOINTS, list);
+    let servers = |endpoint: &str| {
+        ClusterChange::Settings(NetworkSettings {
+            server_endpoints: vec![endpoint.parse().unwrap()],
+            ..NetworkSettings::default()
+        })
+    };
     assert_eq!(frontends(servers("[2001:db8::2]:2380")), 3);
-    assert_eq!(frontends(api()), 3, "recreated by a client");
     assert_eq!(frontends(servers("0.0.0.0:2380")), 5);
 
     release_endpoints(&node.bpffs_dir, &["[2001:db8::2]:2380".to_owned()]).await;

@@ -14,16 +14,11 @@ fn deny_all() -> Value {
     json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]})
 }
 
-fn strict(spec: Value) -> PolicyChange {
-    let mut change = policy(spec);
-    if let PolicyChange::Policy(_, Some(object)) = &mut change {
-        let dns = ClusterDns {
-            address: DNS.into(),
-            pods: "10.244.0.0/16".parse().unwrap(),
-        };
-        ClusterDns::mark(Some(dns), Arc::make_mut(object));
-    }
-    change
+fn strict() -> PolicyChange {
+    PolicyChange::Strict(Some(ClusterDns {
+        address: DNS.into(),
+        pods: "10.244.0.0/16".parse().unwrap(),
+    }))
 }
 
 /// Whether one datagram arrives. Each call is a new flow.
@@ -172,7 +167,7 @@ fn strict_egress_covers_the_node_but_not_its_probes() {
     let (a, a_ip) = bench.start("a");
     let outbound = Echo::open(&a, &bench.host, GATEWAY, 90);
     let probe = Echo::open(&bench.host, &a, a_ip, 90);
-    bench.apply(vec![strict(deny_all())]);
+    bench.apply(vec![strict()]);
     assert!(!outbound.answers(MOMENT) && probe.answers(WAIT));
     bench.check_dropped(&a, (DNS, 53), a_ip);
     assert!(!arrives(
@@ -194,11 +189,11 @@ fn strict_egress_covers_the_node_but_not_its_probes() {
         {"ports": [{"port": "dns-tcp"}]},
         {"to": [{"ipBlock": {"cidr": "10.244.7.1/32"}}], "ports": [{"port": 90}]},
     ]);
-    bench.restart(strict(spec));
+    bench.restart(vec![strict(), policy(spec)]);
     a.ask((DNS, 53)).unwrap();
     assert!(outbound.answers(WAIT));
     bench.check_dropped(&a, (GATEWAY, 53), a_ip);
-    bench.apply(vec![policy(deny_all())]);
+    bench.apply(vec![PolicyChange::Strict(None), policy(deny_all())]);
     a.ask((GATEWAY, 53)).unwrap();
 }
 
@@ -223,7 +218,7 @@ fn maps_without_the_nodes_addresses_are_adopted() {
                 assert!(outbound.answers(WAIT));
             }
         });
-        bench.restart(policy(deny_all()));
+        bench.restart(vec![policy(deny_all())]);
         is_done.store(true, Ordering::Relaxed);
     });
     assert!(outbound.answers(WAIT));

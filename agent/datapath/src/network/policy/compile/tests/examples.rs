@@ -28,13 +28,13 @@ fn kube_system(labels: &str) -> PolicyChange {
 fn cluster_with(spec: &Value) -> Cluster {
     let mut cluster = Cluster::new(PodCidrCache::new(cluster_cidrs()));
     let object = json!({"metadata": {"namespace": "a"}, "spec": spec});
-    let mut policy: NetworkPolicy = serde_json::from_value(object).unwrap();
+    let policy: NetworkPolicy = serde_json::from_value(object).unwrap();
     let dns = ClusterDns {
         address: DNS.parse().unwrap(),
         pods: "10.244.0.0/16".parse().unwrap(),
     };
-    ClusterDns::mark(Some(dns), &mut policy);
     for change in [
+        PolicyChange::Strict(Some(dns)),
         PolicyChange::Policy("a/p".to_owned(), Some(policy.into())),
         PolicyChange::Pod("a/own".to_owned(), typed(&yaml("metadata: {namespace: a}"))),
         kube_system("{name: kube-system}"),

@@ -1,0 +1,74 @@
+//! Servers of 0.3.0, which neither send settings nor accept reports, and the checkpoint, which 0.3.0 must be able to read.
+//!
+//! Both have the settings inside objects: the annotations of the `kubernetes` Service, a mark on each NetworkPolicy,
+//! and a synthetic Secret. Newer servers still send the first two.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Node, Secret, Service};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use pintle_kube_types::bgp::SESSION_KEY;
+use pintle_kube_types::cluster_dns::ClusterDns;
+use pintle_kube_types::external::API_SERVICE;
+use pintle_kube_types::node_session::{NetworkSettings, NodeReport};
+
+use crate::settings::{Passwords, Settings};
+use crate::{ControlPlane, RequestError};
+
+const STRICT: &str = "pintle.io/strict-egress";
+
+type Objects<T> = BTreeMap<String, Arc<T>>;
+
+/// Reads the settings from the objects.
+pub(crate) fn settings(
+    services: &Objects<Service>,
+    policies: &Objects<NetworkPolicy>,
+    secrets: &Objects<Secret>,
+) -> Settings {
+    let strict_dns = policies.values().find_map(|policy| {
+        let mark = policy.metadata.annotations.as_ref()?.get(STRICT)?;
+        let (address, pods) = mark.split_once(',')?;
+        Some(ClusterDns {
+            address: address.parse().ok()?,
+            pods: pods.parse().ok()?,
+        })
+    });
+    let passwords = secrets.get(SESSION_KEY).and_then(|it| it.data.clone());
+    let passwords = passwords.unwrap_or_default().into_iter();
+    Settings {
+        network: services.get(API_SERVICE).map(|it| NetworkSettings::of(it)),
+        strict_dns,
+        bgp_passwords: passwords.map(|(name, it)| (name, it.0)).collect(),
+    }
+}
+
+/// Puts the BGP passwords among the Secrets, which the checkpoint encrypts.
+pub(crate) fn store_passwords(passwords: &Passwords, secrets: &mut Objects<Secret>) {
+    secrets.remove(SESSION_KEY);
+    if !passwords.is_empty() {
+        let data = passwords.clone().into_iter();
+        let secret = Secret {
+            data: Some(data.map(|(name, it)| (name, ByteString(it))).collect()),
+            ..Secret::default()
+        };
+        secrets.insert(SESSION_KEY.to_owned(), Arc::new(secret));
+    }
+}
+
+/// Writes a report to the Node itself, if the server refused it with `error` because it does not know the request.
+pub(crate) async fn patch_report(
+    control_plane: &dyn ControlPlane,
+    node: &Node,
+    report: &NodeReport,
+    error: RequestError,
+) -> Result<(), RequestError> {
+    if !matches!(error, RequestError::Refused { code: 400, .. }) {
+        return Err(error);
+    }
+    let name = node.metadata.name.as_deref().unwrap_or_default();
+    let patch = report.patch();
+    let patched = control_plane.patch::<Node>(None, name, &patch, None);
+    patched.await.map(drop)
+}

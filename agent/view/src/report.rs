@@ -1,0 +1,141 @@
+//! Sends the node's reports of its announced addresses and BGP sessions.
+
+use std::time::Duration;
+
+use pintle_kube_types::bgp::SessionState;
+use pintle_kube_types::node_session::NodeReport;
+use pintle_proto::node::request::Request;
+use pintle_proto::node::{BgpSession, ReportAnnouncements, ReportBgpSessions};
+use tokio::sync::watch;
+
+use crate::{ClusterState, ControlPlane, compat};
+
+/// Limits the rate of writes to the Node.
+const INTERVAL: Duration = Duration::from_millis(200);
+const RETRY: Duration = Duration::from_secs(2);
+
+/// Sends the report of the newest value, if it has one, whenever the Node lacks it. Never returns.
+pub async fn publish<T>(
+    mut values: watch::Receiver<T>,
+    report: fn(&T) -> Option<NodeReport>,
+    state: &ClusterState,
+    control_plane: &dyn ControlPlane,
+) {
+    let mut nodes = state.watch_node();
+    loop {
+        control_plane.connected().await;
+        let report = report(&values.borrow_and_update());
+        if let (Some(report), Some(node)) = (report, state.node())
+            && !report.is_stored_in(&node)
+        {
+            if let Err(error) = control_plane.call(encode(&report)).await
+                && let Err(error) = compat::patch_report(control_plane, &node, &report, error).await
+            {
+                tracing::warn!(%error, ?report, "failed to send the node's report");
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+        tokio::select! {
+            Ok(()) = values.changed() => {}
+            _ = nodes.changed() => {}
+        }
+    }
+}
+
+fn encode(report: &NodeReport) -> Request {
+    match report {
+        NodeReport::Announcements(report) => {
+            let held = report.held.iter();
+            Request::ReportAnnouncements(ReportAnnouncements {
+                links: report.links.iter().map(ToString::to_string).collect(),
+                held: held.map(|(at, term)| (at.to_string(), *term)).collect(),
+            })
+        }
+        NodeReport::Bgp(states) => {
+            let session = |state: &SessionState| BgpSession {
+                established: state.is_established(),
+                problem: match state {
+                    SessionState::Established => None,
+                    SessionState::Degraded(text) | SessionState::Down(text) => Some(text.clone()),
+                },
+            };
+            let sessions = states.iter().map(|(name, it)| (name.clone(), session(it)));
+            Request::ReportBgpSessions(ReportBgpSessions {
+                sessions: sessions.collect(),
+            })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pintle_kube_types::announce::Report;
+    use pintle_proto::node::{Change, Delta, Resource};
+    use serde_json::{Value, json};
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::{RequestError, testing};
+
+    /// The first two requests of a node whose server responds to reports with this status code.
+    async fn requests(report: NodeReport, code: i32) -> [Request; 2] {
+        let (sender, mut received) = mpsc::unbounded_channel();
+        let server = testing::control_plane(move |request| {
+            sender.send(request).unwrap();
+            let status = json!({"code": code}).to_string();
+            Err(RequestError::refused(status.as_bytes()))
+        });
+        let state = ClusterState::new();
+        state.apply(&Delta {
+            changes: vec![Change {
+                resource: Resource::Node.into(),
+                key: "a".to_owned(),
+                object: r#"{"metadata":{"name":"a"}}"#.into(),
+                ..Change::default()
+            }],
+            ..Delta::default()
+        });
+        let (_reports, reports) = watch::channel(Some(report));
+        let two = async { [received.recv().await, received.recv().await] };
+        tokio::select! {
+            () = publish(reports, Clone::clone, &state, &*server) => unreachable!(),
+            two = two => two.map(Option::unwrap),
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_server_of_0_3_0_gets_reports_as_patches() {
+        let announcements = NodeReport::Announcements(Report {
+            links: ["192.0.2.1/24".parse().unwrap()].into(),
+            held: [("192.0.2.9".parse().unwrap(), 3)].into(),
+        });
+        let bgp = NodeReport::Bgp([("tor".into(), SessionState::Degraded("slow".into()))].into());
+        for (report, annotations) in [
+            (
+                &announcements,
+                json!({"pintle.io/announces": "192.0.2.1/24,192.0.2.9=3"}),
+            ),
+            (
+                &bgp,
+                json!({"pintle.io/bgp": r#"{"tor":"Established, but slow"}"#}),
+            ),
+        ] {
+            let [_, Request::ApiCall(call)] = requests(report.clone(), 400).await else {
+                panic!("no patch");
+            };
+            assert_eq!((&*call.group_resource, &*call.name), ("nodes", "a"));
+            let patch: Value = serde_json::from_slice(&call.body).unwrap();
+            assert_eq!(patch, json!({"metadata": {"annotations": annotations}}));
+        }
+        let session = BgpSession {
+            established: true,
+            problem: Some("slow".to_owned()),
+        };
+        let typed = Request::ReportBgpSessions(ReportBgpSessions {
+            sessions: [("tor".to_owned(), session)].into(),
+        });
+        assert_eq!(requests(bgp, 503).await, [typed.clone(), typed]);
+    }
+}

@@ -1,0 +1,35 @@
+//! The settings of one node, as a message of its session.
+
+use pintle_kube_types::balancing::Forwarding;
+use pintle_kube_types::external::API_SERVICE;
+use pintle_kube_types::node_session::NetworkSettings;
+use pintle_proto::node::{NodeSettings, node_settings};
+
+use super::Board;
+
+impl Board {
+    /// The current settings of a node.
+    pub(crate) fn settings(&self, node: &str) -> NodeSettings {
+        let informers = self.informers();
+        let network = informers.services.get(API_SERVICE).map(|service| {
+            let settings = NetworkSettings::of(&service);
+            let endpoints = settings.server_endpoints.iter();
+            node_settings::Network {
+                wireguard: settings.wireguard,
+                dsr: settings.forwarding == Forwarding::Dsr,
+                server_endpoints: endpoints.map(ToString::to_string).collect(),
+                api_address: settings.api_address.map(|it| it.to_string()),
+            }
+        });
+        let node = informers.nodes.get(node);
+        let passwords = node.iter().flat_map(|it| informers.bgp.passwords(it));
+        NodeSettings {
+            network,
+            strict_dns: self.inner.strict_dns.map(|dns| node_settings::StrictDns {
+                address: dns.address.to_string(),
+                pod_cidr: dns.pods.to_string(),
+            }),
+            bgp_passwords: passwords.map(|(name, it)| (name, it.0.into())).collect(),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Settings and reports, with an agent of this release and one of 0.3.0.
+
+use k8s_openapi::api::core::v1::{Secret, Service};
+use pintle_client::Patch;
+use pintle_kube_types::Object;
+use pintle_kube_types::bgp::{GROUP_RESOURCE, RESOURCE};
+use pintle_proto::node::{BgpSession, NodeSettings, ReportAnnouncements, ReportBgpSessions};
+
+use super::*;
+use crate::harness::config;
+
+impl Session {
+    /// Waits until the newest settings satisfy `is_wanted`.
+    async fn settings(&mut self, is_wanted: impl Fn(&NodeSettings) -> bool) -> NodeSettings {
+        loop {
+            let newest = self.deltas.iter().rev().find_map(|it| it.settings.clone());
+            if let Some(settings) = newest.filter(&is_wanted) {
+                return settings;
+            }
+            assert!(self.receive().await.is_none());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agents_of_both_releases_receive_the_settings_in_their_form() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "node-a", [78, 183]);
+    config.strict_network_policy = true;
+    let server = Server::run(&config).await;
+    let control_plane = &server.control_plane;
+    let admin = control_plane.client(UserInfo::apiserver());
+    let channel = join(control_plane, "node-a").await;
+    let open = async |accepts_settings, resume_revision| {
+        until_disconnected(control_plane).await;
+        let mut hello = hello(control_plane, resume_revision);
+        hello.resources = vec![GROUP_RESOURCE.to_owned()];
+        hello.accepts_settings = accepts_settings;
+        if !accepts_settings {
+            "0.3.0".clone_into(&mut hello.agent_version);
+        }
+        Session::open(&channel, hello).await.unwrap()
+    };
+    let mut old = open(false, 0).await;
+    node_with_pod(control_plane, &mut old).await;
+    let policy =
+        json!({"metadata": {"name": "p", "namespace": "default"}, "spec": {"podSelector": {}}});
+    admin.create::<NetworkPolicy>(&json(policy)).await.unwrap();
+    let secret = json!({"metadata": {"name": "md5", "namespace": "kube-system"}, "data": {"password": "YQ=="}});
+    admin.create::<Secret>(&json(secret)).await.unwrap();
+    let neighbor = json!({"metadata": {"name": "tor"}, "spec": {
+        "address": "192.0.2.1", "peerASN": 1, "localASN": 2, "passwordSecret": "md5",
+        "announce": [{"type": "LoadBalancer", "cidrs": ["203.0.113.0/28"]}],
+    }});
+    let neighbor = Object::from_value(neighbor).unwrap();
+    admin
+        .dyn_create(&RESOURCE, None, None, None, neighbor)
+        .await
+        .unwrap();
+    let mark = async |session: &mut Session| {
+        let policy = session.change(Resource::NetworkPolicy, "default/p").await;
+        policy.unwrap()["metadata"]["annotations"]["pintle.io/strict-egress"].clone()
+    };
+    let old_mark = mark(&mut old).await;
+    let secret = old.change(Resource::Secret, ":bgp/node").await.unwrap();
+    assert_eq!(secret["data"], json!({"tor": "YQ=="}));
+    assert!(old.deltas.iter().all(|it| it.settings.is_none()));
+    drop(old);
+
+    let mut new = open(true, 0).await;
+    let published = |it: &NodeSettings| it.network.iter().any(|it| it.wireguard == Some(false));
+    let settings = new.settings(published).await;
+    let dns = settings.strict_dns.unwrap();
+    assert_eq!(old_mark, format!("10.96.0.10,{}", dns.pod_cidr));
+    assert_eq!(dns.address, "10.96.0.10");
+    assert_eq!(mark(&mut new).await, old_mark, "for the checkpoint");
+    assert_eq!(settings.bgp_passwords["tor"], "a");
+    let service = admin.get::<Service>(Some("default"), "kubernetes").await;
+    assert_eq!(
+        settings.network.unwrap().server_endpoints.join(","),
+        service.unwrap().metadata.annotations.unwrap()["pintle.io/server-endpoints"]
+    );
+    let rotate = Patch::Merge(json!({"data": {"password": "Yg=="}}));
+    let rotated = admin.patch::<Secret>(Some("kube-system"), "md5", &rotate, None);
+    rotated.await.unwrap();
+    new.settings(|it| it.bgp_passwords["tor"] == "b").await;
+    let mut changes = new.deltas.iter().flat_map(|it| &it.changes);
+    assert!(changes.all(|it| it.resource() != Resource::Secret));
+
+    // Whether or not it resumes, a session begins with the settings.
+    let revision = new.last_revision;
+    drop(new);
+    let mut again = open(true, revision).await;
+    let settings = again.settings(|_| true).await;
+    assert!(again.deltas[0].settings.is_some());
+    assert_eq!(settings.bgp_passwords["tor"], "b");
+    drop(again);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_are_stored_as_the_released_annotations() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path(), [78, 184]).await;
+    let control_plane = &server.control_plane;
+    let admin = control_plane.client(UserInfo::apiserver());
+    let channel = join(control_plane, "node-a").await;
+    let mut session = Session::open(&channel, hello(control_plane, 0))
+        .await
+        .unwrap();
+    node_with_pod(control_plane, &mut session).await;
+    let stored = async |name: &str| {
+        let node = admin.get::<Node>(None, "node-a").await.unwrap();
+        node.metadata.annotations.unwrap_or_default().remove(name)
+    };
+
+    let announcements = |link: &str| {
+        Body::ReportAnnouncements(ReportAnnouncements {
+            links: vec![link.to_owned()],
+            held: [("192.0.2.9".to_owned(), 3)].into(),
+        })
+    };
+    session.call(announcements("192.0.2.1/24")).await.unwrap();
+    let refused = session.call(announcements("eth0")).await.unwrap_err();
+    assert_eq!(refused["code"], 400);
+    let text = stored("pintle.io/announces").await.unwrap();
+    assert_eq!(text, "192.0.2.1/24,192.0.2.9=3");
+
+    let states = [
+        ("a", true, None),
+        ("b", true, Some("slow")),
+        ("c", false, Some("refused")),
+    ];
+    let states = states.map(|(name, established, problem)| {
+        let problem = problem.map(str::to_owned);
+        (
+            name.to_owned(),
+            BgpSession {
+                established,
+                problem,
+            },
+        )
+    });
+    let text = r#"{"a":"Established","b":"Established, but slow","c":"refused"}"#;
+    for (sessions, text) in [(states.to_vec(), Some(text)), (Vec::new(), None)] {
+        let sessions = sessions.into_iter().collect();
+        let report = Body::ReportBgpSessions(ReportBgpSessions { sessions });
+        session.call(report).await.unwrap();
+        assert_eq!(stored("pintle.io/bgp").await.as_deref(), text);
+    }
+    drop(session);
+    server.stop().await;
+}

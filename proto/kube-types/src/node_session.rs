@@ -1,0 +1,79 @@
+//! The settings that nodes receive and the reports that they send, and the annotations in which the API stores both.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use k8s_openapi::api::core::v1::{Node, Service};
+use serde_json::{Value, json};
+
+use crate::balancing::{Forwarding, USUAL_FORWARDING};
+use crate::bgp::SessionState;
+use crate::external::{API_ADDRESS, SERVER_ENDPOINTS};
+use crate::{announce, bgp, wireguard};
+
+/// The network settings on which all nodes must agree.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkSettings {
+    /// `None`: unknown, so a node keeps its state.
+    pub wireguard: Option<bool>,
+    /// The default for Services.
+    pub forwarding: Forwarding,
+    /// The servers' listeners; empty if unknown.
+    pub server_endpoints: Vec<SocketAddr>,
+    /// The cluster's `apiAddress`, with the API's port.
+    pub api_address: Option<SocketAddr>,
+}
+
+impl NetworkSettings {
+    /// Reads them from the `kubernetes` Service, where the leader stores them.
+    pub fn of(service: &Service) -> Self {
+        let text = |name: &str| {
+            let annotations = service.metadata.annotations.as_ref();
+            let value = annotations.and_then(|it| it.get(name));
+            value.map_or("", String::as_str)
+        };
+        let endpoints = text(SERVER_ENDPOINTS).split(',');
+        Self {
+            wireguard: text(wireguard::ENABLED).parse().ok(),
+            forwarding: text(USUAL_FORWARDING).parse().unwrap_or_default(),
+            server_endpoints: endpoints.filter_map(|it| it.parse().ok()).collect(),
+            api_address: text(API_ADDRESS).parse().ok(),
+        }
+    }
+}
+
+/// A node's report, which replaces its previous one of the same kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeReport {
+    /// Its part in the address elections.
+    Announcements(announce::Report),
+    /// Its BGP sessions, by neighbor.
+    Bgp(BTreeMap<String, SessionState>),
+}
+
+impl NodeReport {
+    fn annotation(&self) -> (&'static str, Option<String>) {
+        match self {
+            Self::Announcements(report) => (announce::ANNOUNCES, Some(report.encode())),
+            Self::Bgp(sessions) if sessions.is_empty() => (bgp::SESSIONS, None),
+            Self::Bgp(sessions) => {
+                let states = sessions.iter().map(|(name, it)| (name, it.to_string()));
+                let states: BTreeMap<_, _> = states.collect();
+                (bgp::SESSIONS, Some(json!(states).to_string()))
+            }
+        }
+    }
+
+    /// The merge patch that stores it in a Node.
+    pub fn patch(&self) -> Value {
+        let (name, text) = self.annotation();
+        json!({"metadata": {"annotations": {name: text}}})
+    }
+
+    /// Whether the Node has this report.
+    pub fn is_stored_in(&self, node: &Node) -> bool {
+        let (name, text) = self.annotation();
+        let annotations = node.metadata.annotations.as_ref();
+        annotations.and_then(|it| it.get(name)) == text.as_ref()
+    }
+}
