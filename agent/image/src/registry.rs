@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, try_join_all};
 use http::header::{ACCEPT, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method};
+use pintle_util::reason;
 use reqwest::Response;
 use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio::sync::Semaphore;
@@ -397,9 +398,7 @@ impl Source<'_> {
             Kind::NotFound => ImageError::RegistryNotFound { reference, message },
             Kind::Denied => ImageError::Unauthorized {
                 reference,
-                message: format!(
-                    "pull access denied, repository does not exist or may require authorization: {message}"
-                ),
+                message: reason::PULL_DENIED.with([&message]),
             },
             _ => ImageError::Registry { reference, message },
         })

@@ -13,6 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use pintle_shim::spec::ContainerSpec;
+use pintle_util::reason;
 
 use edits::Edits;
 use spec::Spec;
@@ -28,7 +29,7 @@ pub enum CdiError {
     #[error("invalid CDI device name {0:?}: expected vendor/class=name")]
     Name(String),
     /// No valid spec has these devices.
-    #[error("unresolvable CDI devices {}{}", .names.join(", "), .skipped.concat())]
+    #[error("{}{}", reason::NO_CDI_DEVICES.with([&names.join(", ")]), .skipped.concat())]
     Unresolvable {
         /// The devices.
         names: Vec<String>,

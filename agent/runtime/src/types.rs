@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use pintle_shim::protocol::{CallError, Exit};
 use pintle_shim::spec::{ResolvedUser, Resources, SandboxSpec};
+use pintle_util::reason;
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
@@ -173,8 +174,8 @@ pub enum RuntimeError {
     /// Every range of host IDs belongs to a pod.
     #[error("failed to allocate a user namespace: no ID range is free")]
     NoIdRange,
-    /// A start failed at the memory limit of the container or its pod, without a kill. `pintle why` knows these words.
-    #[error("container init ran out of memory (memory limit too low?)")]
+    /// A start failed at the memory limit of the container or its pod, without a kill.
+    #[error("{}", reason::LIMIT_TOO_LOW.with([&"container init ran out of memory"]))]
     OutOfMemory(#[source] Box<RuntimeError>),
     /// The spec cannot be carried out.
     #[error("{message}")]

@@ -6,6 +6,7 @@ pub(crate) mod files;
 
 use std::collections::BTreeSet;
 
+use pintle_util::reason;
 use serde::{Deserialize, Serialize};
 
 use crate::spec::{ResolvedUser, UserSpec};
@@ -55,7 +56,7 @@ pub(crate) enum UserError {
     NoGroup { name: String },
     #[error(transparent)]
     OutOfRange(#[from] IdOutOfRange),
-    #[error("container has runAsNonRoot and would run as root")]
+    #[error("{}", reason::NON_ROOT.with([&"would run as root"]))]
     Root,
 }
 

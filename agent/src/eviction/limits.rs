@@ -4,6 +4,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use pintle_kube_types::quantity::Quantity;
+use pintle_util::reason;
 use pintle_view::resources;
 
 use super::rank::Usage;
@@ -27,9 +28,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<(&'static str, String)> {
     };
     let mut volumes = of_volumes(pod);
     if let Some((name, limit)) = volumes.find(|(name, it)| is_above(usage.volumes.get(*name), it)) {
-        let message =
-            format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". ");
-        return Some((VOLUME, message));
+        return Some((VOLUME, reason::EMPTY_DIR_LIMIT.with([&name, &limit])));
     }
     let (_, first) = of_containers(pod).next()?;
     let (spec, storage) = (pod.spec.as_ref()?, Resource::Storage.name());
@@ -39,10 +38,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<(&'static str, String)> {
     let total = resources::limit_sum(pod, storage).saturating_add(overhead);
     if usage.total > total {
         let total = Quantity::from_units(i64::try_from(total).ok()?, first.format());
-        let message = format!(
-            "Pod ephemeral local storage usage exceeds the total limit of containers {total}. "
-        );
-        return Some((POD, message));
+        return Some((POD, reason::POD_DISK_LIMIT.with([&total])));
     }
     // `containerEphemeralStorageLimitEviction`: only the pod's limit applies to a regular init container.
     let is_init = |name: &str| {
@@ -51,8 +47,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<(&'static str, String)> {
     };
     let mut containers = of_containers(pod).filter(|(name, _)| !is_init(name));
     let (name, limit) = containers.find(|(name, it)| is_above(usage.containers.get(*name), it))?;
-    let message =
-        format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". ");
+    let message = reason::CONTAINER_DISK_LIMIT.with([&name, &limit]);
     Some((CONTAINER, message))
 }
 

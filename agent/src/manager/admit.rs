@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_util::error::chain;
+use pintle_util::reason;
 use pintle_view::pod::key;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Manager;
 use crate::eviction;
-use crate::pod::admission::{self, REJECTED, Rejection, Share};
+use crate::pod::admission::{self, Rejection, Share};
 use crate::pod::machine::{Machine, Stop, Teardown};
 use crate::pod::record::{self, Record, RecordError};
 
@@ -175,7 +176,7 @@ impl Manager {
             since: now,
             grace: Duration::ZERO,
             reason: Some(rejection.reason.clone()),
-            message: Some(format!("{REJECTED}{}", rejection.message)),
+            message: Some(reason::REJECTED.with([&rejection.message])),
         });
         facts.terminal = true;
         facts.teardown = Teardown::Done;

@@ -11,8 +11,6 @@ use pintle_kube_types::{Quantity, placement, resize, resource_list};
 
 /// Resources that are checked first, in the kubelet's order. The others follow by name.
 const FIRST: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
-/// Start of the `status.message` of a rejected pod.
-pub const REJECTED: &str = "Pod was rejected: ";
 
 /// Why a node does not run a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]

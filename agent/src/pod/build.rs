@@ -12,6 +12,7 @@ use pintle_shim::spec::{
     CgroupSpec, ContainerSpec, IdRange, Mount, RootfsSpec, SandboxSpec, Seccomp, UserSpec,
     default_masked_paths, default_readonly_paths,
 };
+use pintle_util::reason::NON_ROOT;
 use pintle_view::pod::{HOST_NAME_MAX, is_host_network, kernel_host_name};
 use pintle_view::resources::{self, NodeResources};
 
@@ -32,18 +33,16 @@ pub enum BuildError {
     #[error(transparent)]
     TooLarge(#[from] pintle_host::budget::Exceeded),
     /// `runAsNonRoot`, and it would be root.
-    #[error("container has runAsNonRoot and image will run as root")]
+    #[error("{}", NON_ROOT.with([&"image will run as root"]))]
     WouldBeRoot,
     /// `runAsNonRoot` with `runAsUser: 0`.
     #[error("container's runAsUser breaks non-root policy")]
     BreaksNonRoot,
     /// `runAsNonRoot`, and the image's user is a number out of range.
-    #[error("container has runAsNonRoot and image has an invalid user id: {0}")]
+    #[error("{}", NON_ROOT.with([&format!("image has an invalid user id: {}", .0)]))]
     InvalidUser(pintle_shim::IdOutOfRange),
     /// `runAsNonRoot`, and nobody knows.
-    #[error(
-        "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify user is non-root"
-    )]
+    #[error("{} ({user}), cannot verify user is non-root", NON_ROOT.with([&"image has non-numeric user"]))]
     UnknownUser {
         /// User of the image.
         user: String,

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret, Service,
 };
 use pintle_host::budget::{Budget, Exceeded};
+use pintle_util::reason::{NO_CONFIG_MAP, NO_KEY, NO_SECRET, Reason};
 use pintle_volumes::downward::{Downward, DownwardError, expand, field_value, resource_value};
 
 use super::env_file;
@@ -24,15 +25,15 @@ const SIZE_LIMIT: u64 = 6 << 20;
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum EnvironmentError {
     /// A ConfigMap or Secret is missing.
-    #[error("{kind} \"{name}\" not found")]
+    #[error("{}", .kind.with([.name]))]
     NotFound {
-        /// `configmap` or `secret`.
-        kind: &'static str,
+        /// The message for its kind.
+        kind: Reason<1>,
         /// Its name.
         name: String,
     },
     /// It lacks a key.
-    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    #[error("{}", NO_KEY.with([.key, .kind, .namespace, .name]))]
     NoKey {
         /// `ConfigMap` or `Secret`.
         kind: &'static str,
@@ -115,7 +116,7 @@ pub fn environment(
                     }
                 }
                 None if optional => {}
-                None => return Err(not_found("configmap", &reference.name)),
+                None => return Err(not_found(NO_CONFIG_MAP, &reference.name)),
             }
         }
         if let Some(reference) = &source.secret_ref {
@@ -128,7 +129,7 @@ pub fn environment(
                     }
                 }
                 None if optional => {}
-                None => return Err(not_found("secret", &reference.name)),
+                None => return Err(not_found(NO_SECRET, &reference.name)),
             }
         }
     }
@@ -160,7 +161,7 @@ pub fn environment(
     }
 }
 
-fn not_found(kind: &'static str, name: &str) -> EnvironmentError {
+fn not_found(kind: Reason<1>, name: &str) -> EnvironmentError {
     EnvironmentError::NotFound {
         kind,
         name: name.to_owned(),
@@ -187,7 +188,7 @@ fn value_from(
             return if optional {
                 Ok(None)
             } else {
-                Err(not_found("configmap", &reference.name))
+                Err(not_found(NO_CONFIG_MAP, &reference.name))
             };
         };
         return match map.data.as_ref().and_then(|data| data.get(&reference.key)) {
@@ -207,7 +208,7 @@ fn value_from(
             return if optional {
                 Ok(None)
             } else {
-                Err(not_found("secret", &reference.name))
+                Err(not_found(NO_SECRET, &reference.name))
             };
         };
         return match secret

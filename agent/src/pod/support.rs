@@ -8,11 +8,12 @@ mod tests;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use pintle_kube_codec::Codec;
+use pintle_util::reason::UNSUPPORTED;
 use pintle_view::resources::all_containers;
 
 /// A field that is set and cannot be honoured.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field} is not supported: {reason}")]
+#[error("{}", UNSUPPORTED.with([.field, .reason]))]
 pub struct Unsupported {
     field: String,
     reason: &'static str,

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, Probe};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pintle_util::duration;
 use pintle_util::error::chain;
-use pintle_view::clock::go_seconds;
+use pintle_util::reason::PROBE_RESULT;
 use pintle_volumes::freeze::Freezer;
 
 use super::http::{self, HttpRequest, Response};
@@ -98,7 +99,7 @@ impl Attempt {
             Self::Error(text) => ("Unhealthy", "errored and resulted in unknown state", text),
             Self::BrokenBody(text) => ("Unhealthy", "errored and resulted in failure state", text),
         };
-        Some((reason, format!("{} probe {what}: {text}", kind.title())))
+        Some((reason, PROBE_RESULT.with([&kind.title(), &what, text])))
     }
 }
 
@@ -205,7 +206,7 @@ async fn command(target: &Target, command: &[String], timeout: Duration) -> Atte
             None => Attempt::Failure(format!(
                 "command timed out: {:?} timed out after {}",
                 command.join(" "),
-                go_seconds(timeout)
+                duration::go(timeout)
             )),
         },
     }

@@ -5,6 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
+use pintle_util::reason::REFUSED;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{DigitallySignedStruct, InvalidMessage, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -52,7 +53,7 @@ pub async fn tcp(host: &str, port: u16) -> Result<TcpStream, DialError> {
         .map_err(|error| DialError::Connect {
             address: join_host_port(host, port),
             reason: match error.kind() {
-                io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
+                io::ErrorKind::ConnectionRefused => format!("connect: {}", REFUSED.text()),
                 io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
                 io::ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
                 io::ErrorKind::TimedOut => "i/o timeout".to_owned(),

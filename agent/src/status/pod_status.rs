@@ -10,9 +10,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::qos::QosClass;
 use pintle_kube_types::resize;
-use pintle_view::clock;
+use pintle_util::duration;
+use pintle_util::reason::{PULL_BACKOFF, REJECTED};
 
-use crate::pod::admission::REJECTED;
 use crate::pod::machine::{
     ContainerFacts, Facts, ID_SCHEME, Image, ImageFailure, Life, Machine, RESTARTING_ALL, Role,
     Step, Termination, terminal_phase,
@@ -113,7 +113,7 @@ pub fn pod_status(machine: &Machine, host: &HostAddresses, now: Timestamp) -> Po
     }
     // The kubelet reports no containers for a pod that it rejects, so kubectl shows the reason.
     let message = status.message.as_deref().unwrap_or_default();
-    if facts.never_ran() && message.starts_with(REJECTED) {
+    if facts.never_ran() && REJECTED.parse(message).is_some() {
         status.init_container_statuses = None;
         status.container_statuses = None;
     }
@@ -282,7 +282,7 @@ fn container_status(
             if *announced && !machine.must_end() {
                 let message = format!(
                     "back-off {} restarting failed container={} pod={}",
-                    clock::go_seconds(container.backoff.delay()),
+                    duration::go(container.backoff.delay()),
                     container.name,
                     full_name(machine)
                 );
@@ -327,10 +327,7 @@ fn waiting_status(machine: &Machine, index: usize, status: &mut ContainerStatus)
     {
         let backing_off = *reason == ImageFailure::Pull && announce_at.is_none();
         status.state = Some(if backing_off {
-            let text = format!(
-                "Back-off pulling image \"{}\": ErrImagePull: {message}",
-                container.image_reference
-            );
+            let text = PULL_BACKOFF.with([&container.image_reference, message]);
             waiting("ImagePullBackOff", Some(text))
         } else {
             waiting(reason.reason(), Some(message.clone()))

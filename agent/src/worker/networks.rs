@@ -11,6 +11,7 @@ use pintle_datapath::network::secondary::{SecondaryError, Wanted};
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::networks::{self, NETWORKS, RESOURCE_NAME, STATUS, SelectionError};
 use pintle_util::error::chain;
+use pintle_util::reason;
 use pintle_view::RequestError;
 use pintle_view::requests::{ApiRequest, Verb};
 use serde_json::{Value, json};
@@ -19,7 +20,6 @@ use super::Handles;
 
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `pintle why` reads a definition's name from the message.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
     #[error(transparent)]
@@ -28,13 +28,11 @@ pub(super) enum Error {
     Secondary(#[from] SecondaryError),
     #[error("the sandbox is gone")]
     NoSandbox,
-    #[error("NetworkAttachmentDefinition {0:?} not found")]
+    #[error("{}", reason::NO_NETWORK.with([.0]))]
     NotFound(String),
     #[error("failed to get the definition of network {0:?}")]
     Get(String, #[source] RequestError),
-    #[error(
-        "NetworkAttachmentDefinition {0:?}: each attachment needs a device of {1:?} in a container's resources.limits"
-    )]
+    #[error("{}", reason::NO_NETWORK_DEVICE.with([.0, .1]))]
     NoDevice(String, String),
     #[error("failed to write {STATUS}")]
     Publish(#[source] RequestError),

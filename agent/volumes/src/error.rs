@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use pintle_host::budget::Exceeded;
+use pintle_util::reason::{Reason, VOLUME_FAILED};
 use pintle_view::RequestError;
 
 use crate::downward::DownwardError;
@@ -13,7 +14,7 @@ use crate::plugin;
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     /// One of the volumes.
-    #[error("MountVolume.SetUp failed for volume \"{volume}\" ")]
+    #[error("{}", VOLUME_FAILED.with([&"MountVolume.SetUp", .volume]))]
     Volume {
         /// Its name.
         volume: String,
@@ -21,18 +22,18 @@ pub enum VolumeError {
         source: Box<VolumeError>,
     },
     /// A ConfigMap or Secret is missing.
-    #[error("{kind} \"{name}\" not found")]
+    #[error("{}", .kind.with([.name]))]
     NotFound {
-        /// `configmap` or `secret`.
-        kind: &'static str,
+        /// The message for its kind.
+        kind: Reason<1>,
         /// Its name.
         name: String,
     },
     /// It lacks a key.
-    #[error("references non-existent {kind} key: {key}")]
+    #[error("{}", .kind.with([.key]))]
     NoKey {
-        /// `config` or `secret`.
-        kind: &'static str,
+        /// The message for its kind.
+        kind: Reason<1>,
         /// The key.
         key: String,
     },
@@ -103,7 +104,7 @@ pub enum VolumeError {
     },
     /// A volume's record is in an unsupported format.
     #[error(transparent)]
-    Format(Box<pintle_view::formats::FormatError>),
+    Format(pintle_util::formats::Newer),
     /// An operation that plugins share.
     #[error(transparent)]
     Plugin(#[from] plugin::PluginError),

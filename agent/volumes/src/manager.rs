@@ -32,13 +32,13 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use pintle_util::backoff::Backoff;
+use pintle_util::reason;
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 pub use self::aliases::remove_aliases;
 use self::machine::{Machine, Obstacle, Operation};
-pub use self::record::VERSION as RECORD_VERSION;
 use self::record::{Progress, RecordedUse, Records};
 pub use self::resolve::is_managed;
 use self::task::Task;
@@ -235,8 +235,8 @@ fn operation_name(operation: Operation) -> &'static str {
 }
 
 fn describe_error(operation: Operation, volume: &str, error: &PluginError) -> String {
-    let operation = operation_name(operation);
-    format!("{operation} failed for volume \"{volume}\" : {error}")
+    let failed = reason::VOLUME_FAILED.with([&operation_name(operation), &volume]);
+    format!("{failed}: {error}")
 }
 
 impl std::fmt::Debug for VolumeManager {
@@ -288,8 +288,13 @@ impl VolumeManager {
         Ok(Self(Arc::new(shared)))
     }
 
-    /// Runs the volumes' tasks. Dropping the future abandons their operations and leaves all mounted.
+    /// Runs the volumes' tasks. Dropping the future abandons their operations and leaves all mounted; another run
+    /// repeats them.
     pub async fn run(self) {
+        for entry in self.0.state.lock().volumes.values_mut() {
+            entry.has_task = false;
+            entry.machine.abandon();
+        }
         let mut tasks = JoinSet::new();
         for mut changes in self.0.plugins.iter().filter_map(|plugin| plugin.changes()) {
             let manager = self.clone();
@@ -322,10 +327,8 @@ impl VolumeManager {
                 }
                 Ok(()) = health.changed() => self.wake(false),
                 Some(ended) = tasks.join_next() => {
-                    // The agent restarts, and continues from the records.
-                    if let Err(error) = ended {
-                        tracing::error!(%error, "a volume's task died");
-                        return;
+                    if let Err(Ok(panic)) = ended.map_err(JoinError::try_into_panic) {
+                        std::panic::resume_unwind(panic);
                     }
                 }
             }

@@ -13,6 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use pintle_kube_types::Status;
+use pintle_util::reason;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -309,7 +310,7 @@ impl Correlator {
         let folded = similar.messages.len() >= SIMILAR;
         let key = if folded { topic } else { exact };
         if folded {
-            message = format!("(combined from similar events): {message}");
+            message = reason::COMBINED.with([&message]);
         }
         let seen = self.seen.entry(key).or_insert_with(|| Seen {
             name: String::new(),

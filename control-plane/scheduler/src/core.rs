@@ -8,6 +8,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pintle_util::reason;
+
 use crate::cluster::{Cluster, NodeId};
 use crate::framework::{PluginState, Rejection};
 use crate::plugins::{
@@ -35,7 +37,7 @@ impl Failure {
     fn new(cluster: &Cluster, reasons: &str, causes: Causes) -> Self {
         let message = match cluster.node_count() {
             0 => "no nodes available to schedule pods".to_owned(),
-            nodes => format!("0/{nodes} nodes are available: {reasons}."),
+            nodes => reason::NO_NODES.with([&nodes, &reasons]) + ".",
         };
         Self { message, causes }
     }

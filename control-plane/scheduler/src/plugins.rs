@@ -6,6 +6,8 @@ pub(crate) mod node_resources;
 pub(crate) mod node_rules;
 pub(crate) mod pod_topology_spread;
 
+use pintle_util::reason;
+
 /// The greatest score of a plugin for a node.
 pub(crate) const MAX_SCORE: i64 = 100;
 
@@ -78,12 +80,12 @@ impl Unfit {
     pub(crate) fn message(self) -> Option<&'static str> {
         Some(match self {
             Self::Absent | Self::Resources { .. } | Self::Plugin { .. } => return None,
-            Self::NotNamed => "node(s) didn't satisfy plugin(s) [NodeAffinity]",
-            Self::Cordoned => "node(s) were unschedulable",
-            Self::Taint => "node(s) had untolerated taint(s)",
-            Self::NodeAffinity => "node(s) didn't match Pod's node affinity/selector",
+            Self::NotNamed => reason::NOT_NAMED.text(),
+            Self::Cordoned => reason::CORDONED.text(),
+            Self::Taint => reason::TAINT.text(),
+            Self::NodeAffinity => reason::NODE_AFFINITY.text(),
             Self::Networks => "node(s) must be upgraded to attach secondary networks",
-            Self::Ports => "node(s) didn't have free ports for the requested pod ports",
+            Self::Ports => reason::HOST_PORTS.text(),
             Self::SpreadLabel => {
                 "node(s) didn't match pod topology spread constraints (missing required label)"
             }

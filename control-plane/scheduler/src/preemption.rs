@@ -8,6 +8,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pintle_kube_types::LabelSelector;
+use pintle_util::reason;
 
 use crate::cluster::{Cluster, NodeId};
 use crate::core::{self, Prepared, Reasons};
@@ -168,7 +169,7 @@ pub(crate) struct NoCandidate {
 /// The explanation when no node was rejected for a reason that evictions could remove.
 pub(crate) fn not_helpful(cluster: &Cluster) -> String {
     let nodes = cluster.node_count();
-    format!("0/{nodes} nodes are available: {nodes} {NOT_HELPFUL}.")
+    reason::NO_NODES.with([&nodes, &format!("{nodes} {NOT_HELPFUL}.")])
 }
 
 /// The best candidate; without victims if the pod fits as it is. `may_evict` is `None` if it would
@@ -223,7 +224,7 @@ pub(crate) fn find(
         ];
         let text = reasons.describe(prepared, &others);
         NoCandidate {
-            message: format!("0/{total} nodes are available: {text}."),
+            message: reason::NO_NODES.with([&total, &text]) + ".",
             causes: reasons.causes,
         }
     })

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
+use pintle_util::reason;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -30,12 +31,10 @@ const MAX_SELECTIONS: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum SelectionError {
     /// The [`NETWORKS`] annotation is invalid.
-    #[error("invalid annotation {NETWORKS}: {0}")]
+    #[error("{}", reason::INVALID_ANNOTATION.with([&NETWORKS, .0]))]
     Invalid(String),
     /// The pod has [`DEFAULT_NETWORK`].
-    #[error(
-        "invalid annotation {DEFAULT_NETWORK}: only Multus can replace the first network; use {NETWORKS} with default-route"
-    )]
+    #[error("{}; use {NETWORKS} with default-route", reason::INVALID_ANNOTATION.with([&DEFAULT_NETWORK, &"only Multus can replace the first network"]))]
     DefaultNetwork,
 }
 

@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use pintle_util::reason::FORBIDDEN;
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -358,9 +359,9 @@ impl Status {
         let message = if resource.resource.is_empty() {
             format!("forbidden: {why}")
         } else if name.is_empty() {
-            format!("{resource} is forbidden: {why}")
+            FORBIDDEN.with([resource, &why])
         } else {
-            format!("{resource} {name:?} is forbidden: {why}")
+            FORBIDDEN.with([&format!("{resource} {name:?}"), &why])
         };
         Self::new(Reason::Forbidden, message).about(resource, name)
     }
@@ -374,17 +375,6 @@ impl Status {
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(Reason::Expired, message)
     }
-
-    /// `create is not supported on resources of kind "pods"`
-    pub fn method_not_supported(resource: &GroupResource, action: &str) -> Self {
-        let text = resource.to_string();
-        Self::new(
-            Reason::MethodNotAllowed,
-            format!("{action} is not supported on resources of kind {text:?}"),
-        )
-        .about(resource, "")
-    }
-
     /// A wrong HTTP method on a path.
     pub fn method_not_allowed() -> Self {
         Self::new(

@@ -1,7 +1,12 @@
 //! Utilities that every crate may use. The shim is one of them, so nothing here needs an async runtime.
 
+// Layer: utilities
 pub mod atomic;
 pub mod backoff;
+pub mod der;
+pub mod duration;
 pub mod error;
+pub mod formats;
 pub mod mountinfo;
+pub mod reason;
 pub mod text;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use pintle_util::reason::{NO_PLUGIN, PLUGIN_FAILED};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 
@@ -18,7 +19,7 @@ const SHOWN: usize = 400;
 
 /// A plugin that did not do what it was asked. Reads like what other runtimes say.
 #[derive(Debug, thiserror::Error)]
-#[error("plugin type={plugin:?} failed ({command}): {reason}")]
+#[error("{}", PLUGIN_FAILED.with([&plugin.escape_debug(), .command, .reason]))]
 pub struct CallError {
     /// Its type.
     pub plugin: String,
@@ -32,7 +33,7 @@ pub struct CallError {
 #[derive(Debug, thiserror::Error)]
 pub enum CallFailure {
     /// There is no such program.
-    #[error("not found in {0}")]
+    #[error("{}", NO_PLUGIN.with([.0]))]
     Missing(String),
     /// The program cannot be started, or spoken to.
     #[error("failed to execute: {0}")]

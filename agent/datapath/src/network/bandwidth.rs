@@ -11,9 +11,10 @@
 
 use std::collections::BTreeMap;
 
+use netlink_packet_route::tc::TcOption;
 use pintle_kube_types::quantity::{Quantity, QuantityError};
+use pintle_util::reason::INVALID_BANDWIDTH;
 use rtnetlink::packet_core::DefaultNla;
-use rtnetlink::packet_route::tc::TcOption;
 
 use crate::netlink::{Link, Netlink, NetlinkError};
 
@@ -34,7 +35,7 @@ const LEAST_QUEUE: u64 = 32 << 10;
 
 /// Why annotations are no bandwidth. Begins as Kubernetes says it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("reading pod bandwidth annotations: {reason}: {annotation} is {value:?}")]
+#[error("{}: {annotation} is {value:?}", INVALID_BANDWIDTH.with([.reason]))]
 pub struct BandwidthError {
     reason: Reason,
     annotation: &'static str,

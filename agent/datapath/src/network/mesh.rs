@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PodSpec;
 use pintle_kube_types::networks;
+use pintle_util::reason::INVALID_ANNOTATION;
 
 /// The annotation by which a pod chooses: `socket` or `packet`.
 const TRANSLATION: &str = "pintle.io/service-translation";
@@ -21,7 +22,7 @@ const INJECTED: [&str; 4] = [
 
 /// An invalid value of [`TRANSLATION`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid annotation {TRANSLATION}: expected \"socket\" or \"packet\", not {0:?}")]
+#[error("{}", INVALID_ANNOTATION.with([&TRANSLATION, &format!("expected \"socket\" or \"packet\", not {:?}", .0)]))]
 pub struct TranslationError(String);
 
 pub(super) fn is_per_packet(

@@ -9,15 +9,17 @@ mod outcome;
 mod release;
 
 use std::collections::HashMap;
+use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::{fs, io};
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::error;
+use pintle_util::formats::NETWORKS;
+use pintle_util::reason;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -32,14 +34,11 @@ use crate::cni::chain::{Joined, kind};
 use crate::cni::exec::CallError;
 use crate::netlink::{Netlink, NetlinkError};
 
-/// The format of the attachment records.
-pub const RECORD_VERSION: u64 = 1;
-
 /// Why a pod's secondary networks were not attached or detached.
 #[derive(Debug, thiserror::Error)]
 pub enum SecondaryError {
-    /// Of the definition with this name. `pintle why` reads it from the message.
-    #[error("NetworkAttachmentDefinition {0:?}")]
+    /// Of the definition with this name.
+    #[error("{}", reason::NETWORK_FAILED.with([.0]))]
     Attachment(Box<str>, #[source] Failure),
     /// The record or the mount.
     #[error(transparent)]
@@ -74,7 +73,7 @@ pub enum Failure {
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    version: u64,
+    version: u8,
     /// Each with the name of its definition.
     attachments: Vec<(String, Joined)>,
     /// The network-status annotation, while all are attached.
@@ -224,7 +223,7 @@ impl Secondary {
             );
         }
         let mut record = Record {
-            version: RECORD_VERSION,
+            version: NETWORKS.version,
             attachments: Vec::new(),
             status: None,
         };
@@ -313,13 +312,7 @@ impl Secondary {
 
     fn read(&self, uid: &str) -> Result<Record, PluginsError> {
         let path = self.config.state_dir.join(uid);
-        let record = fs::read(&path).and_then(|bytes| match serde_json::from_slice(&bytes)? {
-            record @ Record {
-                version: RECORD_VERSION,
-                ..
-            } => Ok(record),
-            _ => Err(io::Error::other("unsupported format version")),
-        });
+        let record = fs::read(&path).and_then(|bytes| NETWORKS.decode(&bytes));
         record.map_err(file("read", &path))
     }
 
@@ -335,5 +328,27 @@ impl Secondary {
             Ok(write().map_err(file("write", &path))?)
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_second_networks() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = PluginsConfig {
+            state_dir: dir.path().to_owned(),
+            ..PluginsConfig::default()
+        };
+        let secondary = Secondary::new(config, Vec::new());
+        for record in pintle_samples::of(NETWORKS, "json").open(|json| {
+            fs::write(dir.path().join("u"), json).unwrap();
+            secondary.read("u")
+        }) {
+            let (name, joined) = &record.attachments[0];
+            assert_eq!((name.as_str(), &*joined.interface), ("lan", "net1"));
+        }
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use pintle_ebpf_abi::{Dropped, Reason};
+use pintle_util::reason::NO_INGRESS_RULE;
 use pintle_view::{Announcement, ClusterState, EventSink};
 
 use super::names::{Names, protocol_name};
@@ -137,7 +138,7 @@ fn words(
         0 => String::new(),
         port => format!(" port {port}"),
     };
-    let (what, rules) = match direction {
+    let what = match direction {
         Direction::Ingress => {
             let service = names.service_of(destination, port, protocol);
             let service = service.map_or_else(String::new, |service| format!(" of {service}"));
@@ -146,18 +147,19 @@ fn words(
             } else {
                 format!(" to{at}{service}")
             };
-            (format!("{kind} from {remote}{at}"), "ingress")
+            format!("{kind} from {remote}{at}")
         }
-        Direction::Egress => (format!("{kind} to {remote}{at}"), "egress"),
+        Direction::Egress => format!("{kind} to {remote}{at}"),
+    };
+    let no_rule = |of: String| match direction {
+        Direction::Ingress => NO_INGRESS_RULE.with([&of]),
+        Direction::Egress => format!("no egress rule of {of} allows it"),
     };
     let policies = match policies {
         // They have changed since.
         [] => "NetworkPolicies do not allow it".to_owned(),
-        [one] => format!("no {rules} rule of NetworkPolicy {one} allows it"),
-        several => format!(
-            "no {rules} rule of NetworkPolicies {} allows it",
-            several.join(", ")
-        ),
+        [one] => no_rule(format!("NetworkPolicy {one}")),
+        several => no_rule(format!("NetworkPolicies {}", several.join(", "))),
     };
     format!("Denied {what}: {policies}")
 }

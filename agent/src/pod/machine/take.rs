@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
+use pintle_util::reason::{PROBE_KILL, PULL_FAILED, REJECTED};
 use pintle_view::clock;
 
 use super::{
@@ -118,7 +119,7 @@ impl Machine {
     fn reject(&mut self, now: Timestamp, reason: &'static str, why: &str, out: &mut Vec<Action>) {
         self.facts.sandbox.step = Step::Absent;
         self.announce(out, None, true, reason, why.to_owned());
-        self.evict(now, reason.to_owned(), format!("Pod was rejected: {why}"));
+        self.evict(now, reason.to_owned(), REJECTED.with([&why]));
     }
 
     fn retry(&mut self, now: Timestamp) {
@@ -285,7 +286,7 @@ impl Machine {
         }
         if reason == ImageFailure::Pull {
             let reference = &self.facts.containers[index].image_reference;
-            let text = format!("Failed to pull image \"{reference}\": {message}");
+            let text = PULL_FAILED.with([reference, &message]);
             self.announce(out, Some(index), true, "Failed", text);
         }
         let text = format!("Error: {}", reason.reason());
@@ -566,7 +567,7 @@ impl Machine {
                         .map_or_else(|| self.spec_grace(), Duration::from_secs);
                     let restarts = self.restart_policy(index) != Some("Never");
                     self.facts.containers[index].must_restart = restarts;
-                    let cause = format!("failed {} probe", probe.title().to_lowercase());
+                    let cause = PROBE_KILL.with([&probe.title().to_lowercase()]);
                     let message = self.kill_message(index, &cause, restarts);
                     self.kill(index, grace, message, out);
                 }

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume,
 };
 use pintle_host::budget::Budget;
+use pintle_util::reason::{NO_CONFIG_ITEM, NO_CONFIG_MAP, NO_SECRET, NO_SECRET_ITEM, Reason};
 use pintle_view::ClusterState;
 
 use super::token::Tokens;
@@ -77,80 +78,44 @@ pub(super) fn of_volume(
     budget: &mut Budget,
 ) -> Result<Option<Payload>, VolumeError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let config_map = |name: &str, items, optional: Option<bool>, default, payload: &mut Builder| {
+        let optional = optional.unwrap_or(false);
+        let data = config_map_data(state.config_map(namespace, name).as_deref(), name, optional)?;
+        select(NO_CONFIG_ITEM, data, items, default, optional, payload)
+    };
+    let secret = |name: &str, items, optional: Option<bool>, default, payload: &mut Builder| {
+        let optional = optional.unwrap_or(false);
+        let data = secret_data(state.secret(namespace, name).as_deref(), name, optional)?;
+        select(NO_SECRET_ITEM, data, items, default, optional, payload)
+    };
     let mut payload = Builder::new(budget);
     if let Some(source) = &volume.config_map {
         let default = mode(source.default_mode, DEFAULT_MODE);
-        let map = state.config_map(namespace, &source.name);
-        let optional = source.optional.unwrap_or(false);
-        let data = config_map_data(map.as_deref(), &source.name, optional)?;
-        select(
-            "config",
-            data,
-            source.items.as_deref(),
-            default,
-            optional,
-            &mut payload,
-        )?;
+        let items = source.items.as_deref();
+        config_map(&source.name, items, source.optional, default, &mut payload)?;
     } else if let Some(source) = &volume.secret {
         let default = mode(source.default_mode, DEFAULT_MODE);
         let name = source.secret_name.as_deref().unwrap_or_default();
-        let secret = state.secret(namespace, name);
-        let optional = source.optional.unwrap_or(false);
-        let data = secret_data(secret.as_deref(), name, optional)?;
-        select(
-            "secret",
-            data,
-            source.items.as_deref(),
-            default,
-            optional,
-            &mut payload,
-        )?;
+        let items = source.items.as_deref();
+        secret(name, items, source.optional, default, &mut payload)?;
     } else if let Some(source) = &volume.downward_api {
         let default = mode(source.default_mode, DEFAULT_MODE);
-        downward_files(
-            pod,
-            source.items.as_deref(),
-            default,
-            downward,
-            &mut payload,
-        )?;
+        let items = source.items.as_deref();
+        downward_files(pod, items, default, downward, &mut payload)?;
     } else if let Some(source) = &volume.projected {
         let default = mode(source.default_mode, DEFAULT_MODE);
         for (index, projection) in source.sources.iter().flatten().enumerate() {
             if let Some(source) = &projection.config_map {
-                let map = state.config_map(namespace, &source.name);
-                let optional = source.optional.unwrap_or(false);
-                let data = config_map_data(map.as_deref(), &source.name, optional)?;
-                select(
-                    "config",
-                    data,
-                    source.items.as_deref(),
-                    default,
-                    optional,
-                    &mut payload,
-                )?;
+                let items = source.items.as_deref();
+                config_map(&source.name, items, source.optional, default, &mut payload)?;
             }
             if let Some(source) = &projection.secret {
-                let secret = state.secret(namespace, &source.name);
-                let optional = source.optional.unwrap_or(false);
-                let data = secret_data(secret.as_deref(), &source.name, optional)?;
-                select(
-                    "secret",
-                    data,
-                    source.items.as_deref(),
-                    default,
-                    optional,
-                    &mut payload,
-                )?;
+                let items = source.items.as_deref();
+                secret(&source.name, items, source.optional, default, &mut payload)?;
             }
             if let Some(source) = &projection.downward_api {
-                downward_files(
-                    pod,
-                    source.items.as_deref(),
-                    default,
-                    downward,
-                    &mut payload,
-                )?;
+                let items = source.items.as_deref();
+                downward_files(pod, items, default, downward, &mut payload)?;
             }
             if let Some(source) = &projection.service_account_token
                 && let Some(token) = tokens.get(&(volume.name.clone(), index))
@@ -219,7 +184,7 @@ fn config_map_data(
     optional: bool,
 ) -> Result<Data, VolumeError> {
     let Some(map) = map else {
-        return missing("configmap", name, optional);
+        return missing(NO_CONFIG_MAP, name, optional);
     };
     let text = map
         .data
@@ -236,7 +201,7 @@ fn config_map_data(
 
 fn secret_data(secret: Option<&Secret>, name: &str, optional: bool) -> Result<Data, VolumeError> {
     let Some(secret) = secret else {
-        return missing("secret", name, optional);
+        return missing(NO_SECRET, name, optional);
     };
     Ok(secret
         .data
@@ -246,7 +211,7 @@ fn secret_data(secret: Option<&Secret>, name: &str, optional: bool) -> Result<Da
         .collect())
 }
 
-fn missing(kind: &'static str, name: &str, optional: bool) -> Result<Data, VolumeError> {
+fn missing(kind: Reason<1>, name: &str, optional: bool) -> Result<Data, VolumeError> {
     if optional {
         return Ok(Data::new());
     }
@@ -257,7 +222,7 @@ fn missing(kind: &'static str, name: &str, optional: bool) -> Result<Data, Volum
 }
 
 fn select(
-    kind: &'static str,
+    kind: Reason<1>,
     data: Data,
     items: Option<&[KeyToPath]>,
     default: u32,
@@ -391,7 +356,7 @@ mod tests {
             mode: Some(0o400),
         }];
         select(
-            "config",
+            NO_CONFIG_ITEM,
             data.clone(),
             Some(&items),
             0o644,
@@ -406,7 +371,15 @@ mod tests {
             path: "x".into(),
             mode: None,
         }];
-        let error = select("config", data, Some(&items), 0o644, false, &mut payload).unwrap_err();
+        let error = select(
+            NO_CONFIG_ITEM,
+            data,
+            Some(&items),
+            0o644,
+            false,
+            &mut payload,
+        )
+        .unwrap_err();
         assert_eq!(error.to_string(), "references non-existent config key: x");
     }
 

@@ -8,6 +8,7 @@ use pintle_kube_types::status::Status;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::stream_frame::Frame;
 use pintle_proto::node::{Channel, MetricsTarget};
+use pintle_util::reason;
 
 use super::{NodeProxy, failure_of};
 
@@ -49,12 +50,8 @@ pub async fn page(
                 if let Some(failure) = failure_of(&status) {
                     return Err(failure);
                 }
-                let content_type = content_type.ok_or_else(|| {
-                    Status::service_unavailable(format!(
-                        "node {node:?} serves only /metrics: it, or the server that it is connected to, \
-                         runs Pintle 0.1.0"
-                    ))
-                })?;
+                let content_type = content_type
+                    .ok_or_else(|| Status::service_unavailable(reason::OLD_AGENT.with([&node])))?;
                 let mut response = Response::new(page);
                 let headers = response.headers_mut();
                 headers.insert(CONTENT_TYPE, content_type);

@@ -8,7 +8,6 @@ use std::hash::{BuildHasher, RandomState};
 use std::slice::from_ref;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::clock::SharedClock;
 use pintle_api::storage::key;
@@ -18,7 +17,9 @@ use pintle_api::storage::value::Encoded;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{Object, Quantity, Status, quota};
+use pintle_macros::async_trait;
 use pintle_store::{Compare, CompareOp, CompareTarget, Op};
+use pintle_util::reason;
 use tokio::sync::Mutex;
 
 const QUOTAS: &str = "resourcequotas";
@@ -123,7 +124,7 @@ impl ResourceQuota {
                     .collect();
                 if !missing.is_empty() {
                     let name = quota.name().unwrap_or_default();
-                    let why = format!("failed quota: {name}: must specify {}", missing.join("; "));
+                    let why = reason::QUOTA_UNSPECIFIED.with([&name, &missing.join("; ")]);
                     return Err(review.refuse(new, &why));
                 }
             }
@@ -167,9 +168,7 @@ impl ResourceQuota {
                 pairs.collect::<Vec<_>>().join(",")
             });
             let name = quota.name().unwrap_or_default();
-            let why = format!(
-                "exceeded quota: {name}, requested: {requested}, used: {used}, limited: {limited}"
-            );
+            let why = reason::QUOTA_EXCEEDED.with([&name, &requested, &used, &limited]);
             return Err(review.refuse(new, &why));
         }
         quota.set_path(&["status", "used"], resource_list::to_value(&total));

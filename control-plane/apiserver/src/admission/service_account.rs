@@ -5,13 +5,14 @@
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::registry::strategy::random_suffix;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::Object;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::status::Status;
+use pintle_macros::async_trait;
+use pintle_util::reason;
 use serde_json::{Value, json};
 
 use super::references::{mounted_secrets, uses_secrets, volume_sources};
@@ -91,9 +92,8 @@ impl ServiceAccount {
         } else if let Some(account) = self.0.shared("serviceaccounts", Some(namespace), name)? {
             return Ok(account);
         } else {
-            format!(
-                "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
-            )
+            let why = reason::NO_SERVICE_ACCOUNT.with([&name.escape_debug()]);
+            format!("error looking up service account {namespace}/{name}: {why}")
         };
         Err(review.refuse(pod, &why))
     }

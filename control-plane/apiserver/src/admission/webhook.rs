@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
 use futures_util::future::join_all;
 use k8s_openapi::api::admissionregistration::v1::MatchCondition;
 use pintle_api::admission::configurations::Configurations;
@@ -18,6 +17,8 @@ use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::patch::json::apply_json_patch;
 use pintle_kube_types::{Object, Status, names};
+use pintle_macros::async_trait;
+use pintle_util::reason::WEBHOOK_FAILED;
 use serde_json::{Value, json};
 
 use super::expression::{Input, MatchConditions};
@@ -319,9 +320,7 @@ impl Webhooks {
                 review.annotate(&key, name);
                 Ok(None)
             }
-            Err(error) => Err(Status::internal_error(format!(
-                "failed calling webhook {name:?}: {error}"
-            ))),
+            Err(error) => Err(Status::internal_error(WEBHOOK_FAILED.with([&name, &error]))),
         }
     }
 }

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use pintle_client::{Client, Informer, InformerEvent, Patch, object_key};
 use pintle_kube_types::device_claims::{self, ClaimName, ENTRY_ANNOTATION};
 use pintle_kube_types::{Status, hash};
+use pintle_util::reason;
 use serde_json::json;
 
 use super::{ACCOUNT, LazyQueue, WORKERS};
@@ -26,7 +27,7 @@ const MAX_STEM: usize = 53;
 
 #[derive(Debug, thiserror::Error)]
 enum CreateError {
-    #[error("resource claim template {0:?} does not exist")]
+    #[error("{}", reason::NO_CLAIM_TEMPLATE.with([.0]))]
     NoTemplate(String),
     #[error("ResourceClaim {0} was not created for this pod (pod is not owner)")]
     NotOwned(String),

@@ -15,6 +15,7 @@ use pintle_client::{
     Client, DeleteParams, Informer, ListParams, ObjectEventKind, PropagationPolicy, ResourceInfo,
 };
 use pintle_kube_types::{GroupVersionResource, Object};
+use pintle_util::reason;
 use serde_json::json;
 
 use crate::runtime::clock::Clock;
@@ -285,7 +286,7 @@ fn conditions_of(remains: &Remains, now: Timestamp) -> Vec<NamespaceCondition> {
     let list = |counts: &BTreeMap<String, usize>, verb: &str| {
         counts
             .iter()
-            .map(|(name, count)| format!("{name} {verb} {count} resource instances"))
+            .map(|(name, count)| reason::INSTANCES.with([name, &verb, count]))
             .collect::<Vec<_>>()
             .join(", ")
     };
@@ -347,10 +348,7 @@ fn conditions_of(remains: &Remains, now: Timestamp) -> Vec<NamespaceCondition> {
                 "NamespaceContentRemaining",
                 true,
                 "SomeResourcesRemain",
-                format!(
-                    "Some resources are remaining: {}",
-                    list(&remains.objects, "has")
-                ),
+                reason::CONTENT_REMAINS.with([&list(&remains.objects, "has")]),
             )
         },
         if remains.finalizers.is_empty() {

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, Kind, object_key, to_object};
 use pintle_kube_types::{Object, Status};
+use pintle_util::reason;
 use serde::Deserialize;
 
 use super::adoption::{self, Owner};
@@ -186,10 +187,10 @@ impl PodControl {
                 format!("{verb:?} Pod {name} in StatefulSet {set} successful")
             }
             ("StatefulSet", _, Some(error)) => {
-                format!("{verb:?} Pod {name} in StatefulSet {set} failed error: {error}")
+                reason::STATEFUL_SET_FAILED.with([&format!("{verb:?} Pod {name}"), set, error])
             }
             (_, _, None) => format!("{verb:?}d pod: {name}"),
-            (_, Verb::Create, Some(error)) => format!("Error creating: {error}"),
+            (_, Verb::Create, Some(error)) => reason::CREATE_FAILED.with([error]),
             (_, Verb::Delete, Some(error)) => format!("Error deleting: {error}"),
         };
         let (type_, reason) = match error {

@@ -14,6 +14,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pintle_client::{Client, DeleteParams, EventRecorder, Informer, PropagationPolicy, object_key};
 use pintle_kube_types::Status;
+use pintle_util::reason;
 
 use super::job;
 use crate::runtime::clock::Clock;
@@ -153,12 +154,8 @@ impl CronJobs {
             // If the existing Job is ours, its event follows and the next sync records it.
             Err(error) if error.is_already_exists() || is_namespace_terminating(&error) => Ok(()),
             Err(error) => {
-                self.record(
-                    cron_job,
-                    "Warning",
-                    "FailedCreate",
-                    format!("Error creating job: {error}"),
-                );
+                let message = reason::CREATE_JOB_FAILED.with([&error]);
+                self.record(cron_job, "Warning", "FailedCreate", message);
                 Err(error)
             }
         }

@@ -20,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_client::{Client, Informer, ListParams};
 use pintle_kube_types::{LabelSelector, Status, selector};
+use pintle_util::reason;
 
 use crate::runtime::adoption::Owner;
 use crate::runtime::clock::Clock;
@@ -154,7 +155,8 @@ impl Jobs {
         match decision {
             Decision::Proceed(_guard) => Ok(self.control.create(&owner, &plan.create).await?),
             Decision::Wait(refusal) => {
-                let message = format!("Error creating: the gang is forbidden: {refusal}");
+                let why = reason::FORBIDDEN.with([&"the gang", &refusal]);
+                let message = reason::CREATE_FAILED.with([&why]);
                 let recorder = &self.control.recorder;
                 recorder.record(owner.subject.clone(), "Warning", "FailedCreate", message);
                 Err(ReconcileError::Waiting {

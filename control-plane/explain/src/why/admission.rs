@@ -151,10 +151,9 @@ async fn refused_workloads(inquiry: &mut Inquiry<'_>, quota: &Document) -> Vec<D
         .list(&Resource::EVENT, &path, Need::Verdict)
         .await
         .unwrap_or_default();
-    let mention = format!("quota: {}", quota.name());
     let named: BTreeSet<[String; 2]> = (events.iter())
         .filter_map(|it| inquiry.decode(&Resource::EVENT, it))
-        .filter(|event| text(&event["message"]).contains(&mention))
+        .filter(|event| refusal::quota_name(text(&event["message"])) == Some(quota.name()))
         .map(|event| ["kind", "name"].map(|it| text(&event["involvedObject"][it]).to_owned()))
         .collect();
     let mut workloads = Vec::new();

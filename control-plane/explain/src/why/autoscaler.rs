@@ -1,10 +1,10 @@
 //! HorizontalPodAutoscalers: what is behind the conditions that their controller reports.
 
 use pintle_kube_types::lookup::text;
+use pintle_util::reason;
 
 use super::document::{Document, describe};
 use super::inquiry::{Inquiry, Lookup, Need};
-use super::words::between;
 use super::{Cause, Code, Link, referent};
 use crate::{ResolveError, Resource};
 
@@ -49,7 +49,7 @@ pub(super) async fn causes(inquiry: &mut Inquiry<'_>, autoscaler: &Document) -> 
         autoscaler.condition("ScalingActive"),
         autoscaler.condition("ScalingLimited"),
     );
-    if let Some(request) = between(text(&active["message"]), "missing request for ", " ") {
+    if let Some(request) = reason::NO_REQUEST.first(text(&active["message"])) {
         let summary =
             format!("the pods of {link} request no {request}, so their utilization is undefined");
         let change = format!("Set resources.requests.{request} in every container");

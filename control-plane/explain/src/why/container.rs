@@ -1,6 +1,7 @@
 //! Containers that cannot start, or that exit.
 
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::reason;
 
 use super::document::{Document, has_ended, number, plain};
 use super::inquiry::{Inquiry, Need};
@@ -14,8 +15,6 @@ use crate::Resource;
 const INIT_TIMEOUT: i64 = 300;
 const LOG_LINES: usize = 10;
 const LOG_BYTES: &str = "262144";
-/// In the runtime's error for a start that failed at a memory limit, as in runc's.
-const LIMIT_TOO_LOW: &str = "(memory limit too low?)";
 /// Calls that the default seccomp filter allows, and that often fail with EPERM for want of a capability.
 const UNFILTERED: [&str; 8] = [
     "chown",
@@ -39,7 +38,7 @@ pub(super) async fn blocked(
     if reason.contains("Image") {
         return pull(inquiry, pod, container, reason, message).await;
     }
-    if message.contains(LIMIT_TOO_LOW) {
+    if reason::LIMIT_TOO_LOW.is_in(message) {
         return out_of_memory(pod, container, Severity::Problem, "cannot start").fact(message);
     }
     let user = format!("container {}", container.name);
@@ -48,13 +47,13 @@ pub(super) async fn blocked(
     }
     let cause = Cause::problem(Code::StartFailed, format!("{user} cannot be created"))
         .fact(format!("{reason}: {message}"));
-    if message.contains("runAsNonRoot") {
+    if reason::NON_ROOT.is_in(message) {
         fix(
             cause,
             pod,
             "Set securityContext.runAsUser to a UID other than 0",
         )
-    } else if message.contains("unresolvable CDI devices") {
+    } else if reason::NO_CDI_DEVICES.is_in(message) {
         let node = text(&pod["spec"]["nodeName"]);
         cause.advise(format!("Check that the device's driver has written a CDI spec to one of cdiSpecDirs on node {node}"))
     } else {
@@ -74,9 +73,7 @@ pub(super) async fn pull(
         "image {image} of container {} cannot be pulled",
         container.name
     );
-    let error = message
-        .split_once("ErrImagePull: ")
-        .map_or(message, |it| it.1);
+    let error = reason::PULL_BACKOFF.last(message).unwrap_or(message);
     let events = inquiry.events(pod, Need::Detail).await;
     let secrets = events
         .iter()
@@ -86,6 +83,8 @@ pub(super) async fn pull(
         .shared(image)
         .fact(format!("{reason} on node {node}: {error}"))
         .facts(secrets.map(super::inquiry::Event::describe));
+    let is_denied = reason::PULL_DENIED.is_in(error);
+    // The rest is the registry's text.
     let error = error.replace(image, "").to_lowercase();
     let says = |words: &[&str]| words.iter().any(|word| error.contains(word));
     if reason == "ErrImageNeverPull" {
@@ -99,7 +98,7 @@ pub(super) async fn pull(
         fix(cause, pod, "Correct the image's name or tag")
     } else if secrets.is_some() {
         cause.advise("Create the missing pull Secret in the pod's namespace")
-    } else if says(&["unauthorized", "denied", "forbidden", "credentials"]) {
+    } else if is_denied || says(&["unauthorized", "denied", "forbidden", "credentials"]) {
         let change = if items(&pod["spec"]["imagePullSecrets"]).is_empty() {
             "Correct the image's name, or add imagePullSecrets"
         } else {
@@ -122,7 +121,7 @@ pub(super) async fn exits(
     let code = number(&exit["exitCode"]);
     if exit["reason"] == "StartError" {
         let message = text(&exit["message"]);
-        if message.contains(LIMIT_TOO_LOW) {
+        if reason::LIMIT_TOO_LOW.is_in(message) {
             return out_of_memory(pod, container, Severity::Problem, "cannot start").fact(message);
         }
         let cause = Cause::problem(

@@ -5,6 +5,7 @@ use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
     ATTRIBUTES_CLASS_PROTECTION, CLAIM_PROTECTION, LOCAL_FINALIZER, LOCAL_NODE, VOLUME_PROTECTION,
 };
+use pintle_util::reason;
 use serde_json::json;
 
 use super::document::{Document, describe, has_ended, time};
@@ -243,9 +244,9 @@ async fn content(inquiry: &mut Inquiry<'_>, namespace: &Document) -> Vec<Cause> 
         );
     }
     let remaining = holds("NamespaceContentRemaining").map_or("", |it| text(&it["message"]));
-    let kinds = remaining.split_once(": ").map_or("", |it| it.1).split(", ");
-    let kinds: Vec<&str> = kinds
-        .filter_map(|it| Some(it.split_once(" has ")?.0.trim_end_matches('.')))
+    let list = reason::CONTENT_REMAINS.last(remaining).unwrap_or_default();
+    let kinds: Vec<&str> = (list.split(", "))
+        .filter_map(|it| Some(reason::INSTANCES.first(it)?.trim_end_matches('.')))
         .collect();
     for kind in kinds {
         // Listing Secrets would fetch their data.

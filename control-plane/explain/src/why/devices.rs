@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use pintle_kube_types::device_claims::MAX_CONSUMERS;
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::reason;
 use serde_json::Value;
 
 use super::document::{Document, find, has_ended};
@@ -17,8 +18,6 @@ use crate::Resource;
 
 /// Seconds that the controller may take to create or reserve a claim.
 const CONTROLLER_TIMEOUT: i64 = 30;
-/// The start of each of the scheduler's reasons that is about a request.
-const CANNOT_ALLOCATE: &str = "cannot allocate claim ";
 
 /// The claim of an entry of the pod's `spec.resourceClaims`, if it has a name yet.
 fn claim_name<'a>(pod: &'a Document, entry: &'a Value) -> Option<&'a str> {
@@ -102,7 +101,7 @@ async fn not_created(inquiry: &mut Inquiry<'_>, pod: &Document, template: &str) 
     }
     let events = inquiry.events(pod, Need::Verdict).await;
     let failure = events.iter().find(|it| {
-        it.reason == "FailedResourceClaimCreation" && !it.message.ends_with("does not exist")
+        it.reason == "FailedResourceClaimCreation" && !reason::NO_CLAIM_TEMPLATE.is_in(&it.message)
     });
     if let Some(event) = failure {
         return refusal::explain(inquiry, pod, "ResourceClaim", &event.message).await;
@@ -161,15 +160,17 @@ enum Stage {
 }
 
 impl Stage {
-    fn of(reason: &str) -> Option<Self> {
-        let (_, detail) = reason.strip_prefix(CANNOT_ALLOCATE)?.split_once(": ")?;
-        // An expression follows in parentheses.
-        let detail = detail.split(" (").next().unwrap_or_default();
-        Some(if detail.starts_with("no device is published") {
+    fn of(text: &str) -> Option<Self> {
+        let [_, why] = reason::CANNOT_ALLOCATE.parse(text)?;
+        Some(if reason::NO_DEVICES.parse(why).is_some() {
             Self::NoDevices
-        } else if detail.contains("of DeviceClass") {
+        } else if reason::CLASS_SELECTOR.parse(why).is_some() {
             Self::ClassSelector
-        } else if detail.contains("in use") || detail.contains(" free") {
+        } else if reason::ALL_IN_USE.parse(why).is_some()
+            || reason::NEEDED_BY_OTHERS.parse(why).is_some()
+            || reason::TOO_FEW_FREE.parse(why).is_some()
+            || reason::NONE_AGREE.parse(why).is_some()
+        {
             Self::InUse
         } else {
             Self::Mismatch

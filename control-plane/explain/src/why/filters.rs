@@ -10,6 +10,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::{Quantity, placement};
+use pintle_util::reason::{self, CORDONED, INSUFFICIENT, NODE_AFFINITY, NOT_NAMED, TAINT};
 
 use super::Cause;
 use super::document::{Document, containers, has_ended, number};
@@ -18,14 +19,16 @@ use super::pod::fix;
 use super::words::{kubectl, some};
 use crate::Resource;
 
-/// Parts of the scheduler's reasons that depend on the node alone, and of those that depend on its pods.
-const NODE_REASONS: [&str; 4] = [
-    "were unschedulable",
-    "untolerated taint",
-    "Pod's node affinity",
-    "[NodeAffinity]",
-];
-const USAGE_REASONS: [&str; 3] = ["Insufficient ", "Too many pods", "free ports"];
+/// Whether a reason of the scheduler depends on the node alone.
+fn is_of_node(text: &str) -> bool {
+    let fixed = [CORDONED, TAINT, NODE_AFFINITY, NOT_NAMED];
+    fixed.iter().any(|it| it.is_in(text)) || reason::TAINT_0_1.is_in(text)
+}
+
+/// Whether it depends on the node's pods.
+fn is_of_usage(text: &str) -> bool {
+    INSUFFICIENT.is_in(text) || reason::TOO_MANY_PODS.is_in(text) || reason::HOST_PORTS.is_in(text)
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Filter {
@@ -191,12 +194,9 @@ fn by_usage(
     short.collect()
 }
 
-/// The reasons in `0/3 nodes are available: 1 A, 2 B. preemption: …`, with their counts.
+/// The reasons in `0/3 nodes are available: 1 A, 2 B.`, with their counts.
 fn reasons(message: &str) -> Vec<(usize, &str)> {
-    let list = message
-        .split_once("nodes are available: ")
-        .map_or("", |it| it.1);
-    let list = list.split(" preemption: ").next().unwrap_or_default();
+    let list = reason::NO_NODES.last(message).unwrap_or_default();
     let list = split_outside_parentheses(list, ". ")[0].trim_end_matches('.');
     let parts = split_outside_parentheses(list, ", ").into_iter();
     let counted = parts.filter_map(|reason| {
@@ -231,11 +231,10 @@ pub(super) async fn explain(
     message: &str,
     cause: Cause,
 ) -> Cause {
-    let brief = message.split(" preemption: ").next().unwrap_or_default();
+    let brief = reason::PREEMPTION.first(message).unwrap_or(message);
     let mut cause = cause.fact(format!("scheduler: {brief}"));
-    let mut reasons = reasons(message);
+    let mut reasons = reasons(brief);
     cause = super::devices::refine(inquiry, pod, &reasons, cause).await;
-    let is_any = |reason: &str, parts: &[&str]| parts.iter().any(|part| reason.contains(part));
     let nodes = if reasons.is_empty() {
         None
     } else {
@@ -251,17 +250,12 @@ pub(super) async fn explain(
     if let Some(name) = only_node(pod) {
         nodes.retain(|node| node.name() == name);
     }
-    let needs_usage = reasons
-        .iter()
-        .any(|(_, reason)| is_any(reason, &USAGE_REASONS));
-    let used = if needs_usage {
+    let used = if reasons.iter().any(|it| is_of_usage(it.1)) {
         usage(inquiry).await
     } else {
         None
     };
-    reasons.retain(|(_, it)| {
-        !(is_any(it, &NODE_REASONS) || (used.is_some() && is_any(it, &USAGE_REASONS)))
-    });
+    reasons.retain(|(_, it)| !(is_of_node(it) || (used.is_some() && is_of_usage(it))));
 
     let (wanted, unused) = (requests(pod), Usage::default());
     let mut rejected: BTreeMap<Filter, Vec<(&str, String)>> = BTreeMap::new();

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use jiff::Timestamp;
 use pintle_kube_types::LabelSelector;
 use pintle_kube_types::lookup::text;
+use pintle_util::reason;
 use serde_json::Value;
 
 use super::budget::Coverage;
@@ -454,13 +455,12 @@ impl<'a> Inquiry<'a> {
                 .or_else(|| time(&event["eventTime"]))
                 .or_else(|| event.created());
             let message = text(&event["message"]).trim();
+            let message = reason::COMBINED.parse(message).map_or(message, |it| it[0]);
             let field = text(&event["involvedObject"]["fieldPath"]);
             events.push(Event {
                 is_warning: event["type"] == "Warning",
                 reason: text(&event["reason"]).to_owned(),
-                message: message
-                    .trim_start_matches("(combined from similar events): ")
-                    .to_owned(),
+                message: message.to_owned(),
                 container: super::words::between(field, "{", "}")
                     .unwrap_or_default()
                     .to_owned(),

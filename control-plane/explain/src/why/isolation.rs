@@ -8,6 +8,7 @@ use pintle_kube_codec::Codec as _;
 use pintle_kube_types::connection::Isolation;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::{LabelSelector, cluster_dns};
+use pintle_util::reason::NO_INGRESS_RULE;
 use serde_json::Value;
 
 use super::document::{Document, has_ended, plain};
@@ -202,7 +203,7 @@ pub(super) async fn check(
         let events = inquiry.events(&pod, Need::Detail).await;
         let denial = events
             .iter()
-            .find(|it| it.reason == "NetworkPolicyDenied" && it.message.contains("ingress"));
+            .find(|it| it.reason == "NetworkPolicyDenied" && NO_INGRESS_RULE.is_in(&it.message));
         let advice = "Allow each of the Service's clients in an ingress rule";
         let cause = blame(cause.at(pod.link()), &policies, Direction::Ingress, advice);
         causes.push(cause.facts(denial.map(Event::describe)).advise(format!(

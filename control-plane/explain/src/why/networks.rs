@@ -1,21 +1,22 @@
 //! A pod that waits for a secondary network. No default role reads definitions, so the node's message decides.
 
 use pintle_kube_types::lookup::text;
+use pintle_util::reason;
 
 use super::document::Document;
 use super::pod::fix;
-use super::words::{between, kubectl};
+use super::words::kubectl;
 use super::{Cause, Code, Link};
 
 const KIND: &str = "NetworkAttachmentDefinition";
 
 /// The cause, if the message of a failed sandbox names a definition.
 pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
-    let name = between(message, "NetworkAttachmentDefinition \"", "\"")?;
+    let [name] = reason::NETWORK_FAILED.find(message)?;
     let (namespace, node) = (pod.namespace(), text(&pod["spec"]["nodeName"]));
     let problem =
         |code, summary: String| Cause::problem(code, summary).at(Link::new(KIND, namespace, name));
-    if message.ends_with(&format!("{KIND} \"{name}\" not found")) {
+    if reason::NO_NETWORK.first(message) == Some(name) {
         let cause = problem(
             Code::NetworkMissing,
             format!("{KIND} {name} does not exist"),
@@ -30,13 +31,15 @@ pub(super) fn in_sandbox(pod: &Document, message: &str) -> Option<Cause> {
         format!("the node cannot attach the pod to network {name}"),
     );
     let edit = kubectl(&["edit", &format!("net-attach-def/{name}")], namespace, &[]);
-    Some(if message.contains("): not found in ") {
+    let failure = reason::PLUGIN_FAILED.last(message).unwrap_or_default();
+    // The quoted phrases are those of the CNI plugins.
+    Some(if reason::NO_PLUGIN.parse(failure).is_some() {
         cause.advise(format!(
             "Install the CNI plugin on node {node}, or set cniBinDirs there"
         ))
     } else if message.contains("dialing DHCP daemon") {
         cause.advise(format!("Run the CNI plugins' `dhcp daemon` on node {node}"))
-    } else if message.contains("resources.limits") {
+    } else if reason::NO_NETWORK_DEVICE.is_in(message) {
         fix(cause, pod, "Request the device")
     } else if message.contains("Link not found") {
         let cause = cause.step(

@@ -2,6 +2,7 @@
 
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::{cluster_config, wireguard};
+use pintle_util::reason;
 
 use super::announcement::CONFIG;
 use super::document::{Document, describe};
@@ -92,7 +93,7 @@ pub(super) fn health_page(name: &str) -> ApiPath {
 
 /// Whether the agent has responded, and is too old for the page. For 0.1.0, the API reports that with status 503.
 pub(super) fn lacks_page(error: &ApiError) -> bool {
-    error.is_not_found() || error.to_string().contains("serves only /metrics")
+    error.is_not_found() || reason::OLD_AGENT.is_in(&error.to_string())
 }
 
 /// A node stays Ready for a grace period after its agent has gone, so the agent itself is asked.

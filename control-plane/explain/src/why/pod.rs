@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pintle_kube_types::lookup::{items, text};
+use pintle_util::reason;
 
 use super::document::{Document, describe, has_ended, time};
 use super::inquiry::{Inquiry, Lookup, Need};
@@ -304,14 +305,17 @@ fn failed(inquiry: &Inquiry<'_>, pod: &Document, reason: &str) -> Cause {
     let disruption = pod.condition("DisruptionTarget");
     let cause = if reason == "Evicted" {
         let cause = Cause::problem(Code::Evicted, "the node evicted the pod");
-        if message.contains("exceed") {
+        if reason::EMPTY_DIR_LIMIT.is_in(message)
+            || reason::POD_DISK_LIMIT.is_in(message)
+            || reason::CONTAINER_DISK_LIMIT.is_in(message)
+        {
             fix(cause, pod, "Raise the limit that the message names")
         } else {
             let cause = fix(cause, pod, "Request what the pod really uses");
             let command = kubectl(&["describe", &format!("node/{node}")], "", &[]);
             cause.step("See what else fills the node", command)
         }
-    } else if message.starts_with("Pod was rejected") {
+    } else if reason::REJECTED.parse(message).is_some() {
         let cause = Cause::problem(
             Code::PodFailed,
             format!("the node rejected the pod ({reason})"),

@@ -1,6 +1,7 @@
 //! Probes that fail.
 
 use pintle_kube_types::lookup::text;
+use pintle_util::reason::{self, PROBE_KILL};
 use serde_json::Value;
 
 use super::container::with_log;
@@ -15,27 +16,22 @@ use super::{Cause, Code, ports};
 struct Kind {
     code: Code,
     name: &'static str,
-    /// How the node's Events begin.
-    title: &'static str,
     field: &'static str,
 }
 
 const READINESS: Kind = Kind {
     code: Code::ReadinessProbe,
     name: "readiness",
-    title: "Readiness probe",
     field: "readinessProbe",
 };
 const LIVENESS: Kind = Kind {
     code: Code::LivenessProbe,
     name: "liveness",
-    title: "Liveness probe",
     field: "livenessProbe",
 };
 const STARTUP: Kind = Kind {
     code: Code::StartupProbe,
     name: "startup",
-    title: "Startup probe",
     field: "startupProbe",
 };
 
@@ -79,9 +75,10 @@ fn describe(probe: &Value) -> String {
 
 fn last_failure<'a>(events: &'a [Event], container: &str, kind: Kind) -> Option<&'a Event> {
     events.iter().find(|event| {
+        let probe = reason::PROBE_RESULT.first(&event.message);
         event.reason == "Unhealthy"
             && event.container == container
-            && event.message.starts_with(kind.title)
+            && probe.is_some_and(|it| it.eq_ignore_ascii_case(kind.name))
     })
 }
 
@@ -127,7 +124,7 @@ pub(super) async fn unready(
     if !is_failing {
         return cause;
     }
-    if failure.is_none_or(|event| event.message.contains("connection refused")) {
+    if failure.is_none_or(|event| reason::REFUSED.is_in(&event.message)) {
         let listening = ports::listening(inquiry, pod, Need::Detail).await;
         cause = cause.facts(listening.map(|it| it.describe("TCP")));
     }
@@ -156,11 +153,7 @@ pub(super) async fn killed(
     let events = inquiry.events(pod, Need::Detail).await;
     let (kill, kind) = events.iter().find_map(|event| {
         let is_kill = event.reason == "Killing" && event.container == name;
-        let by = |kind: &Kind| {
-            event
-                .message
-                .contains(&format!("failed {} probe", kind.name))
-        };
+        let by = |kind: &Kind| event.message.contains(&PROBE_KILL.with([&kind.name]));
         Some((event, kinds.into_iter().find(|kind| is_kill && by(kind))?))
     })?;
     let probe = &container.spec[kind.field];

@@ -3,13 +3,14 @@
 //! Secrets are never requested. The node's message says which one is missing, or which key.
 
 use pintle_kube_types::lookup::{entries, items, text};
+use pintle_util::reason;
 use serde_json::Value;
 
 use super::document::{Document, containers, find, has_ended, time};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::pod::fix;
 use super::symptom::Container;
-use super::words::{between, duration, kubectl, some};
+use super::words::{duration, kubectl, some};
 use super::{Cause, Code, Link, devices, has_problem, storage};
 use crate::Resource;
 
@@ -100,12 +101,7 @@ pub(super) async fn in_environment(
     if let Some((kind, name)) = not_found(message) {
         return Some(missing(pod, user, kind, name));
     }
-    let (key, object) = message
-        .split_once("couldn't find key ")?
-        .1
-        .split_once(" in ")?;
-    let (kind, name) = object.split_once(' ')?;
-    let name = name.split_once('/')?.1;
+    let [key, kind, _, name] = reason::NO_KEY.find(message)?;
     let cause = missing_key(pod, user, kind, name, key);
     if kind != CONFIG_MAP {
         return Some(cause);
@@ -121,9 +117,8 @@ pub(super) async fn in_environment(
 
 /// The kind and name in `secret "NAME" not found`.
 fn not_found(message: &str) -> Option<(&'static str, &str)> {
-    let named = |word| between(message, word, "\" not found");
-    let secret = named("secret \"").map(|name| (SECRET, name));
-    secret.or_else(|| named("configmap \"").map(|name| (CONFIG_MAP, name)))
+    let secret = reason::NO_SECRET.first(message).map(|name| (SECRET, name));
+    secret.or_else(|| Some((CONFIG_MAP, reason::NO_CONFIG_MAP.first(message)?)))
 }
 
 /// The ConfigMap or Secret sources of a volume, each with its object's name.
@@ -170,19 +165,18 @@ async fn config_map_volumes(inquiry: &mut Inquiry<'_>, pod: &Document) -> Option
 
 /// The cause, if a `FailedMount` Event names a missing object or key.
 fn in_mount(pod: &Document, event: &Event) -> Option<Cause> {
-    let name = between(&event.message, "for volume \"", "\"")?;
+    let [_, name] = reason::VOLUME_FAILED.find(&event.message)?;
     let user = format!("volume {name}");
     if let Some((kind, name)) = not_found(&event.message) {
         return Some(missing(pod, &user, kind, name));
     }
-    let (word, key) = event
-        .message
-        .split_once("non-existent ")?
-        .1
-        .split_once(" key: ")?;
-    let (kind, field) = match word {
-        "secret" => (SECRET, "secret"),
-        _ => (CONFIG_MAP, "configMap"),
+    let (kind, field, [key]) = match reason::NO_SECRET_ITEM.find(&event.message) {
+        Some(key) => (SECRET, "secret", key),
+        None => (
+            CONFIG_MAP,
+            "configMap",
+            reason::NO_CONFIG_ITEM.find(&event.message)?,
+        ),
     };
     let mut all = sources(find(&pod["spec"]["volumes"], "name", name), field).into_iter();
     let (name, _) = all.find(|(_, source)| !find(&source["items"], "key", key).is_null())?;
@@ -194,7 +188,7 @@ fn in_sandbox(pod: &Document, message: &str) -> Cause {
     if let Some(cause) = super::networks::in_sandbox(pod, message) {
         return cause;
     }
-    if !message.contains(" annotation") {
+    if !reason::INVALID_ANNOTATION.is_in(message) && !reason::INVALID_BANDWIDTH.is_in(message) {
         let node = format!("node/{}", text(&pod["spec"]["nodeName"]));
         let summary = "the node cannot create the pod's sandbox";
         return Cause::problem(Code::SandboxFailed, summary).step(
@@ -217,7 +211,7 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
     let statuses = containers(pod).map(|it| Container::of(pod, text(&it["name"])).status);
     let refusal = statuses
         .map(|status| text(&status["state"]["waiting"]["message"]))
-        .find(|message| message.contains("is not supported"));
+        .find(|message| reason::UNSUPPORTED.is_in(message));
     if let Some(message) = refusal {
         let cause = Cause::problem(
             Code::StartFailed,
@@ -285,9 +279,9 @@ pub(super) async fn creating(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<C
     // While the node retries a failed pull, the status does not show the failure.
     if let Some(retry) = pulling {
         let container = Container::of(pod, &retry.container);
-        let prefix = format!("Failed to pull image {}: ", container.spec["image"]);
-        let mut current = events.iter().take_while(|it| it.age < CURRENT_EVENT);
-        if let Some(error) = current.find_map(|it| it.message.strip_prefix(&prefix)) {
+        let current = events.iter().take_while(|it| it.age < CURRENT_EVENT);
+        let mut failures = current.filter_map(|it| reason::PULL_FAILED.parse(&it.message));
+        if let Some([_, error]) = failures.find(|it| container.spec["image"] == it[0]) {
             let cause =
                 super::container::pull(inquiry, pod, container, "ErrImagePull", error).await;
             return vec![cause.fact("the node is trying again")];

@@ -2,11 +2,12 @@
 
 use pintle_kube_types::lookup::{entries, items, text};
 use pintle_kube_types::resource_list;
+use pintle_util::reason;
 
 use super::document::{Document, find, plain};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
 use super::references::CURRENT_EVENT;
-use super::words::{between, kubectl};
+use super::words::kubectl;
 use super::{Cause, Code, Link, Severity, under};
 use crate::Resource;
 
@@ -55,7 +56,7 @@ pub(super) async fn of_workload(inquiry: &mut Inquiry<'_>, workload: &Document) 
     }
     let what = match workload.kind() {
         "CronJob" => "Jobs",
-        _ if message.starts_with("Create Claim") => "claims",
+        _ if reason::CREATE_CLAIM.parse(message).is_some() => "claims",
         _ => "pods",
     };
     explain(inquiry, workload, what, message).await
@@ -69,35 +70,24 @@ pub(super) async fn explain(
     message: &str,
 ) -> Vec<Cause> {
     let namespace = owner.namespace();
-    let why = [
-        "is forbidden: ",
-        "failed error: ",
-        "Error creating: ",
-        "Error creating job: ",
-    ]
-    .iter()
-    .find_map(|prefix| Some(message.split_once(prefix)?.1))
-    .unwrap_or(message);
+    let why = (reason::FORBIDDEN.last(message))
+        .or(reason::STATEFUL_SET_FAILED.last(message))
+        .or(reason::CREATE_FAILED.last(message))
+        .or(reason::CREATE_JOB_FAILED.last(message))
+        .unwrap_or(message);
     let refused =
         |code, by: &str| Cause::problem(code, format!("{by} refuses the {what}")).fact(why);
     // A webhook's or policy's own text can contain any of the other phrases, so these come first.
-    let cause = if let Some(name) = between(message, "admission webhook \"", "\" denied") {
+    let cause = if let Some(name) = reason::WEBHOOK_DENIED.first(message) {
         let mut cause = refused(Code::WebhookDenied, &format!("webhook {name}"));
         cause
             .chain
             .extend(configuration(inquiry, name).await.map(|it| it.link()));
         cause.advise("Change the template as the webhook asks")
-    } else if let Some(name) = between(message, "failed calling webhook \"", "\"") {
+    } else if let Some(name) = reason::WEBHOOK_FAILED.first(message) {
         return unreachable(inquiry, name, what, why).await;
-    } else if message.contains("denied request") {
-        let (kind, name) = match between(message, "ValidatingAdmissionPolicy '", "'") {
-            Some(name) => ("ValidatingAdmissionPolicy", Some(name)),
-            None => (
-                "MutatingAdmissionPolicy",
-                between(message, "policy '", "'").or_else(|| between(message, "policy \"", "\"")),
-            ),
-        };
-        let link = Link::new(kind, "", name.unwrap_or_default());
+    } else if let Some((kind, name)) = policy(message) {
+        let link = Link::new(kind, "", name);
         let command = kubectl(&["get", &link.to_string()], "", &["-o", "yaml"]);
         refused(Code::PolicyDenied, &format!("{kind} {}", link.name))
             .at(link)
@@ -105,21 +95,21 @@ pub(super) async fn explain(
                 "Read the policy, and change the template to satisfy it",
                 command,
             )
-    } else if let Some(name) = between(why, "exceeded quota: ", ",") {
+    } else if let Some([name, requested, ..]) = reason::QUOTA_EXCEEDED.find(why) {
         let cause = refused(Code::QuotaExceeded, &format!("ResourceQuota {name}"));
-        quota(inquiry, namespace, name, why, cause).await
-    } else if let Some(name) = between(why, "failed quota: ", ":") {
+        quota(inquiry, namespace, name, requested, cause).await
+    } else if let Some(name) = reason::QUOTA_UNSPECIFIED.first(why) {
         refused(Code::QuotaExceeded, &format!("ResourceQuota {name}"))
             .at(Link::new("ResourceQuota", namespace, name))
             .advise("Set those requests and limits in the template, or give them defaults with a LimitRange")
-    } else if let Some(level) = between(why, "violates PodSecurity \"", "\"") {
+    } else if let Some(level) = reason::POD_SECURITY.first(why) {
         refused(Code::PodSecurity, &format!("Pod Security level {level}"))
             .at(Link::new("Namespace", "", namespace))
             .advise("Set the fields that the message names in the pod template")
             .advise(format!(
                 "Or lower the label pod-security.kubernetes.io/enforce of namespace {namespace}"
             ))
-    } else if let Some(name) = between(why, "serviceaccount \"", "\" not found") {
+    } else if let Some(name) = reason::NO_SERVICE_ACCOUNT.first(why) {
         let command = kubectl(&["create", "serviceaccount", name], namespace, &[]);
         Cause::problem(
             Code::ServiceAccountMissing,
@@ -134,17 +124,32 @@ pub(super) async fn explain(
     vec![cause]
 }
 
+/// The kind and name of the admission policy that denied a request.
+fn policy(message: &str) -> Option<(&'static str, &str)> {
+    if let Some(name) = reason::POLICY_DENIED.first(message) {
+        return Some(("ValidatingAdmissionPolicy", name));
+    }
+    let name = reason::MUTATION_DENIED.first(message);
+    let name = name.or(reason::MUTATION_INVALID.first(message))?;
+    Some(("MutatingAdmissionPolicy", name))
+}
+
+/// The quota that refused a request.
+pub(super) fn quota_name(message: &str) -> Option<&str> {
+    let exceeded = reason::QUOTA_EXCEEDED.first(message);
+    exceeded.or(reason::QUOTA_UNSPECIFIED.first(message))
+}
+
 async fn quota(
     inquiry: &mut Inquiry<'_>,
     namespace: &str,
     name: &str,
-    why: &str,
+    requested: &str,
     cause: Cause,
 ) -> Cause {
     let link = Link::new("ResourceQuota", namespace, name);
     let edit = kubectl(&["edit", &link.to_string()], namespace, &[]);
     let mut cause = cause.at(link);
-    let requested = between(why, "requested: ", ", used: ").unwrap_or_default();
     let requested: Vec<_> = requested
         .split(',')
         .filter_map(|it| it.split_once('='))

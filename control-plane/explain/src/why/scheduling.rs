@@ -2,11 +2,12 @@
 
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::scheduling::{GROUP, QUEUE_LABEL, SCHEDULED, VERSION};
+use pintle_util::reason;
 
 use super::document::{Document, describe, number, pairs};
 use super::inquiry::{Inquiry, Lookup, Need};
 use super::pod::fix;
-use super::words::{between, count, duration, kubectl, some};
+use super::words::{count, duration, kubectl, some};
 use super::{
     Cause, Code, Finding, Link, Severity, devices, filters, has_problem, refusal, storage, under,
 };
@@ -130,7 +131,7 @@ async fn in_group(
                 "Or correct spec.schedulingGroup",
             )
         }
-        Lookup::NotChecked if message.starts_with("PodGroup ") => Cause::problem(
+        Lookup::NotChecked if reason::IN_GANG.parse(message).is_some() => Cause::problem(
             Code::WaitingForGang,
             format!("the pod waits for its gang {name}"),
         )
@@ -234,7 +235,7 @@ async fn waiting(
             let cause = cause(Severity::Problem, "does not fit as a whole");
             return Some(match member {
                 // The scheduler's reasons for a later member count the earlier ones, which no node shows.
-                Some(pod) if !message.starts_with("only ") => {
+                Some(pod) if reason::GANG_TOO_LARGE.parse(message).is_none() => {
                     filters::explain(inquiry, pod, message, cause).await
                 }
                 _ => cause
@@ -253,22 +254,20 @@ async fn waiting(
 
 /// The cause, if the scheduler's message says that a Queue does not admit the pod.
 async fn in_queue(inquiry: &mut Inquiry<'_>, message: &str) -> Option<Cause> {
-    let name = between(message, "Queue ", " ")?;
-    let says = |words: &str| message.contains(&format!("Queue {name} {words}"));
+    let missing = reason::NO_QUEUE.first(message);
+    let closed = reason::QUEUE_CLOSED.first(message);
+    let name = missing.or(closed).or(reason::QUEUE_FULL.first(message))?;
     let link = Link::new(&QUEUE.kind, "", name);
     let cause =
         |what: &str| Cause::problem(Code::WaitingForQueue, format!("Queue {name} {what}")).at(link);
-    if says("does not exist") {
+    if missing.is_some() {
         let queues = inquiry.all(&QUEUE, "", Need::Detail).await;
         let queues = queues.map(|all| format!("Queues: {}", some(all.iter().map(Document::name))));
         let advice = format!("Create the Queue, or correct the label {QUEUE_LABEL}");
         return Some(cause("does not exist").facts(queues).advise(advice));
     }
-    if says("is closed") {
+    if closed.is_some() {
         return Some(cause("is closed").step("Open it", open(name)));
-    }
-    if !says("would exceed") {
-        return None;
     }
     let queue = inquiry.get(&QUEUE, "", name, Need::Detail).await.found();
     let command = kubectl(&["edit", &format!("queue.{GROUP}/{name}")], "", &[]);

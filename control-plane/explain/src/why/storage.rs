@@ -5,6 +5,7 @@ use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::storage::{
     BETA_CLASS, LOCAL_NODE, NO_PROVISIONER, RESTORE_REQUESTED, SELECTED_NODE,
 };
+use pintle_util::reason;
 
 use super::document::{Document, plain};
 use super::inquiry::{Event, Inquiry, Lookup, Need};
@@ -40,7 +41,7 @@ pub(super) async fn of_pod(inquiry: &mut Inquiry<'_>, pod: &Document) -> Vec<Cau
             // A failed expansion holds up no pod.
             Lookup::Found(claim) if claim["status"]["phase"] == "Bound" && !claim.is_deleted() => {
                 let message = text(&pod.condition("PodScheduled")["message"]);
-                if message.contains("PersistentVolume's node affinity") {
+                if reason::VOLUME_AFFINITY.is_in(message) {
                     causes.extend(missing_node(inquiry, &claim).await.map(|it| it.at(link)));
                 }
             }

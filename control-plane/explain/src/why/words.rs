@@ -1,4 +1,4 @@
-//! Wording: durations, counts, lists, shell commands, and the parts of other components' messages.
+//! Wording: durations, counts, lists and shell commands.
 
 use crate::text::quote;
 

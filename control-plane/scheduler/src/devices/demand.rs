@@ -5,6 +5,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use k8s_openapi::api::resource::v1::{DeviceClass, DeviceRequest, DeviceSubRequest, ResourceClaim};
 use pintle_cel::device::{Selector, SelectorError};
+use pintle_util::reason::{CANNOT_ALLOCATE, CLASS_SELECTOR};
 
 use super::budget::{Exhausted, Meter};
 
@@ -69,7 +70,7 @@ impl Compiler {
 pub(super) struct Choice {
     /// `REQUEST` or `REQUEST/ALTERNATIVE`.
     pub(super) name: String,
-    /// The start of its messages.
+    /// Its claim and request, as messages name them.
     pub(super) label: String,
     /// An index into [`Demand::claims`].
     pub(super) claim: usize,
@@ -100,10 +101,10 @@ impl Choice {
     /// Says `what` of one of [`Self::selectors`].
     pub(super) fn blame(&self, index: usize, what: &str) -> String {
         let class = self.class.metadata.name.as_deref().unwrap_or_default();
-        let source = &self.selectors[index].source;
+        let what = format!("{what} ({})", self.selectors[index].source);
         match index.checked_sub(self.class.spec.selectors.as_ref().map_or(0, Vec::len)) {
-            Some(index) => format!("selector {index} of the request {what} ({source})"),
-            None => format!("selector {index} of DeviceClass {class:?} {what} ({source})"),
+            Some(index) => format!("selector {index} of the request {what}"),
+            None => CLASS_SELECTOR.with([&index, &class, &what]),
         }
     }
 }
@@ -154,17 +155,17 @@ impl Demand {
         let Some(spec) = &claim.spec.devices else {
             return Ok(());
         };
-        let label = format!("cannot allocate claim {name:?}");
+        let label = format!("{name:?}");
+        let refusal = |label: &str, why: &str| CANNOT_ALLOCATE.with([&label, &why]);
         let requests = spec.requests.as_deref().unwrap_or_default();
         if self.requests.len() + requests.len() > MAX_REQUESTS {
-            return Err(format!(
-                "{label}: the pod has more than {MAX_REQUESTS} requests"
-            ));
+            let why = format!("the pod has more than {MAX_REQUESTS} requests");
+            return Err(refusal(&label, &why));
         }
         for constraint in spec.constraints.iter().flatten() {
             match (&constraint.match_attribute, &constraint.distinct_attribute) {
                 (Some(attribute), None) => self.constraints.push(attribute.clone()),
-                _ => return Err(format!("{label}: distinctAttribute is not supported")),
+                _ => return Err(refusal(&label, "distinctAttribute is not supported")),
             }
         }
         let scope = requests.iter().all(has_admin_access).then_some(index);
@@ -173,14 +174,14 @@ impl Demand {
             for (position, it) in (0..).zip(alternatives(request)) {
                 let label = format!("{label} request {:?}", it.name);
                 if it.capacity.is_some() {
-                    return Err(format!("{label}: capacity is not supported"));
+                    return Err(refusal(&label, "capacity is not supported"));
                 }
                 if it.tolerations.is_some_and(|it| !it.is_empty()) {
-                    return Err(format!("{label}: tolerations are not supported"));
+                    return Err(refusal(&label, "tolerations are not supported"));
                 }
                 let class = &it.device_class_name;
-                let class = (classes.get(class))
-                    .ok_or_else(|| format!("{label}: device class {class} does not exist"))?;
+                let missing = || refusal(&label, &format!("device class {class} does not exist"));
+                let class = classes.get(class).ok_or_else(missing)?;
                 let selectors = (class.spec.selectors.iter().chain(&it.selectors).flatten())
                     .map(|it| {
                         compiler.compile(it.cel.as_ref().map_or("", |it| &it.expression), meter)

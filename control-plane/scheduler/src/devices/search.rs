@@ -11,6 +11,7 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceAttribute,
     DeviceRequestAllocationResult,
 };
+use pintle_util::reason;
 
 use super::budget::{Exhausted, Meter};
 use super::demand::{Choice, Demand};
@@ -41,7 +42,7 @@ enum Shortage<'a> {
 impl Shortage<'_> {
     fn describe(&self, choice: &Choice) -> String {
         let detail = match self {
-            Self::NoDevices => "no device is published for the node".to_owned(),
+            Self::NoDevices => reason::NO_DEVICES.with([]),
             Self::NoMatch(index) => choice.blame(*index, "matches no device"),
             Self::Failed(index, error) => choice.blame(*index, &format!("failed: {error}")),
             Self::Pool(slice) => {
@@ -54,19 +55,15 @@ impl Shortage<'_> {
             } if matching < needed => {
                 format!("needs {needed} devices but only {matching} match")
             }
-            Self::TooFew { free: 0, .. } => "all matching devices are in use".to_owned(),
+            Self::TooFew { free: 0, .. } => reason::ALL_IN_USE.with([]),
             Self::TooFew {
                 needed,
                 matching,
                 free,
-            } => {
-                format!(
-                    "needs {needed} devices but only {free} of the {matching} that match are free"
-                )
-            }
+            } => reason::TOO_FEW_FREE.with([needed, free, matching]),
             Self::TooMany => format!("a claim can have at most {MAX_DEVICES} devices"),
         };
-        [&choice.label, ": ", &detail].concat()
+        reason::CANNOT_ALLOCATE.with([&choice.label, &detail])
     }
 }
 
@@ -243,14 +240,12 @@ impl<'a> Search<'a> {
                 names.extend(all.iter().take(MAX_DEVICES).map(String::as_str));
             }
             names.dedup();
-            format!(
-                "{label}: no free devices agree on matchAttribute {}",
-                names.join(" and ")
-            )
+            let why = reason::NONE_AGREE.with([&names.join(" and ")]);
+            reason::CANNOT_ALLOCATE.with([label, &why])
         } else if self.over_limit {
             Shortage::TooMany.describe(choice)
         } else {
-            format!("{label}: the pod's other requests need the matching devices that are free")
+            reason::CANNOT_ALLOCATE.with([label, &reason::NEEDED_BY_OTHERS.text()])
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use pintle_util::reason;
 use tokio::time::Instant;
 
 use super::{Action, Change, Framework, Policy};
@@ -237,8 +238,14 @@ impl Framework {
         if let Some(policy) = policy.as_mut().filter(|_| self.policy_went_last) {
             policy.schedule(self);
         } else if let Some(pod) = self.queue.peek() {
-            if policy.as_mut().is_some_and(|it| it.hold(self, &pod)) {
-                self.queue.take(pod);
+            let _suspect = self.quarantine.suspect(pod.uid());
+            if !self.quarantine.is_placed(pod.uid()) {
+                self.queue.take(Arc::clone(&pod));
+                let message =
+                    "the scheduler panicked on this pod and skips it; see the leader's log";
+                self.report(&pod, "SchedulerError", message.to_owned());
+            } else if policy.as_mut().is_some_and(|it| it.hold(self, &pod)) {
+                self.queue.take(Arc::clone(&pod));
             } else {
                 self.schedule(&pod, policy.as_deref());
             }
@@ -300,7 +307,7 @@ impl Framework {
 
     fn add_preemption(&self, failure: &mut Failure, outcome: &str) {
         if self.cluster.node_count() > 0 {
-            failure.message = format!("{} preemption: {outcome}", failure.message);
+            failure.message = reason::PREEMPTION.with([&failure.message, &outcome]);
         }
     }
 

@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use pintle_util::reason;
+
 use super::claim::{Claim, Purpose};
 use super::plan::{Trial, is_shared};
 use super::report::Verdict;
@@ -176,9 +178,9 @@ impl Batch {
         }
         match &queue.spec {
             _ if name.is_empty() || unit.urgent => {}
-            None => return refuse("QueueNotFound", format!("Queue {name} does not exist")),
+            None => return refuse("QueueNotFound", reason::NO_QUEUE.with([name])),
             Some(spec) if spec.closed => {
-                return refuse("QueueClosed", format!("Queue {name} is closed"));
+                return refuse("QueueClosed", reason::QUEUE_CLOSED.with([name]));
             }
             Some(_) => {}
         }
@@ -192,9 +194,7 @@ impl Batch {
         }
         let check_cap = |usage: &Usage| match queue.over_cap(&held, usage) {
             None => Ok(()),
-            Some(resource) => Err(Obstacle::Cap(format!(
-                "Queue {name} would exceed its capability of {resource}"
-            ))),
+            Some(resource) => Err(Obstacle::Cap(reason::QUEUE_FULL.with([name, &resource]))),
         };
         check_cap(&unit.usage)?;
         let capacity = Usage::default();
@@ -202,7 +202,7 @@ impl Batch {
         if let Some((placed, failure)) = trial.fit() {
             let message = match (placed, unit.need) {
                 (_, 1) => failure.message.clone(),
-                (placed, need) => format!("only {placed} of {need} pods fit: {}", failure.message),
+                (placed, need) => reason::GANG_TOO_LARGE.with([&placed, &need, &failure.message]),
             };
             return Err(Obstacle::Room(message, is_shared(&failure)));
         }

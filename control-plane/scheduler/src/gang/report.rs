@@ -8,6 +8,7 @@ use std::time::Duration;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use pintle_kube_types::scheduling::SCHEDULED;
+use pintle_util::reason;
 use tokio::time::Instant;
 
 use super::api::Write;
@@ -133,7 +134,7 @@ impl Batch {
             return;
         };
         let message = match key {
-            Key::Gang(group) => format!("PodGroup {group}: {message}"),
+            Key::Gang(group) => reason::IN_GANG.with([&group, message]),
             _ => message.clone(),
         };
         for order in std::mem::take(&mut line.unreported) {
@@ -149,6 +150,7 @@ impl Batch {
         let object = group.object.as_ref()?;
         let progress = group.progress.encode();
         let progress = progress.filter(|it| progress::stored(object) != Some(it));
+        let progress = progress.filter(|_| progress::check(object).is_ok());
         let verdict = group.verdict.as_ref();
         let shown = scheduled_condition(object)
             .filter(|shown| verdict.is_some_and(|it| it.reason == shown.reason));

@@ -1,6 +1,8 @@
 //! NodePorts, NodeResourcesFit and NodeResourcesBalancedAllocation: what depends on a node and the
 //! sums over its pods.
 
+use pintle_util::reason;
+
 use super::{MAX_SCORE, Unfit};
 use crate::Scoring;
 use crate::cluster::NodeInfo;
@@ -59,8 +61,8 @@ pub(crate) fn shortages(pod: &PodInfo, lacking: u32) -> impl Iterator<Item = Str
         .enumerate()
         .filter(move |(index, _)| lacking & bit(*index) != 0)
         .map(|(index, name)| match index {
-            0 => "Too many pods".to_owned(),
-            _ => format!("Insufficient {name}"),
+            0 => reason::TOO_MANY_PODS.with([]),
+            _ => reason::INSUFFICIENT.with([&name]),
         })
 }
 

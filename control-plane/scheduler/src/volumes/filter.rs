@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use pintle_kube_types::{snapshot, storage};
+use pintle_util::reason;
 
 use super::cache::{Cache, Choice, Labels, bound_volume, claim_key};
 use super::disks::NO_SPACE;
 use crate::framework::Rejection;
 
 pub(super) const IMMEDIATE: &str = "pod has unbound immediate PersistentVolumeClaims";
-pub(super) const AFFINITY: &str = "node(s) didn't match PersistentVolume's node affinity";
+pub(super) const AFFINITY: &str = reason::VOLUME_AFFINITY.text();
 pub(super) const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
 pub(super) const ZONE: &str = "node(s) had no available volume zone";
 pub(super) const LIMIT: &str = "node(s) exceed max volume count";

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use pintle_kube_types::{ErrorList, FieldError, Object, Path};
+use pintle_util::reason::POD_SECURITY;
 
 use super::pod::{Pod, Violation};
 use super::{baseline, restricted};
@@ -155,8 +156,7 @@ impl Standard {
             .iter()
             .map(|Violation { reason, detail }| format!("{reason} ({detail})"))
             .collect();
-        (!violations.is_empty())
-            .then(|| format!("PodSecurity \"{self}\": {}", violations.join(", ")))
+        (!violations.is_empty()).then(|| POD_SECURITY.with([&self, &violations.join(", ")]))
     }
 }
 

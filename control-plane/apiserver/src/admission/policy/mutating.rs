@@ -1,12 +1,13 @@
 //! The `MutatingAdmissionPolicy` plugin.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_cel::RUNTIME_BUDGET;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::status::Cause;
 use pintle_kube_types::{Object, Reason, Status};
+use pintle_macros::async_trait;
+use pintle_util::reason;
 use serde_json::Value;
 
 use super::{
@@ -215,9 +216,7 @@ fn denial(fault: &Fault) -> String {
         policy, message, ..
     } = fault;
     match &fault.binding {
-        Some(binding) => {
-            format!("policy '{policy}' with binding '{binding}' denied request: {message}")
-        }
-        None => format!("policy {policy:?} denied request: {message}"),
+        Some(binding) => reason::MUTATION_DENIED.with([policy, binding, message]),
+        None => reason::MUTATION_INVALID.with([policy, message]),
     }
 }

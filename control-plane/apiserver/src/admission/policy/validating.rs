@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_cel::RUNTIME_BUDGET;
 use pintle_kube_types::lookup::{items, text};
 use pintle_kube_types::status::Cause;
 use pintle_kube_types::{Object, Reason, Status};
+use pintle_macros::async_trait;
+use pintle_util::reason::POLICY_DENIED;
 use serde_json::{Value, json};
 
 use super::{Invocation, Policies, Rules, VALIDATING_BINDINGS, VALIDATING_POLICIES, View};
@@ -165,9 +166,7 @@ impl Verdict {
         self.denial.get_or_insert_with(|| {
             let binding = binding.map(|name| format!(" with binding '{name}'"));
             let binding = binding.unwrap_or_default();
-            let message =
-                format!("ValidatingAdmissionPolicy '{policy}'{binding} denied request: {message}");
-            (message, reason)
+            (POLICY_DENIED.with([&policy, &binding, &message]), reason)
         });
     }
 

@@ -6,6 +6,7 @@ use base64::Engine as _;
 use pintle_api::outbound;
 use pintle_kube_types::lookup::text;
 use pintle_kube_types::{Object, Reason, Status};
+use pintle_util::reason::WEBHOOK_DENIED;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -169,7 +170,7 @@ fn denial(name: &str, status: &Value) -> Status {
         details: Deserialize::deserialize(&status["details"]).unwrap_or_default(),
         ..Status::new(
             Reason::parse(reason),
-            format!("admission webhook {name:?} denied the request{explanation}"),
+            WEBHOOK_DENIED.with([&name, &explanation]),
         )
     }
 }

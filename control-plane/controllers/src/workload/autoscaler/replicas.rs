@@ -21,6 +21,7 @@ use k8s_openapi::apimachinery::pkg::api::resource;
 use pintle_kube_codec::Codec as _;
 use pintle_kube_types::quantity::Format;
 use pintle_kube_types::{Quantity, resource_list};
+use pintle_util::reason;
 
 use super::metrics::{ReadError, Sample, Source};
 use crate::runtime::{objects, pods};
@@ -96,7 +97,7 @@ enum Error {
     NoReadyPods,
     #[error("no metrics returned matched known pods")]
     NoMatch,
-    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    #[error("{}", reason::NO_REQUEST.with([.resource, .container, .pod]))]
     NoRequest {
         resource: String,
         container: String,

@@ -16,6 +16,7 @@ use pintle_kube_types::lookup::at;
 use pintle_kube_types::resource_list::{self, ResourceList};
 use pintle_kube_types::scheduling::{finished_members, gang_size, group_name};
 use pintle_kube_types::{Object, Status, quota};
+use pintle_util::reason;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -144,16 +145,22 @@ impl GangQuota {
 /// Why `count` pods of this cost exceed a quota.
 fn refusal(quota: &Object, cost: &ResourceList, count: usize) -> Option<String> {
     let used = resource_list::parse(at(quota, "/status/used"));
-    quota::limits(quota, "pods").iter().find_map(|(name, hard)| {
+    let limits = quota::limits(quota, "pods");
+    limits.iter().find_map(|(name, hard)| {
         let (cost, used) = (cost.get(name).filter(|it| !it.is_zero())?, used.get(name)?);
         // Doubles and adds, since `count` can be 2^31.
         let requested = (0..count.ilog2()).rev().fold(*cost, |sum, bit| {
             let twice = sum.add(&sum);
-            if (count >> bit) & 1 == 1 { twice.add(cost) } else { twice }
+            if (count >> bit) & 1 == 1 {
+                twice.add(cost)
+            } else {
+                twice
+            }
         });
         let quota = quota.name().unwrap_or_default();
         (used.add(&requested) > *hard).then(|| {
-            format!("exceeded quota: {quota}, requested: {name}={requested}, used: {name}={used}, limited: {name}={hard}")
+            let [requested, used, hard] = [&requested, used, hard].map(|it| format!("{name}={it}"));
+            reason::QUOTA_EXCEEDED.with([&quota, &requested, &used, &hard])
         })
     })
 }

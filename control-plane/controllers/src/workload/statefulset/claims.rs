@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use pintle_client::{Informer, object_key};
+use pintle_util::reason;
 
 use super::{Observed, StatefulSets, identity};
 use crate::runtime::harness::{Host, ReconcileError, is_namespace_terminating};
@@ -188,9 +189,8 @@ impl StatefulSets {
         for template in templates(set.spec) {
             let name = claim_name(template, pod_name);
             let failed = |why: &dyn std::fmt::Display| {
-                let message = format!(
-                    "Create Claim {name} for Pod {pod_name} in StatefulSet {set_name} failed error: {why}"
-                );
+                let action = reason::CREATE_CLAIM.with([&name, &pod_name]);
+                let message = reason::STATEFUL_SET_FAILED.with([&action, &set_name, why]);
                 record("Warning", "FailedCreate", message);
             };
             let key = set.claim_key(template, pod);

@@ -73,8 +73,10 @@ fn a_claim_that_is_not_created_leads_to_its_template_or_quota() {
         "{apiVersion: resource.k8s.io/v1, kind: ResourceClaimTemplate, metadata: {name: t}}",
     );
     problem(&fake, "pod/p", &[Code::ClaimMissing], &["from template t"]);
-    fake.apply("{apiVersion: v1, kind: ResourceQuota, metadata: {name: q}}");
-    let message = "PodResourceClaim gpu: \"p\" is forbidden: exceeded quota: q, requested: a=1";
+    fake.apply(
+        "{apiVersion: v1, kind: ResourceQuota, metadata: {name: q}, spec: {hard: {a: '1'}}}",
+    );
+    let message = "PodResourceClaim gpu: \"p\" is forbidden: exceeded quota: q, requested: a=2, used: a=0, limited: a=1";
     fake.apply(&event("pod-p", "FailedResourceClaimCreation", message));
     problem(
         &fake,

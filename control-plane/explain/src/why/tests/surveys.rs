@@ -230,11 +230,11 @@ fn a_gang_whose_pods_are_refused_has_one_cause() {
         );
         let fake = cluster(&[job, &group, &pod.with_status("p", "phase: Pending")]);
         problem(&fake, "pod/p", &[Code::WaitingForGang], &[advice]);
-        fake.apply("{apiVersion: v1, kind: ResourceQuota, metadata: {name: small}}");
+        fake.apply("{apiVersion: v1, kind: ResourceQuota, metadata: {name: small}, spec: {hard: {pods: '1'}}}");
         fake.apply(&event(
             "job-train",
             "FailedCreate",
-            "exceeded quota: small, ",
+            "exceeded quota: small, requested: pods=2, used: pods=0, limited: pods=1",
         ));
         for object in ["job/train", "pod/p", "podgroup/g"] {
             problem(

@@ -110,7 +110,7 @@ fn what_is_forbidden_is_never_healthy() {
 #[test]
 fn a_webhook_that_quotes_another_refusal_is_still_the_cause() {
     let fake = cluster(&[&refused(
-        "admission webhook \"a.example\" denied the request: exceeded quota: x, y",
+        "admission webhook \"a.example\" denied the request: exceeded quota: x, requested: a=2, used: a=0, limited: a=1",
     )]);
     problem(
         &fake,
