@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
+use pintle_util::duration;
 use pintle_util::error::chain;
-use pintle_view::clock::go_seconds;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Endpoint;
@@ -33,7 +33,7 @@ struct HealthResponse {
 /// Checks `service` at `host:port`. Connecting is retried until the timeout.
 pub(super) async fn check(address: &str, service: String, timeout: Duration) -> Attempt {
     let deadline = Instant::now() + timeout;
-    let within = go_seconds(timeout);
+    let within = duration::go(timeout);
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .and_then(|endpoint| endpoint.user_agent(format!("kube-probe/{KUBELET_VERSION}")));
     let endpoint = match endpoint {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
+use pintle_util::duration;
 use pintle_util::error::chain;
 use pintle_view::{Announcement, ClusterState};
 use pintle_volumes::pod::image::ImageVolume;
@@ -169,7 +170,7 @@ async fn obtain(
     let started = cluster.clock.now();
     match backends.images.pull(request).await {
         Ok(record) => {
-            let took = go_duration(cluster.clock.since(started));
+            let took = duration::go(cluster.clock.since(started));
             announce(
                 "Pulled",
                 format!(
@@ -198,22 +199,6 @@ fn default_policy(reference: &str) -> &'static str {
     match last.split_once(':') {
         None | Some((_, "latest")) => "Always",
         Some(_) => "IfNotPresent",
-    }
-}
-
-/// A duration as Go prints it, to the millisecond: `812ms`, `1.204s`, `1m2.5s`.
-pub(super) fn go_duration(duration: std::time::Duration) -> String {
-    let millis = duration.as_millis();
-    if millis < 1000 {
-        return format!("{millis}ms");
-    }
-    let (minutes, rest) = (millis / 60_000, millis % 60_000);
-    let mut seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
-    seconds.truncate(seconds.trim_end_matches('0').trim_end_matches('.').len());
-    if minutes > 0 {
-        format!("{minutes}m{seconds}s")
-    } else {
-        format!("{seconds}s")
     }
 }
 
@@ -258,7 +243,6 @@ pub(super) async fn release_volumes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[test]
     fn policies() {
@@ -270,13 +254,6 @@ mod tests {
             ("nginx@sha256:00", "IfNotPresent"),
         ] {
             assert_eq!(default_policy(reference), policy, "{reference}");
-        }
-    }
-
-    #[test]
-    fn durations() {
-        for (millis, text) in [(5, "5ms"), (1200, "1.2s"), (2000, "2s"), (62_500, "1m2.5s")] {
-            assert_eq!(go_duration(Duration::from_millis(millis)), text);
         }
     }
 }

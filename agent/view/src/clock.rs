@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 
 /// A source of wall-clock time.
@@ -52,12 +52,6 @@ impl Clock {
     pub fn time(&self) -> Time {
         Time(self.now())
     }
-
-    /// Now with microseconds, as Leases and Events carry it.
-    pub fn micro_time(&self) -> MicroTime {
-        MicroTime(self.now())
-    }
-
     /// How long ago `earlier` was; zero when it lies ahead.
     pub fn since(&self, earlier: Timestamp) -> Duration {
         elapsed(earlier, self.now())
@@ -80,26 +74,4 @@ pub fn add(at: Timestamp, by: Duration) -> Timestamp {
 /// Time from `from` to `to`; zero when that is negative.
 pub fn elapsed(from: Timestamp, to: Timestamp) -> Duration {
     Duration::try_from(to.duration_since(from)).unwrap_or(Duration::ZERO)
-}
-
-/// A wait as Go prints a `time.Duration` of whole seconds: `10s`, `2m40s`, `5m0s`.
-pub fn go_seconds(wait: Duration) -> String {
-    let seconds = wait.as_secs();
-    if seconds < 60 {
-        format!("{seconds}s")
-    } else {
-        format!("{}m{}s", seconds / 60, seconds % 60)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prints_as_go_does() {
-        for (seconds, text) in [(10, "10s"), (80, "1m20s"), (160, "2m40s"), (300, "5m0s")] {
-            assert_eq!(go_seconds(Duration::from_secs(seconds)), text);
-        }
-    }
 }

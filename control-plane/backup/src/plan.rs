@@ -9,6 +9,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use pintle_proto::admin::{Check, Health};
 use pintle_store::Revision;
+use pintle_util::duration::show;
 use serde::{Deserialize, Serialize};
 
 /// A backup that is dated further ahead has an unknown age.
@@ -200,9 +201,4 @@ pub(crate) fn check(health: Health, detail: String, hint: String) -> Check {
         detail,
         hint,
     }
-}
-
-fn show(duration: Duration) -> String {
-    let seconds = duration.as_secs().try_into().unwrap_or(i64::MAX);
-    format!("{:#}", SignedDuration::from_secs(seconds)).replace(' ', "")
 }

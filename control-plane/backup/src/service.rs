@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use pintle_metrics::server::{BACKUP_FAILED, BACKUP_INTERVAL, BACKUP_SIZE, BACKUP_SUCCESS_TIME};
 use pintle_proto::admin::{Check, Health};
 use pintle_store::{Op, Priority, RangeRequest, Store, StoreError, Txn, WatchRequest};
+use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};
@@ -28,8 +29,7 @@ const RECORDS: &str = "/pintle/backup/";
 const POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// A cluster that has just been created holds nothing worth a local snapshot.
 const FIRST_LOCAL_DELAY: Duration = Duration::from_mins(10);
-const FIRST_RETRY: Duration = Duration::from_secs(10);
-const MAX_RETRY: Duration = Duration::from_mins(10);
+const RETRY: Backoff = Backoff::from_millis(10_000, 600_000);
 
 type Reply = oneshot::Sender<Result<Outcome, BackupError>>;
 
@@ -96,7 +96,7 @@ impl Backups {
     async fn follow(&self, cluster: &Arc<dyn Cluster>) {
         let mut leadership = self.store.leadership();
         let started = Instant::now();
-        let (mut retry_at, mut retry_delay) = (started, FIRST_RETRY);
+        let (mut retry_at, mut retry_delay) = (started, RETRY.first);
         loop {
             self.load_settings(cluster.as_ref());
             self.publish().await;
@@ -135,10 +135,10 @@ impl Backups {
             }
             let result = self.back_up(cluster).await;
             if result.is_ok() {
-                retry_delay = FIRST_RETRY;
+                retry_delay = RETRY.first;
             }
             retry_at = Instant::now() + retry_delay.min(self.config.interval);
-            retry_delay = (retry_delay * 2).min(MAX_RETRY);
+            retry_delay = RETRY.after(retry_delay);
             if let Some(reply) = reply {
                 self.publish().await;
                 drop(reply.send(result));
@@ -275,7 +275,13 @@ fn key(member: u64) -> String {
 
 fn read(store: &Store, member: u64) -> Result<Option<Record>, StoreError> {
     let stored = store.get(key(member).as_bytes())?;
-    Ok(stored.and_then(|it| serde_json::from_slice(&it.value).ok()))
+    stored.map_or(Ok(None), |it| decode(&it.value))
+}
+
+/// `None` if it is damaged.
+fn decode(json: &[u8]) -> Result<Option<Record>, StoreError> {
+    pintle_util::formats::BACKUP_STATUS.check_json(json)?;
+    Ok(serde_json::from_slice(json).ok())
 }
 
 fn export(plan: &Plan) {
@@ -290,4 +296,18 @@ fn export(plan: &Plan) {
         .with([])
         .set(plan.settings().interval.as_secs().cast_signed());
     BACKUP_FAILED.with([]).set(plan.failure().is_some().into());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_backup_status() {
+        for record in pintle_samples::of(pintle_util::formats::BACKUP_STATUS, "json").open(decode) {
+            let record = record.unwrap();
+            assert_eq!(record.settings.interval, Duration::from_hours(6));
+            assert_eq!(record.success.unwrap().revision, 40);
+        }
+    }
 }

@@ -4,7 +4,6 @@
 //! Who reacts next: the node, whose pods have waited for the directory.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -12,13 +11,13 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use pintle_client::InformerEvent;
 use pintle_kube_types::storage::RESTORE_REQUESTED;
 use pintle_proto::node::volume_target::Action;
+use pintle_util::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::{CONNECT_GRACE, Volume, VolumeBackups, VolumeError};
 
-const FIRST_RETRY: Duration = Duration::from_secs(2);
-/// Each attempt can download the whole volume.
-const MAX_RETRY: Duration = Duration::from_mins(5);
+/// Up to five minutes, because each attempt can download the whole volume.
+const RETRY: Backoff = Backoff::from_millis(2_000, 300_000);
 
 impl VolumeBackups {
     /// Runs until it is dropped.
@@ -48,22 +47,23 @@ impl VolumeBackups {
     }
 
     async fn retry(&self, name: String) -> String {
-        let mut delay = FIRST_RETRY;
+        let mut delay = RETRY.first;
         while let Some(volume) = self.current(&name).filter(|it| it.is_restoring) {
             let result = Box::pin(self.fetch(&volume)).await;
             if let Err(error) = &result {
                 self.report("VolumeRestoreFailed", "restore", &volume, error);
             }
             if matches!(result, Ok(()) | Err(VolumeError::NotConnected(_))) {
-                delay = FIRST_RETRY;
+                delay = RETRY.first;
             }
             sleep(delay).await;
-            delay = (delay * 2).min(MAX_RETRY);
+            delay = RETRY.after(delay);
         }
         name
     }
 
     async fn fetch(&self, volume: &Volume) -> Result<(), VolumeError> {
+        volume.format?;
         let saved = volume.saved.as_ref().ok_or(VolumeError::NoBackup)?;
         let (_, mut request) = self.request(Action::Restore, volume, Some(&saved.repository))?;
         request.snapshots = vec![saved.snapshot.clone()];

@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
+use pintle_kube_types::time::parse_go_duration;
 
 pub(crate) const SECOND: i64 = 1_000_000_000;
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
@@ -126,47 +127,6 @@ pub(crate) fn date_time(text: &str) -> Option<Time> {
     rfc3339(text).or_else(|| rfc3339(&format!("{text}Z")))
 }
 
-/// Nanoseconds of a duration, as Go's `time.ParseDuration` reads it: `-1h2.5m`.
-pub fn go_duration(text: &str) -> Option<i64> {
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest == "0" {
-        return Some(0);
-    }
-    let mut total = 0_i128;
-    loop {
-        let (whole, after) = split_digits(rest);
-        let (fraction, after) = after.strip_prefix('.').map_or(("", after), split_digits);
-        if whole.is_empty() && fraction.is_empty() {
-            return None;
-        }
-        let unit;
-        (unit, rest) = after.split_at(
-            after
-                .find(|c: char| c == '.' || c.is_ascii_digit())
-                .unwrap_or(after.len()),
-        );
-        let unit = i128::from(match unit {
-            "ns" => 1,
-            "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
-            "ms" => 1_000_000,
-            "s" => SECOND,
-            "m" => 60 * SECOND,
-            "h" => 3600 * SECOND,
-            _ => return None,
-        });
-        let whole: u64 = if whole.is_empty() {
-            0
-        } else {
-            whole.parse().ok()?
-        };
-        let fraction: i128 = format!("{fraction:0<18.18}").parse().ok()?;
-        total = total.checked_add(i128::from(whole) * unit + fraction * unit / 10_i128.pow(18))?;
-        if rest.is_empty() {
-            return i64::try_from(if text.starts_with('-') { -total } else { total }).ok();
-        }
-    }
-}
-
 /// Nanoseconds of a `format: duration` string: Go's form, or numbers with units anywhere in it, as in `3 days`.
 pub fn duration(text: &str) -> Option<i64> {
     const UNITS: [(&[&str], &str, i64); 8] = [
@@ -179,7 +139,7 @@ pub fn duration(text: &str) -> Option<i64> {
         (&["d"], "day", 86_400 * SECOND),
         (&["w", "wk"], "week", 604_800 * SECOND),
     ];
-    if let Some(nanos) = go_duration(text) {
+    if let Ok(nanos) = parse_go_duration(text) {
         return Some(nanos);
     }
     let (mut total, mut rest) = (None::<i64>, text);

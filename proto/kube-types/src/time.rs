@@ -30,6 +30,63 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     Some(total)
 }
 
+/// Why Go's `time.ParseDuration` fails. Its message continues with `duration "TEXT"`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum GoDurationError {
+    /// A number is missing or too large.
+    #[error("invalid")]
+    Invalid,
+    /// A number has no unit.
+    #[error("missing unit in")]
+    MissingUnit,
+    /// Go has no such unit.
+    #[error("unknown unit {0:?} in")]
+    UnknownUnit(String),
+}
+
+/// The nanoseconds of a Go duration, such as `-1h2.5m`. Unlike `jiff`'s format, it has units in any order, each with
+/// a fraction.
+pub fn parse_go_duration(text: &str) -> Result<i64, GoDurationError> {
+    const SECOND: i128 = 1_000_000_000;
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
+    if rest == "0" {
+        return Ok(0);
+    }
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    let mut total = 0_i64;
+    loop {
+        let (amount, tail) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let (whole, fraction) = amount.split_once('.').unwrap_or((amount, ""));
+        let unit = match unit {
+            _ if whole.is_empty() && fraction.is_empty() => return Err(GoDurationError::Invalid),
+            _ if unit.is_empty() || fraction.contains('.') => {
+                return Err(GoDurationError::MissingUnit);
+            }
+            "ns" => 1,
+            "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
+            "ms" => 1_000_000,
+            "s" => SECOND,
+            "m" => 60 * SECOND,
+            "h" => 3600 * SECOND,
+            _ => return Err(GoDurationError::UnknownUnit(unit.to_owned())),
+        };
+        let part = fraction.bytes().rfold(0_i128, |part, digit| {
+            (part + i128::from(digit - b'0') * unit) / 10
+        });
+        let whole = format!("0{whole}").parse::<u64>().ok();
+        total = whole
+            .map(|whole| i128::from(total) + sign * (i128::from(whole) * unit + part))
+            .and_then(|sum| i64::try_from(sum).ok())
+            .ok_or(GoDurationError::Invalid)?;
+        if tail.is_empty() {
+            return Ok(total);
+        }
+        rest = tail;
+    }
+}
+
 /// `2024-05-06T07:08:09Z`: how `metav1.Time` is written.
 pub fn format_time(time: Timestamp) -> String {
     DateTimePrinter::new()

@@ -55,9 +55,9 @@ impl<'a> RequestInfo<'a> {
         let Some(text) = self.query.get("timeout").filter(|it| !it.is_empty()) else {
             return Ok(TIMEOUT);
         };
-        let nanos = pintle_cel::formats::go_duration(text).ok_or_else(|| {
+        let nanos = pintle_kube_types::time::parse_go_duration(text).map_err(|why| {
             Status::bad_request(format!(
-                "invalid timeout specified in the request URL - time: invalid duration {text:?}"
+                "invalid timeout specified in the request URL - time: {why} duration {text:?}"
             ))
         })?;
         let wanted = (nanos > 0).then(|| Duration::from_nanos(nanos.unsigned_abs()));

@@ -8,8 +8,8 @@ mod schema;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use async_trait::async_trait;
 use jiff::Timestamp;
 use pintle_api::aggregator::METRICS;
 use pintle_api::registry::strategy::Plain;
@@ -21,6 +21,8 @@ use pintle_api::table::format::{name, object_list, object_text, text};
 use pintle_api::table::{Column, NAME, Printer, column, no_conditions};
 use pintle_kube_types::time::format_time;
 use pintle_kube_types::{Object, Quantity, Status};
+use pintle_macros::async_trait;
+use pintle_util::duration;
 use serde_json::{Value, json};
 
 use self::reports::{Figures, Report, Reports};
@@ -157,7 +159,7 @@ fn object(subject: Subject, report: &Report, now: Timestamp) -> Option<Object> {
     let timestamp = Timestamp::from_nanosecond(oldest.timestamp_nanos.into()).ok()?;
     object["apiVersion"] = format!("{GROUP}/{VERSION}").into();
     object["timestamp"] = format_time(timestamp).into();
-    object["window"] = window(oldest.window_nanos).into();
+    object["window"] = duration::go(Duration::from_nanos(oldest.window_nanos)).into();
     object["metadata"]["creationTimestamp"] = format_time(now).into();
     if subject.labels.as_object().is_some_and(|it| !it.is_empty()) {
         object["metadata"]["labels"] = subject.labels;
@@ -171,13 +173,6 @@ fn usage(figures: &Figures) -> Value {
         "cpu": canonical(format!("{}n", figures.nano_cores)),
         "memory": canonical(format!("{}Ki", figures.working_set_bytes.div_ceil(1024))),
     })
-}
-
-/// A Go duration, to the millisecond.
-fn window(nanos: u64) -> String {
-    let millis = nanos / 1_000_000;
-    let seconds = format!("{}.{:03}", millis / 1000, millis % 1000);
-    format!("{}s", seconds.trim_end_matches('0').trim_end_matches('.'))
 }
 
 const fn formatted(

@@ -5,9 +5,9 @@
 //! subject into it and has it signed again. The encoding is DER (X.690); the layout is RFC
 //! 5280, 4.1.
 
+use pintle_util::der::{SEQUENCE, encode, members, sequence};
 use rcgen::SigningKey;
 
-const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const OBJECT_IDENTIFIER: u8 = 0x06;
 const UTF8_STRING: u8 = 0x0c;
@@ -54,34 +54,22 @@ pub(super) fn replace_der(
     subject: &[u8],
     key: &impl SigningKey,
 ) -> Result<Vec<u8>, SubjectError> {
-    let outer = one(certificate, SEQUENCE)?;
-    let [to_be_signed, algorithm, _signature] = &elements(outer.content)?[..] else {
+    let parts = members(certificate).ok_or(SubjectError::Layout)?;
+    let [to_be_signed, algorithm, _signature] = parts[..] else {
         return Err(SubjectError::Layout);
     };
-    let fields = elements(one(to_be_signed.whole, SEQUENCE)?.content)?;
-    let is_v3 = fields.first().is_some_and(|field| field.tag == VERSION);
-    if !is_v3
-        || fields
-            .get(SUBJECT)
-            .is_none_or(|field| field.tag != SEQUENCE)
-    {
+    let mut fields = members(to_be_signed).ok_or(SubjectError::Layout)?;
+    let has_tag = |at: usize, tag: u8| fields.get(at).is_some_and(|it| it.starts_with(&[tag]));
+    if !has_tag(0, VERSION) || !has_tag(SUBJECT, SEQUENCE) {
         return Err(SubjectError::Layout);
     }
-    let content: Vec<u8> = fields
-        .iter()
-        .enumerate()
-        .flat_map(|(at, field)| if at == SUBJECT { subject } else { field.whole })
-        .copied()
-        .collect();
-    let to_be_signed = encode(SEQUENCE, &content);
+    fields[SUBJECT] = subject;
+    let to_be_signed = sequence(&fields);
     // The first octet says how many bits of the last one do not count.
     let mut signature = vec![0];
     signature.extend(key.sign(&to_be_signed)?);
     let signature = encode(BIT_STRING, &signature);
-    Ok(encode(
-        SEQUENCE,
-        &[&to_be_signed, algorithm.whole, &signature].concat(),
-    ))
+    Ok(sequence(&[&to_be_signed, algorithm, &signature]))
 }
 
 /// A relative distinguished name of one attribute.
@@ -91,70 +79,6 @@ fn attribute(oid: [u8; 3], value: &str) -> Vec<u8> {
         encode(UTF8_STRING, value.as_bytes()),
     ];
     encode(SET, &encode(SEQUENCE, &pair.concat()))
-}
-
-fn encode(tag: u8, content: &[u8]) -> Vec<u8> {
-    let mut der = vec![tag];
-    let length = content.len();
-    if let Ok(short @ ..0x80) = u8::try_from(length) {
-        der.push(short);
-    } else {
-        let bytes: Vec<u8> = length
-            .to_be_bytes()
-            .into_iter()
-            .skip_while(|byte| *byte == 0)
-            .collect();
-        // A length has at most eight octets.
-        der.push(0x80 | u8::try_from(bytes.len()).unwrap_or_default());
-        der.extend(bytes);
-    }
-    der.extend(content);
-    der
-}
-
-struct Element<'a> {
-    tag: u8,
-    content: &'a [u8],
-    whole: &'a [u8],
-}
-
-fn one(der: &[u8], tag: u8) -> Result<Element<'_>, SubjectError> {
-    match (first(der), tag) {
-        (Some((element, [])), tag) if element.tag == tag => Ok(element),
-        _ => Err(SubjectError::Layout),
-    }
-}
-
-fn elements(mut der: &[u8]) -> Result<Vec<Element<'_>>, SubjectError> {
-    let mut found = Vec::new();
-    while !der.is_empty() {
-        let (element, rest) = first(der).ok_or(SubjectError::Layout)?;
-        found.push(element);
-        der = rest;
-    }
-    Ok(found)
-}
-
-/// The first element and what follows it.
-fn first(der: &[u8]) -> Option<(Element<'_>, &[u8])> {
-    let (tag, length) = (*der.first()?, *der.get(1)?);
-    let (header, length) = if length < 0x80 {
-        (2, usize::from(length))
-    } else {
-        let octets = usize::from(length & 0x7f);
-        let bytes = der.get(2..2 + octets).filter(|b| b.len() <= 4)?;
-        let length = bytes
-            .iter()
-            .fold(0, |length, byte| length << 8 | usize::from(*byte));
-        (2 + octets, length)
-    };
-    let whole = der.get(..header.checked_add(length)?)?;
-    let element = Element {
-        tag,
-        content: whole.get(header..)?,
-        whole,
-    };
-    Some((element, der.get(whole.len()..)?))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Conversions between types, and the parts of timestamps and durations.
 
+use pintle_kube_types::time::parse_go_duration;
+
 use super::{Declarations, Opaque};
 use crate::estimate::traversal;
 use crate::formats::{self, SECOND, Time};
@@ -134,7 +136,9 @@ pub(crate) fn run<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Res<Va
         ("duration", Val::Str(text)) => {
             meter.work(text.len() * 32)?;
             Val::Duration(
-                formats::go_duration(text).ok_or_else(|| invalid("google.protobuf.Duration"))?,
+                parse_go_duration(text)
+                    .ok()
+                    .ok_or_else(|| invalid("google.protobuf.Duration"))?,
             )
         }
         ("timestamp", Val::Str(text)) => Val::Timestamp(

@@ -7,6 +7,7 @@ use std::num::IntErrorKind;
 use croner::Cron;
 
 use super::Schedule;
+use crate::time::parse_go_duration;
 
 /// A field's least and greatest value, and the names of its values from the least on.
 type Bounds = (i64, i64, &'static str);
@@ -22,7 +23,7 @@ const SECOND: i64 = 1_000_000_000;
 
 pub(super) fn parse(text: &str) -> Result<Schedule, String> {
     if let Some(duration) = text.strip_prefix("@every ") {
-        return nanoseconds(duration)
+        return parse_go_duration(duration)
             .map(|nanoseconds| Schedule::Every((nanoseconds / SECOND).max(1)))
             .map_err(|why| {
                 format!("failed to parse duration {text}: time: {why} duration {duration:?}")
@@ -129,48 +130,4 @@ fn number(text: &str) -> Result<i64, String> {
         return Err(format!("negative number ({number}) not allowed: {text}"));
     }
     Ok(number)
-}
-
-/// A Go duration. Unlike `jiff`'s format, it has units in any order, each with a fraction.
-fn nanoseconds(text: &str) -> Result<i64, String> {
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if rest == "0" {
-        return Ok(0);
-    }
-    let mut total = 0_i64;
-    loop {
-        let (amount, tail) = rest.split_at(rest.find(|c| !is_numeric(c)).unwrap_or(rest.len()));
-        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
-        let (whole, fraction) = amount.split_once('.').unwrap_or((amount, ""));
-        let unit = match unit {
-            _ if whole.is_empty() && fraction.is_empty() => return Err("invalid".to_owned()),
-            _ if unit.is_empty() || fraction.contains('.') => {
-                return Err("missing unit in".to_owned());
-            }
-            "ns" => 1,
-            "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
-            "ms" => 1_000_000,
-            "s" => SECOND,
-            "m" => 60 * SECOND,
-            "h" => 3600 * SECOND,
-            _ => return Err(format!("unknown unit {unit:?} in")),
-        };
-        let part = fraction.bytes().rfold(0_i64, |part, digit| {
-            (part + i64::from(digit - b'0') * unit) / 10
-        });
-        let whole = format!("0{whole}").parse::<i64>().ok();
-        total = whole
-            .and_then(|whole| {
-                whole
-                    .checked_mul(unit)?
-                    .checked_add(part)?
-                    .checked_add(total)
-            })
-            .ok_or("invalid")?;
-        if tail.is_empty() {
-            return Ok(if text.starts_with('-') { -total } else { total });
-        }
-        rest = tail;
-    }
 }

@@ -2,8 +2,8 @@
 
 use std::net::Ipv6Addr;
 
+use pintle_util::der::{SEQUENCE, encode, members, sequence};
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::prelude::ParsedExtension;
 
 use super::Certificate;
@@ -11,7 +11,6 @@ use super::Certificate;
 const INTEGER: u8 = 0x02;
 const OCTET_STRING: u8 = 0x04;
 const OID: u8 = 0x06;
-const SEQUENCE: u8 = 0x30;
 const EXTENSIONS: u8 = 0xa3;
 const IP_ADDRESS: u8 = 0x87;
 /// The `GeneralName`s that Go constrains: email, DNS, URI and IP.
@@ -96,35 +95,4 @@ fn name_constraints(der: &[u8]) -> Option<Vec<u8>> {
         }
     }
     Some(lists)
-}
-
-/// The encoded members of a constructed value.
-pub(super) fn members(der: &[u8]) -> Option<Vec<&[u8]>> {
-    let mut rest = Any::from_der(der).ok()?.1.data;
-    let mut members = Vec::new();
-    while !rest.is_empty() {
-        let (after, _) = Any::from_der(rest).ok()?;
-        members.push(&rest[..rest.len() - after.len()]);
-        rest = after;
-    }
-    Some(members)
-}
-
-pub(super) fn sequence(members: &[&[u8]]) -> Vec<u8> {
-    encode(SEQUENCE, &members.concat())
-}
-
-fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
-    let mut der = vec![tag, 0x80];
-    if let Ok(short @ ..0x80) = u8::try_from(contents.len()) {
-        der[1] = short;
-    } else {
-        let length = contents.len().to_be_bytes();
-        for byte in length.into_iter().skip_while(|byte| *byte == 0) {
-            der[1] += 1;
-            der.push(byte);
-        }
-    }
-    der.extend(contents);
-    der
 }

@@ -1,5 +1,6 @@
 //! Chains that Go accepts and refuses.
 
+use pintle_util::der::{members, sequence};
 use proptest::prelude::*;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, CustomExtension, DnType,
@@ -7,7 +8,6 @@ use rcgen::{
     NameConstraints, date_time_ymd,
 };
 
-use super::reduce::{members, sequence};
 use super::*;
 
 const HOST: &str = "hook.default.svc";
