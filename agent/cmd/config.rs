@@ -27,7 +27,7 @@ use pintle_agent::image::{ImageConfig, Registry, VerificationPolicy};
 use pintle_agent::session::membership::Membership;
 use pintle_control_plane::audit::AuditConfig;
 use pintle_control_plane::backup::BackupConfig;
-use pintle_control_plane::cidr::{CidrParseError, IpNet};
+use pintle_control_plane::cidr::{CidrError, IpNet};
 use pintle_control_plane::config::{ClusterSpec, Scoring};
 use pintle_control_plane::joined::Joined;
 use pintle_control_plane::{
@@ -37,6 +37,7 @@ use pintle_control_plane::{
 use pintle_datapath::dns::Nameserver;
 use pintle_datapath::links::{InterfacePattern, InterfaceSettings};
 use pintle_util::atomic::{self, Durability};
+use pintle_util::formats;
 use serde::{Deserialize, Serialize};
 
 use crate::config::flags::{Agent, Up};
@@ -378,6 +379,8 @@ pub(crate) enum ConfigError {
     ServerOnly { path: PathBuf, field: &'static str },
     #[error(transparent)]
     ControlPlane(#[from] pintle_control_plane::config::ConfigError),
+    #[error(transparent)]
+    Newer(#[from] formats::Newer),
     #[error("failed to read the host name; pass --node-name")]
     HostName(#[source] nix::errno::Errno),
     #[error("failed to write {path}")]
@@ -508,7 +511,7 @@ impl Settings {
         let cluster = |field: &'static str, value: &str| -> Result<ClusterCidr, ConfigError> {
             value
                 .parse()
-                .map_err(|error: CidrParseError| ConfigError::Field {
+                .map_err(|error: CidrError| ConfigError::Field {
                     field,
                     reason: error.to_string(),
                 })
@@ -628,7 +631,7 @@ impl Settings {
     fn check(&self) -> Result<(), ConfigError> {
         self.control_plane().check()?;
         check::all(self)?;
-        if self.pod_cidr.prefix() > 24 {
+        if self.pod_cidr.v4.prefix_len() > 24 {
             return Err(ConfigError::Value {
                 option: "pod-cidr",
                 value: self.pod_cidr.to_string(),
@@ -756,6 +759,7 @@ impl Settings {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(ConfigError::Read { path, source }),
         };
+        formats::INSTANCE.check_json(&text)?;
         let settings = serde_json::from_slice(&text).map_err(|error| ConfigError::Parse {
             path,
             reason: error.to_string(),

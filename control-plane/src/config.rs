@@ -10,7 +10,7 @@ use std::time::Duration;
 use pintle_datastore::{EtcdAddress, EtcdTls};
 use pintle_etcd::EtcdListen;
 use pintle_kube_types::balancing::Forwarding;
-use pintle_kube_types::cidr::{self, IpNet};
+use pintle_kube_types::cidr::{self, IpNet, Ipv4Net};
 use pintle_kube_types::cluster_config::OutOfRange;
 pub use pintle_kube_types::cluster_config::{Scoring, Spec as ClusterSpec};
 use pintle_kube_types::cluster_dns::ClusterDns;
@@ -92,6 +92,8 @@ pub struct ControlPlaneConfig {
     pub keep_memory: Option<KeepMemory>,
     /// The commit that `/version` reports; `None`: unknown.
     pub commit: Option<&'static str>,
+    /// The components of this process.
+    pub components: pintle_supervisor::Registry,
 }
 
 /// Life of a node's certificate unless the operator says otherwise.
@@ -111,8 +113,8 @@ impl Default for ControlPlaneConfig {
             joins: None,
             datastore: None,
             more_names: Vec::new(),
-            service_cidr: IpNet::new_assert([10, 96, 0, 0].into(), 16).into(),
-            pod_cidr: IpNet::new_assert([10, 244, 0, 0].into(), 16).into(),
+            service_cidr: Ipv4Net::new_assert([10, 96, 0, 0].into(), 16).into(),
+            pod_cidr: Ipv4Net::new_assert([10, 244, 0, 0].into(), 16).into(),
             cluster: None,
             forwarding: Forwarding::default(),
             strict_network_policy: false,
@@ -133,6 +135,7 @@ impl Default for ControlPlaneConfig {
             write_out: None,
             keep_memory: None,
             commit: None,
+            components: pintle_supervisor::Registry::default(),
         }
     }
 }
@@ -161,14 +164,6 @@ pub struct Joins {
 /// A setting that cannot work, with the option that carries it.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ConfigError {
-    /// Not `ADDRESS/PREFIX`.
-    #[error("{option} {value}: invalid CIDR: expected one such as 10.96.0.0/16")]
-    IpNet {
-        /// The option's name with its dashes.
-        option: &'static str,
-        /// What was given.
-        value: String,
-    },
     /// The range leaves no room for what must live in it.
     #[error("{option} {value}: the CIDR is too small: expected at least {needed} addresses")]
     RangeTooSmall {
@@ -188,18 +183,6 @@ pub enum ConfigError {
         service: GivenRange,
         /// Pod range.
         pod: GivenRange,
-    },
-    /// Not one of IPv4, nor one of each family.
-    #[error(
-        "{option} {value}: expected an IPv4 CIDR and, for dual stack, an IPv6 CIDR after a comma, such as {example}"
-    )]
-    Families {
-        /// The option's name with its dashes.
-        option: &'static str,
-        /// What was given.
-        value: ClusterCidr,
-        /// What would do.
-        example: &'static str,
     },
     /// Only pods, or only Services, would have IPv6 addresses.
     #[error(
@@ -365,30 +348,13 @@ impl ControlPlaneConfig {
     }
 
     fn check_families(&self) -> Result<(), ConfigError> {
-        for (option, value, example) in [
-            (
-                "--service-cidr",
-                self.service_cidr,
-                "10.96.0.0/16,fd00:96::/108",
-            ),
-            ("--pod-cidr", self.pod_cidr, "10.244.0.0/16,fd00:244::/48"),
-        ] {
-            let second = value.second.map(|second| second.network().is_ipv4());
-            if !value.first.network().is_ipv4() || second == Some(true) {
-                return Err(ConfigError::Families {
-                    option,
-                    value,
-                    example,
-                });
-            }
-        }
         let (service, pod) = (self.service_cidr, self.pod_cidr);
-        if service.second.is_some() != pod.second.is_some() {
+        if service.v6.is_some() != pod.v6.is_some() {
             return Err(ConfigError::OneDualStack { service, pod });
         }
         let mask = self.node_cidr_mask();
-        let least = NODE_SHARE_6 - (mask - pod.prefix());
-        match pod.second.filter(|second| second.prefix_len() > least) {
+        let least = NODE_SHARE_6 - (mask - pod.v4.prefix_len());
+        match pod.v6.map(IpNet::V6).filter(|v6| v6.prefix_len() > least) {
             Some(value) => Err(ConfigError::TooFewShares { value, mask, least }),
             None => Ok(()),
         }
@@ -408,7 +374,7 @@ impl ControlPlaneConfig {
     pub(crate) fn dns_peer(&self) -> ClusterDns {
         ClusterDns {
             address: self.cluster_dns(),
-            pods: self.pod_cidr.first,
+            pods: self.pod_cidr.v4.into(),
         }
     }
 
@@ -419,7 +385,7 @@ impl ControlPlaneConfig {
 
     /// Prefix length of one node's share of the pod range.
     pub fn node_cidr_mask(&self) -> u8 {
-        self.pod_cidr.prefix().max(24)
+        self.pod_cidr.v4.prefix_len().max(24)
     }
 
     /// Whether pods need a listener of their own because `bind` is not reachable for them.
@@ -488,8 +454,7 @@ pub struct GivenRange {
 impl GivenRange {
     /// Those of an option.
     pub fn all(option: &'static str, ranges: ClusterCidr) -> impl Iterator<Item = Self> + Clone {
-        let ranges = [Some(ranges.first), ranges.second].into_iter().flatten();
-        ranges.map(move |range| Self { option, range })
+        ranges.iter().map(move |range| Self { option, range })
     }
 }
 
@@ -497,8 +462,8 @@ impl std::fmt::Display for GivenRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let usual = ControlPlaneConfig::default();
         let usual = match self.option {
-            "--pod-cidr" => Some(usual.pod_cidr.first),
-            "--service-cidr" => Some(usual.service_cidr.first),
+            "--pod-cidr" => Some(usual.pod_cidr.v4.into()),
+            "--service-cidr" => Some(usual.service_cidr.v4.into()),
             _ => None,
         };
         // Nobody need have written it.
@@ -556,8 +521,6 @@ mod tests {
         assert_eq!(checked(pods, services), Ok(()));
         assert_eq!(pods.parse::<ClusterCidr>().unwrap().to_string(), pods);
         let refused = |pods, services| checked(pods, services).unwrap_err();
-        assert!(refused("fd00:244::/48", services).contains("IPv4 CIDR and"));
-        assert!(refused("10.1.0.0/16,10.2.0.0/16", services).contains("IPv4 CIDR and"));
         assert!(refused(pods, "10.96.0.0/16").contains("neither"));
         assert!(refused("10.244.0.0/16,fd00:244::/60", services).contains("a /56"));
         assert!(refused("10.244.0.0/16,fd00::/16", services).contains("overlaps"));
@@ -566,7 +529,7 @@ mod tests {
     #[test]
     fn refusals_name_the_option() {
         let config = ControlPlaneConfig {
-            service_cidr: IpNet::new_assert([10, 244, 8, 0].into(), 24).into(),
+            service_cidr: Ipv4Net::new_assert([10, 244, 8, 0].into(), 24).into(),
             ..ControlPlaneConfig::default()
         };
         assert_eq!(

@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 
 use pintle_pki::files;
 use pintle_proto::node::JoinServerResponse;
+use pintle_util::formats::{JOINED, Newer};
 use serde::{Deserialize, Serialize};
 
-use crate::cidr::{CidrParseError, ClusterCidr};
+use crate::cidr::{CidrError, ClusterCidr};
 use crate::config::Joins;
 
 /// The control plane's folder below the data directory.
@@ -56,6 +57,9 @@ pub enum JoinedError {
         /// The system's reason.
         source: io::Error,
     },
+    /// A newer release wrote the file.
+    #[error(transparent)]
+    Newer(#[from] Newer),
     /// The file holds something else.
     #[error("{path} is corrupt; restore it from a backup, or run `pintle member remove` on another server and `pintle member rejoin` here", path = path.display())]
     Damaged {
@@ -74,7 +78,7 @@ pub enum JoinedError {
         /// As it came.
         value: String,
         /// Why.
-        source: CidrParseError,
+        source: CidrError,
     },
     /// The server that was asked left something out.
     #[error("the join response lacks {0}; the server may run a different version")]
@@ -90,6 +94,7 @@ impl Joined {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(JoinedError::Access { path, source }),
         };
+        JOINED.check_json(&text)?;
         serde_json::from_slice(&text)
             .map(Some)
             .map_err(|source| JoinedError::Damaged { path, source })
@@ -268,6 +273,18 @@ mod tests {
         keyless.ca_pem.clear();
         for answer in [bare, odd, keyless] {
             Joined::of("s:1", &answer).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn samples_of_joined() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join(STATE)).unwrap();
+        for joined in pintle_samples::of(JOINED, "json").open(|json| {
+            std::fs::write(dir.path().join(STATE).join(FILE), json).unwrap();
+            Joined::load(dir.path())
+        }) {
+            assert_eq!(joined.unwrap().joins().unwrap().member_id, 2);
         }
     }
 }

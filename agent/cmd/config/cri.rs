@@ -52,8 +52,9 @@ impl Settings {
     pub(crate) fn of_cri(instance: &Instance, cri: &Cri) -> Result<Self, ConfigError> {
         let file = cri.config.as_deref().map(read).transpose()?;
         let file = file.unwrap_or_default();
-        let pod_cidr = cri.pod_cidr.map(Into::into).or(file.pod_cidr);
-        let pod_cidr = pod_cidr.map_or_else(|| POD_CIDR.to_owned(), |cidr| cidr.to_string());
+        let pod_cidr = (cri.pod_cidr.map(|cidr| cidr.to_string()))
+            .or_else(|| file.pod_cidr.map(|cidr| cidr.to_string()))
+            .unwrap_or_else(|| POD_CIDR.to_owned());
         if pod_cidr.contains(':') {
             return Err(ConfigError::Value {
                 option: "pod-cidr",

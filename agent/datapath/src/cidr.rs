@@ -5,35 +5,15 @@
 use std::fmt;
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use pintle_kube_types::cidr;
+pub use pintle_kube_types::cidr::{CidrError, ClusterCidr};
 
 /// `0.0.0.0/0`, which sorts before every other CIDR.
 pub(crate) const ALL_V4: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// `::/0`.
 pub(crate) const ALL_V6: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
-
-/// Why a text is no CIDR.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CidrError {
-    /// The text is malformed, or of the other family.
-    #[error(
-        "invalid CIDR `{text}`: expected an {family} address, `/` and a prefix length up to {most}"
-    )]
-    Malformed {
-        /// What was given.
-        text: String,
-        /// `IPv4` or `IPv6`.
-        family: &'static str,
-        /// Bits of an address.
-        most: u8,
-    },
-    /// Bits after the prefix are set.
-    #[error("invalid CIDR `{0}`: host bits are set; the network is {1}")]
-    HostBits(String, String),
-}
 
 /// An address of one of the two families.
 pub(crate) trait Address:
@@ -43,8 +23,6 @@ pub(crate) trait Address:
     type Net: Copy + Eq + fmt::Display + fmt::Debug + From<Self> + Into<IpNet>;
     /// Its length.
     const BITS: u8;
-    /// The family's name as Kubernetes has it.
-    const FAMILY: &'static str;
     const UNSPECIFIED: Self;
     /// An address, if it is of this family.
     fn try_from_ip(address: IpAddr) -> Option<Self>;
@@ -65,7 +43,6 @@ pub(crate) trait Address:
 impl Address for Ipv4Addr {
     type Net = Ipv4Net;
     const BITS: u8 = 32;
-    const FAMILY: &'static str = "IPv4";
     const UNSPECIFIED: Self = Self::UNSPECIFIED;
 
     fn try_from_ip(address: IpAddr) -> Option<Self> {
@@ -83,7 +60,6 @@ impl Address for Ipv4Addr {
 impl Address for Ipv6Addr {
     type Net = Ipv6Net;
     const BITS: u8 = 128;
-    const FAMILY: &'static str = "IPv6";
     const UNSPECIFIED: Self = Self::UNSPECIFIED;
 
     fn try_from_ip(address: IpAddr) -> Option<Self> {
@@ -113,52 +89,6 @@ pub(crate) fn parse(text: &str) -> Option<IpNet> {
     cidr::parse(text).filter(|net| *net == net.trunc())
 }
 
-fn parse_family<A: Address>(text: &str) -> Result<A::Net, CidrError> {
-    let given = cidr::parse(text);
-    match given.and_then(A::try_from_net) {
-        Some(net) if given == Some(net.into()) => Ok(net),
-        Some(net) => Err(CidrError::HostBits(text.to_owned(), net.to_string())),
-        None => Err(CidrError::Malformed {
-            text: text.to_owned(),
-            family: A::FAMILY,
-            most: A::BITS,
-        }),
-    }
-}
-
-/// The ranges of a whole cluster: one of IPv4 and, where it has that too, one of IPv6. As text, in that
-/// order with a comma between them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClusterCidr {
-    /// Of IPv4.
-    pub v4: Ipv4Net,
-    /// Of IPv6.
-    pub v6: Option<Ipv6Net>,
-}
-
-impl ClusterCidr {
-    /// Those that there are.
-    pub fn ranges(&self) -> Vec<IpNet> {
-        let second = self.v6.map(IpNet::V6);
-        [IpNet::V4(self.v4)].into_iter().chain(second).collect()
-    }
-}
-
-impl FromStr for ClusterCidr {
-    type Err = CidrError;
-
-    fn from_str(text: &str) -> Result<Self, CidrError> {
-        let (v4, v6) = match text.split_once(',') {
-            Some((v4, v6)) => (v4, Some(parse_family::<Ipv6Addr>(v6)?)),
-            None => (text, None),
-        };
-        Ok(Self {
-            v4: parse_family::<Ipv4Addr>(v4)?,
-            v6,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -177,24 +107,5 @@ mod tests {
             assert_ne!(ALL_V4.contains(&net), ALL_V6.contains(&net));
             assert!(ALL_V4 < net);
         }
-    }
-
-    #[test]
-    fn a_cluster_has_one_range_or_two() {
-        let one: ClusterCidr = "10.244.0.0/16".parse().unwrap();
-        assert_eq!(one.ranges(), ["10.244.0.0/16".parse().unwrap()]);
-        let both: ClusterCidr = "10.244.0.0/16,fd00:244::/48".parse().unwrap();
-        assert_eq!(both.ranges().len(), 2);
-        assert!("fd00:244::/48".parse::<ClusterCidr>().is_err());
-    }
-
-    #[test]
-    fn bad_ranges_say_what_is_wrong() {
-        let error = |text: &str| text.parse::<ClusterCidr>().unwrap_err().to_string();
-        for text in ["10.0.0.0", "10.0.0/8", "10.0.0.0/33", "fd00::/8"] {
-            assert!(error(text).ends_with("an IPv4 address, `/` and a prefix length up to 32"));
-        }
-        assert!(error("10.0.0.1/24").contains("the network is 10.0.0.0/24"));
-        assert!(error("10.0.0.0/8,fd00::1/64").contains("the network is fd00::/64"));
     }
 }

@@ -6,7 +6,7 @@ use pintle_pki::{Pki, ServingNames};
 use pintle_store::{Op, Store, StoreConfig, Txn};
 
 use super::*;
-use crate::cidr::IpNet;
+use crate::cidr::Ipv4Net;
 
 /// A cluster with something in it, and a snapshot of it.
 struct Origin {
@@ -18,7 +18,7 @@ struct Origin {
 fn config(data_dir: &Path) -> ControlPlaneConfig {
     ControlPlaneConfig {
         data_dir: data_dir.to_owned(),
-        pod_cidr: IpNet::new_assert([10, 99, 0, 0].into(), 16).into(),
+        pod_cidr: Ipv4Net::new_assert([10, 99, 0, 0].into(), 16).into(),
         ..ControlPlaneConfig::default()
     }
 }
@@ -246,4 +246,18 @@ async fn only_a_server_whose_group_is_lost_recovers() {
     let needless = recover(data_dir, now, |_| true).unwrap_err();
     assert!(needless.to_string().contains("start it"), "{needless}");
     assert_eq!(names(data_dir), ["control-plane"]);
+}
+
+#[test]
+fn samples_of_the_cluster_settings() {
+    for cluster in pintle_samples::of(formats::CLUSTER, "json").open(|json| {
+        let files = [CA, SERVICE_ACCOUNT_KEY, CLUSTER].map(|name| SnapshotFile {
+            name: name.to_owned(),
+            contents: Bytes::copy_from_slice(json),
+        });
+        Held::sort(files.into()).map(|held| held.cluster)
+    }) {
+        let values = cluster.options().map(|(_, value)| value);
+        assert_eq!(values, ["cluster.local", "10.96.0.0/16", "10.244.0.0/16"]);
+    }
 }

@@ -1,7 +1,9 @@
 //! Parses CIDRs. `ipnet` reads leading zeros as decimal, as Kubernetes does in stored objects; new input may not have
 //! them, because other programs read them as octal (KEP-4858).
 
+use std::fmt;
 use std::net::IpAddr;
+use std::str::FromStr;
 
 use ipnet::IpAdd;
 
@@ -63,6 +65,72 @@ pub fn overlaps(a: IpNet, b: IpNet) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
+/// The CIDRs of pods or of Services: one of IPv4 and, with dual stack, one of IPv6. As text, in that order with a comma
+/// between them. Parsing clears host bits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ClusterCidr {
+    /// The IPv4 CIDR.
+    pub v4: Ipv4Net,
+    /// The IPv6 CIDR.
+    pub v6: Option<Ipv6Net>,
+}
+
+/// The text is not a [`ClusterCidr`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid CIDR: expected an IPv4 CIDR and, for dual stack, an IPv6 CIDR after a comma, such as 10.244.0.0/16,fd00:244::/48"
+)]
+pub struct CidrError;
+
+impl ClusterCidr {
+    /// The one or two CIDRs.
+    pub fn iter(self) -> impl Iterator<Item = IpNet> + Clone {
+        std::iter::once(IpNet::V4(self.v4)).chain(self.v6.map(IpNet::V6))
+    }
+
+    /// The same as a list.
+    pub fn ranges(self) -> Vec<IpNet> {
+        self.iter().collect()
+    }
+
+    /// The IPv4 address `index` after the network address, wrapping inside the CIDR.
+    pub fn nth(self, index: u128) -> IpAddr {
+        let net = IpNet::V4(self.v4);
+        nth(net, index % size(net)).unwrap_or(net.network())
+    }
+
+    /// Whether one of the CIDRs contains `address`.
+    pub fn contains(self, address: IpAddr) -> bool {
+        self.iter().any(|net| net.contains(&address))
+    }
+}
+
+impl From<Ipv4Net> for ClusterCidr {
+    fn from(v4: Ipv4Net) -> Self {
+        Self { v4, v6: None }
+    }
+}
+
+impl fmt::Display for ClusterCidr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.v4)?;
+        self.v6.map_or(Ok(()), |v6| write!(f, ",{v6}"))
+    }
+}
+
+impl FromStr for ClusterCidr {
+    type Err = CidrError;
+
+    fn from_str(text: &str) -> Result<Self, CidrError> {
+        let mut nets = text.split(',').map(|it| parse(it).map(|net| net.trunc()));
+        match (nets.next().flatten(), nets.next(), nets.next()) {
+            (Some(IpNet::V4(v4)), None, _) => Ok(v4.into()),
+            (Some(IpNet::V4(v4)), Some(Some(IpNet::V6(v6))), None) => Ok(Self { v4, v6: Some(v6) }),
+            _ => Err(CidrError),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -99,6 +167,29 @@ mod tests {
             assert_eq!(index_of(net, other.addr()), None);
             let host = net.addr().into();
             assert!(overlaps(net, host) && overlaps(host, net) && !overlaps(net, other));
+        }
+    }
+
+    #[test]
+    fn a_cluster_has_an_ipv4_cidr_and_perhaps_an_ipv6_one() {
+        let both: ClusterCidr = "10.1.2.3/16,fd00::1/48".parse().unwrap();
+        assert_eq!(both.to_string(), "10.1.0.0/16,fd00::/48");
+        assert_eq!(both.nth(65_537).to_string(), "10.1.0.1");
+        let addresses = ["10.1.255.255", "fd00::9", "10.2.0.0"];
+        let inside = addresses.map(|it| both.contains(it.parse().unwrap()));
+        assert_eq!(inside, [true, true, false]);
+        let one: ClusterCidr = "10.1.0.0/16".parse().unwrap();
+        assert_eq!(one.ranges(), [IpNet::V4(both.v4)]);
+        for text in [
+            "",
+            "10.0.0.0",
+            "10.0.0.0/8,",
+            "fd00::/48",
+            "fd00::/48,10.0.0.0/8",
+            "10.1.0.0/16,10.2.0.0/16",
+            "10.0.0.0/8,fd00::/48,fd01::/48",
+        ] {
+            assert_eq!(text.parse::<ClusterCidr>(), Err(CidrError), "{text}");
         }
     }
 
