@@ -2,6 +2,7 @@
 //!
 //! - **Arrows**: which crate may depend on which (ARCHITECTURE.md), from `cargo metadata`.
 //! - **Layers**: imports between the top-level modules of a crate run one way.
+//! - **Tasks**: only the supervisor starts long-lived tasks and threads.
 //! - **Length**: no source file has more than 1,000 lines before its tests.
 //! - **Module docs**: every source file starts with `//!`.
 //! - **Unsafe rooms**: only the crates and folders that may hold `unsafe` do.
@@ -12,6 +13,7 @@
 mod advisories;
 mod compatibility;
 mod layers;
+mod tasks;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,11 +23,18 @@ use cargo_metadata::{Metadata, MetadataCommand};
 
 /// Every crate may depend on this one.
 const UTIL: &str = "pintle-util";
+/// Every crate that may use tokio may depend on this one.
+const SUPERVISOR: &str = "pintle-supervisor";
+/// Every crate may depend on this one too.
+const MACROS: &str = "pintle-macros";
 
-/// Crate → the workspace crates it may depend on, besides [`UTIL`]. No other edge may exist.
+/// Crate → the workspace crates it may depend on, besides the three above. No other edge may exist.
 const ARROWS: &[(&str, &[&str])] = &[
     (UTIL, &[]),
+    (MACROS, &[]),
+    (SUPERVISOR, &[]),
     ("pintle-metrics", &[]),
+    ("pintle-inotify", &[]),
     ("pintle-ebpf-abi", &[]),
     ("pintle-proto", &[]),
     ("pintle-kube-codec", &[]),
@@ -108,7 +117,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "pintle-backup",
             "pintle-metrics",
-            "pintle-host",
+            "pintle-inotify",
             "pintle-pki",
             "pintle-etcd",
             "pintle-session",
@@ -161,6 +170,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-datapath",
         &[
+            "pintle-bgp",
             "pintle-metrics",
             "pintle-proto",
             "pintle-kube-codec",
@@ -174,6 +184,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-volumes",
         &[
+            "pintle-inotify",
             "pintle-metrics",
             "pintle-proto",
             "pintle-kube-codec",
@@ -187,7 +198,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "pintle-agent",
         &[
-            "pintle-bgp",
+            "pintle-inotify",
             "pintle-metrics",
             "pintle-datapath",
             "pintle-view",
@@ -205,8 +216,18 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "pintle-upgrade",
+        &[
+            "pintle-control-plane",
+            "pintle-agent",
+            "pintle-explain",
+            "pintle-proto",
+        ],
+    ),
+    (
         "pintle",
         &[
+            "pintle-upgrade",
             "pintle-control-plane",
             "pintle-agent",
             "pintle-datapath",
@@ -220,6 +241,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("pintle-bgp", &[]),
     ("pintle-lab", &[]),
+    ("pintle-samples", &[]),
+    ("pintle-wait", &[]),
     ("xtask", &["pintle-lab"]),
 ];
 
@@ -254,15 +277,20 @@ pub(crate) fn run(workspace: &Path) -> Result<()> {
         .exec()
         .context("asking cargo for the workspace's crates")?;
     arrows(&metadata, &mut faults);
+    let mut spawns = tasks::Spawns::new();
     let crates = metadata.packages.iter().filter(|it| it.name != "xtask");
     for target in crates.flat_map(|it| &it.targets) {
         if target.is_lib() || target.is_bin() {
             let root = target.src_path.strip_prefix(&metadata.workspace_root)?;
-            if let Err(error) = layers::check(workspace, root.as_std_path(), &mut faults) {
-                faults.push(format!("{error:#}"));
+            match layers::check(workspace, root.as_std_path(), &mut faults) {
+                Ok(found) => spawns.extend(found),
+                Err(error) => faults.push(format!("{error:#}")),
             }
         }
     }
+    let list = std::fs::read_to_string(workspace.join(tasks::LIST))
+        .with_context(|| format!("failed to read {}", tasks::LIST))?;
+    tasks::check(spawns, &list, &mut faults);
     for file in sources(workspace)? {
         let text = std::fs::read_to_string(workspace.join(&file))
             .with_context(|| format!("reading {}", file.display()))?;
@@ -301,6 +329,8 @@ fn arrows(metadata: &Metadata, faults: &mut Vec<String>) {
             if is_ours
                 && !is_test
                 && dependency.name != UTIL
+                && (dependency.name != SUPERVISOR || banned.contains(&"tokio"))
+                && dependency.name != MACROS
                 && !may.contains(&dependency.name.as_str())
             {
                 faults.push(format!("{name} may not depend on {}", dependency.name));

@@ -3,7 +3,6 @@
 //! Owns no state, and knows nothing of pods or images.
 
 pub mod budget;
-pub mod directory_watch;
 pub mod kernel;
 pub mod regular;
 pub mod remove;

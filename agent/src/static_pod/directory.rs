@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use pintle_host::directory_watch::DirectoryWatch;
+use pintle_inotify::DirectoryWatch;
 use pintle_view::static_pod::{FILE, annotation, is_static};
 use tokio::time::timeout;
 

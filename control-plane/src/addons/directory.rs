@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use pintle_host::directory_watch::DirectoryWatch;
+use pintle_inotify::DirectoryWatch;
 
 use super::document::{self, Documents};
 

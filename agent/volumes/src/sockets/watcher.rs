@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
-use pintle_host::directory_watch::DirectoryWatch;
+use pintle_inotify::DirectoryWatch;
 
 /// A socket file. One that is recreated under the same name is another socket.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

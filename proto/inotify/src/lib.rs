@@ -2,15 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use tokio::net::unix::pipe::Receiver;
 
 /// The scan interval while inotify fails, as when the host's limit of watches is reached.
 const POLL: Duration = Duration::from_secs(5);
@@ -25,7 +22,8 @@ const CONTENTS: WatchFlags = WatchFlags::MODIFY.union(WatchFlags::ATTRIB);
 /// A scan names each path before it reads it, and ends with [`Self::commit`].
 #[derive(Debug, Default)]
 pub struct DirectoryWatch {
-    events: Option<AsyncFd<OwnedFd>>,
+    /// The inotify descriptor. It is read like a pipe, and `AsyncFd` would need `unsafe`.
+    events: Option<Receiver>,
     /// Those of the last scan, and of the present one.
     watches: BTreeSet<i32>,
     added: BTreeSet<i32>,
@@ -55,9 +53,9 @@ impl DirectoryWatch {
             } else {
                 let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
                 self.events
-                    .insert(crate::sys::watch(events, Interest::READABLE)?)
+                    .insert(Receiver::from_owned_fd_unchecked(events)?)
             };
-            match inotify::add_watch(events.get_ref(), path, flags | WatchFlags::MASK_ADD) {
+            match inotify::add_watch(events, path, flags | WatchFlags::MASK_ADD) {
                 Ok(watch) => Ok(Some(watch)),
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
                 Err(error) => Err(error.into()),
@@ -76,7 +74,7 @@ impl DirectoryWatch {
         if let Some(events) = &self.events {
             for watch in self.watches.difference(&self.added) {
                 // The kernel has already removed the watch of a deleted directory.
-                let _gone = inotify::remove_watch(events.get_ref(), *watch);
+                let _gone = inotify::remove_watch(events, *watch);
             }
         }
         self.watches = std::mem::take(&mut self.added);
@@ -95,12 +93,9 @@ impl DirectoryWatch {
     /// Cancel safe.
     pub async fn changed(&self) {
         if let Some(events) = self.events.as_ref().filter(|_| !self.is_polling)
-            && let Ok(mut guard) = events.readable().await
+            && events.readable().await.is_ok()
         {
-            let mut buffer = [const { MaybeUninit::<u8>::uninit() }; 1024];
-            let mut reader = inotify::Reader::new(events.get_ref(), &mut buffer);
-            while reader.next().is_ok() {}
-            guard.clear_ready();
+            while matches!(events.try_read(&mut [0; 1024]), Ok(1..)) {}
             return;
         }
         tokio::time::sleep(POLL).await;
