@@ -128,6 +128,7 @@ async fn label_servers(store: &Datastore, client: &Client) -> Result<(), FollowE
 mod tests {
     use k8s_openapi::api::networking::v1::IPAddress;
     use pintle_client::DeleteParams;
+    use pintle_wait::eventually;
     use serde_json::Value;
 
     use super::*;
@@ -141,12 +142,6 @@ mod tests {
         tokio::select! {
             ended = Box::pin(run(store, DNS.parse().unwrap(), stop, api.client())) => panic!("{ended:?}"),
             result = tokio::time::timeout(Duration::from_mins(1), test) => result.unwrap(),
-        }
-    }
-
-    async fn until(holds: impl AsyncFn() -> bool) {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
@@ -165,7 +160,7 @@ mod tests {
                 .await
         };
         let test = async {
-            until(is_default).await;
+            eventually("the default", is_default).await;
             assert_eq!(get().await["spec"]["clusterIP"], DNS);
             assert_eq!(
                 create("default", SERVICE, Some(DNS))
@@ -205,7 +200,7 @@ mod tests {
                     .delete::<Service>(Some(NAMESPACE), name, &params)
                     .await
                     .unwrap();
-                until(is_default).await;
+                eventually("the default", is_default).await;
             }
 
             let applied = Patch::Merge(json!({"spec": {"selector": {"k8s-app": SERVICE}}}));
@@ -254,9 +249,9 @@ mod tests {
                     .await
                     .unwrap();
             }
-            until(async || role("early").await == "").await;
+            eventually("no role", async || role("early").await == "").await;
             create("late", json!({})).await;
-            until(async || role("late").await == "").await;
+            eventually("no role", async || role("late").await == "").await;
             assert_eq!(role("chosen").await, "true");
             assert_eq!(role("worker").await, Value::Null);
         };

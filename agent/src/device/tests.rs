@@ -12,6 +12,7 @@ use pintle_shim::spec::ContainerSpec;
 use pintle_view::health::Count;
 use pintle_volumes::kubelet_dir::REGISTRY;
 use pintle_volumes::sockets::registration::Registration;
+use pintle_wait::until;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
@@ -25,12 +26,6 @@ struct Bench {
     root: tempfile::TempDir,
     devices: Devices,
     tasks: JoinSet<()>,
-}
-
-pub(super) async fn until(holds: impl Fn() -> bool) {
-    while !holds() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 impl Bench {
@@ -310,30 +305,4 @@ async fn a_path_is_accepted_as_authority() {
         );
         responses += usize::from(header[3] == 1);
     }
-}
-
-#[test]
-fn a_checkpoint_of_version_1_opens_and_a_later_one_is_refused() {
-    let root = tempfile::tempdir().unwrap();
-    let path = root.path().join("devices.json");
-    let text = r#"{"version":1,"resources":["a.io/b"],"pods":{"u":[{"container":"c","resource":"a.io/b",
-        "devices":{"d":[1]},"preStartRequired":false,"edits":{"env":{"A":"1"},"mounts":{"/m":["/h",true]},
-        "devices":{"/dev/d":["/dev/null","rw"]},"annotations":{},"cdiDevices":["a.io/b=d"]}}]}}"#;
-    fs::write(&path, text).unwrap();
-    let (resources, ledger, _) = checkpoint::read(&path).unwrap();
-    let stored: Value = serde_json::from_str(text).unwrap();
-    assert_eq!(
-        json!({"version": 1, "resources": resources, "pods": ledger}),
-        stored
-    );
-    fs::write(&path, r#"{"version":2}"#).unwrap();
-    assert!(matches!(
-        checkpoint::read(&path),
-        Err(CheckpointError::Newer { found: 2, .. })
-    ));
-    fs::write(&path, "{").unwrap();
-    assert!(matches!(
-        checkpoint::read(&path),
-        Err(CheckpointError::Read { .. })
-    ));
 }

@@ -13,6 +13,7 @@ use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
 use pintle_proto::admin::Health;
 use pintle_proto::node::{StreamData, StreamFrame};
 use pintle_store::{Op, Txn};
+use pintle_wait::until;
 use tokio::sync::mpsc;
 
 use super::*;
@@ -82,14 +83,6 @@ impl Cluster for Fixture {
 
     async fn after(&self, _: &BackupConfig, kept: &[Backup]) -> Result<(), String> {
         self.volumes.prune(kept).await
-    }
-}
-
-async fn until(holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out");
-        sleep(Duration::from_millis(5)).await;
     }
 }
 
@@ -251,6 +244,7 @@ async fn a_hung_node_fails_alone_and_becomes_overdue() {
             .ends_with("node hung: backup.volumes.timeout has passed")
     );
     let check = it.volumes.status(Timestamp::now()).unwrap();
+    assert_eq!(check.name, "volume backups", "the ID that upgrades know");
     assert!(check.detail.starts_with("1 of 2"), "{check:?}");
     assert_eq!(check.health(), Health::Degraded);
     let later = it

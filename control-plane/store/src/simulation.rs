@@ -15,7 +15,7 @@ pub(crate) mod disk;
 pub(crate) mod gate;
 mod harm;
 mod history;
-mod invariants;
+pub(crate) mod invariants;
 mod network;
 pub(crate) mod queue;
 mod trace;

@@ -1,30 +1,16 @@
 //! Servers of one cluster, in this process and on loopback.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use pintle_control_plane::cidr::IpNet;
+use pintle_control_plane::cidr::Ipv4Net;
 use pintle_control_plane::{BuildError, ControlPlane, ControlPlaneConfig};
 use tokio_util::sync::CancellationToken;
 
 use crate::etcd::port::free_port;
 
-const TIMEOUT: Duration = Duration::from_mins(1);
-
 /// Polls until `look` finds something.
 pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let looking = async {
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let Ok(found) = tokio::time::timeout(TIMEOUT, looking).await else {
-        panic!("{what} does not happen");
-    };
-    found
+    pintle_wait::retry(async || look().await.ok_or(what)).await
 }
 
 /// A server whose pods are in 127.x.y.0/24, so that its gateway listener is on loopback.
@@ -33,7 +19,7 @@ pub(crate) fn config(dir: &Path, node: &str, [x, y]: [u8; 2]) -> ControlPlaneCon
         data_dir: dir.join("data"),
         port: 0,
         raft_port: free_port(),
-        pod_cidr: IpNet::new_assert([127, x, y, 0].into(), 24).into(),
+        pod_cidr: Ipv4Net::new_assert([127, x, y, 0].into(), 24).into(),
         kubeconfig: dir.join("admin.kubeconfig"),
         node_name: node.to_owned(),
         ..ControlPlaneConfig::default()

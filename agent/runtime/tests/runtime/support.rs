@@ -10,6 +10,7 @@ use pintle_runtime::{
     ContainerSpec, ContainerStatus, Exit, RootfsSpec, Runtime, RuntimeConfig, SandboxSpec,
     default_masked_paths, default_readonly_paths,
 };
+pub(crate) use pintle_wait::eventually;
 use tokio::io::AsyncReadExt;
 
 pub(crate) struct Fixture {
@@ -249,19 +250,6 @@ pub(crate) fn leave_the_hosts_mounts() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
     mount_change("/", Flags::PRIVATE | Flags::REC).unwrap();
 }
-
-/// Waits until `condition` holds.
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let holds = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), holds)
-        .await
-        .expect(what);
-}
-
 pub(crate) fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }

@@ -13,13 +13,13 @@ use pintle_util::error::chain;
 use pintle_view::{Clock, ClusterState, EventSink, Health};
 use pintle_volumes::kubelet_dir::KubeletDir;
 use pintle_volumes::sockets::registration::Registration;
+use pintle_wait::until;
 use proptest::prelude::{Strategy, prop_assert, proptest};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::*;
 use crate::device::DevicesConfig;
-use crate::device::tests::until;
 use dra_driver::Driver;
 
 #[derive(Default)]

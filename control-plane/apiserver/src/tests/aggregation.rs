@@ -119,15 +119,8 @@ impl Api {
 
     /// Repeats a GET until the value at `pointer` is `expected`, and returns the body.
     pub(super) async fn until_at(&self, path: &str, pointer: &str, expected: Value) -> Value {
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
-        loop {
-            let body = self.get(path).await.body;
-            if body.pointer(pointer) == Some(&expected) {
-                return body;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{expected}: {body}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        self.poll_until(path, |body| body.pointer(pointer) == Some(&expected))
+            .await
     }
 
     async fn until_reason(&self, reason: &str) -> Value {

@@ -58,14 +58,11 @@ fn causes(answer: &Answer) -> Vec<String> {
 impl Api {
     /// Polls a path until the response satisfies the predicate.
     async fn await_definition(&self, name: &str, is_done: impl Fn(&Answer) -> bool) -> Value {
-        for _ in 0..3000 {
-            let answer = self.get(&path(name)).await;
-            if is_done(&answer) {
-                return answer.body;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("{}", self.get(&path(name)).await.body);
+        pintle_wait::retry(async || match self.get(&path(name)).await {
+            answer if is_done(&answer) => Ok(answer.body),
+            answer => Err(answer.body),
+        })
+        .await
     }
 
     /// Stores widgets directly, so that it does not matter whether they are served.
@@ -406,7 +403,7 @@ async fn deletion_waits_for_the_objects_and_survives_a_restart() {
     );
     let stop = CancellationToken::new();
     stop.cancel();
-    api.server.run(stop).await;
+    api.server.run(stop).await.unwrap();
 
     let api = api.second_server().await;
     let in_progress = has("Terminating=True:InstanceDeletionInProgress");

@@ -70,16 +70,16 @@ impl Api {
             .await
     }
 
-    async fn poll_until(&self, path: &str, is_reached: impl Fn(&Value) -> bool) -> Value {
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
-        loop {
-            let body = self.get(path).await.body;
-            if is_reached(&body) {
-                return body;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{body}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+    pub(super) async fn poll_until(
+        &self,
+        path: &str,
+        is_reached: impl Fn(&Value) -> bool,
+    ) -> Value {
+        pintle_wait::retry(async || match self.get(path).await.body {
+            body if is_reached(&body) => Ok(body),
+            body => Err(body),
+        })
+        .await
     }
 
     async fn wait_for_dangling(&self, name: &str, status: &str) -> Value {

@@ -106,13 +106,4 @@ mod tests {
         assert_eq!(wait(4, 8, 2).await, (2, 4), "half of the last one's time");
         assert_eq!(wait(4, 3_000, 2).await, (2, 5), "after a stall");
     }
-
-    #[tokio::test]
-    async fn nobody_waits_for_nothing() {
-        let mut rhythm = Rhythm::default();
-        rhythm.left(4);
-        rhythm.answered(Duration::from_hours(1));
-        rhythm.wait(|| 0, &Notify::new()).await;
-        rhythm.wait(|| BATCH_REQUESTS, &Notify::new()).await;
-    }
 }

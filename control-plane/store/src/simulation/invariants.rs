@@ -2,7 +2,7 @@
 
 pub(super) mod durable;
 pub(super) mod leases;
-pub(super) mod linearizable;
+pub(crate) mod linearizable;
 pub(super) mod one_leader;
 pub(super) mod revisions;
 pub(super) mod transactions;

@@ -1,12 +1,10 @@
 //! Is what clients saw possible if every operation had happened at one instant?
 //!
-//! [`check`] searches, per key, for an order of the operations that respects real time and in
-//! which every read sees the write before it (Wing and Gong's search, with memory). A write
-//! whose outcome is unknown may have happened at any time after it began, or never. The test
+//! [`search`] decides it for each key. The test
 //! below runs clients against a group whose members crash, get cut off and are replaced, from
 //! seeds that it prints: `PINTLE_SEED=n` runs one, `PINTLE_SEEDS=n` that many.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,6 +17,7 @@ use tokio::time::sleep;
 use super::simulation::{Cluster, get, put};
 use super::*;
 use crate::key_value::{Compare, CompareOp, CompareTarget, Op, OpResponse};
+use crate::simulation::invariants::linearizable::{self, Action, search};
 use crate::watch::WatchError;
 
 /// Seeds unless asked for otherwise.
@@ -31,112 +30,7 @@ const OPERATIONS: usize = 60;
 /// A value; every write's is another one.
 type Value = Option<u64>;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Action {
-    Read(Value),
-    Write(u64),
-    /// Writes the second if the first is there; whether it was.
-    Swap(Value, u64, bool),
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Operation {
-    began: u64,
-    /// `None`: the outcome is unknown.
-    ended: Option<u64>,
-    action: Action,
-}
-
-impl Action {
-    /// The state after it, if it can happen in this one.
-    fn happen(self, state: Value) -> Option<Value> {
-        match self {
-            Self::Read(seen) => (seen == state).then_some(state),
-            Self::Write(value) => Some(Some(value)),
-            Self::Swap(expected, value, true) => (expected == state).then_some(Some(value)),
-            Self::Swap(expected, _, false) => (expected != state).then_some(state),
-        }
-    }
-}
-
-/// Whether an order exists. At most 128 operations.
-fn check(operations: &[Operation]) -> bool {
-    assert!(operations.len() <= 128);
-    let certain = |at: &usize| operations[*at].ended.is_some();
-    let all: u128 = (0..operations.len())
-        .filter(certain)
-        .fold(0, |set, at| set | 1 << at);
-    let mut seen = HashSet::new();
-    let mut stack = vec![(0_u128, None)];
-    while let Some((done, state)) = stack.pop() {
-        if done & all == all {
-            return true;
-        }
-        if !seen.insert((done, state)) {
-            continue;
-        }
-        let open = || (0..operations.len()).filter(move |at| done & 1 << at == 0);
-        // Nothing that began after another one ended can come before it.
-        let first_end = open()
-            .filter_map(|at| operations[at].ended)
-            .min()
-            .unwrap_or(u64::MAX);
-        for at in open().filter(|at| operations[*at].began <= first_end) {
-            if let Some(next) = operations[at].action.happen(state) {
-                stack.push((done | 1 << at, next));
-            }
-        }
-    }
-    false
-}
-
-#[test]
-fn the_checker_tells_possible_from_impossible() {
-    use Action::{Read, Swap, Write};
-    let at = |began, ended, action| Operation {
-        began,
-        ended: Some(ended),
-        action,
-    };
-    let lost = |began, action| Operation {
-        began,
-        ended: None,
-        action,
-    };
-    assert!(check(&[at(0, 1, Write(1)), at(2, 3, Read(Some(1)))]));
-    assert!(!check(&[at(0, 1, Write(1)), at(2, 3, Read(None))]), "stale");
-    assert!(
-        check(&[at(0, 3, Write(1)), at(1, 2, Read(None))]),
-        "at once"
-    );
-    let back = [
-        at(0, 9, Write(1)),
-        at(1, 2, Read(Some(1))),
-        at(3, 4, Read(None)),
-    ];
-    assert!(!check(&back), "seen, then unseen");
-    let unknown = lost(0, Write(1));
-    assert!(check(&[
-        unknown,
-        at(5, 6, Read(None)),
-        at(7, 8, Read(Some(1)))
-    ]));
-    assert!(check(&[unknown, at(5, 6, Read(None))]), "never happened");
-    assert!(!check(&[
-        unknown,
-        at(5, 6, Read(Some(1))),
-        at(7, 8, Read(None))
-    ]));
-    assert!(check(&[
-        at(0, 1, Swap(None, 1, true)),
-        at(2, 3, Swap(None, 2, false))
-    ]));
-    assert!(!check(&[
-        at(0, 1, Swap(None, 1, true)),
-        at(2, 3, Swap(None, 2, true))
-    ]));
-}
-
+type Operation = linearizable::Operation<u64>;
 type Told = BTreeMap<(Revision, Vec<u8>), Vec<u8>>;
 
 /// What the clients and watchers of a run share.
@@ -162,8 +56,8 @@ impl Run {
         stores.values().nth(at).unwrap().clone()
     }
 
-    fn record(&self, key: usize, began: u64, known: bool, action: Action) {
-        let ended = known.then(|| self.now());
+    fn record(&self, key: usize, began: u64, known: bool, action: Action<u64>) {
+        let ended = if known { self.now() } else { u64::MAX };
         self.history.lock()[key].push(Operation {
             began,
             ended,
@@ -189,7 +83,12 @@ impl Run {
                 5..8 => {
                     let written = put(&store, &name, &value.to_string()).await;
                     if may_have_happened(&written) {
-                        self.record(key, began, written.is_ok(), Action::Write(value));
+                        self.record(
+                            key,
+                            began,
+                            written.is_ok(),
+                            Action::Write(Some(value), None),
+                        );
                     }
                 }
                 _ => {
@@ -199,16 +98,12 @@ impl Run {
                         .flatten()
                         .map(|kv| String::from_utf8_lossy(&kv.value).parse().unwrap());
                     let swapped = swap(&store, &name, expected, value).await;
+                    let write = Action::Write(Some(value), Some(expected));
                     match &swapped {
-                        Ok(swapped) => {
-                            let action = Action::Swap(expected, value, *swapped);
-                            self.record(key, began, true, action);
-                        }
+                        Ok(true) => self.record(key, began, true, write),
+                        Ok(false) => self.record(key, began, true, Action::Differs(expected)),
                         // It either swapped or did nothing.
-                        error if may_have_happened(error) => {
-                            let action = Action::Swap(expected, value, true);
-                            self.record(key, began, false, action);
-                        }
+                        error if may_have_happened(error) => self.record(key, began, false, write),
                         Err(_) => {}
                     }
                 }
@@ -382,15 +277,18 @@ async fn run_seed(seed: u64) {
     });
     let states: Vec<_> = states.collect();
     assert!(states.windows(2).all(|pair| pair[0] == pair[1]));
-    for (key, operations) in run.history.lock().iter().enumerate() {
+    for (key, operations) in run.history.lock().iter_mut().enumerate() {
+        operations.sort_by_key(|operation| operation.began);
         assert!(
-            check(operations),
+            search(operations.as_slice(), usize::MAX),
             "seed {seed}: no order explains key{key}: {operations:#?}"
         );
     }
     let counted = run.history.lock().iter().map(Vec::len).sum::<usize>();
     let unknown = |history: &Vec<Operation>| {
-        let unknown = history.iter().filter(|operation| operation.ended.is_none());
+        let unknown = history
+            .iter()
+            .filter(|operation| operation.ended == u64::MAX);
         unknown.count()
     };
     let unknown = run.history.lock().iter().map(unknown).sum::<usize>();

@@ -1,6 +1,7 @@
 //! Forwarding while upstream nameservers fail.
 
 use parking_lot::Mutex;
+use pintle_wait::until;
 
 use super::*;
 
@@ -49,15 +50,6 @@ impl Flaky {
 async fn resolve(running: &Running, name: &str) -> ResponseCode {
     let response = ask_udp(running.address, &question(name, RecordType::A, None)).await;
     response.metadata.response_code
-}
-
-async fn until(holds: impl Fn() -> bool) {
-    let poll = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(3 * WAIT, poll).await.unwrap();
 }
 
 #[tokio::test]

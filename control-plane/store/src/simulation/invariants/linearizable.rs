@@ -4,6 +4,7 @@
 //! believed here.
 
 use std::collections::{BTreeMap, HashSet};
+use std::hash::Hash;
 
 use bytes::Bytes;
 
@@ -15,18 +16,21 @@ use crate::simulation::history::{Chronicle, Record};
 const LIMIT: usize = 200_000;
 
 #[derive(Debug, Clone)]
-struct Operation {
-    began: u64,
-    ended: u64,
-    action: Action,
+pub(crate) struct Operation<V = Bytes> {
+    pub(crate) began: u64,
+    /// `u64::MAX` if the outcome is unknown: it happened at any time after it began, or never.
+    pub(crate) ended: u64,
+    pub(crate) action: Action<V>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::option_option, reason = "unknown, or known to be nothing")]
-enum Action {
-    Read(Option<Bytes>),
+pub(crate) enum Action<V = Bytes> {
+    Read(Option<V>),
+    /// A comparison with this value failed.
+    Differs(Option<V>),
     /// Put or deleted; with what was there before, where it is known.
-    Write(Option<Bytes>, Option<Option<Bytes>>),
+    Write(Option<V>, Option<Option<V>>),
 }
 
 /// Checks every key.
@@ -51,7 +55,7 @@ pub(in crate::simulation) fn check(
     }
     for (key, mut operations) in keys {
         operations.sort_by_key(|operation| operation.began);
-        if !search(&operations) {
+        if !search(&operations, LIMIT) {
             return Err(format!("no order explains {key:?}: {operations:#?}"));
         }
     }
@@ -111,9 +115,10 @@ fn actions(record: &Record, chronicle: &Chronicle) -> Vec<(Bytes, Action)> {
 }
 
 /// What was done, and the value then.
-type Seen = (Vec<u64>, Option<Bytes>);
+type Seen<V> = (Vec<u64>, Option<V>);
 
-fn search(operations: &[Operation]) -> bool {
+/// Whether an order exists, or `limit` steps did not refute it. `operations` are sorted by their beginnings.
+pub(crate) fn search<V: Clone + Eq + Hash>(operations: &[Operation<V>], limit: usize) -> bool {
     let words = operations.len().div_ceil(64);
     let mut all = vec![0_u64; words];
     for (at, operation) in operations.iter().enumerate() {
@@ -121,8 +126,8 @@ fn search(operations: &[Operation]) -> bool {
             all[at / 64] |= 1 << (at % 64);
         }
     }
-    let mut seen: HashSet<Seen> = HashSet::new();
-    let mut stack: Vec<Seen> = vec![(vec![0; words], None)];
+    let mut seen: HashSet<Seen<V>> = HashSet::new();
+    let mut stack: Vec<Seen<V>> = vec![(vec![0; words], None)];
     while let Some((done, value)) = stack.pop() {
         if done.iter().zip(&all).all(|(done, all)| done & all == *all) {
             return true;
@@ -130,7 +135,7 @@ fn search(operations: &[Operation]) -> bool {
         if !seen.insert((done.clone(), value.clone())) {
             continue;
         }
-        if seen.len() > LIMIT {
+        if seen.len() > limit {
             return true;
         }
         let mut first_end = u64::MAX;
@@ -154,9 +159,10 @@ fn search(operations: &[Operation]) -> bool {
             }
             let next = match &operation.action {
                 Action::Read(told) if *told == value => value.clone(),
+                Action::Differs(other) if *other != value => value.clone(),
                 Action::Write(new, None) => new.clone(),
                 Action::Write(new, Some(before)) if *before == value => new.clone(),
-                Action::Read(_) | Action::Write(..) => continue,
+                Action::Read(_) | Action::Differs(_) | Action::Write(..) => continue,
             };
             let mut done = done.clone();
             done[at / 64] |= 1 << (at % 64);
@@ -168,6 +174,7 @@ fn search(operations: &[Operation]) -> bool {
 
 #[test]
 fn possible_and_impossible_are_told_apart() {
+    let search = |operations: &[Operation]| search(operations, usize::MAX);
     let value = |text: &str| Some(Bytes::from(text.to_owned()));
     let at = |began, ended, action| Operation {
         began,
@@ -200,6 +207,10 @@ fn possible_and_impossible_are_told_apart() {
         at(5, 6, read("1")),
         at(7, 8, Action::Read(None))
     ]));
+    let never = [at(0, u64::MAX, write("1")), at(5, 6, Action::Read(None))];
+    assert!(search(&never));
+    let refused = |old| [at(0, 1, write("1")), at(2, 3, Action::Differs(old))];
+    assert!(search(&refused(None)) && !search(&refused(value("1"))));
     let swap = |old: Option<&str>, new| Action::Write(value(new), Some(old.and_then(value)));
     assert!(search(&[
         at(0, 1, swap(None, "1")),
