@@ -17,6 +17,7 @@ mod extension;
 mod gzip;
 mod operations;
 mod parts;
+mod paths;
 mod v2;
 mod v3;
 

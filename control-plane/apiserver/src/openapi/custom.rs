@@ -7,11 +7,10 @@ use pintle_kube_types::gvk::GroupVersion;
 use pintle_kube_types::object::object_entry;
 use serde_json::{Map, Value, json};
 
-use super::{operations, v2, v3};
+use super::operations;
+use super::paths::{GVK, META, Paths};
 
-const GVK: &str = "x-kubernetes-group-version-kind";
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
-const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
 type Members = Map<String, Value>;
 
@@ -50,9 +49,12 @@ pub(super) fn members(resource: &Resource, for_v2: bool) -> (Members, Members) {
 
     let mut endpoints = Vec::new();
     operations::of_resource(resource, &mut endpoints);
-    let path_item = if for_v2 { v2::path_item } else { v3::path_item };
-    let paths = endpoints.iter();
-    let paths = paths.map(|it| (it.path.clone(), path_item(it, &gv, &known)));
+    let writer = Paths {
+        for_v2,
+        gv: &gv,
+        schemas: &known,
+    };
+    let paths = endpoints.iter().map(|it| writer.item(it));
     (paths.collect(), schemas)
 }
 

@@ -7,12 +7,8 @@ use pintle_api::registry::Registry;
 use pintle_kube_types::gvk::GroupVersion;
 use serde_json::{Map, Value, json};
 
-use super::operations::{self, Endpoint, Operation, PRETTY, Parameter, Shape};
-use super::v3;
-
-const V3_REFERENCE: &str = "#/components/schemas/";
-const REFERENCE: &str = "#/definitions/";
-const GVK: &str = "x-kubernetes-group-version-kind";
+use super::paths::{GVK, Paths, V2_REFERENCE, V3_REFERENCE};
+use super::{operations, v3};
 
 /// The document of the built-in resources of these groups and versions.
 pub(super) fn document(registry: &Registry, group_versions: &[GroupVersion]) -> Value {
@@ -23,9 +19,13 @@ pub(super) fn document(registry: &Registry, group_versions: &[GroupVersion]) -> 
             continue;
         }
         let schemas = v3::definitions(registry, gv);
-        for endpoint in operations::endpoints(registry, gv) {
-            paths.insert(endpoint.path.clone(), path_item(&endpoint, gv, &schemas));
-        }
+        let writer = Paths {
+            for_v2: true,
+            gv,
+            schemas: &schemas,
+        };
+        let endpoints = operations::endpoints(registry, gv);
+        paths.extend(endpoints.iter().map(|it| writer.item(it)));
         for (name, definition) in schemas {
             let definition = older(definition);
             match definitions.get_mut(&name) {
@@ -111,103 +111,5 @@ fn older(schema: Value) -> Value {
 
 fn renamed(reference: &str) -> Value {
     let name = reference.strip_prefix(V3_REFERENCE).unwrap_or(reference);
-    format!("{REFERENCE}{name}").into()
-}
-
-pub(super) fn path_item(
-    endpoint: &Endpoint,
-    gv: &GroupVersion,
-    schemas: &Map<String, Value>,
-) -> Value {
-    let mut item = Map::new();
-    for operation in &endpoint.operations {
-        item.insert(
-            operation.method.to_owned(),
-            operation_object(operation, gv, schemas),
-        );
-    }
-    let parameters: Vec<Value> = endpoint
-        .parameters
-        .iter()
-        .map(|parameter| {
-            let in_query = parameter.name == PRETTY.name;
-            parameter_object(parameter, if in_query { "query" } else { "path" })
-        })
-        .collect();
-    v3::with_parameters(Value::Object(item), parameters)
-}
-
-fn operation_object(
-    operation: &Operation,
-    gv: &GroupVersion,
-    schemas: &Map<String, Value>,
-) -> Value {
-    let (group, version, kind) = &operation.gvk;
-    let mut parameters: Vec<Value> = operation
-        .parameters
-        .iter()
-        .map(|parameter| parameter_object(parameter, "query"))
-        .collect();
-    if let Some(body) = &operation.body {
-        let mut parameter = json!({"name": "body", "in": "body", "schema": schema(body, schemas)});
-        if *body != Shape::DeleteOptions {
-            parameter["required"] = true.into();
-        }
-        parameters.insert(0, parameter);
-    }
-    let returned = schema(&operation.returns, schemas);
-    let mut responses: Map<String, Value> = operation
-        .codes
-        .iter()
-        .map(|code| {
-            let description = match code {
-                201 => "Created",
-                202 => "Accepted",
-                _ => "OK",
-            };
-            (
-                code.to_string(),
-                json!({"description": description, "schema": returned}),
-            )
-        })
-        .collect();
-    responses.insert("401".into(), json!({"description": "Unauthorized"}));
-    let consumes = match operation.body {
-        Some(Shape::Patch(media_types)) => media_types,
-        _ => &["*/*"],
-    };
-    let object = json!({
-        "tags": [operations::tag(gv)],
-        "description": operation.description,
-        "operationId": operation.id,
-        "consumes": consumes,
-        "produces": ["application/json", "application/yaml"],
-        "schemes": ["https"],
-        "responses": responses,
-        "x-kubernetes-action": operation.action,
-        (GVK): {"group": group, "version": version, "kind": kind},
-    });
-    v3::with_parameters(object, parameters)
-}
-
-fn schema(shape: &Shape, schemas: &Map<String, Value>) -> Value {
-    match v3::definition_name(shape, schemas) {
-        Some(name) => json!({"$ref": format!("{REFERENCE}{name}")}),
-        None if *shape == Shape::Text => json!({"type": "string"}),
-        None => json!({"type": "object"}),
-    }
-}
-
-fn parameter_object(parameter: &Parameter, place: &str) -> Value {
-    let mut object = json!({
-        "name": parameter.name,
-        "in": place,
-        "description": parameter.description,
-        "type": parameter.type_,
-        "uniqueItems": true,
-    });
-    if place == "path" {
-        object["required"] = true.into();
-    }
-    object
+    format!("{V2_REFERENCE}{name}").into()
 }
