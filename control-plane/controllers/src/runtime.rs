@@ -14,3 +14,4 @@ pub(crate) mod queue;
 pub(crate) mod replacement;
 pub(crate) mod report;
 pub(crate) mod selection;
+pub(crate) mod writes;

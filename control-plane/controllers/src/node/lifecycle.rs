@@ -29,7 +29,7 @@ use crate::NodeLife;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, pods};
+use crate::runtime::{objects, pods, writes};
 
 const NAME: &str = "node-controller";
 const LEASES: &str = "kube-node-lease";
@@ -315,24 +315,10 @@ impl NodeLifecycle {
                     {"type": "Ready", "status": "False", "lastTransitionTime": now},
                 ]},
             });
-            let patched = self
-                .client
-                .patch_raw::<Pod>(
-                    pod.metadata.namespace.as_deref(),
-                    objects::name(&pod.metadata),
-                    &Patch::Strategic(patch),
-                    Some("status"),
-                )
-                .await;
-            match patched {
-                Ok(_) => self.recorder.record(
-                    objects::reference(pod.as_ref()),
-                    "Warning",
-                    "NodeNotReady",
-                    "Node is not ready",
-                ),
-                Err(error) if error.is_not_found() => {}
-                Err(error) => return Err(error.into()),
+            if writes::patch_status(&self.client, &pod, patch).await? {
+                let (pod, message) = (objects::reference(pod.as_ref()), "Node is not ready");
+                self.recorder
+                    .record(pod, "Warning", "NodeNotReady", message);
             }
         }
         Ok(())

@@ -14,14 +14,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use pintle_client::{Client, DeleteParams, Informer, InformerEvent, Patch, object_key};
+use pintle_client::{Client, DeleteParams, Informer, InformerEvent, object_key};
 use serde_json::json;
 
 use crate::NodeLife;
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, pods};
+use crate::runtime::{objects, pods, writes};
 
 const NAME: &str = "pod-garbage-collector";
 /// A deleted node leaves all its pods at once, and each waits for a read and two commits.
@@ -188,19 +188,8 @@ impl PodGc {
             }]);
         }
         let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": status});
-        let patched = self
-            .client
-            .patch_raw::<Pod>(
-                pod.metadata.namespace.as_deref(),
-                objects::name(&pod.metadata),
-                &Patch::Strategic(patch),
-                Some("status"),
-            )
-            .await;
-        match patched {
-            Err(error) if !error.is_not_found() => Err(error.into()),
-            _ => Ok(()),
-        }
+        writes::patch_status(&self.client, pod, patch).await?;
+        Ok(())
     }
 
     async fn delete(&self, pod: &Pod) -> Result<(), ReconcileError> {

@@ -10,13 +10,12 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, DeleteParams, EventRecorder, Informer, object_key};
-use pintle_kube_types::selector;
+use pintle_client::{Client, EventRecorder, Informer, object_key};
 
 use super::membership;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, pods};
+use crate::runtime::{objects, pods, writes};
 
 const NAME: &str = "endpoint-controller";
 const WORKERS: usize = 3;
@@ -101,7 +100,7 @@ impl EndpointsController {
             subsets: None,
         });
         next.subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
-        next.metadata.labels = Some(labels(&service));
+        next.metadata.labels = Some(membership::labels(&service, &[(MANAGED_BY, NAME)]));
         if truncated {
             next.metadata
                 .annotations
@@ -152,21 +151,7 @@ impl EndpointsController {
         if !ours {
             return Ok(());
         }
-        let deleted = self
-            .client
-            .delete::<Endpoints>(
-                current.metadata.namespace.as_deref(),
-                objects::name(&current.metadata),
-                &DeleteParams {
-                    precondition_uid: current.metadata.uid.clone(),
-                    ..DeleteParams::default()
-                },
-            )
-            .await;
-        match deleted {
-            Err(error) if !error.is_not_found() => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(writes::delete::<Endpoints>(&self.client, &current.metadata).await?)
     }
 }
 
@@ -176,16 +161,6 @@ impl Reconcile for EndpointsController {
     async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
         self.sync(key).await
     }
-}
-
-fn labels(service: &Service) -> selector::Labels {
-    let mut labels = service.metadata.labels.clone().unwrap_or_default();
-    labels.remove(membership::HEADLESS_LABEL);
-    labels.insert(MANAGED_BY.to_owned(), NAME.to_owned());
-    if membership::is_headless(service) {
-        labels.insert(membership::HEADLESS_LABEL.to_owned(), String::new());
-    }
-    labels
 }
 
 type PortKey = (String, i32, String, Option<String>);

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
-use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, object_key};
 use pintle_kube_types::{Status, selector};
 use tokio::sync::Notify;
 
@@ -18,7 +18,7 @@ use super::membership;
 use crate::runtime::expectations::{Expectations, Seen};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, pods};
+use crate::runtime::{objects, owner, pods, writes};
 
 mod hints;
 pub(super) mod plan;
@@ -331,25 +331,10 @@ impl EndpointSlices {
             );
         }
         for slice in plan.delete {
-            let deleted = self
-                .client
-                .delete::<EndpointSlice>(
-                    slice.metadata.namespace.as_deref(),
-                    objects::name(&slice.metadata),
-                    &DeleteParams {
-                        precondition_uid: slice.metadata.uid.clone(),
-                        ..DeleteParams::default()
-                    },
-                )
-                .await;
-            match deleted {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => self.expectations.deleted(
-                    key,
-                    object_key(&slice.metadata),
-                    objects::uid(&slice.metadata).to_owned(),
-                ),
-            }
+            let meta = &slice.metadata;
+            writes::delete::<EndpointSlice>(&self.client, meta).await?;
+            let uid = objects::uid(meta).to_owned();
+            self.expectations.deleted(key, object_key(meta), uid);
         }
         Ok(())
     }
@@ -395,17 +380,8 @@ pub(super) fn families(service: &Service) -> Vec<String> {
 }
 
 fn labels(service: &Service) -> selector::Labels {
-    let mut labels = service.metadata.labels.clone().unwrap_or_default();
-    labels.remove(membership::HEADLESS_LABEL);
-    labels.insert(
-        SERVICE_NAME.to_owned(),
-        objects::name(&service.metadata).to_owned(),
-    );
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
-    if membership::is_headless(service) {
-        labels.insert(membership::HEADLESS_LABEL.to_owned(), String::new());
-    }
-    labels
+    let name = objects::name(&service.metadata);
+    membership::labels(service, &[(SERVICE_NAME, name), (MANAGED_BY, MANAGER)])
 }
 
 fn ports(service: &Service, pod: &Pod) -> Vec<EndpointPort> {

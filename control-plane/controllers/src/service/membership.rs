@@ -15,6 +15,17 @@ use crate::runtime::{objects, pods};
 /// Set on slices and endpoints of a Service without a cluster address.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 
+/// The labels of a Service's slices and Endpoints: its own, and whether it is headless.
+pub(crate) fn labels(service: &Service, more: &[(&str, &str)]) -> selector::Labels {
+    let mut labels = service.metadata.labels.clone().unwrap_or_default();
+    labels.remove(HEADLESS_LABEL);
+    let headless = is_headless(service).then_some((HEADLESS_LABEL, ""));
+    for (key, value) in more.iter().copied().chain(headless) {
+        labels.insert(key.to_owned(), value.to_owned());
+    }
+    labels
+}
+
 /// Whether the Service has no cluster address.
 pub(crate) fn is_headless(service: &Service) -> bool {
     service

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, DeleteParams, EventRecorder, Informer, Kind, ListParams, object_key};
+use pintle_client::{Client, EventRecorder, Informer, Kind, ListParams, object_key};
 use pintle_kube_types::Status;
 
 use super::endpointslice::plan::{self, Frame, Group, Plan};
 use super::endpointslice::{MANAGED_BY, SERVICE_NAME};
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner};
+use crate::runtime::{objects, owner, writes};
 
 const ACCOUNT: &str = "endpointslicemirroring-controller";
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -71,7 +71,7 @@ impl Mirroring {
             .as_ref()
             .is_none_or(BTreeMap::is_empty)
             && meta.deletion_timestamp.is_none()
-            && label(meta, SKIP_LABEL) != Some("true")
+            && objects::label(meta, SKIP_LABEL) != Some("true")
             && meta
                 .annotations
                 .as_ref()
@@ -110,19 +110,7 @@ impl Mirroring {
 
     async fn delete(&self, slices: Vec<Arc<EndpointSlice>>) -> Result<(), Status> {
         for slice in slices {
-            let meta = &slice.metadata;
-            let params = DeleteParams {
-                precondition_uid: meta.uid.clone(),
-                ..DeleteParams::default()
-            };
-            match self
-                .client
-                .delete::<EndpointSlice>(meta.namespace.as_deref(), objects::name(meta), &params)
-                .await
-            {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => {}
-            }
+            writes::delete::<EndpointSlice>(&self.client, &slice.metadata).await?;
         }
         Ok(())
     }
@@ -170,14 +158,10 @@ fn enqueue<K: Kind>(
     });
 }
 
-fn label<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
-    meta.labels.as_ref()?.get(name).map(String::as_str)
-}
-
 /// The key of the Endpoints that a slice mirrors.
 fn source_key(slice: &ObjectMeta) -> Option<String> {
-    let name = label(slice, SERVICE_NAME)?;
-    (label(slice, MANAGED_BY)? == MANAGER).then(|| objects::sibling(slice, name))
+    let name = objects::label(slice, SERVICE_NAME)?;
+    (objects::label(slice, MANAGED_BY)? == MANAGER).then(|| objects::sibling(slice, name))
 }
 
 fn slice_metadata(endpoints: &Endpoints) -> ObjectMeta {

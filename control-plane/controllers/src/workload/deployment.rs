@@ -10,14 +10,14 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use pintle_client::{Client, DeleteParams, EventRecorder, Informer, InformerEvent, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, object_key};
 use pintle_kube_types::{hash, selector};
 
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError, is_namespace_terminating};
 use crate::runtime::queue::WorkQueue;
-use crate::runtime::{objects, owner, pods};
+use crate::runtime::{objects, owner, pods, writes};
 
 mod revision;
 pub(super) mod rolling;
@@ -334,20 +334,19 @@ impl Deployments {
         let mut write = set_revision(deployment, number);
         if status::progress_deadline(deployment).is_some() && unknown {
             let message = format!("Found new replica set \"{}\"", objects::name(&rs.metadata));
-            let condition = status::condition(
-                status::PROGRESSING,
-                "True",
-                status::FOUND,
-                message,
-                self.clock.now(),
-            );
-            status::set(&mut status, condition);
+            self.progress(&mut status, "True", status::FOUND, message);
             write = true;
         }
         if write {
             self.write_status(deployment, status).await?;
         }
         Ok(())
+    }
+
+    fn progress(&self, of: &mut DeploymentStatus, value: &str, reason: &str, message: String) {
+        let now = self.clock.now();
+        let condition = status::condition(status::PROGRESSING, value, reason, message, now);
+        status::set(of, condition);
     }
 
     async fn create_new(
@@ -378,14 +377,7 @@ impl Deployments {
             Err(error) => {
                 let message = format!("Failed to create new replica set \"{name}\": {error}");
                 if status::progress_deadline(deployment).is_some() {
-                    let condition = status::condition(
-                        status::PROGRESSING,
-                        "False",
-                        status::CREATE_ERROR,
-                        message.clone(),
-                        self.clock.now(),
-                    );
-                    status::set(&mut status, condition);
+                    self.progress(&mut status, "False", status::CREATE_ERROR, message.clone());
                     self.write_status(deployment, status).await?;
                 }
                 self.recorder.record(
@@ -410,14 +402,7 @@ impl Deployments {
         let mut write = set_revision(deployment, number);
         if fresh && status::progress_deadline(deployment).is_some() {
             let message = format!("Created new replica set \"{name}\"");
-            let condition = status::condition(
-                status::PROGRESSING,
-                "True",
-                status::CREATED,
-                message,
-                self.clock.now(),
-            );
-            status::set(&mut status, condition);
+            self.progress(&mut status, "True", status::CREATED, message);
             write = true;
         }
         if write {
@@ -504,21 +489,7 @@ impl Deployments {
             if busy {
                 continue;
             }
-            let deleted = self
-                .client
-                .delete::<ReplicaSet>(
-                    rs.metadata.namespace.as_deref(),
-                    objects::name(&rs.metadata),
-                    &DeleteParams {
-                        precondition_uid: rs.metadata.uid.clone(),
-                        ..DeleteParams::default()
-                    },
-                )
-                .await;
-            match deleted {
-                Err(error) if !error.is_not_found() => return Err(error.into()),
-                _ => {}
-            }
+            writes::delete::<ReplicaSet>(&self.client, &rs.metadata).await?;
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, Patch, object_key};
+use pintle_client::{Client, EventRecorder, Informer, InformerEvent, Kind, object_key};
 use pintle_kube_types::Status;
 use serde_json::json;
 
@@ -25,7 +25,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::harness::{Host, Reconcile, ReconcileError};
 use crate::runtime::queue::WorkQueue;
 use crate::runtime::selection::{self, Selecting};
-use crate::runtime::{changes, objects, owner, pods};
+use crate::runtime::{changes, objects, owner, pods, writes};
 
 mod figures;
 mod scale;
@@ -409,19 +409,8 @@ impl Reconcile for StaleTargets {
                 "lastTransitionTime": Time(now),
             }]},
         });
-        let patched: Result<Pod, Status> = self
-            .client
-            .patch(
-                pod.metadata.namespace.as_deref(),
-                objects::name(&pod.metadata),
-                &Patch::Strategic(patch),
-                Some("status"),
-            )
-            .await;
-        match patched {
-            Err(error) if !error.is_not_found() => Err(error.into()),
-            _ => Ok(()),
-        }
+        writes::patch_status(&self.client, &pod, patch).await?;
+        Ok(())
     }
 }
 

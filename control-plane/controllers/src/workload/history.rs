@@ -9,7 +9,7 @@ use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
-use pintle_client::{Client, DeleteParams, Informer, object_key};
+use pintle_client::{Client, Informer, object_key};
 use pintle_kube_codec::Codec;
 use pintle_kube_types::{Status, hash, selector};
 use serde_json::json;
@@ -18,7 +18,7 @@ use super::deployment::template::equal;
 use crate::runtime::adoption::{self, Owner};
 use crate::runtime::expectations::Expectations;
 use crate::runtime::harness::ReconcileError;
-use crate::runtime::objects;
+use crate::runtime::{objects, writes};
 
 /// The label by which a pod names its revision.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
@@ -134,19 +134,7 @@ impl History {
             .skip(limit)
             .collect();
         for meta in excess {
-            let params = DeleteParams {
-                precondition_uid: meta.uid.clone(),
-                ..DeleteParams::default()
-            };
-            let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
-            match self
-                .client
-                .delete::<ControllerRevision>(namespace, name, &params)
-                .await
-            {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => {}
-            }
+            writes::delete::<ControllerRevision>(&self.client, meta).await?;
         }
         Ok(())
     }

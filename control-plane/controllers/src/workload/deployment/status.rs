@@ -9,6 +9,7 @@ use k8s_openapi::api::apps::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::rolling;
+use crate::workload::replica::nonzero;
 
 pub(crate) const AVAILABLE: &str = "Available";
 pub(crate) const PROGRESSING: &str = "Progressing";
@@ -84,10 +85,6 @@ pub(crate) fn remove(status: &mut DeploymentStatus, type_: &str) {
     }
 }
 
-fn or_none(count: i32) -> Option<i32> {
-    (count != 0).then_some(count)
-}
-
 /// The counts and the Available condition, from the replica sets' own reports.
 pub(crate) fn calculate<R: AsRef<ReplicaSet>>(
     deployment: &Deployment,
@@ -120,11 +117,11 @@ pub(crate) fn calculate<R: AsRef<ReplicaSet>>(
         .sum();
     let mut status = DeploymentStatus {
         observed_generation: deployment.metadata.generation,
-        replicas: or_none(total),
-        updated_replicas: or_none(new.map_or(0, rolling::status_replicas)),
-        ready_replicas: or_none(ready),
-        available_replicas: or_none(available),
-        unavailable_replicas: or_none((total - available).max(0)),
+        replicas: nonzero(total),
+        updated_replicas: nonzero(new.map_or(0, rolling::status_replicas)),
+        ready_replicas: nonzero(ready),
+        available_replicas: nonzero(available),
+        unavailable_replicas: nonzero((total - available).max(0)),
         terminating_replicas: terminating,
         collision_count: current.and_then(|status| status.collision_count),
         conditions: current.and_then(|status| status.conditions.clone()),

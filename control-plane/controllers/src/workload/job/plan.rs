@@ -12,11 +12,12 @@ use pintle_kube_types::job::{IndexSet, condition, is_indexed};
 use super::backoff::{Backoff, finish_time};
 use super::indexed::{self, Failures};
 use super::policy::{self, Action};
-use super::tally::{self, Outcome, Tally, awaits_termination, count, nonzero};
+use super::tally::{self, Outcome, Tally, awaits_termination};
 use super::{finalizer, gang};
 use crate::runtime::adoption::Owner;
 use crate::runtime::pod_control::{BURST, new_pod};
 use crate::runtime::{objects, pods};
+use crate::workload::replica::{count, nonzero};
 
 /// The conditions that fix a Job's result. `Complete` or `Failed` follows once its pods have ended.
 const SUCCEEDING: &str = "SuccessCriteriaMet";

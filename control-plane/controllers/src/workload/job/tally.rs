@@ -11,6 +11,7 @@ use super::finalizer;
 use super::indexed::{self, Failures};
 use super::policy::{self, Action};
 use crate::runtime::{objects, pods};
+use crate::workload::replica::count;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -39,16 +40,6 @@ pub(super) struct Tally<'a> {
     /// finalizer, since only its annotations hold the index's failure counts.
     pub(super) retries: HashMap<i32, Tracked<'a>>,
 }
-
-pub(super) fn count(items: impl Iterator) -> i32 {
-    i32::try_from(items.count()).unwrap_or(i32::MAX)
-}
-
-/// A counter as the API stores it.
-pub(super) fn nonzero(count: i32) -> Option<i32> {
-    (count != 0).then_some(count)
-}
-
 /// Whether a terminating pod neither counts as failed nor is replaced before its terminal phase.
 pub(super) fn awaits_termination(spec: &JobSpec) -> bool {
     spec.pod_replacement_policy.as_deref() == Some("Failed")

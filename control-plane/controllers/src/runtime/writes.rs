@@ -1,0 +1,33 @@
+//! Writes to an object that may be gone, or replaced by another of its name.
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_client::{Client, DeleteParams, Kind, Patch};
+use pintle_kube_types::Status;
+use serde_json::Value;
+
+use super::objects;
+
+/// Deletes the object with this name and UID, unless it is gone.
+pub(crate) async fn delete<K: Kind>(client: &Client, meta: &ObjectMeta) -> Result<(), Status> {
+    let params = DeleteParams {
+        precondition_uid: meta.uid.clone(),
+        ..DeleteParams::default()
+    };
+    let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+    match client.delete::<K>(namespace, name, &params).await {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Sends a strategic merge patch to a pod's status. Returns whether the pod exists.
+pub(crate) async fn patch_status(client: &Client, pod: &Pod, patch: Value) -> Result<bool, Status> {
+    let (meta, patch) = (&pod.metadata, Patch::Strategic(patch));
+    let (namespace, name) = (meta.namespace.as_deref(), objects::name(meta));
+    let patched = client.patch_raw::<Pod>(namespace, name, &patch, Some("status"));
+    match patched.await {
+        Err(error) if !error.is_not_found() => Err(error),
+        result => Ok(result.is_ok()),
+    }
+}
