@@ -3,28 +3,18 @@
 //! Owns the rooms and the wires between them, decides nothing itself. Who reacts next: each
 //! room, on the state it watches.
 
-mod balancers;
-mod bgp;
 mod certificate;
 mod checks;
 mod cri;
 mod devices;
-mod dns;
 mod images;
-mod interfaces;
 mod logs;
 mod network;
-mod observe;
-mod pod_cidr;
 mod removal;
-mod repair;
-mod reserved;
 mod resources;
 mod shims;
 mod static_pods;
-mod view;
 mod volumes;
-mod wireguard;
 
 use std::mem::replace;
 use std::path::PathBuf;
@@ -37,12 +27,15 @@ use pintle_datapath::observe::check::{Checker, Report, Scope};
 use pintle_datapath::observe::flows::FlowReader;
 use pintle_datapath::observe::traffic::Collector;
 use pintle_datapath::observe::{Drops, FlowStream, Flows, Traffic};
+use pintle_datapath::reconcile::{Networking, Observer, Reconcilers};
 use pintle_datapath::service::{DataPathError, ServiceConfig, ServiceProxy, default_memory};
 use pintle_proto::admin::{Drop, PodSummary};
 use pintle_proto::node::Delta;
+use pintle_supervisor::Supervisor;
 use pintle_view::formats::{self, FormatError};
+use pintle_view::health::{State, Subsystem};
 use pintle_view::{
-    Clock, ClusterState, ControlPlane, EventSink, Events, Health, HealthReport, checkpoint,
+    Clock, ClusterState, ControlPlane, EventSink, Events, Health, HealthReport, View, checkpoint,
 };
 use pintle_volumes::{VolumeConfig, VolumeError};
 use tokio::sync::{mpsc, watch};
@@ -57,8 +50,8 @@ use crate::image::{ImageConfig, ImageError, ImageStore};
 use crate::manager::{Inputs, Manager};
 use crate::node::object::NodeFacts;
 use crate::node::{Heartbeat, HeartbeatConfig, Periods};
-use crate::pod::PodTable;
 use crate::pod::seams::NetworkSlot;
+use crate::pod::{Message, PodTable};
 use crate::runtime::cdi::Cdi;
 use crate::runtime::{Runtime, RuntimeConfig, RuntimeError};
 use crate::server::{Server, ServerError};
@@ -68,12 +61,8 @@ use crate::static_pod::mirror::Mirrors;
 use crate::stats::{Metrics, Pages, Sources};
 use crate::status::StatusPublisher;
 use crate::stream::{Streams, upgrade};
-use crate::supervisor::{Kind, Supervisor, follow};
 use crate::worker::{Backends, Cluster, Directories, Handles, Settings};
-use network::Networking;
-use observe::Observer;
 use static_pods::StaticPods;
-use view::View;
 use volumes::Storage;
 
 pub use removal::cleanup_host;
@@ -144,6 +133,9 @@ pub enum AgentError {
     /// The HTTPS port cannot be served.
     #[error(transparent)]
     Server(#[from] ServerError),
+    /// A component that cannot restart has failed.
+    #[error(transparent)]
+    Component(#[from] pintle_supervisor::Failure),
     /// `run` was called twice.
     #[error("the agent is already running")]
     Running,
@@ -161,8 +153,7 @@ struct Inner {
     images: ImageStore,
     view: View,
     net: Networking,
-    announcements: balancers::Announcements,
-    bgp: bgp::Bgp,
+    reconcilers: Reconcilers,
     observer: Observer,
     storage: Storage,
     devices: Devices,
@@ -235,7 +226,8 @@ impl Agent {
         let cgroups = CgroupTree::build(&cgroup_root(&config))?;
         let runtime = Runtime::build(runtime_config(&config, cgroups))?;
         let images = ImageStore::open(image_config(&config)).await?;
-        let pod_ips = network::cidr("pod-cidr", &config.cluster_cidr)?;
+        let network = network::config(&config)?;
+        let pod_ips = network.cluster_cidr;
         let service = ServiceProxy::build(&ServiceConfig {
             attach_cgroup: config.cgroup_root.clone(),
             bpffs_dir: config.bpffs_dir.clone(),
@@ -244,7 +236,7 @@ impl Agent {
                 .data_path_memory
                 .unwrap_or_else(|| default_memory(host::memory())),
             dual_stack: config.is_dual_stack(),
-            cluster_ips: network::cidr("service-cidr", &config.service_cidr)?,
+            cluster_ips: network.service_cidr,
             pod_ips,
         })?;
         let state = ClusterState::new();
@@ -272,6 +264,7 @@ impl Agent {
             Traffic::new(flows.clone(), drops.clone(), pod_ips, Clock::system());
         let (slot, paths) = (NetworkSlot::default(), PathReport::default());
         let pages = Pages::new(Sources {
+            components: config.components.clone(),
             kubernetes_version: kubernetes_version(&config.version),
             node_name: config.node_name.clone(),
             cpus: host.cpus,
@@ -309,31 +302,33 @@ impl Agent {
             clock: Clock::system(),
             started,
         });
-        let config = Arc::new(config);
+        let net = Networking {
+            config: Arc::new(network),
+            view: view.clone(),
+            address,
+            slot,
+            paths,
+            pod_cidrs: PodCidrCache::new(pod_ips.ranges()),
+            control_plane: Arc::new(session.clone()),
+            has_session: session.is_connected.clone(),
+            election_key: session.election_key(),
+            api_backend: config.api_backend.clone(),
+            services: service.handle(),
+            main_runtime: tokio::runtime::Handle::current(),
+        };
+        let observer = Observer {
+            bpffs_dir: config.bpffs_dir.clone(),
+            view: view.clone(),
+            drops,
+            flows,
+        };
         Ok(Self {
             inner: Arc::new(Inner {
-                net: Networking {
-                    config: config.clone(),
-                    view: view.clone(),
-                    address,
-                    slot,
-                    paths,
-                    pod_cidrs: PodCidrCache::new(pod_ips.ranges()),
-                    control_plane: Arc::new(session.clone()),
-                    services: service.handle(),
-                    dns: Arc::default(),
-                    main_runtime: tokio::runtime::Handle::current(),
-                },
-                announcements: balancers::Announcements::default(),
-                bgp: bgp::Bgp::default(),
+                reconcilers: Reconcilers::new(net.clone(), observer.clone()),
+                net,
+                observer,
                 status,
-                observer: Observer {
-                    bpffs_dir: config.bpffs_dir.clone(),
-                    view: view.clone(),
-                    drops,
-                    flows,
-                },
-                config,
+                config: Arc::new(config),
                 runtime,
                 images,
                 view,
@@ -373,7 +368,7 @@ impl Agent {
         let parts = inner.parts.lock().take().ok_or(AgentError::Running)?;
         inner.running.send_replace(true);
         let stop = shutdown.child_token();
-        let supervisor = Supervisor::new(stop.clone());
+        let supervisor = Supervisor::new(inner.config.components.clone(), stop.clone());
         let result = Box::pin(self.start(parts, &supervisor)).await;
         if result.is_ok() {
             tokio::select! {
@@ -382,20 +377,20 @@ impl Agent {
             }
         }
         stop.cancel();
-        supervisor.drain().await;
+        let drained = supervisor.drain().await;
         inner.ready.send_replace(false);
         inner.running.send_replace(false);
         if inner.stop.is_cancelled() {
             // The teardown goes on; its caller ends the process.
             shutdown.cancelled().await;
         }
-        result
+        result?;
+        Ok(drained?)
     }
 
     async fn start(&self, parts: Parts, supervisor: &Supervisor) -> Result<(), AgentError> {
         let inner = &self.inner;
         let clock = Clock::system();
-        let shutdown = supervisor.shutdown();
         let control_plane: Arc<dyn ControlPlane> = Arc::new(inner.session.clone());
         self.start_server(supervisor)?;
         // Events from before the adoption would be lost.
@@ -416,12 +411,24 @@ impl Agent {
                 "failed to garbage collect unused images"
             );
         }
-        cri::start(&inner.config.run_dir, cri, supervisor)?;
+        cri::start(&inner.config, cri, &inner.view.health, supervisor)?;
+        let (broadcast, news) = mpsc::unbounded_channel();
+        let pods = Arc::new(network::Pods {
+            runtime: inner.runtime.clone(),
+            workers: broadcast.clone(),
+        });
         if inner.config.is_standalone() {
-            return self.start_standalone(parts, supervisor);
+            // There is no cluster to wait for. The data path serves only host ports.
+            inner.view.state.apply(&Delta {
+                revision: 1,
+                snapshot: true,
+                ..Delta::default()
+            });
+            (inner.reconcilers).start(parts.service, parts.flows, pods, supervisor);
+            self.start_readiness(HealthReport::has_network, supervisor);
+            return Ok(());
         }
         images::start_gc(inner.images.clone(), inner.view.clone(), supervisor);
-        inner.view.health.set("runtime", String::new());
         let (config, view) = (inner.config.clone(), inner.view.clone());
         let mirrors = Mirrors::new(
             view.state.clone(),
@@ -432,26 +439,7 @@ impl Agent {
             .static_pods
             .start(config, view, mirrors, supervisor)
             .await;
-        let resyncs = inner
-            .status
-            .clone()
-            .follow_resyncs(inner.view.state.clone());
-        supervisor.spawn_cancellable("status resync", Kind::Essential, resyncs);
-        supervisor.spawn("session", Kind::Essential, parts.link.run(shutdown.clone()));
-        supervisor.spawn(
-            "events",
-            Kind::Essential,
-            parts.events.run(control_plane.clone(), shutdown.clone()),
-        );
-        supervisor.spawn(
-            "status",
-            Kind::Essential,
-            inner
-                .status
-                .clone()
-                .run(control_plane.clone(), shutdown.clone()),
-        );
-        let (broadcast, news) = mpsc::unbounded_channel();
+        self.start_session(parts.link, parts.events, supervisor);
         self.start_resources(&inner.status, &broadcast, supervisor)?;
         devices::start_plugins(
             &inner.config,
@@ -466,17 +454,10 @@ impl Agent {
             broadcast.clone(),
             supervisor,
         );
-        let net = &inner.net;
-        net.start_network(&parts.service, inner.runtime.clone(), supervisor, broadcast)?;
-        net.start_services(parts.service, supervisor);
-        inner.observer.start(&net.services, parts.flows, supervisor);
-        let reconnects =
-            interfaces::reconnect_on_change(net.address.clone(), inner.session.clone());
-        supervisor.spawn_cancellable("reconnects", Kind::Essential, reconnects);
-        let (session, announcements) = (inner.session.clone(), inner.announcements.clone());
-        inner.bgp.start(net.clone(), session.clone(), supervisor);
-        balancers::start(net.clone(), session, announcements, supervisor);
-        supervisor.spawn_cancellable("flow counts", Kind::Work, parts.traffic.run());
+        (inner.reconcilers).start(parts.service, parts.flows, pods, supervisor);
+        self.start_node_ip(broadcast, supervisor);
+        let component = supervisor.component("node/flow-counts");
+        component.restart_with(parts.traffic, |mut it| async move { it.run().await });
         let handles = Arc::new(self.worker_handles(&inner.status, control_plane.clone(), &clock));
         let runtime = inner.runtime.clone();
         let inputs = Inputs {
@@ -497,13 +478,71 @@ impl Agent {
             inner.storage.local.clone(),
             clock.clone(),
         );
-        supervisor.spawn(
-            "streams",
-            Kind::Essential,
-            streams.run(parts.streams, shutdown.clone()),
-        );
+        let component = supervisor.component("node/streams");
+        component.restart_with((streams, parts.streams), |mut state| async move {
+            let (streams, requests) = &mut *state;
+            streams.run(requests).await;
+        });
         self.start_heartbeat(control_plane, supervisor, clock);
+        self.start_readiness(|it| it.announced, supervisor);
         Ok(())
+    }
+
+    /// The session, and the queues of Events and pod statuses that it carries.
+    fn start_session(&self, link: Link, events: Events, supervisor: &Supervisor) {
+        let inner = &self.inner;
+        let (status, state) = (inner.status.clone(), inner.view.state.clone());
+        let (session, shutdown) = (Arc::new(inner.session.clone()), supervisor.shutdown());
+        let component = supervisor.component("node/events");
+        component.restart_with((events, session.clone()), |mut state| async move {
+            let (events, session) = &mut *state;
+            events.run(&**session).await;
+        });
+        let component = supervisor.component("node/pod-status").graceful();
+        component.restart(move || {
+            let resyncs = status.clone().follow_resyncs(state.clone());
+            let publish = status.clone().run(session.clone(), shutdown.clone());
+            async move {
+                pintle_supervisor::spawn(resyncs);
+                publish.await;
+            }
+        });
+        let component = supervisor.component("node/session").graceful();
+        component.restart_with((link, supervisor.shutdown()), |mut state| async move {
+            let (link, shutdown) = &mut *state;
+            Box::pin(link.run(shutdown.clone())).await;
+        });
+    }
+
+    /// When an address of the node changes, each worker publishes its pod's status. The session reconnects, because a
+    /// connection from an address that is gone would end only by its timeout.
+    fn start_node_ip(&self, workers: mpsc::UnboundedSender<Message>, supervisor: &Supervisor) {
+        let (address, session) = (self.inner.net.address.clone(), self.inner.session.clone());
+        let state = (address.watch(), address.known(), address, session, workers);
+        let component = supervisor.component("node/node-ip");
+        component.restart_with(state, |mut state| async move {
+            let (changes, known, address, session, workers) = &mut *state;
+            while changes.changed().await.is_ok() {
+                drop(workers.send(Message::Retry));
+                if replace(known, address.known()) != *known {
+                    session.address_changed();
+                }
+            }
+        });
+    }
+
+    fn start_readiness(&self, is_ready: fn(&HealthReport) -> bool, supervisor: &Supervisor) {
+        let (health, ready) = (self.inner.view.health.clone(), self.inner.ready.clone());
+        supervisor.component("node/readiness").restart(move || {
+            let (mut report, ready) = (health.watch(), ready.clone());
+            report.mark_changed();
+            async move {
+                while report.changed().await.is_ok() {
+                    let now = is_ready(&report.borrow_and_update());
+                    ready.send_if_modified(|known| replace(known, now) != now);
+                }
+            }
+        });
     }
 
     fn start_server(&self, supervisor: &Supervisor) -> Result<(), AgentError> {
@@ -521,37 +560,9 @@ impl Agent {
         )?;
         let server = Arc::new(server);
         *inner.server.lock() = Arc::downgrade(&server);
-        let serve = server.run(inner.view.state.clone());
-        supervisor.spawn_cancellable("kubelet port", Kind::Essential, serve);
-        Ok(())
-    }
-
-    /// What a node without a cluster runs besides CRI: the pod network, and the data path for host ports.
-    fn start_standalone(&self, parts: Parts, supervisor: &Supervisor) -> Result<(), AgentError> {
-        let inner = &self.inner;
-        inner.view.health.set("runtime", String::new());
-        inner.view.state.apply(&Delta {
-            revision: 1,
-            snapshot: true,
-            changes: Vec::new(),
-            ..Delta::default()
-        });
-        let (no_workers, _) = mpsc::unbounded_channel();
-        let net = &inner.net;
-        net.start_network(
-            &parts.service,
-            inner.runtime.clone(),
-            supervisor,
-            no_workers,
-        )?;
-        net.start_services(parts.service, supervisor);
-        inner.observer.start(&net.services, parts.flows, supervisor);
-        let (mut health, ready) = (inner.view.health.watch(), inner.ready.clone());
-        let shutdown = supervisor.shutdown();
-        supervisor.spawn("ready", Kind::Work, async move {
-            let has_network = async { health.wait_for(HealthReport::has_network).await.is_ok() };
-            ready.send_replace(shutdown.run_until_cancelled(has_network).await == Some(true));
-        });
+        let state = inner.view.state.clone();
+        let component = supervisor.component("node/kubelet-port");
+        component.restart(move || server.clone().run(state.clone()));
         Ok(())
     }
 
@@ -562,7 +573,11 @@ impl Agent {
             runtime: inner.runtime.clone(),
             images: inner.images.clone(),
             cdi: Cdi::new(inner.config.cdi_spec_dirs.clone()),
-            host: Arc::new(cri::Node::new(inner.net.clone(), inner.table.clone())),
+            host: Arc::new(cri::Node::new(
+                inner.config.clone(),
+                inner.net.clone(),
+                inner.table.clone(),
+            )),
             version: inner.config.version.clone(),
             shutdown: supervisor.shutdown(),
         };
@@ -570,16 +585,19 @@ impl Agent {
     }
 
     fn start_pods(&self, manager: Manager, inputs: Inputs, supervisor: &Supervisor) {
-        let (asked, shutdown) = (self.inner.stop_workers.clone(), supervisor.shutdown());
-        let stopped = self.inner.workers_stopped.clone();
-        supervisor.spawn("pods", Kind::Essential, async move {
-            let stop = shutdown.child_token();
+        let (inner, shutdown) = (self.inner.clone(), supervisor.shutdown());
+        let state = (manager, inputs, inner, shutdown.child_token(), shutdown);
+        let component = supervisor.component("node/pods").graceful();
+        component.restart_with(state, |mut state| async move {
+            let (manager, inputs, inner, stop, shutdown) = &mut *state;
+            let _running = inner.view.health.running(Subsystem::Runtime);
+            inner.view.health.set(Subsystem::Runtime, State::Ok);
             let mut run = Box::pin(manager.run(inputs, stop.clone()));
-            let ended = asked.run_until_cancelled(&mut run).await;
+            let ended = inner.stop_workers.run_until_cancelled(&mut run).await;
             if ended.is_none() {
                 stop.cancel();
                 run.await;
-                stopped.cancel();
+                inner.workers_stopped.cancel();
                 shutdown.cancelled().await;
             }
         });
@@ -662,18 +680,10 @@ impl Agent {
             inner.view.state.clone(),
             clock,
         );
-        let shutdown = supervisor.shutdown();
-        supervisor.spawn(
-            "heartbeat",
-            Kind::Essential,
-            heartbeat.run(shutdown.clone()),
-        );
-        let (mut report, ready) = (inner.view.health.watch(), inner.ready.clone());
-        supervisor.spawn_cancellable("ready", Kind::Essential, async move {
-            follow(&mut report, |it| {
-                ready.send_if_modified(|known| replace(known, it.announced) != it.announced);
-            })
-            .await;
+        let component = supervisor.component("node/heartbeat").graceful();
+        component.restart_with((heartbeat, supervisor.shutdown()), |mut state| async move {
+            let (heartbeat, shutdown) = &mut *state;
+            Box::pin(heartbeat.run(shutdown.clone())).await;
         });
     }
 
@@ -720,11 +730,6 @@ impl Agent {
     /// The pods of this node, as `pintle status` prints them.
     pub fn pods(&self) -> Vec<PodSummary> {
         self.inner.table.summaries()
-    }
-
-    /// The configuration in use.
-    pub fn config(&self) -> &AgentConfig {
-        &self.inner.config
     }
 }
 

@@ -23,7 +23,6 @@ use pintle_view::Clock;
 use pintle_volumes::local::Local;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 use crate::pod::{ContainerEntry, PodEntry, PodTable};
@@ -69,12 +68,11 @@ impl Streams {
         }
     }
 
-    /// Serves until `shutdown`.
-    pub async fn run(self, mut requests: StreamRequests, shutdown: CancellationToken) {
+    /// Serves until it is dropped.
+    pub async fn run(&self, requests: &mut StreamRequests) {
         let mut streams = JoinSet::new();
         loop {
             tokio::select! {
-                () = shutdown.cancelled() => return,
                 request = requests.recv() => match request {
                     Some(request) => {
                         streams.spawn(Box::pin(self.clone().serve(request)));
@@ -107,7 +105,9 @@ impl Streams {
             return;
         }
         let outcome = match request.target {
-            Some(target) => self.target(target, &mut incoming, &sender).await,
+            Some(target) => match self.target(target, &mut incoming, &sender).await {
+                Ok(outcome) | Err(outcome) => outcome,
+            },
             None => Outcome::BadRequest("the stream has no target".to_owned()),
         };
         if sender
@@ -123,68 +123,32 @@ impl Streams {
         while let Ok(Some(_)) = incoming.message().await {}
     }
 
+    /// Fails if the pod or container is missing.
     async fn target(
         &self,
         target: Target,
         incoming: &mut Streaming<StreamFrame>,
         sender: &Sender,
-    ) -> Outcome {
-        match target {
-            Target::Logs(target) => {
-                let found = self.find(&target.pod_uid, &target.namespace, &target.pod);
-                let (uid, pod) = match found {
-                    Ok(found) => found,
-                    Err(outcome) => return outcome,
-                };
-                let container = match container(&pod, &target.container) {
-                    Ok(container) => container,
-                    Err(outcome) => return outcome,
-                };
-                logs::serve(
-                    &target,
-                    &uid,
-                    &pod,
-                    container,
-                    &self.table,
-                    &self.clock,
-                    sender,
-                )
-                .await
+    ) -> Result<Outcome, Outcome> {
+        Ok(match target {
+            Target::Logs(it) => {
+                let (uid, pod) = self.find(&it.pod_uid, &it.namespace, &it.pod)?;
+                let container = container(&pod, &it.container)?;
+                logs::serve(&it, &uid, &pod, container, &self.table, &self.clock, sender).await
             }
-            Target::Exec(target) => {
-                let run = self.running(
-                    &target.pod_uid,
-                    &target.namespace,
-                    &target.pod,
-                    &target.container,
-                );
-                match run {
-                    Ok((uid, run)) => {
-                        exec::exec(&self.runtime, &target, &uid, &run, incoming, sender).await
-                    }
-                    Err(outcome) => outcome,
-                }
+            Target::Exec(it) => {
+                let (uid, run) =
+                    self.running(&it.pod_uid, &it.namespace, &it.pod, &it.container)?;
+                exec::exec(&self.runtime, &it, &uid, &run, incoming, sender).await
             }
-            Target::Attach(target) => {
-                let run = self.running(
-                    &target.pod_uid,
-                    &target.namespace,
-                    &target.pod,
-                    &target.container,
-                );
-                match run {
-                    Ok((uid, run)) => {
-                        exec::attach(&self.runtime, &target, &uid, &run, incoming, sender).await
-                    }
-                    Err(outcome) => outcome,
-                }
+            Target::Attach(it) => {
+                let (uid, run) =
+                    self.running(&it.pod_uid, &it.namespace, &it.pod, &it.container)?;
+                exec::attach(&self.runtime, &it, &uid, &run, incoming, sender).await
             }
-            Target::PortForward(target) => {
-                let (uid, _) = match self.find(&target.pod_uid, &target.namespace, &target.pod) {
-                    Ok(found) => found,
-                    Err(outcome) => return outcome,
-                };
-                port_forward::serve(&self.runtime, &target, &uid, incoming, sender).await
+            Target::PortForward(it) => {
+                let (uid, _) = self.find(&it.pod_uid, &it.namespace, &it.pod)?;
+                port_forward::serve(&self.runtime, &it, &uid, incoming, sender).await
             }
             Target::Metrics(target) => self.page(&target, sender).await,
             Target::Upgrade(target) => self.upgrades.serve(target, incoming, sender).await,
@@ -198,7 +162,7 @@ impl Streams {
                 },
                 _end = incoming.message() => Outcome::Internal("cancelled".to_owned()),
             },
-        }
+        })
     }
 
     /// Sends a page on stdout. If the server names a path, the media type comes first, on stderr: an agent of

@@ -49,7 +49,6 @@ pub fn kubernetes(input: &[u8]) {
     let schema = resource.schema.get();
     drop(schema::check(schema, &value));
     schema::normalise(schema, &mut value);
-    schema::prune(schema, &mut value);
     let Some(mut object) = Object::from_value(value) else {
         return;
     };

@@ -31,7 +31,10 @@ mod pod_cidrs;
 pub(crate) mod policy;
 mod request;
 mod reserved;
+mod routes;
 pub mod secondary;
+mod slot;
+mod sysctl;
 mod way;
 pub mod wireguard;
 
@@ -59,6 +62,7 @@ pub use pod_cidrs::{PodCidrCache, PodCidrs};
 pub(crate) use policy::isolating;
 pub use policy::{Direction, Explainer, Opinion, Policies, PolicyHandle};
 pub use request::{IPS, MAC, PodRequest, PortMapping, RequestError};
+pub use slot::{AttachError, NetworkSlot};
 pub(crate) use way::next_hops;
 pub use way::{Way, way_to};
 
@@ -490,13 +494,6 @@ impl Network {
         })
         .await
     }
-
-    /// Removes everything this instance made on the host, leases included.
-    pub async fn teardown_all(&self) -> Result<(), NetworkError> {
-        let config = self.node.config();
-        cleanup(&config.instance_id, &config.state_dir).await
-    }
-
     /// Who connects new pods, if that is not Pintle, in one line for people.
     pub fn plugins(&self) -> Option<String> {
         self.plugins_in_use()?.words()
@@ -526,8 +523,7 @@ impl Network {
     }
 }
 
-/// What [`Network::teardown_all`] does, when no network is built: finds links, routes and
-/// tables by the instance's mark.
+/// Removes the instance's links, routes and tables, which it finds by their mark. Needs no built network.
 pub async fn cleanup(instance_id: &str, state_dir: &Path) -> Result<(), NetworkError> {
     let (instance, state_dir) = (instance_id.to_owned(), state_dir.to_owned());
     blocking(move || {

@@ -136,15 +136,6 @@ impl CgroupTree {
     pub fn root(&self) -> &Path {
         &self.root
     }
-
-    /// Which of the wanted controllers the hierarchy has.
-    pub fn available_controllers(&self) -> Vec<&'static str> {
-        WANTED_CONTROLLERS
-            .into_iter()
-            .filter(|c| self.has(c))
-            .collect()
-    }
-
     /// Which of the wanted controllers are missing (bound to cgroup v1 or
     /// disabled); limits of these are not enforced.
     pub fn missing_controllers(&self) -> Vec<&'static str> {

@@ -3,12 +3,12 @@
 
 use std::collections::HashSet;
 
+use pintle_kube_types::json::json_type;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{Object, schema};
 use serde_json::Value;
 
 use crate::registry::{Attributes, Resource};
-use crate::request::options::json_type;
 
 mod strict;
 mod unstructured;

@@ -94,10 +94,3 @@ impl Meta {
         self.owner_references.iter().any(|owner| owner.uid == uid)
     }
 }
-
-impl List {
-    /// Decodes every item as a Kubernetes type.
-    pub fn decode<T: Codec>(&self) -> Result<Vec<T>, ApiError> {
-        self.items.iter().map(Object::decode).collect()
-    }
-}

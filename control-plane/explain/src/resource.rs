@@ -295,30 +295,6 @@ impl dyn Api + '_ {
             kind: kind.to_owned(),
         })
     }
-
-    /// The resource that an owner reference names.
-    pub async fn resource_of(
-        &self,
-        api_version: &str,
-        kind: &str,
-    ) -> Result<Resource, ResolveError> {
-        let (group, version) = split_api_version(api_version);
-        let is_it = |it: &&Resource| it.group == group && it.version == version && it.kind == kind;
-        if let Some(resource) = BUILT_IN.iter().find(is_it) {
-            return Ok(resource.clone());
-        }
-        let resources = match self.discover(group, version).await {
-            Err(error) if error.is_not_found() => Vec::new(),
-            resources => resources?,
-        };
-        match resources.iter().find(|listed| listed.kind == kind) {
-            Some(listed) => Ok(listed.resource(group, version)),
-            None => Err(ResolveError::UnknownKind {
-                kind: format!("{kind}.{version}.{group}"),
-            }),
-        }
-    }
-
     /// Each resource that can be watched, at its preferred version, and the group versions whose discovery failed.
     /// The other resources, such as metrics, are computed on request.
     pub(crate) async fn watchable(
@@ -417,17 +393,5 @@ mod tests {
             let error = path_of(&fake, words).await.unwrap_err();
             assert!(error.contains(expected), "{words}: {error}");
         }
-    }
-
-    #[tokio::test]
-    async fn only_a_custom_owner_needs_discovery() {
-        let fake = Fake::new(WIDGET);
-        let api: &dyn Api = &fake;
-        let job = api.resource_of("batch/v1", "Job").await.unwrap();
-        assert_eq!((job, fake.requests().len()), (Resource::JOB, 0));
-        let widget = api.resource_of("example.com/v2", "Widget").await.unwrap();
-        assert_eq!(widget.plural, "widgets");
-        let gone = api.resource_of("example.org/v1", "Widget").await;
-        assert!(matches!(gone, Err(ResolveError::UnknownKind { .. })));
     }
 }

@@ -147,7 +147,7 @@ impl Wal {
                 seal: Seal::random(),
                 ..Header::default()
             };
-            let (segment, file) = create_segment(&*disk, dir, &header)?;
+            let (segment, file) = create_segment(&*disk, dir, None, &header)?;
             segments.push_back(segment);
             file
         };
@@ -498,10 +498,10 @@ impl Wal {
         let (created, room) = match self.spares.pop() {
             // It was full once.
             Some(spare) => {
-                let revived = revive_segment(&*self.disk, &self.dir, &spare, &header);
+                let revived = create_segment(&*self.disk, &self.dir, Some(&spare), &header);
                 (revived, self.segment_bytes)
             }
-            None => (create_segment(&*self.disk, &self.dir, &header), 0),
+            None => (create_segment(&*self.disk, &self.dir, None, &header), 0),
         };
         if matches!(created, Err(StoreError::DiskFull { .. })) {
             let path = segment_path(&self.dir, header.number);
@@ -559,46 +559,23 @@ fn broken(path: &Path) -> StoreError {
 fn spare_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:010}.spare"))
 }
-
-/// Makes a segment of a spare. Only with its new header on disk it gets its name.
-fn revive_segment(
-    disk: &dyn Disk,
-    dir: &Path,
-    spare: &Path,
-    header: &Header,
-) -> Result<(Segment, Box<dyn DiskFile>), StoreError> {
-    let path = segment_path(dir, header.number);
-    let bytes = frame::encode_header(header);
-    let revive = || {
-        let file = disk.open(spare)?;
-        file.write_at(&bytes, 0)?;
-        file.sync_data()?;
-        disk.rename(spare, &path)?;
-        Ok(file)
-    };
-    let file = revive().map_err(|source| StoreError::io("create log segment", &path, source))?;
-    sync_directory(disk, dir)?;
-    let segment = Segment {
-        number: header.number,
-        path,
-        bytes: bytes.len() as u64,
-        seal: header.seal,
-    };
-    Ok((segment, file))
-}
-
 /// Makes a segment whose header, and whose name, are on disk when this returns.
+/// A `spare` gets the segment's name only once its new header is on disk.
 fn create_segment(
     disk: &dyn Disk,
     dir: &Path,
+    spare: Option<&Path>,
     header: &Header,
 ) -> Result<(Segment, Box<dyn DiskFile>), StoreError> {
     let path = segment_path(dir, header.number);
     let bytes = frame::encode_header(header);
     let create = || {
-        let file = disk.create(&path)?;
+        let file = spare.map_or_else(|| disk.create(&path), |spare| disk.open(spare))?;
         file.write_at(&bytes, 0)?;
         file.sync_data()?;
+        if let Some(spare) = spare {
+            disk.rename(spare, &path)?;
+        }
         Ok(file)
     };
     let file = create().map_err(|source| StoreError::io("create log segment", &path, source))?;

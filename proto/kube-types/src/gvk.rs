@@ -54,7 +54,8 @@ pub struct GroupVersionResource {
     pub resource: Cow<'static, str>,
 }
 
-fn api_version(group: &str, version: &str) -> String {
+/// `GROUP/VERSION`, or only the version in the core group.
+pub fn api_version(group: &str, version: &str) -> String {
     if group.is_empty() {
         version.to_owned()
     } else {
@@ -183,14 +184,6 @@ impl GroupVersionKind {
             version: self.version.clone(),
         }
     }
-
-    /// Without the version.
-    pub fn group_kind(&self) -> GroupKind {
-        GroupKind {
-            group: self.group.clone(),
-            kind: self.kind.clone(),
-        }
-    }
 }
 
 impl GroupVersionResource {
@@ -219,14 +212,6 @@ impl GroupVersionResource {
     /// `apps/v1`, or `v1` for the core group.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)
-    }
-
-    /// Without the resource.
-    pub fn group_version(&self) -> GroupVersion {
-        GroupVersion {
-            group: self.group.clone(),
-            version: self.version.clone(),
-        }
     }
 
     /// Without the version.

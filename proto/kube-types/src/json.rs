@@ -247,7 +247,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
 }
 
 /// How Go's decoder names the type of a JSON value.
-pub(crate) fn json_type(value: &Value) -> &'static str {
+pub fn json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -20,15 +19,6 @@ pub enum ObjectError {
     /// The bytes are not a JSON object.
     #[error("the object is not valid JSON")]
     Parse(#[source] serde_json::Error),
-    /// The object does not fit the type asked for.
-    #[error("failed to decode the object as {type_name}")]
-    Decode {
-        /// The Rust type.
-        type_name: &'static str,
-        /// What did not fit.
-        #[source]
-        source: serde_json::Error,
-    },
     /// The value does not serialise to a JSON object.
     #[error("type {type_name} does not serialise to an object")]
     Encode {
@@ -190,12 +180,6 @@ impl Object {
     pub fn generate_name(&self) -> Option<&str> {
         self.metadata_str("generateName")
     }
-
-    /// Sets or removes `metadata.generateName`.
-    pub fn set_generate_name(&mut self, prefix: Option<&str>) {
-        self.set_metadata("generateName", prefix.map(Value::from));
-    }
-
     /// `metadata.resourceVersion`, where it is not empty.
     pub fn resource_version(&self) -> Option<&str> {
         self.metadata_str("resourceVersion")
@@ -243,12 +227,6 @@ impl Object {
     pub fn label(&self, key: &str) -> Option<&str> {
         self.metadata()?.get("labels")?.get(key)?.as_str()
     }
-
-    /// Replaces `metadata.labels`; none removes it.
-    pub fn set_labels(&mut self, labels: &BTreeMap<String, String>) {
-        self.set_metadata("labels", string_map(labels));
-    }
-
     /// Sets one label.
     pub fn set_label(&mut self, key: &str, value: &str) {
         object_entry(self.metadata_mut(), "labels").insert(key.to_owned(), value.into());
@@ -263,12 +241,6 @@ impl Object {
     pub fn annotation(&self, key: &str) -> Option<&str> {
         self.metadata()?.get("annotations")?.get(key)?.as_str()
     }
-
-    /// Replaces `metadata.annotations`; none removes it.
-    pub fn set_annotations(&mut self, annotations: &BTreeMap<String, String>) {
-        self.set_metadata("annotations", string_map(annotations));
-    }
-
     /// Sets one annotation.
     pub fn set_annotation(&mut self, key: &str, value: &str) {
         object_entry(self.metadata_mut(), "annotations").insert(key.to_owned(), value.into());
@@ -301,16 +273,6 @@ impl Object {
             })
             .unwrap_or_default()
     }
-
-    /// Replaces `metadata.ownerReferences`; none removes it.
-    pub fn set_owner_references(&mut self, owners: &[OwnerReference]) {
-        let list: Vec<Value> = owners
-            .iter()
-            .filter_map(|o| serde_json::to_value(o).ok())
-            .collect();
-        self.set_metadata("ownerReferences", (!list.is_empty()).then_some(list.into()));
-    }
-
     /// `metadata.deletionTimestamp`, where the object is being deleted.
     pub fn deletion_timestamp(&self) -> Option<&str> {
         self.metadata_str("deletionTimestamp")
@@ -390,15 +352,6 @@ impl Object {
         }
         map.remove(*last)
     }
-
-    /// Decodes into a typed object.
-    pub fn to<T: DeserializeOwned>(&self) -> Result<T, ObjectError> {
-        T::deserialize(&self.0).map_err(|source| ObjectError::Decode {
-            type_name: std::any::type_name::<T>(),
-            source,
-        })
-    }
-
     /// From a typed object.
     pub fn from_typed<T: Serialize>(value: &T) -> Result<Self, ObjectError> {
         let type_name = std::any::type_name::<T>();
@@ -426,16 +379,6 @@ pub fn object_entry<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut 
         Value::Object(map) => map,
         _ => unreachable!("the slot was made an object above"),
     }
-}
-
-fn string_map(map: &BTreeMap<String, String>) -> Option<Value> {
-    (!map.is_empty()).then(|| {
-        Value::Object(
-            map.iter()
-                .map(|(k, v)| (k.clone(), Value::from(v.as_str())))
-                .collect(),
-        )
-    })
 }
 
 /// As [`Value::pointer`], without its allocations.
@@ -520,7 +463,7 @@ mod tests {
 
     #[test]
     fn converts_to_and_from_types() {
-        let typed: Deployment = web().to().expect("decodes");
+        let typed = Deployment::deserialize(&web().0).expect("decodes");
         assert_eq!(typed.spec.as_ref().and_then(|s| s.replicas), Some(3));
         let back = Object::from_typed(&typed).expect("encodes");
         assert_eq!(back.kind(), "Deployment");

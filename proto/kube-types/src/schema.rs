@@ -140,12 +140,6 @@ pub fn of<T: Defined>() -> Arc<Schema> {
 pub fn check(schema: &Schema, value: &Value) -> SchemaReport {
     check::check(schema, value)
 }
-
-/// Drops unknown fields and nulls.
-pub fn prune(schema: &Schema, value: &mut Value) {
-    normal::prune(schema, value);
-}
-
 /// Does what a round trip through Kubernetes' Go types does: [`normalise_partial`], and zero values are
 /// dropped or filled in by each field's [`Presence`].
 pub fn normalise(schema: &Schema, value: &mut Value) {

@@ -55,6 +55,26 @@ pub fn required_name(
     }
 }
 
+/// A required name such as `acme.io/foo`, as Kubernetes' `IsDomainPrefixedPath`.
+pub fn domain_prefixed_path(errors: &mut ErrorList, path: &Path, value: &str) {
+    match value.split_once('/') {
+        None if value.is_empty() => errors.push(FieldError::required(path, "")),
+        None | Some(("", _) | (_, "")) => {
+            let detail = r#"must be a domain-prefixed path (such as "acme.io/foo")"#;
+            errors.push(FieldError::invalid(path, value, detail));
+        }
+        Some((domain, rest)) => {
+            invalid_each(errors, path, domain, names::dns1123_subdomain(domain));
+            let is_allowed =
+                |c: char| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c);
+            if !rest.chars().all(is_allowed) {
+                let detail = r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')";
+                errors.push(FieldError::invalid(path, rest, detail));
+            }
+        }
+    }
+}
+
 /// Drops the errors of an update that the stored object has too. An object stored before a rule existed can
 /// then still be scaled, relabelled and finalized, as long as the offending value does not change.
 pub fn ratchet(errors: &mut ErrorList, stored_errors: impl FnOnce() -> ErrorList) {

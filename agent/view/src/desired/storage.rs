@@ -46,13 +46,6 @@ impl ClusterState {
     pub fn volume_attachment(&self, name: &str) -> Option<Arc<VolumeAttachment>> {
         self.0.lock().storage.attachments.get(name).cloned()
     }
-
-    /// All VolumeAttachments of this node.
-    pub fn volume_attachments(&self) -> Vec<Arc<VolumeAttachment>> {
-        let inner = self.0.lock();
-        inner.storage.attachments.values().cloned().collect()
-    }
-
     /// A CSIDriver.
     pub fn csi_driver(&self, name: &str) -> Option<Arc<CSIDriver>> {
         self.0.lock().storage.drivers.get(name).cloned()

@@ -8,7 +8,7 @@ use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pintle_kube_codec::Codec;
 use pintle_proto::node::{ApiCall, api_call};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::requests::encode;
 use crate::{ControlPlane, RequestError};
@@ -141,21 +141,6 @@ impl dyn ControlPlane {
         };
         self.typed(request).await
     }
-
-    /// Deletes an object; fails with 409 unless it has this `uid`.
-    pub async fn delete<K: ApiObject>(
-        &self,
-        namespace: Option<&str>,
-        name: &str,
-        uid: &str,
-    ) -> Result<(), RequestError> {
-        let request = ApiRequest {
-            body: encode(&json!({"preconditions": {"uid": uid}}))?,
-            ..ApiRequest::new::<K>(Verb::Delete, namespace, name)
-        };
-        self.api(request).await.map(drop)
-    }
-
     /// Deletes the objects of a cluster-scoped kind that match a field selector.
     pub async fn delete_collection<K: ApiObject>(
         &self,

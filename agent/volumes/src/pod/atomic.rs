@@ -5,12 +5,13 @@
 //! names a program opens are symlinks through `..data`.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 use std::{fs, io};
 
 use super::payload::Payload;
 use crate::VolumeError;
+use crate::directory::set_mode;
 
 const DATA: &str = "..data";
 const DATA_NEW: &str = "..data_tmp";
@@ -137,11 +138,6 @@ fn remove_if_there(path: &Path) -> Result<(), VolumeError> {
         }
         _ => Ok(()),
     }
-}
-
-fn set_mode(path: &Path, mode: u32) -> Result<(), VolumeError> {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode))
-        .map_err(VolumeError::file("set the mode of", path))
 }
 
 #[cfg(test)]

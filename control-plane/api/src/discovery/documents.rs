@@ -5,6 +5,7 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use pintle_kube_types::gvk::api_version;
 use serde_json::{Value, json};
 
 use crate::registry::{Registry, Resource, Subresource};
@@ -54,7 +55,7 @@ pub(super) fn resource_list(registry: &Registry, group: &str, version: &str) -> 
     }
     let mut list = json!({
         "kind": "APIResourceList",
-        "groupVersion": group_version(group, version),
+        "groupVersion": api_version(group, version),
         "resources": resources,
     });
     // The core group's list never had it.
@@ -92,19 +93,11 @@ fn group_names(registry: &Registry) -> Vec<String> {
     names
 }
 
-fn group_version(group: &str, version: &str) -> String {
-    if group.is_empty() {
-        version.to_owned()
-    } else {
-        format!("{group}/{version}")
-    }
-}
-
 fn group_body(registry: &Registry, name: &str) -> Option<Value> {
     let versions: Vec<Value> = registry
         .versions(name)
         .iter()
-        .map(|v| json!({"groupVersion": group_version(name, v), "version": v}))
+        .map(|v| json!({"groupVersion": api_version(name, v), "version": v}))
         .collect();
     let preferred = versions.first()?.clone();
     Some(json!({"name": name, "versions": versions, "preferredVersion": preferred}))

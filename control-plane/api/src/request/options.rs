@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pintle_client::PropagationPolicy;
+use pintle_kube_types::json::json_type;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Path};
 use serde_json::Value;
@@ -379,19 +380,6 @@ fn invalid(kind: &str, error: FieldError) -> Status {
         &ErrorList(vec![error]),
     )
 }
-
-/// How Go's decoder names the type of a JSON value.
-pub(crate) fn json_type(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "bool",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(_) => "array",
-        Value::Object(_) => "object",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -217,7 +217,7 @@ impl std::fmt::Debug for Base {
     }
 }
 
-fn failed(error: redb::Error) -> StoreError {
+pub(super) fn failed(error: redb::Error) -> StoreError {
     StoreError::Database {
         operation: "read",
         source: Box::new(error),

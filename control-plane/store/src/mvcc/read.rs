@@ -12,7 +12,7 @@ use bytes::Bytes;
 use redb::AccessGuard;
 use smallvec::SmallVec;
 
-use super::base::{Base, Key, Scan};
+use super::base::{Base, Key, Scan, failed};
 use super::recent::{Kept, Recent};
 use super::tables::{Body, StateRow, Version, VersionHead, VersionRow};
 use crate::error::{Rejection, StoreError};
@@ -354,13 +354,6 @@ impl View {
             revision,
             responses,
         })
-    }
-}
-
-fn failed(error: redb::Error) -> StoreError {
-    StoreError::Database {
-        operation: "read",
-        source: Box::new(error),
     }
 }
 

@@ -10,32 +10,6 @@ use serde_json::Value;
 use super::{Field, Presence, Schema, Shape};
 use crate::quantity::Quantity;
 use crate::time::{format_micro_time, format_time, parse_time};
-
-/// Drops unknown fields and nulls.
-pub(super) fn prune(schema: &Schema, value: &mut Value) {
-    match (&schema.shape, value) {
-        (Shape::Struct(fields), Value::Object(map)) => {
-            map.retain(|name, value| !value.is_null() && fields.contains_key(name.as_str()));
-            for (name, value) in map.iter_mut() {
-                if let Some(field) = fields.get(name.as_str()) {
-                    prune(&field.schema, value);
-                }
-            }
-        }
-        (Shape::Map(values), Value::Object(map)) => {
-            for value in map.values_mut() {
-                prune(values, value);
-            }
-        }
-        (Shape::List(items), Value::Array(list)) => {
-            for value in list {
-                prune(items, value);
-            }
-        }
-        _ => {}
-    }
-}
-
 /// Zero values are dropped and filled in only in a `whole` object. Values of the wrong type stay as they are.
 pub(super) fn normalise(schema: &Schema, value: &mut Value, whole: bool) {
     if schema.custom.is_some() {

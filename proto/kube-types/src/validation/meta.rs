@@ -280,35 +280,7 @@ pub fn label_selector(selector: &LabelSelector, path: &Path, errors: &mut ErrorL
     for (i, expression) in selector.match_expressions.iter().flatten().enumerate() {
         let path = path.child("matchExpressions").index(i);
         let values = expression.values.as_deref().unwrap_or_default();
-        match expression.operator.as_str() {
-            "In" | "NotIn" => {
-                if values.is_empty() {
-                    errors.push(FieldError::required(
-                        &path.child("values"),
-                        "must be specified when `operator` is 'In' or 'NotIn'",
-                    ));
-                }
-            }
-            "Exists" | "DoesNotExist" => {
-                if !values.is_empty() {
-                    errors.push(FieldError::forbidden(
-                        &path.child("values"),
-                        "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
-                    ));
-                }
-            }
-            other => errors.push(FieldError::invalid(
-                &path.child("operator"),
-                other,
-                "not a valid selector operator",
-            )),
-        }
-        invalid_each(
-            errors,
-            &path.child("key"),
-            &expression.key,
-            names::qualified_name(&expression.key),
-        );
+        requirement(&expression.key, &expression.operator, values, &path, errors);
         for (j, value) in values.iter().enumerate() {
             invalid_each(
                 errors,
@@ -318,6 +290,33 @@ pub fn label_selector(selector: &LabelSelector, path: &Path, errors: &mut ErrorL
             );
         }
     }
+}
+
+/// The rules that the expressions of label selectors and node selectors share.
+pub(super) fn requirement(
+    key: &str,
+    operator: &str,
+    values: &[String],
+    path: &Path,
+    errors: &mut ErrorList,
+) {
+    match operator {
+        "In" | "NotIn" if values.is_empty() => errors.push(FieldError::required(
+            &path.child("values"),
+            "must be specified when `operator` is 'In' or 'NotIn'",
+        )),
+        "Exists" | "DoesNotExist" if !values.is_empty() => errors.push(FieldError::forbidden(
+            &path.child("values"),
+            "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
+        )),
+        "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
+        other => errors.push(FieldError::invalid(
+            &path.child("operator"),
+            other,
+            "not a valid selector operator",
+        )),
+    }
+    invalid_each(errors, &path.child("key"), key, names::qualified_name(key));
 }
 
 /// Longest reason of a condition.

@@ -8,7 +8,7 @@ use pintle_api::table::format::{NONE, age, name, object_text, text};
 use pintle_api::table::{AGE, NAME, Printer, column, no_conditions};
 use pintle_kube_types::defaults::object_at;
 use pintle_kube_types::object::object_entry;
-use pintle_kube_types::validation::{immutable, invalid_each};
+use pintle_kube_types::validation::{domain_prefixed_path, immutable};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, names};
 use serde_json::{Map, Value};
 
@@ -44,32 +44,12 @@ impl Strategy for IngressClassStrategy {
                 &object_text(old, "/spec/controller"),
             );
         }
-        validate_controller(controller, &path, errors);
+        if controller.len() > MAX_CONTROLLER {
+            errors.push(FieldError::too_long(&path, MAX_CONTROLLER));
+        }
+        domain_prefixed_path(errors, &path, controller);
         if let Some(parameters) = new.pointer("/spec/parameters") {
             validate_parameters(parameters, errors);
-        }
-    }
-}
-
-fn validate_controller(controller: &str, path: &Path, errors: &mut ErrorList) {
-    if controller.len() > MAX_CONTROLLER {
-        errors.push(FieldError::too_long(path, MAX_CONTROLLER));
-    }
-    match controller.split_once('/') {
-        None if controller.is_empty() => errors.push(FieldError::required(path, "")),
-        None | Some(("", _) | (_, "")) => errors.push(FieldError::invalid(
-            path,
-            controller,
-            "must be a domain-prefixed path (such as \"acme.io/foo\")",
-        )),
-        Some((domain, rest)) => {
-            invalid_each(errors, path, domain, names::dns1123_subdomain(domain));
-            if !rest
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c))
-            {
-                errors.push(FieldError::invalid(path, rest, r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')"));
-            }
         }
     }
 }

@@ -158,43 +158,18 @@ fn node_term(term: &NodeSelectorTerm, path: &Path, errors: &mut ErrorList) {
     for (i, requirement) in term.match_expressions.iter().flatten().enumerate() {
         let path = path.child("matchExpressions").index(i);
         let values = requirement.values.as_deref().unwrap_or_default();
-        match requirement.operator.as_str() {
-            "In" | "NotIn" => {
-                if values.is_empty() {
-                    errors.push(FieldError::required(
-                        &path.child("values"),
-                        "must be specified when `operator` is 'In' or 'NotIn'",
-                    ));
-                }
-            }
-            "Exists" | "DoesNotExist" => {
-                if !values.is_empty() {
-                    errors.push(FieldError::forbidden(
-                        &path.child("values"),
-                        "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
-                    ));
-                }
-            }
-            "Gt" | "Lt" => {
-                if values.len() != 1 {
-                    errors.push(FieldError::required(
-                        &path.child("values"),
-                        "must be specified single value when `operator` is 'Lt' or 'Gt'",
-                    ));
-                }
-            }
-            other => errors.push(FieldError::invalid(
-                &path.child("operator"),
-                other,
-                "not a valid selector operator",
-            )),
+        let (key, operator) = (requirement.key.as_str(), requirement.operator.as_str());
+        if !matches!(operator, "Gt" | "Lt") {
+            meta::requirement(key, operator, values, &path, errors);
+            continue;
         }
-        invalid_each(
-            errors,
-            &path.child("key"),
-            &requirement.key,
-            names::qualified_name(&requirement.key),
-        );
+        if values.len() != 1 {
+            errors.push(FieldError::required(
+                &path.child("values"),
+                "must be specified single value when `operator` is 'Lt' or 'Gt'",
+            ));
+        }
+        invalid_each(errors, &path.child("key"), key, names::qualified_name(key));
     }
     for (i, requirement) in term.match_fields.iter().flatten().enumerate() {
         let path = path.child("matchFields").index(i);

@@ -8,7 +8,7 @@ use k8s_openapi::api::batch::v1::{
 use pintle_kube_types::defaults::{default, each, object_at, spec_with_template};
 use pintle_kube_types::job::{IndexSet, is_indexed};
 use pintle_kube_types::validation::workload::{optional, pod_template};
-use pintle_kube_types::validation::{invalid_each, not_negative};
+use pintle_kube_types::validation::{domain_prefixed_path, invalid_each, not_negative};
 use pintle_kube_types::{ErrorList, FieldError, Path, names};
 use serde_json::{Map, Value};
 
@@ -160,24 +160,7 @@ fn choice(errors: &mut ErrorList, path: &Path, value: &str, supported: &[&str]) 
 }
 
 fn managed_by(manager: &str, path: &Path, errors: &mut ErrorList) {
-    match manager.split_once('/') {
-        Some((domain, rest)) if !domain.is_empty() && !rest.is_empty() => {
-            invalid_each(errors, path, domain, names::dns1123_subdomain(domain));
-            if !rest
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c))
-            {
-                let detail = r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')";
-                errors.push(FieldError::invalid(path, rest, detail));
-            }
-        }
-        _ if manager.is_empty() => errors.push(FieldError::required(path, "")),
-        _ => errors.push(FieldError::invalid(
-            path,
-            manager,
-            r#"must be a domain-prefixed path (such as "acme.io/foo")"#,
-        )),
-    }
+    domain_prefixed_path(errors, path, manager);
     if manager.len() > 63 {
         errors.push(FieldError::too_long(path, 63));
     }
