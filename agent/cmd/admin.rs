@@ -17,12 +17,12 @@ use pintle_proto::admin::{
     BackupRequest, BackupResponse, CaRequest, CaResponse, CheckNetworkRequest,
     CheckNetworkResponse, CreateKubeconfigRequest, CreateKubeconfigResponse, CreateTokenRequest,
     CreateTokenResponse, Drop, FlowNews, FollowFlowsRequest, Image, ImageProgress,
-    ImportImageRequest, ListDropsRequest, ListImagesRequest, ListImagesResponse,
-    ListMembersRequest, ListMembersResponse, ListTokensRequest, ListTokensResponse,
-    PullImageRequest, RemoveImageRequest, RemoveImageResponse, RemoveMemberRequest,
-    RemoveMemberResponse, RevokeTokenRequest, RevokeTokenResponse, SaveSnapshotRequest,
-    SecretsRequest, SecretsResponse, SnapshotProgress, StatusRequest, StatusResponse, StopProgress,
-    StopRequest,
+    ImportImageRequest, InjectPanicRequest, InjectPanicResponse, ListDropsRequest,
+    ListImagesRequest, ListImagesResponse, ListMembersRequest, ListMembersResponse,
+    ListTokensRequest, ListTokensResponse, PullImageRequest, RemoveImageRequest,
+    RemoveImageResponse, RemoveMemberRequest, RemoveMemberResponse, RevokeTokenRequest,
+    RevokeTokenResponse, SaveSnapshotRequest, SecretsRequest, SecretsResponse, SnapshotProgress,
+    StatusRequest, StatusResponse, StopProgress, StopRequest,
 };
 use pintle_proto::cni::container_network_server::ContainerNetworkServer;
 use tokio::net::{UnixListener, UnixStream};
@@ -117,9 +117,14 @@ pub(crate) async fn serve(
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))
         .with_context(|| format!("failed to set permissions on {}", path.display()))?;
     let containers = Containers::new(running.network());
+    let server = running.clone();
+    let upgrades = move || match server.control_plane() {
+        Ok(control_plane) => Ok(control_plane.upgrades()),
+        Err(error) => Err(format!("{error:#}")),
+    };
     Server::builder()
         .add_service(ContainerNetworkServer::new(containers))
-        .add_service(crate::upgrade_service::server(running.clone()))
+        .add_service(pintle_upgrade::service::Service::server(upgrades))
         .add_service(AdminServer::new(AdminService { running }))
         .serve_with_incoming_shutdown(
             UnixListenerStream::new(listener),
@@ -148,6 +153,7 @@ struct AdminService {
 type ProgressStream<T> = Pin<Box<ReceiverStream<Result<T, Status>>>>;
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl Admin for AdminService {
     type StopStream = ProgressStream<StopProgress>;
     type SaveSnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotProgress, Status>> + Send>>;
@@ -155,6 +161,18 @@ impl Admin for AdminService {
     type PullImageStream = ProgressStream<ImageProgress>;
     type ListDropsStream = Pin<Box<dyn Stream<Item = Result<Drop, Status>> + Send>>;
     type FollowFlowsStream = Pin<Box<dyn Stream<Item = Result<FlowNews, Status>> + Send>>;
+
+    async fn inject_panic(
+        &self,
+        request: Request<InjectPanicRequest>,
+    ) -> Result<Response<InjectPanicResponse>, Status> {
+        let id = &request.get_ref().component;
+        if !crate::components::REGISTRY.inject_panic(id) {
+            let message = format!("no component {id:?} is running; see `pintle status -o json`");
+            return Err(Status::not_found(message));
+        }
+        Ok(Response::new(InjectPanicResponse {}))
+    }
 
     async fn status(
         &self,

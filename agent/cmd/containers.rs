@@ -25,6 +25,7 @@ impl Containers {
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl ContainerNetwork for Containers {
     async fn attach(
         &self,

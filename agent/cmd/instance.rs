@@ -28,6 +28,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::components;
 use crate::config::Settings;
 use crate::disk::DiskProbe;
 use crate::server::Server;
@@ -48,6 +49,18 @@ struct Inner {
     agent: Agent,
     started_at: SystemTime,
     shutdown: CancellationToken,
+}
+
+#[tonic::async_trait]
+#[pintle_macros::without_bounds]
+impl pintle_upgrade::machine::Node for Running {
+    async fn status(&self) -> StatusResponse {
+        Running::status(self).await
+    }
+
+    fn shut_down(&self) {
+        Running::shut_down(self);
+    }
 }
 
 impl Running {
@@ -75,7 +88,7 @@ impl Running {
         let inner = Arc::clone(&self.inner);
         let of_node = self.inner.disk.agent_checks(move || {
             let mut checks = inner.agent.status();
-            checks.extend(crate::staged::Slot::of(&inner.settings.data_dir).check());
+            checks.extend(pintle_upgrade::staged::Slot::of(&inner.settings.data_dir).check());
             checks
         });
         self.status_with(of_node.await)
@@ -102,6 +115,8 @@ impl Running {
             checks.retain(|it| !is_api_address(it));
         }
         checks.extend(of_node);
+        let reports = components::REGISTRY.reports();
+        checks.push(components::check(&reports));
         let started = started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -117,6 +132,7 @@ impl Running {
             pid: std::process::id(),
             started_at_unix_ms: i64::try_from(started.as_millis()).unwrap_or(i64::MAX),
             checks,
+            components: reports.into_iter().map(components::message).collect(),
             pods: agent.pods(),
             ready: *agent.ready().borrow() && server.iter().all(|it| it.started.is_cancelled()),
         }

@@ -51,6 +51,7 @@ pub(crate) struct JoinServer {
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl Join for JoinServer {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let request = request.into_inner();

@@ -55,6 +55,7 @@ pub(crate) struct ServerJoiner {
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl ServerJoin for ServerJoiner {
     async fn join_server(
         &self,

@@ -59,6 +59,7 @@ impl Images {
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl ImageService for Images {
     type StreamImagesStream = BoxStream<'static, Result<v1::StreamImagesResponse, Status>>;
 

@@ -56,6 +56,7 @@ impl Server {
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl RuntimeService for Server {
     type StreamPodSandboxesStream = Stream<v1::StreamPodSandboxesResponse>;
     type StreamContainersStream = Stream<v1::StreamContainersResponse>;

@@ -7,22 +7,24 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use pintle_cri::{Host, HostError, PodInfo, Server, v1};
 use pintle_datapath::network::PodRequest;
+use pintle_datapath::reconcile::Networking;
 use pintle_kube_types::networks::{self, DEFAULT_NETWORK, NETWORKS};
-use pintle_view::{ClusterChange, HealthReport};
+use pintle_macros::async_trait;
+use pintle_supervisor::Supervisor;
+use pintle_view::health::{State, Subsystem};
+use pintle_view::{Health, HealthReport};
 
-use super::{AgentError, Networking};
+use super::AgentError;
+use crate::config::AgentConfig;
 use crate::pod::PodTable;
 use crate::pod::admission::Share;
 use crate::pod::confinement::Confinement;
-use crate::pod::seams::Networks;
 use crate::runtime::ContainerSpec;
-use crate::supervisor::{Kind, Supervisor};
 
 /// A sandbox asks for a host port that is taken.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +35,7 @@ struct PortInUse {
 }
 
 pub(super) struct Node {
+    config: Arc<AgentConfig>,
     net: Networking,
     table: PodTable,
     confinement: Confinement,
@@ -40,16 +43,38 @@ pub(super) struct Node {
     ports: Mutex<HashMap<String, Share>>,
 }
 
+/// Without a cluster, this is the node's [`Subsystem::Runtime`].
 pub(super) fn start(
-    run_dir: &Path,
+    config: &AgentConfig,
     cri: Server,
+    health: &Health,
     supervisor: &Supervisor,
 ) -> Result<(), AgentError> {
-    let listener = Server::listen(run_dir).map_err(|source| AgentError::CriSocket {
-        path: run_dir.join(pintle_cri::SOCKET),
-        source,
-    })?;
-    supervisor.spawn("cri", Kind::Essential, cri.run(listener));
+    let run_dir = config.run_dir.clone();
+    let listen = move || {
+        Server::listen(&run_dir).map_err(|source| AgentError::CriSocket {
+            path: run_dir.join(pintle_cri::SOCKET),
+            source,
+        })
+    };
+    let mut first = Some(listen()?);
+    let health = config.is_standalone().then(|| health.clone());
+    supervisor
+        .component("node/cri")
+        .graceful()
+        .restart(move || {
+            let listener = first.take().map_or_else(&listen, Ok);
+            let (cri, health) = (cri.clone(), health.clone());
+            async move {
+                let listener = listener?;
+                let _running = health.map(|health| {
+                    health.set(Subsystem::Runtime, State::Ok);
+                    health.running(Subsystem::Runtime)
+                });
+                Box::pin(cri.run(listener)).await;
+                Ok::<_, AgentError>(())
+            }
+        });
     Ok(())
 }
 
@@ -87,9 +112,10 @@ fn as_pod(id: &str, config: &v1::PodSandboxConfig, ips: &[IpAddr]) -> Pod {
 }
 
 impl Node {
-    pub(super) fn new(net: Networking, table: PodTable) -> Self {
+    pub(super) fn new(config: Arc<AgentConfig>, net: Networking, table: PodTable) -> Self {
         Self {
-            confinement: net.config.confinement(),
+            confinement: config.confinement(),
+            config,
             net,
             table,
             ports: Mutex::default(),
@@ -124,7 +150,7 @@ impl Node {
 impl Host for Node {
     fn admit(&self, config: &v1::PodSandboxConfig) -> Result<(), String> {
         if networks::is_requested(Some(&config.annotations))
-            && !self.net.config.secondary_networks().is_delegated()
+            && !self.config.secondary_networks().is_delegated()
         {
             return Err(format!(
                 "{DEFAULT_NETWORK} or {NETWORKS} on a CRI client's sandbox requires Multus and `podNetwork: cni`"
@@ -162,14 +188,12 @@ impl Host for Node {
         }
         let pod = as_pod(id, config, ips);
         self.ports.lock().insert(id.to_owned(), Share::of(&pod));
-        let change = ClusterChange::Pod(id.to_owned(), Some(Arc::new(pod)));
-        self.net.services.apply(change);
+        self.net.services.set_sandbox(id, Some(Arc::new(pod)));
     }
 
     async fn detach(&self, id: &str) -> Result<(), HostError> {
         if self.ports.lock().remove(id).is_some() {
-            let change = ClusterChange::Pod(id.to_owned(), None);
-            self.net.services.apply(change);
+            self.net.services.set_sandbox(id, None);
         }
         Ok(self.net.slot.detach(id).await?)
     }
@@ -180,15 +204,14 @@ impl Host for Node {
     }
 
     fn network_problem(&self) -> Option<String> {
-        match self.net.view.health.now().rooms.remove("network") {
-            None => Some("the pod network is not ready yet".to_owned()),
-            problem => problem.filter(|problem| !problem.is_empty()),
-        }
+        let report = self.net.view.health.now();
+        let waiting = || "the pod network is not ready yet".to_owned();
+        (!report.has_network()).then(|| report.problem(Subsystem::Network).unwrap_or_else(waiting))
     }
 
     fn pod_cidrs(&self) -> Vec<String> {
         let assigned = || self.net.view.state.node()?.spec.as_ref()?.pod_cidrs.clone();
-        let own = self.net.config.pod_cidr.clone().map(|cidr| vec![cidr]);
+        let own = self.config.pod_cidr.clone().map(|cidr| vec![cidr]);
         own.or_else(assigned).unwrap_or_default()
     }
 

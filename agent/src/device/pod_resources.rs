@@ -1,6 +1,6 @@
 //! The pod resources API, by which monitoring agents learn which container has which device.
 
-use async_trait::async_trait;
+use pintle_macros::async_trait;
 use pintle_proto::podresources::pod_resources_lister_server::PodResourcesLister;
 use pintle_proto::podresources::{
     AllocatableResourcesRequest, AllocatableResourcesResponse, ContainerDevices,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::StreamExt;
 use pintle_kube_types::validation::resource_names;
+use pintle_macros::async_trait;
 use pintle_proto::deviceplugin::device_plugin_client::DevicePluginClient;
 use pintle_proto::deviceplugin::registration_server::Registration;
 use pintle_proto::deviceplugin::{DevicePluginOptions, Empty, RegisterRequest};

@@ -1,7 +1,7 @@
 //! Probes and hooks against scripted servers on loopback.
 
-use async_trait::async_trait;
 use parking_lot::Mutex;
+use pintle_macros::async_trait;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::PrivateKeyDer;
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use pintle_macros::async_trait;
 use pintle_proto::node::node_session_client::NodeSessionClient;
 use pintle_proto::node::{OpenStream, request};
 use pintle_view::{ControlPlane, RequestError};
@@ -24,6 +24,7 @@ pub(super) type Pending = (
 pub struct SessionHandle {
     pub(super) requests: mpsc::UnboundedSender<Pending>,
     pub(super) channel: watch::Receiver<Option<Channel>>,
+    pub(crate) is_connected: watch::Receiver<bool>,
     pub(super) refusal: watch::Receiver<Option<String>>,
     pub(super) election_key: Arc<ElectionKey>,
     pub(crate) trust: Arc<NodeTrust>,

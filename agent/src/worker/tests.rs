@@ -2,6 +2,7 @@
 
 mod cost;
 mod files;
+mod panics;
 mod statuses;
 mod timing;
 
@@ -9,11 +10,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pintle_datapath::network::PodNetwork;
 use pintle_kube_codec::Codec;
+use pintle_macros::async_trait;
 use pintle_proto::node::request::Request;
 use pintle_shim::protocol::CallError;
 use pintle_view::testing::control_plane;
@@ -283,6 +284,7 @@ impl Images for Fake {
 impl Networks for Fake {
     async fn attach(&self, _pod: &Pod, _netns: &Path) -> Result<PodNetwork, AttachError> {
         self.0.call("attach");
+        assert_ne!(*self.0.hang.borrow(), "panic", "injected");
         self.0.passes("network").await;
         if self.0.fails("network") {
             return Err(AttachError::NotReady);

@@ -22,9 +22,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Pod, SecretReference};
 use pintle_kube_types::storage;
+use pintle_macros::async_trait;
 use pintle_proto::csi::node_client::NodeClient;
 use pintle_proto::csi::node_service_capability::rpc::Type as Capability;
 use pintle_proto::csi::volume_usage::Unit;

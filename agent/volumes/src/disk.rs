@@ -8,8 +8,8 @@ use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
+use pintle_macros::async_trait;
 
 use crate::bind::{self, failed};
 use crate::helper::Helper;

@@ -3,8 +3,8 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod};
+use pintle_macros::async_trait;
 use pintle_util::error::chain;
 
 use crate::VolumeError;

@@ -16,9 +16,9 @@ mod tests;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, LOCAL_DRIVER, LOCAL_NODE};
+use pintle_macros::async_trait;
 use pintle_util::error::chain;
 use pintle_view::{ClusterState, ControlPlane, EventSink, RequestError};
 use serde_json::json;

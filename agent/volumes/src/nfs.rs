@@ -3,8 +3,8 @@
 use std::ffi::OsStr;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod};
+use pintle_macros::async_trait;
 
 use crate::bind;
 use crate::helper::Helper;

@@ -18,8 +18,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{self as core, PersistentVolume, PersistentVolumeSpec, Pod};
+use pintle_macros::async_trait;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

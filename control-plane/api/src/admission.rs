@@ -6,8 +6,8 @@
 
 use std::sync::OnceLock;
 
-use async_trait::async_trait;
 use pintle_kube_types::{GroupVersionKind, Object, Status};
+use pintle_macros::async_trait;
 
 use crate::registry::{Attributes, Context};
 use crate::request::options::{DeleteOptions, WriteOptions};

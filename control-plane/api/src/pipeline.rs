@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use pintle_datastore::Datastore;
 use pintle_kube_types::status::Status;
+use pintle_macros::async_trait;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::Access;

@@ -21,10 +21,10 @@ mod remote;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use axum::body::Body;
 use pintle_kube_types::object::Object;
 use pintle_kube_types::status::Status;
+use pintle_macros::async_trait;
 use pintle_proto::node::open_stream::Target;
 pub use pintle_streaming::NodeStream;
 use pintle_streaming::{failure_of, truncated, upgrade, websocket};

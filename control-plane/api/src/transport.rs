@@ -5,12 +5,12 @@
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
 use pintle_client::transport::{Edit, Items, Request, Transport};
 use pintle_client::{DeleteParams, ListParams, ObjectEvent, ObjectWatch, Patch, ResourceInfo};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
+use pintle_macros::async_trait;
 use serde_json::json;
 
 use crate::audit::{self, Record};

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use ::http::request::Parts;
 use ::http::{HeaderMap, Method, Request};
-use async_trait::async_trait;
 use axum::body::Body;
 use http_body_util::BodyExt;
 use pintle_api::auth::authenticate::{
@@ -18,6 +17,7 @@ use pintle_api::config::{ApiConfig, VersionInfo};
 use pintle_api::stream::{NodeProxy, NodeStream};
 use pintle_kube_types::balancing::Forwarding;
 use pintle_kube_types::status::Status;
+use pintle_macros::async_trait;
 use pintle_proto::node::open_stream::Target;
 use pintle_store::{Store, StoreConfig};
 use serde_json::{Value, json};
@@ -180,6 +180,7 @@ impl Api {
 
     async fn serve(store: &Store) -> ApiServer {
         let server = ApiServer::build(ApiConfig {
+            components: pintle_supervisor::Registry::default(),
             store: store.clone().into(),
             keyring: pintle_api::storage::encryption::Keyring::default(),
             service_cidr: "10.96.0.0/16".to_owned(),

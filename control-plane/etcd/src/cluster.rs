@@ -15,6 +15,7 @@ use super::error::{from_store, member_not_found};
 type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl pb::cluster_server::Cluster for Etcd {
     async fn member_add(
         &self,

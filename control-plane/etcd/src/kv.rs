@@ -12,6 +12,7 @@ use super::{Etcd, range, txn};
 type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl pb::kv_server::Kv for Etcd {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Answer<pb::RangeResponse> {
         let request = request.into_inner();

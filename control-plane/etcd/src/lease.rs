@@ -24,6 +24,7 @@ const PICKS: usize = 8;
 type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl pb::lease_server::Lease for Etcd {
     type LeaseKeepAliveStream =
         Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;

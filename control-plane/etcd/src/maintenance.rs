@@ -25,6 +25,7 @@ const STALL: Duration = Duration::from_mins(1);
 type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl pb::maintenance_server::Maintenance for Etcd {
     type SnapshotStream = BoxStream<'static, Result<pb::SnapshotResponse, Status>>;
 

@@ -27,6 +27,7 @@ pub(crate) struct RelayServer {
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl NodeRelay for RelayServer {
     type OpenStream = Pin<Box<dyn Stream<Item = Result<StreamFrame, Status>> + Send>>;
 

@@ -22,12 +22,12 @@ use pintle_proto::node::{
     agent_message,
 };
 use pintle_proto::pieces::Pieces;
+use pintle_supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -81,27 +81,28 @@ pub struct SessionConfig {
     pub server_version: String,
     /// Sent in the Welcome.
     pub election_key: [u8; 16],
-    /// Ends every session.
-    pub shutdown: CancellationToken,
-    /// Every session's tasks.
-    pub tasks: TaskTracker,
+    /// Runs the sessions and the components that they share. Its shutdown ends them.
+    pub supervisor: Supervisor,
 }
 
 /// Starts the tasks that all sessions share, and returns the NodeSession and NodeRelay services.
 pub fn serve(config: SessionConfig) -> Routes {
-    let (shutdown, tasks) = (&config.shutdown, &config.tasks);
+    let supervisor = &config.supervisor;
+    let (shutdown, tasks) = (supervisor.shutdown(), supervisor.requests());
     let board = Board::new(&config.client, config.strict_dns);
-    tasks.spawn(board.clone().run(shutdown.clone()));
-    tasks.spawn(end_replaced(
+    board.supervise(supervisor);
+    let (client, keys, sessions) = (
         config.client.clone(),
         config.keys.clone(),
         config.sessions.clone(),
-        shutdown.clone(),
-    ));
+    );
+    let component = supervisor.component("server/session-keys");
+    component.restart(move || end_replaced(client.clone(), keys.clone(), sessions.clone()));
     let outage = Outage(config.outage.clone());
     let holders = Holders::new(config.store.clone(), config.client.clone());
-    let collect = holders.clone().collect_garbage();
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(collect));
+    let collector = holders.clone();
+    let component = supervisor.component("server/session-holders");
+    component.restart(move || collector.clone().collect_garbage());
     let cluster = Cluster {
         id: config.settings.cluster_id.clone(),
         group: config.store.own().cloned(),
@@ -147,6 +148,7 @@ struct SessionServer {
 type Outbound = Pin<Box<dyn Stream<Item = Result<ServerMessage, Status>> + Send>>;
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl NodeSession for SessionServer {
     type SessionStream = Outbound;
     type StreamStream = ReceiverStream<Result<StreamFrame, Status>>;
@@ -170,7 +172,7 @@ impl NodeSession for SessionServer {
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let claim = Box::pin(self.holders.claim(&hello, address, &config.sessions)).await?;
 
-        let cancel = config.shutdown.child_token();
+        let cancel = config.supervisor.shutdown().child_token();
         let (outbound, receiver) = mpsc::channel(OUTBOUND);
         let mut place = config
             .sessions
@@ -218,7 +220,7 @@ impl NodeSession for SessionServer {
             claim,
             self.board.informers().graph.clone(),
         );
-        let tasks = config.tasks.clone();
+        let tasks = config.supervisor.requests().clone();
         tasks.spawn(serve_requests(
             inbound,
             requests,
@@ -259,8 +261,8 @@ impl NodeSession for SessionServer {
             .streams()
             .accept(&node, request.into_inner())
             .await?;
-        let shutdown = config.shutdown.clone();
-        config.tasks.spawn(async move {
+        let shutdown = config.supervisor.shutdown();
+        config.supervisor.requests().spawn(async move {
             shutdown.run_until_cancelled(carry).await;
         });
         Ok(Response::new(outbound))

@@ -8,12 +8,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use pintle_api::stream::{NodeProxy, NodeStream};
 use pintle_kube_types::status::Status as ApiStatus;
+use pintle_macros::async_trait;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::server_message::Message as ToAgent;
 use pintle_proto::node::{OpenStream, ServerMessage};

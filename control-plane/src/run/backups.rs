@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::ControlPlane;
 use crate::config::ControlPlaneConfig;
-use crate::leader::{Candidate, GRACE, while_leading};
 use crate::snapshot::SnapshotError;
 use crate::volume_backups::VolumeBackups;
 
@@ -69,27 +68,15 @@ pub(super) async fn run(server: ControlPlane, shutdown: CancellationToken) {
         events: EventRecorder::on_node(&client, "backup", &server.inner.config.node_name),
         server: server.clone(),
     };
-    let volumes = server.volume_backups();
-    // Restores are idempotent, so they need no fence.
-    let candidate = Candidate {
-        store: server.inner.store.clone(),
-        server: server.inner.state.server(),
-        work: "volume-restore",
-        client,
-        grace: GRACE,
-    };
-    let restore = while_leading(candidate, shutdown.clone(), |stop, _| async move {
-        stop.run_until_cancelled(volumes.restore()).await;
-        Ok::<(), std::convert::Infallible>(())
-    });
+    let (volumes, source) = (server.volume_backups(), Arc::new(source));
     tokio::join!(
-        backups.run(Arc::new(source), shutdown.cancelled()),
+        backups.run(source, shutdown.cancelled()),
         shutdown.run_until_cancelled(volumes.measure()),
-        Box::pin(restore),
     );
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl Cluster for Source {
     async fn before(&self, _: &BackupConfig) -> Result<(), String> {
         self.server.volume_backups().back_up().await

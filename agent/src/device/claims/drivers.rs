@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use pintle_kube_types::names::dns1123_subdomain;
+use pintle_macros::async_trait;
 use pintle_proto::registration::PluginInfo;
 use pintle_view::{ControlPlane, EventSink, RequestError};
 use pintle_volumes::sockets::client::{connect, dial};
@@ -97,10 +97,11 @@ impl Handler for DraDrivers {
             socket,
             path,
         };
-        self.devices
-            .0
-            .endpoints
-            .send_modify(|all| all.insert(0, endpoint));
+        self.devices.0.endpoints.send_modify(|all| {
+            // A restart of the registration reports every socket again.
+            all.retain(|it| it.socket != endpoint.socket);
+            all.insert(0, endpoint);
+        });
         Ok(Box::pin(std::future::pending()))
     }
 }

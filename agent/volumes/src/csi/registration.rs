@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use pintle_macros::async_trait;
 use pintle_proto::csi::NodeGetInfoRequest;
 use pintle_proto::csi::node_client::NodeClient;
 use pintle_proto::registration::PluginInfo;
@@ -132,7 +132,7 @@ impl Csi {
         let info = info.map_err(RegistrationError::Driver)?;
         // Unlike in the kubelet, a killed driver's stale socket does not block its successor.
         let other = self.registry.borrow().get(&plugin.name);
-        if let Some(other) = other
+        if let Some(other) = other.filter(|it| it.socket != *socket)
             && client::dial(&other.socket.path).await.is_ok()
         {
             return Err(RegistrationError::Duplicate(other.socket.path.clone()));

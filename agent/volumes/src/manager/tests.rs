@@ -1,14 +1,13 @@
 //! The manager with a plugin that only logs its calls, and a fake control plane.
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim};
 use pintle_kube_codec::Codec;
+use pintle_macros::async_trait;
 use pintle_proto::node::request::Request;
 use pintle_proto::node::{Change, Delta, Resource};
 use pintle_view::Clock;
 use pintle_view::testing::control_plane;
 use serde_json::{Value, json};
-use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::plugin::{Plan, Published, Stats};
@@ -143,7 +142,7 @@ impl Bench {
 
     /// An agent; it dies with the returned tasks.
     fn start(&self, boot_id: &str) -> (VolumeManager, JoinSet<()>) {
-        let (sink, events) = EventSink::new("n1", Clock::system());
+        let (sink, mut events) = EventSink::new("n1", Clock::system());
         let manager = VolumeManager::build(
             self.config(boot_id),
             vec![self.fake.clone()],
@@ -154,7 +153,8 @@ impl Bench {
         );
         let (manager, mut tasks) = (manager.unwrap(), JoinSet::new());
         tasks.spawn(manager.clone().run());
-        tasks.spawn(events.run(self.fake.clone().control_plane(), CancellationToken::new()));
+        let api = self.fake.clone().control_plane();
+        tasks.spawn(async move { events.run(&*api).await });
         (manager, tasks)
     }
 
@@ -430,25 +430,4 @@ fn a_claim_is_checked_as_by_the_kubelet() {
         let is_writable = resolved.map(|it| !it.read_only);
         assert_eq!(is_writable.ok(), is_allowed.then_some(true));
     }
-}
-
-#[test]
-fn version_1_of_the_record_is_read_and_a_later_one_refused() {
-    let bench = Bench::new();
-    let records = bench.config("boot").records();
-    std::fs::create_dir(&records.directory).unwrap();
-    let write =
-        |name: &str, text: &str| std::fs::write(records.directory.join(name), text).unwrap();
-    let text = include_str!("v1.json");
-    write("a.json", text);
-    write("torn.json", "{");
-    write("a.new", text);
-    let [(record, true)] = &records.load().unwrap()[..] else {
-        panic!("not one record of this boot");
-    };
-    let stored: Value = serde_json::from_str(text).unwrap();
-    assert_eq!(json!(record), stored["record"]);
-    write("b.json", r#"{"version": 2}"#);
-    let error = records.load().unwrap_err().to_string();
-    assert!(error.starts_with("unsupported volume record format version 2"));
 }

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::future::{AbortHandle, BoxFuture, abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use pintle_macros::async_trait;
 use pintle_proto::registration::registration_client::RegistrationClient;
 use pintle_proto::registration::{InfoRequest, PluginInfo, RegistrationStatus};
 use pintle_util::backoff::Backoff;

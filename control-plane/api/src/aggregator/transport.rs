@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use ::http::Method;
 use ::http::header::{ACCEPT, CONTENT_TYPE};
-use async_trait::async_trait;
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -19,6 +18,7 @@ use pintle_client::{
     ResourceInfo,
 };
 use pintle_kube_types::{GroupVersionResource, Object, Status};
+use pintle_macros::async_trait;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use pintle_kube_types::Status;
+use pintle_macros::async_trait;
 
 use crate::access::{Access, Decision};
 use crate::auth::rbac::rule::Rule;

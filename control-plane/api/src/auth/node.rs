@@ -1,8 +1,8 @@
 //! The node authorizer: a node's agent may use what concerns its node.
 
-use async_trait::async_trait;
 use pintle_client::from_object;
 use pintle_kube_types::{Object, networks, storage};
+use pintle_macros::async_trait;
 
 use crate::access::{Access, Decision};
 use crate::auth::UserInfo;

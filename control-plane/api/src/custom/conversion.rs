@@ -5,9 +5,9 @@
 
 use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 use pintle_store::Compare;
 
 use super::Definitions;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use ::http::{Request, Response};
-use async_trait::async_trait;
 use axum::body::Body;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::{ErrorList, GroupVersionKind, Object, Status};
+use pintle_macros::async_trait;
 use serde_json::{Map, Value};
 
 use crate::auth::authorize::Authorizers;

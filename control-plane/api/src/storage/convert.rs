@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 use crate::storage::hub::Entry;
 use crate::storage::key;

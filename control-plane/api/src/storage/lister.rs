@@ -3,12 +3,12 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use pintle_client::transport::{Batch, Feed, Source};
 use pintle_client::{Informer, Informers, Kind};
 use pintle_kube_types::{GroupVersionResource, Object, Status};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use pintle_macros::async_trait;
+use pintle_supervisor::Supervisor;
+use tokio::sync::mpsc;
 
 use super::decoded::Decoded;
 use super::hub::{Change, Cursor};
@@ -141,12 +141,22 @@ impl Lister {
 
 /// Feeds informers from the watch cache.
 pub struct HubSource {
-    /// The watch cache.
-    pub hub: Arc<Hub>,
-    /// Tracks the tasks that feed informers.
-    pub tasks: TaskTracker,
-    /// Ends those tasks.
-    pub shutdown: CancellationToken,
+    hub: Arc<Hub>,
+    tasks: mpsc::UnboundedSender<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl HubSource {
+    /// Its tasks cannot restart, because their subscribers would miss events.
+    pub fn start(hub: Arc<Hub>, supervisor: &Supervisor) -> Self {
+        let (tasks, mut due) = mpsc::unbounded_channel();
+        supervisor.component("server/informers").exit(async move {
+            while let Some(task) = due.recv().await {
+                pintle_supervisor::spawn(task);
+            }
+            std::future::pending::<()>().await;
+        });
+        Self { hub, tasks }
+    }
 }
 
 impl Source for HubSource {
@@ -163,8 +173,8 @@ impl Source for HubSource {
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.tasks
-            .spawn(self.shutdown.clone().run_until_cancelled_owned(task));
+        // It fails only after the shutdown.
+        drop(self.tasks.send(task));
     }
 }
 

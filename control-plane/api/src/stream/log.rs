@@ -111,7 +111,7 @@ fn bytes(
 
 #[cfg(test)]
 mod tests {
-    use async_trait::async_trait;
+    use pintle_macros::async_trait;
     use pintle_proto::node::{StreamData, StreamFrame};
     use serde_json::json;
     use tokio::sync::mpsc;

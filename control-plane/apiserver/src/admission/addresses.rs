@@ -9,7 +9,6 @@ mod index;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Node, Service};
 use parking_lot::Mutex;
 use pintle_api::admission::{Operation, Plugin, Review};
@@ -22,6 +21,7 @@ use pintle_kube_types::external::{
 };
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 use self::index::{Index, Record};
 

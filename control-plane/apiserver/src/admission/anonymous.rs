@@ -1,12 +1,12 @@
 //! Warns about a binding for anonymous requests while `anonymousAuth` is off.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::auth::authenticate::{GROUP_UNAUTHENTICATED, USER_ANONYMOUS};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::cluster_config::{ANONYMOUS_AUTH, GROUP, NAME, PLURAL, Spec};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 /// Its paths are served without credentials in any case.
 const PUBLIC_ROLE: &str = "system:public-info-viewer";

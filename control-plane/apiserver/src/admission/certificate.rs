@@ -1,13 +1,13 @@
 //! `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction`: approving and signing need
 //! a permission on the signer, and no client certificate may be requested for `system:masters`.
 
-use async_trait::async_trait;
 use pintle_api::access::Access;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::auth::GROUP_MASTERS;
 use pintle_api::auth::authorize::Authorizers;
 use pintle_api::auth::pkcs10::CertificateRequest;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 const GROUP: &str = "certificates.k8s.io";
 

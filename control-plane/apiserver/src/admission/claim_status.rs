@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
 use pintle_api::access::Access;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::auth::authorize::Authorizers;
 use pintle_client::user::{SERVICE_ACCOUNT_PREFIX, UserInfo};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
+use pintle_macros::async_trait;
 use serde_json::json;
 
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use async_trait::async_trait;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use pintle_api::admission::{Plugin, Review};
@@ -16,6 +15,7 @@ use pintle_kube_types::cluster_config::{API_ADDRESS, GROUP, NAME, PLURAL, RANGES
 use pintle_kube_types::external::{self, API_SERVICE, Reserved};
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status, bgp, cidr};
+use pintle_macros::async_trait;
 use serde_json::Value;
 
 pub(crate) struct ClusterConfig {

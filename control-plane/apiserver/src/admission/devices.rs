@@ -1,10 +1,10 @@
 //! Administrative access to devices needs the consent of a label on the claim's namespace.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, items};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
+use pintle_macros::async_trait;
 
 const LABEL: &str = "resource.kubernetes.io/admin-access";
 

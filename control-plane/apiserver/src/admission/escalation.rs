@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
 use pintle_api::access::Access;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::auth::authorize::Authorizers;
@@ -12,6 +11,7 @@ use pintle_api::auth::rbac::defaults::parse_rule;
 use pintle_api::auth::rbac::rule::Rule;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::{GroupResource, Object, Status};
+use pintle_macros::async_trait;
 
 /// The most permissions that a refusal lists.
 const MAX_LISTED: usize = 200;

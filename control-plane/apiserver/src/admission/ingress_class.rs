@@ -2,10 +2,10 @@
 
 use std::cmp::Reverse;
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 /// The deprecated alternative to `spec.ingressClassName`.
 pub(crate) const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";

@@ -4,7 +4,6 @@
 use std::cmp::Ordering;
 use std::collections::HashSet;
 
-use async_trait::async_trait;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::defaults::{each, str_of};
@@ -12,6 +11,7 @@ use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::object::object_entry;
 use pintle_kube_types::resource_list::{ResourceList, parse, pod_total};
 use pintle_kube_types::{Object, Quantity, Status};
+use pintle_macros::async_trait;
 use serde_json::Value;
 
 const CONTAINERS: [(&str, &str); 2] = [

@@ -1,7 +1,6 @@
 //! `NamespaceLifecycle`: objects go only into namespaces that exist and are not ending, and
 //! the namespaces every cluster has stay.
 
-use async_trait::async_trait;
 use pintle_api::admission::display_name;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::registry::Attributes;
@@ -10,6 +9,7 @@ use pintle_api::storage::lister::Lister;
 use pintle_kube_types::Object;
 use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::status::{Cause, Status};
+use pintle_macros::async_trait;
 use pintle_store::{Compare, CompareOp, CompareTarget};
 
 /// Namespaces that may not be deleted.

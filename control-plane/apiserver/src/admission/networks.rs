@@ -3,7 +3,6 @@
 //! An invalid selection or definition gets only a warning here. The node refuses it, unless it delegates to Multus,
 //! which has other rules.
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Node;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
@@ -11,6 +10,7 @@ use pintle_client::from_object;
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::networks::{self, DEFAULT_NETWORK, GROUP, NETWORKS, PLURAL};
 use pintle_kube_types::{Object, Status, node_features};
+use pintle_macros::async_trait;
 
 use super::MIRROR;
 

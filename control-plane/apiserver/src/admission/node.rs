@@ -6,7 +6,6 @@ mod storage;
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use pintle_api::access::Access;
 use pintle_api::admission::{Operation, Plugin, Review};
@@ -20,6 +19,7 @@ use pintle_client::from_object;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{GroupResource, Object};
+use pintle_macros::async_trait;
 use serde_json::{Value, json};
 
 /// Taint of a node that is not ready; the node life cycle takes it away.

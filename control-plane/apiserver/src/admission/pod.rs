@@ -1,12 +1,12 @@
 //! `DefaultTolerationSeconds` for pods. It also runs on updates, which may omit the tolerations that it added.
 
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::Object;
 use pintle_kube_types::cluster_config::{GROUP, NAME, PLURAL, Spec};
 use pintle_kube_types::status::Status;
+use pintle_macros::async_trait;
 use serde_json::{Value, json};
 
 /// The seconds for the taints `not-ready` and `unreachable`.

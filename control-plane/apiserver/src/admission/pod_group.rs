@@ -1,10 +1,10 @@
 //! `PodGroupWorkloadExists`: a new PodGroup may refer only to an existing template of a Workload.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 const GROUP: &str = "scheduling.k8s.io";
 

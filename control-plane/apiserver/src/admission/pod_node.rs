@@ -1,13 +1,13 @@
 //! `NodeDeclaredFeatureValidator` and `PodResizeValidator`: refuse a resize or an ephemeral container that the
 //! pod's node cannot carry out.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, items, text};
 use pintle_kube_types::resource_list::{parse, pod_requests};
 use pintle_kube_types::status::Cause;
 use pintle_kube_types::{Object, Status, node_features};
+use pintle_macros::async_trait;
 
 pub(crate) struct PodNode(pub(crate) Lister);
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use async_trait::async_trait;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::audit;
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 use self::pod::Pod;
 use self::policy::{Level, Policy, Standard};

@@ -1,6 +1,5 @@
 //! Warns about a NetworkPolicy that would block DNS in Kubernetes, while cluster DNS is exempt from policies here.
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_api::admission::{Plugin, Review};
@@ -9,6 +8,7 @@ use pintle_kube_codec::Codec;
 use pintle_kube_types::cluster_dns::{ClusterDns, NAMESPACE};
 use pintle_kube_types::selector::LabelSelector;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 const GROUP: &str = "networking.k8s.io";
 const PLURAL: &str = "networkpolicies";

@@ -1,10 +1,10 @@
 //! `Priority`: resolves a pod's PriorityClass, allows one default class and protects the system classes.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 /// The prefix of the built-in classes, which no other class may have.
 pub(crate) const SYSTEM_PREFIX: &str = "system-";

@@ -2,11 +2,11 @@
 //!
 //! Every node has the same runtime, so an unknown handler is refused here and not by the agent.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, entries, items, text};
 use pintle_kube_types::{Object, Status, resource_list};
+use pintle_macros::async_trait;
 use serde_json::Value;
 
 /// Handlers that select the built-in runtime; none promises more isolation than it gives.

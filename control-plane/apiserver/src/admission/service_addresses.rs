@@ -2,7 +2,6 @@
 //!
 //! Nodes derive routes and reverse DNS zones from `--service-cidr` at startup, so that range is fixed.
 
-use async_trait::async_trait;
 use ipnet::IpNet;
 use pintle_api::admission::display_name;
 use pintle_api::admission::{Plugin, Review};
@@ -10,6 +9,7 @@ use pintle_api::storage::key;
 use pintle_api::storage::lister::Lister;
 use pintle_api::table::format::object_list;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 /// The ServiceCIDR that shows `--service-cidr`.
 pub(crate) const DEFAULT_CIDR: &str = "kubernetes";

@@ -1,6 +1,5 @@
 //! `DefaultStorageClass`, `StorageObjectInUseProtection` and `PersistentVolumeClaimResize`.
 
-use async_trait::async_trait;
 use k8s_openapi::api::storage::v1::StorageClass;
 use pintle_api::admission::{Operation, Plugin, Review};
 use pintle_api::storage::lister::Lister;
@@ -8,6 +7,7 @@ use pintle_kube_codec::Codec;
 use pintle_kube_types::lookup::at;
 use pintle_kube_types::validation::claim::requested;
 use pintle_kube_types::{Object, Status, quota, storage};
+use pintle_macros::async_trait;
 
 const GROUP: &str = "storage.k8s.io";
 const CLASSES: &str = "storageclasses";

@@ -2,11 +2,11 @@
 //!
 //! Other kinds may carry them, since charts and operators copy a claim's annotations to all of their objects.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_kube_types::snapshot::FREEZE_TIMEOUT;
 use pintle_kube_types::storage::{BACKUP_EXCLUDED, LOCAL_OVERCOMMIT, RESTORE_REQUESTED};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 const VOLUME: &str = "PersistentVolume";
 const CLAIM: &str = "PersistentVolumeClaim";

@@ -2,11 +2,11 @@
 //!
 //! A key is unknown to others until it is stored, so concurrent writes need no lock.
 
-use async_trait::async_trait;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::wireguard::{KEY, PublicKey};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 pub(crate) struct WireGuardKey(pub(crate) Lister);
 

@@ -12,12 +12,12 @@ mod subject;
 
 use std::collections::BTreeSet;
 
-use async_trait::async_trait;
 use pintle_api::registry::strategy::Plain;
 use pintle_api::registry::{Attributes, Context, Handler, Resource};
 use pintle_api::request::options::ListOptions;
 use pintle_api::storage::watch::Filter;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 use self::subject::Subject;
 use super::node_pages::NodePages;

@@ -162,10 +162,10 @@ impl<T: NodePage> NodePages<T> {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use async_trait::async_trait;
     use pintle_api::clock::SystemClock;
     use pintle_api::stream::NodeStream;
     use pintle_kube_types::Status;
+    use pintle_macros::async_trait;
     use pintle_proto::node::open_stream::Target;
 
     use super::*;

@@ -224,6 +224,7 @@ impl tower_service::Service<http::Request<Body>> for Connection {
 }
 
 #[tonic::async_trait]
+#[pintle_macros::without_bounds]
 impl Raft for PeerService {
     async fn call(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         Ok(Response::new(self.handle(request.into_inner()).await))
@@ -241,12 +242,13 @@ pub async fn serve_peers(
     shutdown: CancellationToken,
 ) {
     let (mail, listener) = (service.engine.mail.clone(), listener.into_std());
-    let mut accepting = AbortOnDropHandle::new(mail.runtime.spawn(async move {
-        match listener.and_then(TcpListener::from_std) {
-            Ok(listener) => accept(listener, tls, service, shutdown).await,
-            Err(error) => tracing::error!(%error, "failed to listen for Raft peers"),
-        }
-    }));
+    let mut accepting =
+        AbortOnDropHandle::new(mail.runtime.spawn(super::runtime::essential(async move {
+            match listener.and_then(TcpListener::from_std) {
+                Ok(listener) => accept(listener, tls, service, shutdown).await,
+                Err(error) => tracing::error!(%error, "failed to listen for Raft peers"),
+            }
+        })));
     while !accepting.is_finished() {
         *mail.group.hang_deadline.lock() = Some(Instant::now() + HANG);
         drop(timeout(PING, &mut accepting).await);

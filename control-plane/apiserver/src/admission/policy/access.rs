@@ -1,12 +1,12 @@
 //! A policy's messages can reveal its parameters, so only a user who may read them can set `paramKind` or
 //! `paramRef`.
 
-use async_trait::async_trait;
 use pintle_api::access::Access;
 use pintle_api::admission::{Plugin, Review};
 use pintle_api::storage::lister::Lister;
 use pintle_kube_types::lookup::{at, text};
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
+use pintle_macros::async_trait;
 
 use super::params::{ParamKind, ParamRef};
 use super::{

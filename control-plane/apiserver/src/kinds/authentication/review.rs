@@ -1,6 +1,5 @@
 //! TokenReview and SelfSubjectReview: the user that a credential authenticates.
 
-use async_trait::async_trait;
 use k8s_openapi::api::authentication::v1::{SelfSubjectReview, TokenReview};
 use pintle_api::auth::UserInfo;
 use pintle_api::auth::rbac::strings;
@@ -11,6 +10,7 @@ use pintle_api::registry::{Attributes, Context, Handler, Resource};
 use pintle_api::request::options::WriteOptions;
 use pintle_api::table::DEFAULT;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 use serde_json::{Map, Value, json};
 
 pub(crate) fn self_resource() -> Resource {

@@ -1,6 +1,5 @@
 //! SubjectAccessReview and its self and local variants: the authorizers' decision on a described request.
 
-use async_trait::async_trait;
 use k8s_openapi::api::authorization::v1::{
     LocalSubjectAccessReview, SelfSubjectAccessReview, SubjectAccessReview,
 };
@@ -14,6 +13,7 @@ use pintle_api::table::DEFAULT;
 use pintle_api::table::format::{object_text, text};
 use pintle_kube_types::validation::invalid_each;
 use pintle_kube_types::{ErrorList, FieldError, FieldSelector, Object, Path, Status, names};
+use pintle_macros::async_trait;
 use serde_json::{Map, Value, json};
 
 pub(crate) fn resource() -> Resource {

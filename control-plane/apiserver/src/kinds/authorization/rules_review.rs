@@ -1,6 +1,5 @@
 //! SelfSubjectRulesReview: the caller's permissions in a namespace.
 
-use async_trait::async_trait;
 use k8s_openapi::api::authorization::v1::SelfSubjectRulesReview;
 use pintle_api::auth::authorize::aggregate;
 use pintle_api::registry::strategy::Plain;
@@ -8,6 +7,7 @@ use pintle_api::registry::{Attributes, Context, Handler, Resource};
 use pintle_api::request::options::WriteOptions;
 use pintle_api::table::DEFAULT;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 use serde_json::json;
 
 pub(crate) fn resource() -> Resource {

@@ -1,12 +1,12 @@
 //! The Binding kind: `pods/binding` with the pod named in the body.
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Binding;
 use pintle_api::registry::strategy::Plain;
 use pintle_api::registry::{Attributes, Context, Handler, Resource};
 use pintle_api::request::options::WriteOptions;
 use pintle_api::table;
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 
 use crate::kinds::core::pod::binding::Bind;
 

@@ -1,11 +1,10 @@
 //! The ComponentStatus kind: the health of the store, the controllers and the scheduler.
 //!
 //! The store is healthy if it serves a linearizable read. The other two run on the leader, and are
-//! healthy while a server with a live registration holds their fence.
+//! healthy while a server with a live registration holds their fence and lists none of their components as unhealthy.
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::ComponentStatus;
 use pintle_api::registry::strategy::Plain;
 use pintle_api::registry::{Attributes, Context, Handler, Resource};
@@ -15,6 +14,7 @@ use pintle_api::table::format::{name, object_text};
 use pintle_api::table::{NAME, Printer, column, no_conditions};
 use pintle_datastore::{Datastore, Trouble};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 use pintle_store::RangeRequest;
 use serde_json::{Value, json};
 
@@ -73,15 +73,24 @@ async fn leader_health(store: &Datastore, component: &str) -> Result<(), Status>
         .range(&RangeRequest::prefix(key::SERVERS))
         .await
         .map_err(store_failed)?;
-    let is_alive = servers.kvs.iter().any(|kv| {
-        serde_json::from_slice::<Value>(&kv.value).is_ok_and(|server| server["server"] == *leader)
-    });
-    if is_alive {
-        Ok(())
-    } else {
-        Err(Status::service_unavailable(format!(
-            "last ran on server {leader}, which sends no heartbeats"
-        )))
+    let mut registrations = servers
+        .kvs
+        .iter()
+        .flat_map(|kv| serde_json::from_slice::<Value>(&kv.value));
+    let registration = registrations
+        .find(|it| it["server"] == *leader)
+        .ok_or_else(|| {
+            Status::service_unavailable(format!(
+                "last ran on server {leader}, which sends no heartbeats"
+            ))
+        })?;
+    let mut unhealthy = registration["unhealthy"].as_object().into_iter().flatten();
+    match unhealthy.find(|(id, _)| id.split('/').nth(1) == Some(component)) {
+        Some((id, health)) => {
+            let health = health.as_str().unwrap_or_default();
+            Err(Status::service_unavailable(format!("{id} is {health}")))
+        }
+        None => Ok(()),
     }
 }
 

@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 
 use ::http::{Request, Response};
-use async_trait::async_trait;
 use axum::body::Body;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
@@ -19,6 +18,7 @@ use pintle_kube_types::validation::{
 use pintle_kube_types::{
     ErrorList, FieldError, Object, Path, Quantity, Status, names, resource_list,
 };
+use pintle_macros::async_trait;
 use serde_json::{Map, Value};
 
 pub(crate) fn resource() -> Resource {

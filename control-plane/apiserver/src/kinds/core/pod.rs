@@ -1,7 +1,6 @@
 //! The Pod kind.
 
 use ::http::{Request, Response};
-use async_trait::async_trait;
 use axum::body::Body;
 use k8s_openapi::api::core::v1::{Binding, Pod};
 use k8s_openapi::api::policy::v1::Eviction;
@@ -15,6 +14,7 @@ use pintle_kube_types::schema::KindSchema;
 use pintle_kube_types::validation::pod::{annotations, ephemeral_claims, spec};
 use pintle_kube_types::validation::ratchet;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
+use pintle_macros::async_trait;
 use serde_json::{Map, Value, json};
 
 use crate::admission::MIRROR;

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 
 use ::http::{Request, Response};
-use async_trait::async_trait;
 use axum::body::Body;
 use pintle_api::outbound::pod_ips;
 use pintle_api::registry::{Attributes, Connect, Context, Subresource};
@@ -11,6 +10,7 @@ use pintle_api::storage::key;
 use pintle_api::stream::proxy::{self, Backend};
 use pintle_api::table::format::{object_list, text};
 use pintle_kube_types::{Object, Status};
+use pintle_macros::async_trait;
 use rand::seq::SliceRandom as _;
 use serde_json::Value;
 

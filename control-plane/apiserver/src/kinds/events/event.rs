@@ -1,6 +1,5 @@
 //! The Event kind of `events.k8s.io`: core Events with other field names and stricter validation.
 
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::events::v1::Event;
 use pintle_api::registry::Resource;
@@ -12,6 +11,7 @@ use pintle_kube_types::object::object_entry;
 use pintle_kube_types::schema::{self, KindSchema};
 use pintle_kube_types::validation::immutable;
 use pintle_kube_types::{ErrorList, FieldError, Object, Path, Status};
+use pintle_macros::async_trait;
 use serde_json::{Map, Value};
 
 use crate::kinds::core::event as core_event;

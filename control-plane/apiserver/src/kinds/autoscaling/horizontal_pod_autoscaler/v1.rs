@@ -2,7 +2,6 @@
 
 use std::sync::LazyLock;
 
-use async_trait::async_trait;
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::{v1, v2};
 use pintle_api::registry::Resource;
@@ -12,6 +11,7 @@ use pintle_api::table::format::object_list;
 use pintle_api::table::{Printer, no_conditions};
 use pintle_kube_types::schema::{self, KindSchema};
 use pintle_kube_types::{ErrorList, Object, Status};
+use pintle_macros::async_trait;
 use serde_json::{Map, Value, json};
 
 use super::annotations::{self, Annotation};

@@ -1,6 +1,5 @@
 //! `pods/binding`: assigns a pod to a node.
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use pintle_api::clock::rfc3339;
 use pintle_api::pipeline::write::ATTEMPTS;
@@ -11,6 +10,7 @@ use pintle_api::storage::value::Draft;
 use pintle_kube_types::json::{Members, passes};
 use pintle_kube_types::lookup::items;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, GroupResource, Object, Path, Status};
+use pintle_macros::async_trait;
 use serde_json::{Value, json};
 
 use super::{status, success};

@@ -5,7 +5,6 @@
 //! two evictions that race for the last disruption only one happens, and none is spent in vain. Who
 //! reacts next: the pod's node, and the disruption controller.
 
-use async_trait::async_trait;
 use pintle_api::clock::rfc3339;
 use pintle_api::pipeline::delete::{Step, check_options, check_preconditions, decide};
 use pintle_api::pipeline::write::ATTEMPTS;
@@ -16,6 +15,7 @@ use pintle_api::storage::persist::{Current, Effects};
 use pintle_api::storage::value::Encoded;
 use pintle_kube_types::Object;
 use pintle_kube_types::status::{Reason, Status};
+use pintle_macros::async_trait;
 use pintle_store::{Compare, Op};
 
 use super::budget::Answer;

@@ -1,6 +1,5 @@
 //! `serviceaccounts/token`: issues a token for a service account.
 
-use async_trait::async_trait;
 use pintle_api::auth::authenticate::TokenSpec;
 use pintle_api::clock::rfc3339;
 use pintle_api::registry::{Attributes, Context, Handler};
@@ -9,6 +8,7 @@ use pintle_api::storage::key;
 use pintle_kube_types::gvk::GroupResource;
 use pintle_kube_types::status::Status;
 use pintle_kube_types::{ErrorList, FieldError, GroupKind, Object, Path};
+use pintle_macros::async_trait;
 use serde_json::{Value, json};
 
 /// Shortest life of a token.
