@@ -5,10 +5,13 @@
 //! change per key, so a slow subscriber costs memory in proportion to the objects, never to
 //! the number of changes; it misses intermediate states but never a final one. Of an object that came and
 //! went meanwhile it hears both: who made that object has to learn that it is gone.
+//!
+//! Only the handles are generic. The collections behind them hold [`Shared`], so they are compiled once for all kinds.
 
 use std::any::{Any, TypeId};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::marker::PhantomData;
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
@@ -20,9 +23,25 @@ use tokio::sync::{Notify, watch};
 use crate::kind::{Cacheable, DynamicObject, Kind};
 use crate::transport::{Batch, Source};
 
+/// An object of any kind.
+type Shared = Arc<dyn Cacheable>;
+
+fn typed<K: Cacheable>(object: Shared) -> Arc<K> {
+    let object: Arc<dyn Any + Send + Sync> = object;
+    object.downcast().expect("an informer holds one type")
+}
+
+fn all_typed<K: Cacheable>(objects: &mut dyn Iterator<Item = &Shared>) -> Vec<Arc<K>> {
+    let mut all = Vec::with_capacity(objects.size_hint().0);
+    for object in objects {
+        all.push(typed(object.clone()));
+    }
+    all
+}
+
 /// What happened to an object, as one subscriber sees it.
 #[derive(Debug, Clone)]
-pub enum InformerEvent<K> {
+pub enum InformerEvent<K: ?Sized> {
     /// The object is new to this subscriber.
     Added(Arc<K>),
     /// The object changed (perhaps several times) since this subscriber last heard of it.
@@ -40,13 +59,15 @@ pub enum InformerEvent<K> {
 
 /// The shared informer of a kind. Cheap to clone.
 pub struct Informer<K> {
-    inner: Arc<Inner<K>>,
+    inner: Arc<Inner>,
+    kind: PhantomData<fn() -> K>,
 }
 
 impl<K> Clone for Informer<K> {
     fn clone(&self) -> Self {
         Self {
             inner: self.inner.clone(),
+            kind: PhantomData,
         }
     }
 }
@@ -57,15 +78,20 @@ impl<K> std::fmt::Debug for Informer<K> {
     }
 }
 
-struct Inner<K> {
-    state: RwLock<State<K>>,
+struct Inner {
+    kind: &'static str,
+    decode: Decode,
+    state: RwLock<State>,
     synced: watch::Sender<bool>,
 }
 
-struct State<K> {
-    objects: BTreeMap<Arc<str>, Arc<K>>,
-    indexes: HashMap<&'static str, Index<K>>,
-    subscribers: Vec<Weak<Queue<K>>>,
+type Decode = fn(&[u8]) -> serde_json::Result<Shared>;
+
+#[derive(Default)]
+struct State {
+    objects: BTreeMap<Arc<str>, Shared>,
+    indexes: HashMap<&'static str, Index>,
+    subscribers: Vec<Weak<Queue>>,
     revision: u64,
     synced: bool,
 }
@@ -73,9 +99,7 @@ struct State<K> {
 impl<K: Cacheable> Informer<K> {
     /// Waits until the initial list is in.
     pub async fn synced(&self) {
-        let mut synced = self.inner.synced.subscribe();
-        // The sender lives in `inner`, which `self` keeps alive: this cannot fail.
-        let _closed = synced.wait_for(|synced| *synced).await.is_err();
+        self.inner.synced().await;
     }
 
     /// Whether the initial list is in.
@@ -85,25 +109,18 @@ impl<K: Cacheable> Informer<K> {
 
     /// The object of a key (`"namespace/name"`, or `"name"`).
     pub fn get(&self, key: &str) -> Option<Arc<K>> {
-        self.inner.state.read().objects.get(key).cloned()
+        self.inner.state.read().objects.get(key).cloned().map(typed)
     }
 
     /// Every object, in the order of keys.
     pub fn list(&self) -> Vec<Arc<K>> {
-        self.inner.state.read().objects.values().cloned().collect()
+        let state = self.inner.state.read();
+        all_typed(&mut state.objects.values())
     }
 
     /// Every object of a namespace, in the order of names.
     pub fn list_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        let prefix = format!("{namespace}/");
-        self.inner
-            .state
-            .read()
-            .objects
-            .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded))
-            .take_while(|(key, _)| key.starts_with(&prefix))
-            .map(|(_, object)| object.clone())
-            .collect()
+        all_typed(&mut self.inner.state.read().in_namespace(namespace))
     }
 
     /// Every object whose controlling owner has this uid.
@@ -114,63 +131,26 @@ impl<K: Cacheable> Informer<K> {
     /// Indexes objects by the values that `values` returns. Names are shared by all users of the informer:
     /// adding an existing index does nothing.
     pub fn add_index(&self, name: &'static str, values: fn(&K) -> Vec<String>) {
-        let state = &mut *self.inner.state.write();
-        state.indexes.entry(name).or_insert_with(|| {
-            let mut index = Index {
-                values,
-                keys: HashMap::new(),
-            };
-            for (key, object) in &state.objects {
-                index.update(key, None, Some(object));
-            }
-            index
-        });
+        let values = move |object: &Shared| values(&typed::<K>(object.clone()));
+        self.inner.state.write().add_index(name, Box::new(values));
     }
 
     /// The number of objects with `value` in an index.
     pub fn count_by_index(&self, name: &str, value: &str) -> usize {
         let state = self.inner.state.read();
-        let keys = state
-            .indexes
-            .get(name)
-            .and_then(|index| index.keys.get(value));
-        keys.map_or(0, BTreeSet::len)
+        state.keys(name, value).map_or(0, BTreeSet::len)
     }
 
     /// Every object with `value` in an index, in the order of keys.
     pub fn by_index(&self, name: &str, value: &str) -> Vec<Arc<K>> {
-        let state = self.inner.state.read();
-        debug_assert!(state.indexes.contains_key(name), "unknown index {name}");
-        let keys = state
-            .indexes
-            .get(name)
-            .and_then(|index| index.keys.get(value));
-        keys.into_iter()
-            .flatten()
-            .filter_map(|key| state.objects.get(key).cloned())
-            .collect()
+        all_typed(&mut self.inner.state.read().by_index(name, value))
     }
 
     /// A queue of changes, which begins with every present object as `Added`.
     pub fn subscribe(&self) -> InformerEvents<K> {
-        let queue = Arc::new(Queue {
-            state: Mutex::new(QueueState {
-                order: VecDeque::new(),
-                pending: HashMap::new(),
-            }),
-            wake: Notify::new(),
-        });
-        let mut state = self.inner.state.write();
-        for (key, object) in &state.objects {
-            queue.push(key, None, Some(object));
-        }
-        if state.synced {
-            queue.push_synced();
-        }
-        state.subscribers.push(Arc::downgrade(&queue));
         InformerEvents {
-            queue,
-            _informer: self.inner.clone(),
+            queue: self.inner.state.write().subscribe(),
+            _informer: self.clone(),
         }
     }
 
@@ -182,8 +162,8 @@ impl<K: Cacheable> Informer<K> {
 
 /// One subscriber's queue.
 pub struct InformerEvents<K> {
-    queue: Arc<Queue<K>>,
-    _informer: Arc<Inner<K>>,
+    queue: Arc<Queue>,
+    _informer: Informer<K>,
 }
 
 impl<K> std::fmt::Debug for InformerEvents<K> {
@@ -199,31 +179,41 @@ impl<K: Cacheable> InformerEvents<K> {
     /// process. Cancelling the future loses nothing.
     pub async fn next(&mut self) -> Option<InformerEvent<K>> {
         loop {
-            let woken = self.queue.wake.notified();
-            if let Some(event) = self.queue.pop() {
+            if let Some(event) = self.try_next() {
                 return Some(event);
             }
-            woken.await;
+            // A notification since then has left a permit.
+            self.queue.wake.notified().await;
         }
     }
 
     /// The next change when one is waiting.
     pub fn try_next(&mut self) -> Option<InformerEvent<K>> {
-        self.queue.pop()
+        Some(match self.queue.pop()? {
+            InformerEvent::Added(new) => InformerEvent::Added(typed(new)),
+            InformerEvent::Updated { old, new } => InformerEvent::Updated {
+                old: typed(old),
+                new: typed(new),
+            },
+            InformerEvent::Deleted(old) => InformerEvent::Deleted(typed(old)),
+            InformerEvent::Synced => InformerEvent::Synced,
+        })
     }
 }
 
 /// The capacity that an empty queue keeps. It began with every object.
 const IDLE_CAPACITY: usize = 256;
 
-struct Queue<K> {
-    state: Mutex<QueueState<K>>,
+#[derive(Default)]
+struct Queue {
+    state: Mutex<QueueState>,
     wake: Notify,
 }
 
-struct QueueState<K> {
+#[derive(Default)]
+struct QueueState {
     order: VecDeque<Item>,
-    pending: HashMap<Arc<str>, Pending<K>>,
+    pending: HashMap<Arc<str>, Pending>,
 }
 
 enum Item {
@@ -231,16 +221,16 @@ enum Item {
     Synced,
 }
 
-struct Pending<K> {
+struct Pending {
     /// What the subscriber saw last.
-    seen: Option<Arc<K>>,
-    now: Option<Arc<K>>,
+    seen: Option<Shared>,
+    now: Option<Shared>,
     /// What came and went since.
-    missed: Option<Arc<K>>,
+    missed: Option<Shared>,
 }
 
-impl<K: Cacheable> Queue<K> {
-    fn push(&self, key: &Arc<str>, old: Option<&Arc<K>>, new: Option<&Arc<K>>) {
+impl Queue {
+    fn push(&self, key: &Arc<str>, old: Option<&Shared>, new: Option<&Shared>) {
         let mut state = self.state.lock();
         let was_empty = state.order.is_empty();
         match state.pending.entry(key.clone()) {
@@ -270,7 +260,7 @@ impl<K: Cacheable> Queue<K> {
         self.wake.notify_one();
     }
 
-    fn pop(&self) -> Option<InformerEvent<K>> {
+    fn pop(&self) -> Option<InformerEvent<dyn Cacheable>> {
         let mut state = self.state.lock();
         loop {
             let Some(item) = state.order.pop_front() else {
@@ -322,14 +312,57 @@ impl<K: Cacheable> Queue<K> {
     }
 }
 
-impl<K: Cacheable> State<K> {
-    fn set(&mut self, key: &Arc<str>, new: Option<&Arc<K>>) {
+impl State {
+    fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = &Shared> {
+        let prefix = format!("{namespace}/");
+        self.objects
+            .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded))
+            .take_while(move |(key, _)| key.starts_with(&prefix))
+            .map(|(_, object)| object)
+    }
+
+    fn add_index(&mut self, name: &'static str, values: Values) {
+        self.indexes.entry(name).or_insert_with(|| {
+            let mut index = Index {
+                values,
+                keys: HashMap::new(),
+            };
+            for (key, object) in &self.objects {
+                index.update(key, None, Some(object));
+            }
+            index
+        });
+    }
+
+    fn keys(&self, index: &str, value: &str) -> Option<&BTreeSet<Arc<str>>> {
+        self.indexes.get(index)?.keys.get(value)
+    }
+
+    fn by_index(&self, name: &str, value: &str) -> impl Iterator<Item = &Shared> {
+        debug_assert!(self.indexes.contains_key(name), "unknown index {name}");
+        let keys = self.keys(name, value).into_iter().flatten();
+        keys.filter_map(|key| self.objects.get(key))
+    }
+
+    fn subscribe(&mut self) -> Arc<Queue> {
+        let queue = Arc::new(Queue::default());
+        for (key, object) in &self.objects {
+            queue.push(key, None, Some(object));
+        }
+        if self.synced {
+            queue.push_synced();
+        }
+        self.subscribers.push(Arc::downgrade(&queue));
+        queue
+    }
+
+    fn set(&mut self, key: &Arc<str>, new: Option<&Shared>) {
         let old = match new {
             Some(object) => self.objects.insert(key.clone(), object.clone()),
             None => self.objects.remove(key),
         };
         for index in self.indexes.values_mut() {
-            index.update(key, old.as_deref(), new.map(AsRef::as_ref));
+            index.update(key, old.as_ref(), new);
         }
         if old.is_none() && new.is_none() {
             return;
@@ -346,14 +379,16 @@ impl<K: Cacheable> State<K> {
 
 const OWNER_INDEX: &str = "controller-uid";
 
-struct Index<K> {
-    values: fn(&K) -> Vec<String>,
+type Values = Box<dyn Fn(&Shared) -> Vec<String> + Send + Sync>;
+
+struct Index {
+    values: Values,
     keys: HashMap<String, BTreeSet<Arc<str>>>,
 }
 
-impl<K> Index<K> {
-    fn update(&mut self, key: &Arc<str>, old: Option<&K>, new: Option<&K>) {
-        let [old, new] = [old, new].map(|object| object.map(self.values).unwrap_or_default());
+impl Index {
+    fn update(&mut self, key: &Arc<str>, old: Option<&Shared>, new: Option<&Shared>) {
+        let [old, new] = [old, new].map(|object| object.map(&self.values).unwrap_or_default());
         if old == new {
             return;
         }
@@ -371,7 +406,7 @@ impl<K> Index<K> {
     }
 }
 
-fn controller_uid<K: Cacheable>(object: &K) -> Vec<String> {
+fn controller_uid(object: &Shared) -> Vec<String> {
     let owners = object.meta().owner_references.iter().flatten();
     owners
         .filter(|owner| owner.controller == Some(true))
@@ -379,7 +414,7 @@ fn controller_uid<K: Cacheable>(object: &K) -> Vec<String> {
         .collect()
 }
 
-type Running = HashMap<(TypeId, GroupVersionResource), Box<dyn Any + Send + Sync>>;
+type Running = HashMap<(TypeId, GroupVersionResource), Arc<Inner>>;
 
 /// The shared informers of a process; each starts at first use. Cheap to clone.
 #[derive(Clone)]
@@ -408,29 +443,35 @@ impl Informers {
     }
 
     fn get<K: Cacheable>(&self, gvr: &GroupVersionResource) -> Informer<K> {
-        let id = (TypeId::of::<K>(), gvr.clone());
+        let decode: Decode = |json| Ok(Arc::new(K::decode(json)?));
+        Informer {
+            inner: self.start(gvr, TypeId::of::<K>(), std::any::type_name::<K>(), decode),
+            kind: PhantomData,
+        }
+    }
+
+    fn start(
+        &self,
+        gvr: &GroupVersionResource,
+        type_id: TypeId,
+        kind: &'static str,
+        decode: Decode,
+    ) -> Arc<Inner> {
+        let id = (type_id, gvr.clone());
         let mut running = self.running.lock();
-        if let Some(informer) = running
-            .get(&id)
-            .and_then(|informer| informer.downcast_ref::<Informer<K>>())
-        {
+        if let Some(informer) = running.get(&id) {
             return informer.clone();
         }
+        let mut state = State::default();
+        state.add_index(OWNER_INDEX, Box::new(controller_uid));
         let inner = Arc::new(Inner {
-            state: RwLock::new(State {
-                objects: BTreeMap::new(),
-                indexes: HashMap::new(),
-                subscribers: Vec::new(),
-                revision: 0,
-                synced: false,
-            }),
+            kind,
+            decode,
+            state: RwLock::new(state),
             synced: watch::Sender::new(false),
         });
-        let informer = Informer {
-            inner: inner.clone(),
-        };
-        informer.add_index(OWNER_INDEX, controller_uid::<K>);
-        running.insert(id, Box::new(informer.clone()));
+        let informer = inner.clone();
+        running.insert(id, inner.clone());
         let mut feed = self.source.feed(gvr);
         self.source.spawn(Box::pin(async move {
             while let Some(batch) = feed.next().await {
@@ -441,11 +482,16 @@ impl Informers {
     }
 }
 
-impl<K: Cacheable> Inner<K> {
+impl Inner {
+    async fn synced(&self) {
+        let mut synced = self.synced.subscribe();
+        // `self` keeps the sender alive: this cannot fail.
+        let _closed = synced.wait_for(|synced| *synced).await.is_err();
+    }
+
     fn apply(&self, batch: Batch) {
         // Decoded before the lock is taken, so that readers do not wait for it.
-        let decode =
-            |(key, json): (_, Option<Bytes>)| (key, json.map(|it| K::decode(&it).map(Arc::new)));
+        let decode = |(key, json): (_, Option<Bytes>)| (key, json.map(|it| (self.decode)(&it)));
         let changes: Vec<_> = batch.changes.map(decode).collect();
         let mut gone = HashSet::new();
         if batch.relist {
@@ -469,7 +515,7 @@ impl<K: Cacheable> Inner<K> {
                     }
                 }
                 Some(Err(error)) => {
-                    let kind = std::any::type_name::<K>();
+                    let kind = self.kind;
                     tracing::error!(%key, kind, %error, "failed to decode a stored object");
                 }
             }

@@ -1,5 +1,6 @@
 //! Typed and dynamic views of objects.
 
+use std::any::Any;
 use std::fmt::Debug;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -57,9 +58,11 @@ pub fn from_object<T: Codec>(object: &Object) -> Result<T, Status> {
 }
 
 /// An object that an informer can hold: any [`Kind`], or a [`DynamicObject`].
-pub trait Cacheable: Sized + Send + Sync + 'static {
+pub trait Cacheable: Any + Send + Sync {
     /// Decodes the object.
-    fn decode(json: &[u8]) -> serde_json::Result<Self>;
+    fn decode(json: &[u8]) -> serde_json::Result<Self>
+    where
+        Self: Sized;
     /// Its metadata.
     fn meta(&self) -> &ObjectMeta;
 }
