@@ -46,14 +46,8 @@ const KOPF: Recipe = Recipe {
 
 /// Installs and builds what is missing.
 pub(crate) fn prepare(workspace: &Path) -> Result<()> {
-    let target = target_dir(workspace);
     for (name, version) in PROGRAMS {
-        let dir = target.join("tools").join(name);
-        if !dir.join("bin").join(name).exists()
-            && let Err(error) = setup::conda(&dir, &format!("{name}={version}"))
-        {
-            println!("setup: {error:#}; the test that needs it is skipped");
-        }
+        setup::optional(workspace, &format!("{name}={version}"), name);
     }
     images::build_if_missing(workspace, &KOPF)?;
     run(example(workspace).args(["build", "--locked", "--quiet"]))

@@ -65,7 +65,11 @@ pub(crate) fn run_setup(workspace: &Path) -> Result<()> {
 pub(crate) fn run_test_setup(workspace: &Path) -> Result<()> {
     run_setup(workspace)?;
     routers(workspace)?;
-    kube_apiserver(workspace);
+    if find("kube-apiserver").is_none() {
+        let package = format!("{KUBERNETES_PACKAGE}={KUBERNETES_VERSION}");
+        optional(workspace, &package, "kube-apiserver");
+    }
+    optional(workspace, "restic", "restic");
     Ok(())
 }
 
@@ -274,16 +278,14 @@ pub(crate) fn routers(workspace: &Path) -> Result<PathBuf> {
     Ok(tools)
 }
 
-/// A kube-apiserver to compare with and to run on Pintle's store, under target/tools. Two tests need it,
-/// and are skipped without, so it is no error where it cannot be had.
-fn kube_apiserver(workspace: &Path) {
-    let dir = crate::target_dir(workspace)
-        .join("tools")
-        .join(KUBERNETES_PACKAGE);
-    if find("kube-apiserver").is_some() || dir.join("bin/kube-apiserver").exists() {
-        return;
-    }
-    if let Err(error) = conda(&dir, &format!("{KUBERNETES_PACKAGE}={KUBERNETES_VERSION}")) {
+/// Installs a package of conda-forge, `NAME` or `NAME=VERSION`, in target/tools/NAME. A failure is no error: the tests that
+/// need its `program` are skipped.
+pub(crate) fn optional(workspace: &Path, package: &str, program: &str) {
+    let name = package.split_once('=').map_or(package, |it| it.0);
+    let dir = crate::target_dir(workspace).join("tools").join(name);
+    if !dir.join("bin").join(program).exists()
+        && let Err(error) = conda(&dir, package)
+    {
         println!("setup: {error:#}; the tests that need it are skipped");
     }
 }

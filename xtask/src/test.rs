@@ -8,12 +8,12 @@ mod lint;
 mod page;
 mod parts;
 mod report;
+mod steps;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use cargo_metadata::Message;
 use clap::ValueEnum;
 
@@ -23,9 +23,12 @@ use crate::{
 };
 use parts::Part;
 use report::Report;
+use steps::step;
 
 /// The product's crates. xtask is built apart, since it would turn on other features of their dependencies.
 const PRODUCT: [&str; 3] = ["--workspace", "--exclude", "xtask"];
+/// Without `--tests`, Cargo would also compile and link the examples, which no test runs.
+const PRODUCT_TESTS: [&str; 4] = ["--workspace", "--exclude", "xtask", "--tests"];
 const XTASK: [&str; 2] = ["--package", "xtask"];
 
 #[derive(clap::Args)]
@@ -57,7 +60,7 @@ impl Options {
             // With `pintle` selected too, dependencies have the features that they were already built with.
             (Some(package), _) => Some(vec!["--package", "pintle", "--package", package, "--lib"]),
             (None, Some(test)) => Some([&PRODUCT[..], &["--test", test]].concat()),
-            (None, None) => (!self.filters.is_empty()).then(|| PRODUCT.to_vec()),
+            (None, None) => (!self.filters.is_empty()).then(|| PRODUCT_TESTS.to_vec()),
         }
     }
 
@@ -78,26 +81,105 @@ impl Options {
 
 /// Runs the checks and tests that `options` select.
 pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
-    let selection = options.selection();
-    if !options.quick && options.package.is_none() {
-        step("setup", || {
-            setup::run_test_setup(workspace)?;
-            images::run(workspace)
+    steps::record_age("compile xtask");
+    let mut report = Report::default();
+    let outcome = run_steps(workspace, options, &mut report);
+    steps::record_age("total");
+    println!("\n{}\n{}\n{report}", report.slowest(), steps::summary());
+    outcome?;
+    if std::env::var_os("CI").is_some() {
+        report.check_skips()?;
+    }
+    Ok(())
+}
+
+/// Installs what the tests need.
+fn install(workspace: &Path) -> Result<()> {
+    setup::run_test_setup(workspace)?;
+    images::run(workspace).map(drop)
+}
+
+/// Lints and builds everything. The steps that mostly wait for downloads run beside the compiler.
+fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
+    step("house rules", || tidy::run(workspace))?;
+    step("rustfmt", || lint::rustfmt(workspace))?;
+    setup::require(&setup::BUILD_NEEDS)?;
+    // apt has one lock, so only this thread uses it.
+    let downloads = || {
+        step("shellcheck (beside the build)", || {
+            lint::shellcheck(workspace)
+        })?;
+        step("licences and bans (beside the build)", || {
+            lint::deny(workspace)
+        })?;
+        step("web page (beside the build)", || page::check(workspace))?;
+        if !options.quick {
+            step("setup (beside the build)", || {
+                install(workspace)?;
+                vm::install(workspace)
+            })?;
+        }
+        anyhow::Ok(())
+    };
+    let (built, downloaded) = beside(downloads, || {
+        step("clippy: BPF programs", || lint::clippy_bpf(workspace))?;
+        step("clippy and build: xtask", || {
+            lint::build_with_clippy(workspace, &XTASK)
+        })?;
+        step("clippy and build", || {
+            lint::build_with_clippy(workspace, &PRODUCT)
+        })
+    });
+    built.and(downloaded)?;
+    if options.full {
+        step("clippy: libraries and the example controller", || {
+            lint::clippy_rest(workspace, &PRODUCT)
         })?;
     }
+    Ok(())
+}
+
+/// The tests of the default run, which `run` passes to nextest. The VM and the cluster tests each leave a core idle.
+fn test_all(
+    workspace: &Path,
+    pintle: &Path,
+    mut run: impl FnMut(&[&str]) -> Result<()>,
+) -> Result<()> {
+    let only = |filter: &'static str| [&PRODUCT_TESTS[..], &["--filterset", filter]].concat();
+    let tested = step("unit and single-node tests", || {
+        run(&XTASK).and_then(|()| run(&only("not binary_id(pintle::cluster)")))
+    });
+    let kernel = vm::Kernel::Stable;
+    let boot = || vm::run_vm(workspace, pintle, Some(kernel), vm::Checks::Default);
+    let (clusters, mut booted) = beside(
+        || step("VM (beside the cluster tests)", boot),
+        || step("cluster tests", || run(&only("binary_id(pintle::cluster)"))),
+    );
+    if booted.is_err() && vm::ran_stale_code(workspace, kernel) {
+        booted = step("VM, alone after a fault of QEMU", boot);
+    }
+    tested.and(clusters).and(booted)
+}
+
+/// Runs `background` on another thread, and prints its error at once. Returns the results of `work` and `background`.
+fn beside(
+    background: impl FnOnce() -> Result<()> + Send,
+    work: impl FnOnce() -> Result<()>,
+) -> (Result<()>, Result<()>) {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(|| background().inspect_err(|error| eprintln!("{error:#}")));
+        let panicked = |_| Err(anyhow!("a step panicked"));
+        (work(), thread.join().unwrap_or_else(panicked))
+    })
+}
+
+fn run_steps(workspace: &Path, options: &Options, report: &mut Report) -> Result<()> {
+    let selection = options.selection();
     build_ebpf::check(workspace)?;
     if selection.is_none() && options.includes(Part::Default) {
-        step("house rules", || tidy::run(workspace))?;
-        step("rustfmt", || lint::rustfmt(workspace))?;
-        step("shellcheck", || lint::shellcheck(workspace))?;
-        step("licences and bans", || lint::deny(workspace))?;
-        step("web page", || page::check(workspace))?;
-        step("clippy and build", || {
-            lint::clippy_bpf(workspace)?;
-            lint::clippy_example(workspace)?;
-            lint::build_with_clippy(workspace, &XTASK)?;
-            lint::build_with_clippy(workspace, &PRODUCT)
-        })?;
+        lint_and_build(workspace, options)?;
+    } else if !options.quick && options.package.is_none() {
+        step("setup", || install(workspace))?;
     }
 
     let mut pintle = target_dir(workspace).join("debug/pintle");
@@ -130,7 +212,7 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         })?;
     }
     if options.full && options.includes(Part::Upgrade) {
-        for release in [released::LAST, released::FIRST] {
+        for release in released::ALL {
             let binary = step("earlier release", || released::binary(workspace, &release))?;
             env.push((release.variable, binary));
         }
@@ -142,53 +224,46 @@ pub(crate) fn run_tests(workspace: &Path, options: &Options) -> Result<()> {
         env.push(("PINTLE_BPF_LOG_OBJECT", logging));
     }
 
-    let mut report = Report::default();
-    let mut run = |targets: &[&str]| nextest(workspace, options, targets, &env, &mut report);
+    let mut run = |targets: &[&str]| nextest(workspace, options, targets, &env, report);
+    if selection.is_none() && !options.quick && !options.full {
+        return test_all(workspace, &pintle, run);
+    }
     let mut outcome = step("tests", || match &selection {
         Some(targets) => run(targets),
-        None if !options.includes(Part::Default) => run(&PRODUCT),
-        None => run(&XTASK).and_then(|()| run(&PRODUCT)),
+        None if !options.includes(Part::Default) => run(&PRODUCT_TESTS),
+        None => run(&XTASK).and_then(|()| run(&PRODUCT_TESTS)),
     });
     if options.full && selection.is_none() && options.includes(Part::Chaos) {
         outcome = outcome.and(step("chaos", || chaos::run_short(workspace, &pintle)));
     }
     // As one failed test does not stop the others, it does not stop the VMs.
     let vms = || {
-        if options.quick || selection.is_some() {
+        if !options.full || selection.is_some() {
             return Ok(());
         }
-        let (only, checks) = if options.full {
-            (None, vm::Checks::All)
-        } else {
-            (Some(vm::Kernel::Stable), vm::Checks::Default)
-        };
         if options.includes(Part::Kernels) {
-            step("VM", || vm::run_vm(workspace, &pintle, only, checks))?;
+            step("VM", || {
+                vm::run_vm(workspace, &pintle, None, vm::Checks::All)
+            })?;
         }
         let mut scripts = vm::Part::value_variants().to_vec();
-        scripts.retain(|it| options.full && options.includes(Part::of(*it)));
+        scripts.retain(|it| options.includes(Part::of(*it)));
         if !scripts.is_empty() {
             step("VM with systemd", || {
                 vm::run_systemd(workspace, &packaged, &scripts)
             })?;
         }
-        if options.full && options.includes(Part::Wireguard) {
+        if options.includes(Part::Wireguard) {
             step("WireGuard VMs", || {
                 vm::wireguard::test(workspace, &pintle, None)
             })?;
         }
-        if options.full && options.includes(Part::Arm64) {
+        if options.includes(Part::Arm64) {
             step("arm64 VMs", || vm::run_arm64(workspace, None, &[]))?;
         }
         Ok(())
     };
-    let outcome = outcome.and(vms().inspect_err(|error| eprintln!("{error:#}")));
-    println!("\n{report}");
-    outcome?;
-    if std::env::var_os("CI").is_some() {
-        report.check_skips()?;
-    }
-    Ok(())
+    outcome.and(vms().inspect_err(|error| eprintln!("{error:#}")))
 }
 
 /// Builds an integration test binary as [`run_tests`] does, and returns its path.
@@ -247,12 +322,4 @@ fn nextest(
     }
     ensure!(status.success(), "cargo nextest failed: {status}");
     Ok(())
-}
-
-fn step<T>(name: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    println!("\n=== {name}");
-    let started = Instant::now();
-    let result = work();
-    println!("=== {name}: {:.0} s", started.elapsed().as_secs_f64());
-    result
 }

@@ -72,6 +72,15 @@ pub(crate) enum Checks {
     WireGuard,
 }
 
+/// Downloads QEMU and the kernel of the default run ahead of [`run_vm`].
+pub(crate) fn install(workspace: &Path) -> Result<()> {
+    setup::require(&NEEDS)?;
+    let dir = crate::target_dir(workspace).join("vm");
+    fs::create_dir_all(&dir)?;
+    let (image, _modules) = Kernel::Stable.unpacked(workspace, &dir)?;
+    qemu::machine(workspace, &image, "").map(drop)
+}
+
 /// Boots the VM, with each kernel or with this one, and fails unless every check passed.
 pub(crate) fn run_vm(
     workspace: &Path,
@@ -105,6 +114,13 @@ pub(crate) fn run_vm(
         }
     }
     Ok(())
+}
+
+/// Whether the last guest with this kernel hit a race of QEMU before 8.1, which a busy host makes likelier: a CPU executes
+/// the breakpoint that the kernel has just patched out.
+pub(crate) fn ran_stale_code(workspace: &Path, kernel: Kernel) -> bool {
+    let log = crate::target_dir(workspace).join(format!("vm/console-{}.log", kernel.name()));
+    fs::read_to_string(log).is_ok_and(|console| console.contains("int3: 0000"))
 }
 
 fn initramfs(

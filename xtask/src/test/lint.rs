@@ -10,8 +10,11 @@ use cargo_metadata::Message;
 use crate::command::{find, run};
 use crate::{operators, peers, setup, target_dir};
 
-/// Makes clippy the compiler of Pintle's crates, which saves a second pass over them and their dependencies.
-pub(super) const CLIPPY: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+/// Makes clippy the compiler of Pintle's tests, which saves a second pass over the crates and their dependencies.
+pub(super) const CLIPPY: (&str, &str) = (
+    "RUSTC_WORKSPACE_WRAPPER",
+    concat!(env!("CARGO_MANIFEST_DIR"), "/src/test/clippy-wrapper.sh"),
+);
 
 /// The packages that are outside the workspace.
 const EXCLUDED: [&str; 5] = [
@@ -71,10 +74,16 @@ pub(super) fn clippy_bpf(workspace: &Path) -> Result<()> {
         .current_dir(workspace.join("agent-ebpf")))
 }
 
-/// Lints the example controller.
-pub(super) fn clippy_example(workspace: &Path) -> Result<()> {
-    run(operators::example(workspace)
-        .args(["clippy", "--locked", "--quiet", "--", "--deny", "warnings"]))
+/// Lints what [`CLIPPY`] does not see: the example controller, and `packages` without `cfg(test)`, under which clippy
+/// skips a few lints. Both need their dependencies checked from scratch.
+pub(super) fn clippy_rest(workspace: &Path, packages: &[&str]) -> Result<()> {
+    let (clippy, deny) = (["clippy", "--locked", "--quiet"], ["--", "--deny=warnings"]);
+    run(operators::example(workspace).args(clippy).args(deny))?;
+    run(Command::new("cargo")
+        .args(clippy)
+        .args(packages)
+        .args(deny)
+        .current_dir(workspace))
 }
 
 /// Builds every target of `packages` with [`CLIPPY`]. A warning is an error.

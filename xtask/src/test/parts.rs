@@ -16,7 +16,7 @@ pub(crate) enum Part {
     Long,
     /// Operators, Prometheus, PostgreSQL, the restore drill, Chromium and the comparison with kube-apiserver
     Programs,
-    /// Upgrades from the last and the first release, and `pintle upgrade`
+    /// Upgrades from each release, and `pintle upgrade`
     Upgrade,
     /// The traffic matrix over all topologies, some of them in a VM
     Networks,

@@ -7,8 +7,13 @@ use std::fmt;
 
 use anyhow::{Context, Result, ensure};
 
+use super::steps;
+
+/// How many tests [`Report::slowest`] lists.
+const SLOWEST: usize = 15;
+
 /// The skips that CI tolerates: a part of the test's name, and the start of the reason.
-const DECLARED: [(&str, &str); 4] = [
+const DECLARED: [(&str, &str); 5] = [
     // Debian 12 has Linux 6.1.
     ("without_btf::", "needs Linux 6.8"),
     // Debian's kubectl is 1.20.
@@ -16,6 +21,8 @@ const DECLARED: [(&str, &str); 4] = [
     // Debian has no kube-apiserver, so a machine without micromamba cannot get one.
     ("kube_apiserver::", "no kube-apiserver"),
     ("differential::", "no kube-apiserver"),
+    // Debian 12's restic is too old.
+    ("drill::", "no restic"),
 ];
 
 #[derive(Default)]
@@ -23,6 +30,7 @@ pub(super) struct Report {
     passed: usize,
     failed: usize,
     skips: Vec<Skip>,
+    seconds: Vec<(String, f64)>,
 }
 
 struct Skip {
@@ -55,10 +63,13 @@ impl Report {
                 .map(|line| line.split_once(" ... ").map_or(line, |(_, rest)| rest))
                 .filter_map(|line| Some(line.strip_prefix("skipped: ")?.to_owned()))
                 .collect();
+            let test = ["classname", "name"].map(|it| case.attribute(it).unwrap_or_default());
+            if let Some(seconds) = case.attribute("time").and_then(|it| it.parse().ok()) {
+                self.seconds.push((test.join(" "), seconds));
+            }
             if has("failure") || has("error") {
                 self.failed += 1;
             } else if !reasons.is_empty() {
-                let test = ["classname", "name"].map(|it| case.attribute(it).unwrap_or_default());
                 self.skips.push(Skip {
                     test: test.join(" "),
                     reasons,
@@ -68,6 +79,13 @@ impl Report {
             }
         }
         Ok(())
+    }
+
+    /// The slowest tests, as a table.
+    pub(super) fn slowest(&self) -> String {
+        let mut rows: Vec<_> = self.seconds.iter().map(|it| (&*it.0, it.1)).collect();
+        rows.sort_by(|a, b| b.1.total_cmp(&a.1));
+        steps::table("SLOWEST TESTS", rows.into_iter().take(SLOWEST))
     }
 
     /// Fails if a test skipped that is not in [`DECLARED`].
@@ -127,6 +145,23 @@ mod tests {
         assert_eq!(
             report.to_string(),
             "SKIP bin b: not root\nSKIP bin c: no etcd\ntests: 1 passed, 1 failed, 2 skipped"
+        );
+    }
+
+    #[test]
+    fn the_slowest_test_comes_first() {
+        let mut report = Report::default();
+        let case =
+            |name, time| format!(r#"<testcase classname="bin" name="{name}" time="{time}"/>"#);
+        let suite = format!(
+            "<testsuite>{}{}</testsuite>",
+            case("a", 9.2),
+            case("b", 61.0)
+        );
+        report.add(&suite).unwrap();
+        assert_eq!(
+            report.slowest(),
+            "SECONDS  SLOWEST TESTS\n     61  bin b\n      9  bin a\n"
         );
     }
 
