@@ -73,6 +73,14 @@ fn assert_revoked(first: &Node, servers: u8) {
     }
 }
 
+fn wait_for_session(server: &Node) {
+    server.wait("the worker has a session", |it| {
+        it.try_kubectl("get --raw /api/v1/nodes/worker/proxy/healthz")
+            .status
+            .success()
+    });
+}
+
 /// Starts a command and waits for its first line.
 fn streaming(mut command: Command) -> Child {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -100,6 +108,20 @@ fn assert_verified(first: &Node) {
         ]);
         says(&run(openssl.arg(first.path("ca"))), "Verification: OK");
     }
+}
+
+#[test]
+fn a_rotation_revokes_the_old_credentials_and_keeps_the_worker() {
+    let Some(lan) = lan() else { return };
+    let (servers, _worker) = cluster(&lan, 1);
+    let server = &servers[0];
+    server.kubectl("create secret generic kept --from-literal=a=b");
+    run(&mut leaked(server, "get nodes"));
+    run(&mut server.pintle(&ROTATE));
+    until_complete(server, 1);
+    assert_revoked(server, 1);
+    assert_eq!(server.field("secret/kept", "{.data.a}"), "Yg==");
+    wait_for_session(server);
 }
 
 #[test]
@@ -237,11 +259,7 @@ fn snapshots_from_before_and_after_a_rotation_keep_the_workers() {
         fs::remove_dir_all(server.path("data/control-plane")).unwrap();
         snapshot(server, "restore", name);
         server.up();
-        server.wait("the worker has a session", |it| {
-            it.try_kubectl("get --raw /api/v1/nodes/worker/proxy/healthz")
-                .status
-                .success()
-        });
+        wait_for_session(server);
         server.kubectl("get secret kept");
     };
     server.kubectl("create secret generic kept --from-literal=a=b");

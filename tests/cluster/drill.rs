@@ -252,6 +252,36 @@ fn status(server: &Node) -> String {
 }
 
 #[test]
+fn a_destroyed_server_comes_back_with_its_secret_and_its_volume() {
+    let Some(lan) = lan() else { return };
+    if !target_dir().join("tools/restic/bin/restic").exists() {
+        println!("skipped: no restic");
+        return;
+    }
+    let offsite = Offsite::new(&lan);
+    let settings = offsite.settings("destination: DIR/backups, volumes: {}");
+    let mut old = prepare(&lan, 1, &settings).unwrap();
+    start(&mut old);
+    old.import_busybox();
+    old.kubectl("create secret generic login --from-literal=password=abc");
+    let files = create_files(&old, &old);
+    run(&mut old.pintle(&["backup", "now"]));
+    says(&status(&old), "1 of 1 volumes have a backup");
+    drop(old);
+
+    let mut new = prepare(&lan, 2, &settings).unwrap();
+    run(&mut offsite.command(&new, "restore --replace server1=server2"));
+    start(&mut new);
+    new.import_busybox();
+    new.wait_up_to(TIMEOUT, "the pod has its data", |it| {
+        let found = it.try_kubectl("exec files -- test -e /data/random");
+        found.status.success()
+    });
+    assert_eq!(inventory(&data_dir(&new, &new)), files);
+    assert_eq!(new.field("secret/login", "{.data.password}"), "YWJj");
+}
+
+#[test]
 #[ignore = "full: needs restic, SeaweedFS and the PostgreSQL image"]
 fn three_destroyed_servers_come_back_from_s3_with_postgresqls_rows() {
     let Some(lan) = lan() else { return };
