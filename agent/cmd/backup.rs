@@ -84,7 +84,7 @@ impl Source {
         eprintln!(
             "reading {}, {}",
             repository.location(&backup),
-            table::bytes(backup.bytes)
+            pintle_util::text::bytes(backup.bytes)
         );
         Ok((repository, backup))
     }
@@ -182,7 +182,7 @@ async fn now(run_dir: &Path, output: Output) -> Result<()> {
         Output::Text => format!(
             "saved and verified {}, {}",
             saved.location,
-            table::bytes(saved.bytes)
+            pintle_util::text::bytes(saved.bytes)
         ),
     };
     writeln!(stdout(), "{text}")?;
@@ -221,7 +221,7 @@ fn list(instance: &Instance, source: &Source, output: Output) -> Result<()> {
                 [
                     it.name,
                     it.time.to_string(),
-                    table::bytes(it.bytes),
+                    pintle_util::text::bytes(it.bytes),
                     it.cluster,
                 ]
             }));

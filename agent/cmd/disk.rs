@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pintle_proto::admin::{Check, Health};
+use pintle_upgrade::staged::protocol::AGENT_CHECK;
 use tokio::sync::Mutex;
-
-use crate::staged::protocol::AGENT_CHECK;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(8);

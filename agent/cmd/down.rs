@@ -31,7 +31,7 @@ pub(crate) async fn down(instance: &Instance) -> Result<()> {
     if settings_of(instance)?.is_none() && !run_dir.exists() {
         return say("nothing to stop");
     }
-    crate::staged::Slot::of(&instance.data_dir).set_stopping(true);
+    pintle_upgrade::staged::Slot::of(&instance.data_dir).set_stopping(true);
     let (held, has_reported) = hold(&run_dir).await?;
     // Who has had the directory meanwhile may have written others.
     let Some(settings) = settings_of(instance)? else {

@@ -1,8 +1,6 @@
-//! Lengths of time as people type and read them: `500ms`, `90s`, `30m`, `1h30m`, `7d`.
+//! Lengths of time as people type them: `500ms`, `90s`, `30m`, `1h30m`, `7d`.
 
 use std::time::Duration;
-
-const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1)];
 
 /// Reads numbers with units; `ms` is one, though none of those that are shown.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
@@ -11,29 +9,10 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// The biggest unit that counts something, and the next one if that does too.
-pub(crate) fn show(duration: Duration) -> String {
-    let mut seconds = duration.as_secs();
-    let counts = UNITS.map(|(unit, factor)| {
-        let count = seconds / factor;
-        seconds %= factor;
-        (count, unit)
-    });
-    let first = counts.iter().position(|(count, _)| *count > 0);
-    let shown = first.map_or(&counts[3..], |first| {
-        &counts[first..counts.len().min(first + 2)]
-    });
-    let parts: Vec<String> = shown
-        .iter()
-        .enumerate()
-        .filter(|(at, (count, _))| *at == 0 || *count > 0)
-        .map(|(_, (count, unit))| format!("{count}{unit}"))
-        .collect();
-    parts.concat()
-}
-
 #[cfg(test)]
 mod tests {
+    use pintle_util::duration::show;
+
     use super::*;
 
     #[test]

@@ -217,7 +217,7 @@ async fn list(client: &mut AdminClient<Channel>, output: Output) -> Result<()> {
             rows.push([
                 name,
                 id.chars().take(12).collect(),
-                table::bytes(image.size_bytes),
+                pintle_util::text::bytes(image.size_bytes),
             ]);
         }
     }

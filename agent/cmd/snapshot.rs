@@ -295,7 +295,7 @@ async fn save(run_dir: &Path, to: &Path, output: Output) -> Result<()> {
             info.keys,
             info.revision,
             to.display(),
-            table::bytes(info.bytes)
+            pintle_util::text::bytes(info.bytes)
         )),
     }
 }
@@ -313,13 +313,13 @@ impl Progress {
         self.bytes = bytes;
         if self.bytes >= self.shown + STEP && std::io::stderr().is_terminal() {
             self.shown = self.bytes;
-            eprint!("\r{} ", table::bytes(self.bytes));
+            eprint!("\r{} ", pintle_util::text::bytes(self.bytes));
         }
     }
 
     fn end(&self) {
         if self.shown > 0 {
-            eprintln!("\r{} ", table::bytes(self.bytes));
+            eprintln!("\r{} ", pintle_util::text::bytes(self.bytes));
         }
     }
 }
@@ -344,7 +344,7 @@ pub(crate) fn show(info: &SnapshotInfo, output: Output) -> Result<()> {
             [
                 info.revision.to_string(),
                 info.keys.to_string(),
-                table::bytes(info.bytes),
+                pintle_util::text::bytes(info.bytes),
                 time,
                 info.cluster_id.clone(),
             ],

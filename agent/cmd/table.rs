@@ -33,23 +33,6 @@ fn lines<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
         .collect()
 }
 
-/// A size as people read it: `9.1MiB`.
-pub(crate) fn bytes(size: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    #[expect(clippy::cast_precision_loss, reason = "shown with one decimal")]
-    let mut value = size as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 {
-        format!("{size}B")
-    } else {
-        format!("{value:.1}{}", UNITS[unit])
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,11 +44,5 @@ mod tests {
             ["a".to_owned(), "10".to_owned()],
         ];
         assert_eq!(lines(&rows), ["NAME   N", "a      10"]);
-    }
-
-    #[test]
-    fn sizes_are_readable() {
-        assert_eq!(bytes(12), "12B");
-        assert_eq!(bytes(9_514_496), "9.1MiB");
     }
 }

@@ -134,7 +134,7 @@ fn text(tokens: &[Token]) -> Result<()> {
         let left = if token.expired {
             "expired".to_owned()
         } else {
-            duration::show(Duration::from_secs(left))
+            pintle_util::duration::show(Duration::from_secs(left))
         };
         rows.push([
             token.id.clone(),

@@ -1,28 +1,24 @@
-//! `pintle upgrade`: verifies the files ([`release`]) and drives the machines ([`roll`]) through the local server
-//! ([`link`]).
+//! `pintle upgrade`: its options, and what connects `pintle_upgrade` to this program ([`link`], [`host`]).
 
+pub(crate) mod host;
 mod link;
-mod release;
-mod roll;
-#[cfg(test)]
-mod tests;
 
 use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use pintle_control_plane::datastore;
 use pintle_control_plane::joined::Joined;
+use pintle_upgrade::release;
+use pintle_upgrade::roll::{Cluster as _, Roll};
+use pintle_upgrade::staged::Slot;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::link::{Cluster as _, Link, Transient};
-use self::roll::Roll;
+use self::link::Link;
 use crate::flags::Instance;
-use crate::staged::Slot;
-use crate::staged::protocol::Phase;
 use crate::{admin, duration, table};
 
 /// Upgrade all machines, one at a time, or roll an upgrade back
@@ -72,7 +68,11 @@ pub(crate) struct Upgrade {
 
 pub(crate) async fn run(instance: &Instance, args: Upgrade) -> Result<()> {
     if args.local {
-        return roll_back_locally(&Slot::of(&instance.data_dir));
+        Slot::of(&instance.data_dir).roll_back()?;
+        return Ok(writeln!(
+            std::io::stdout(),
+            "this machine goes back to the installed binary; start Pintle if it is stopped, and check `pintle status`"
+        )?);
     }
     ensure!(
         (Duration::from_secs(10)..=Duration::from_hours(1)).contains(&args.timeout),
@@ -107,7 +107,6 @@ pub(crate) async fn run(instance: &Instance, args: Upgrade) -> Result<()> {
     );
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let interrupted = || Err(anyhow!("interrupted; repeat the command to finish it"));
     let work = Box::pin(async {
         roll.lock(None).await?;
         if args.rollback {
@@ -119,37 +118,18 @@ pub(crate) async fn run(instance: &Instance, args: Upgrade) -> Result<()> {
         }
     });
     let outcome = tokio::select! {
-        outcome = work => outcome,
-        lost = link.keep_lock() => Err(lost),
-        _ = terminate.recv() => interrupted(),
-        _ = interrupt.recv() => interrupted(),
+        outcome = work => Some(outcome),
+        lost = link.keep_lock() => Some(Err(lost)),
+        _ = terminate.recv() => None,
+        _ = interrupt.recv() => None,
     };
     link.unlock().await;
     match outcome {
-        Err(error) if args.rollback && error.is::<Transient>() => {
-            bail!(
-                "{error:#}
-`pintle upgrade --rollback --local` rolls back a machine that does not respond"
-            )
-        }
-        outcome => outcome.map(|summary| link.say(&summary)),
+        None => bail!("interrupted; repeat the command to finish it"),
+        Some(Err(error)) if args.rollback && error.is_transient() => bail!(
+            "{}\n`pintle upgrade --rollback --local` rolls back a machine that does not respond",
+            pintle_util::error::chain(&error)
+        ),
+        Some(outcome) => Ok(outcome.map(|summary| link.say(&summary))?),
     }
-}
-
-fn roll_back_locally(slot: &Slot) -> Result<()> {
-    ensure!(
-        slot.dir.exists(),
-        "this machine has no upgrade to roll back"
-    );
-    if let Ok(Some(record)) = slot.load() {
-        ensure!(
-            record.phase != Phase::Installed,
-            "{record}; see `pintle upgrade --status` on a server"
-        );
-    }
-    slot.clear()?;
-    Ok(writeln!(
-        std::io::stdout(),
-        "this machine goes back to the installed binary; start Pintle if it is stopped, and check `pintle status`"
-    )?)
 }

@@ -1,20 +1,35 @@
 //! `pintle version`: the release, the Kubernetes API version and the commit.
 
 use std::io::{self, Write};
+use std::process::ExitCode;
 
 use pintle_control_plane::run::KUBERNETES_VERSION;
+use pintle_upgrade::staged::build::Build;
 
 use crate::flags::Output;
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit this binary was built from, if the build script could determine it.
+/// The commit this binary was built from; empty if the build script could not determine it.
+pub(crate) const COMMIT: &str = env!("PINTLE_BUILD_COMMIT");
+
 pub(crate) fn commit() -> Option<&'static str> {
-    Some(env!("PINTLE_BUILD_COMMIT")).filter(|commit| !commit.is_empty())
+    Some(COMMIT).filter(|commit| !commit.is_empty())
 }
 
 pub(crate) fn run(output: Output) -> io::Result<()> {
     writeln!(io::stdout(), "{}", render(output, commit()))
+}
+
+/// Entry point of `--describe-build`, which the release that upgrades to this one calls.
+pub(crate) fn describe() -> ExitCode {
+    match Build::own(COMMIT).and_then(|it| Ok(serde_json::to_writer(io::stdout(), &it)?)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("pintle: {}", pintle_util::error::chain(&error));
+            ExitCode::FAILURE
+        }
+    }
 }
 
 fn render(output: Output, commit: Option<&str>) -> String {

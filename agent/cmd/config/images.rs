@@ -3,7 +3,6 @@
 use pintle_agent::image::{GcPolicy, ImageConfig};
 
 use super::{ConfigError, ConfigFile};
-use crate::duration;
 
 impl ConfigFile {
     /// The image store's settings, validated.
@@ -62,8 +61,8 @@ impl ConfigFile {
         {
             let reason = format!(
                 "invalid value {}: expected more than imageMinimumGCAge ({})",
-                duration::show(age),
-                duration::show(policy.minimum_age)
+                pintle_util::duration::show(age),
+                pintle_util::duration::show(policy.minimum_age)
             );
             return invalid("imageMaximumGCAge", reason);
         }

@@ -3,44 +3,27 @@
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
 use indicatif::{ProgressBar, ProgressFinish};
 use pintle_explain::text;
 use pintle_proto::admin::upgrades_client::UpgradesClient;
 use pintle_proto::admin::{
     CallNodeRequest, LockRequest, SurveyRequest, SurveyResponse, UpgradeState,
 };
+use pintle_upgrade::roll::Cluster;
+use pintle_upgrade::staged::protocol::{Report, Request};
+use pintle_upgrade::{Error, HostError, Result};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::admin;
 use crate::flags::{Instance, Output};
 use crate::snapshot::{self, SnapshotCommand};
-use crate::staged::protocol::{Report, Request};
 
 const SNAPSHOT: &str = "before-upgrade.pintle";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// For requests that copy a binary.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(30);
-
-/// A failure that may pass. The request may have taken effect.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct Transient(pub(super) String);
-
-/// Tests replace this with machines in memory.
-pub(super) trait Cluster {
-    async fn survey(&self) -> Result<SurveyResponse>;
-    async fn lock(&self, state: Option<UpgradeState>) -> Result<()>;
-    /// `file` is a path, or empty.
-    async fn call(&self, node: &str, request: &Request, file: &str) -> Result<Report>;
-    async fn snapshot(&self) -> Result<()>;
-    /// Prints a finished step.
-    fn say(&self, line: &str);
-    /// Shows the current step on a terminal.
-    fn progress(&self, line: &str);
-}
 
 pub(super) struct Link<'a> {
     instance: &'a Instance,
@@ -74,19 +57,21 @@ impl<'a> Link<'a> {
         response.map(Response::into_inner).map_err(|status| {
             let message = text::line(status.message()).into_owned();
             match status.code() {
-                Code::FailedPrecondition | Code::Aborted | Code::DataLoss => anyhow!(message),
-                Code::Unimplemented => anyhow!("this server {TOO_OLD}"),
-                _ => Transient(message).into(),
+                Code::FailedPrecondition | Code::Aborted | Code::DataLoss => {
+                    Error::Refused(message)
+                }
+                Code::Unimplemented => Error::Refused(format!("this server {}", Error::TooOld)),
+                _ => Error::Transient(message),
             }
         })
     }
 
     /// Returns only if another server has taken the lock.
-    pub(super) async fn keep_lock(&self) -> anyhow::Error {
+    pub(super) async fn keep_lock(&self) -> Error {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
             match self.lock(None).await {
-                Err(error) if !error.is::<Transient>() => return error,
+                Err(error) if !error.is_transient() => return error,
                 _ => {}
             }
         }
@@ -102,8 +87,7 @@ impl<'a> Link<'a> {
     }
 }
 
-pub(super) const TOO_OLD: &str = "runs a release before 0.3.0, which lacks `pintle upgrade`; install the new release there and restart Pintle, one machine at a time and servers first";
-
+#[tonic::async_trait(?Send)]
 impl Cluster for Link<'_> {
     async fn survey(&self) -> Result<SurveyResponse> {
         self.request(READ_TIMEOUT, async |mut it| {
@@ -136,16 +120,13 @@ impl Cluster for Link<'_> {
         Ok(serde_json::from_slice(&response.await?.response)?)
     }
 
-    async fn snapshot(&self) -> Result<()> {
+    async fn snapshot(&self) -> Result<(), HostError> {
         if !self.saves_snapshot {
             return Ok(());
         }
         let (file, output) = (self.instance.data_dir.join(SNAPSHOT), Output::Text);
-        Box::pin(snapshot::run(
-            self.instance,
-            SnapshotCommand::Save { file, output },
-        ))
-        .await
+        let saved = snapshot::run(self.instance, SnapshotCommand::Save { file, output });
+        Ok(Box::pin(saved).await?)
     }
 
     fn say(&self, line: &str) {

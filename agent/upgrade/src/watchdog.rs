@@ -3,35 +3,54 @@
 //! The watchdog is the installed binary, in the process that systemd or the user started. It needs nothing from its
 //! child or from the cluster to go back: it deletes the staged binary and executes the installed one.
 
+use std::convert::Infallible;
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use pintle_proto::admin::StatusRequest;
+use pintle_proto::admin::StatusResponse;
+use pintle_util::duration;
+use pintle_util::error::chain;
 use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::flags::Instance;
-use crate::node::{self, RunDir};
+use crate::error::{Error, HostError, Result};
 use crate::staged::Slot;
 use crate::staged::build::Build;
 use crate::staged::protocol::{self, Phase, Record};
 use crate::staged::restart::{self, Mode, OWN_BINARY, TRIAL_REQUESTED};
-use crate::{admin, duration, notify, telemetry};
 
 /// How long the new binary must stay healthy.
 const SETTLE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// For a status, and for the previous watchdog to release its lock.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// From SIGTERM to SIGKILL, for a healthy node and for a failed one.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 const FAILED_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The program around the watchdog.
+#[tonic::async_trait(?Send)]
+pub trait Host {
+    /// The commit of this binary.
+    fn commit(&self) -> &str;
+    /// Returns once no other instance holds the run directory.
+    async fn wait_for_run_dir(&self) -> Result<(), HostError>;
+    /// The error for a second instance.
+    fn in_use(&self) -> HostError;
+    /// The status that the admin socket serves, if it does.
+    async fn status(&self) -> Option<StatusResponse>;
+    /// Sends a message of sd_notify(3).
+    fn notify(&self, message: &str) -> Result<(), HostError>;
+    /// Leaves the pipe of `--detach` to the child.
+    fn release_stdout(&self) -> Result<(), HostError>;
+}
 
 /// What the process does next.
 enum Next {
@@ -41,26 +60,27 @@ enum Next {
 }
 
 /// Calls `run_node`, unless the staged binary is to run the node.
-pub(crate) fn launch(
-    instance: &Instance,
-    run_node: impl FnOnce(notify::Ready) -> Result<()>,
-) -> Result<()> {
-    let (slot, mode) = (Slot::of(&instance.data_dir), Mode::current());
+/// The guard that `start_log` returns is dropped before an exec.
+pub fn launch<L, E: From<Error>>(
+    slot: &Slot,
+    host: &dyn Host,
+    start_log: fn() -> L,
+    run_node: impl FnOnce() -> Result<(), E>,
+) -> Result<(), E> {
+    let mode = Mode::current();
     if mode == Some(Mode::Child) {
-        nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
-        return Err(Mode::Watched.exec(&slot.binary()));
+        nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(|it| Error::Io(it.into()))?;
+        return Err(Mode::Watched.exec(&slot.binary()).into());
     }
     if mode.is_some() {
         reap_inherited_children();
     }
-    let log = telemetry::install();
+    let log = start_log();
     // Now, because the link changes when the file is replaced.
     let installed = std::env::current_exe().unwrap_or_else(|_| OWN_BINARY.into());
     let next = match mode {
         None | Some(Mode::Trial) if slot.dir.exists() => {
-            let mut runtime = tokio::runtime::Builder::new_current_thread();
-            let runtime = runtime.enable_all().build()?;
-            runtime.block_on(Box::pin(resume(&slot, &instance.run_dir, mode.is_some())))?
+            block_on_resume(slot, host, mode.is_some())?
         }
         _ => Next::RunNode,
     };
@@ -68,7 +88,7 @@ pub(crate) fn launch(
         Next::Exit => return Ok(()),
         Next::Exec(mode) => mode,
         Next::RunNode => {
-            let outcome = run_node(notify::Ready::from_environment());
+            let outcome = run_node();
             if !TRIAL_REQUESTED.load(Ordering::SeqCst) {
                 return outcome;
             }
@@ -79,8 +99,14 @@ pub(crate) fn launch(
         return Ok(());
     }
     drop(log);
-    eprintln!("pintle: {:#}", mode.exec(&installed));
-    Err(mode.exec(Path::new(OWN_BINARY)))
+    eprintln!("pintle: {}", chain(&mode.exec(&installed)));
+    Err(mode.exec(Path::new(OWN_BINARY)).into())
+}
+
+fn block_on_resume(slot: &Slot, host: &dyn Host, is_trial: bool) -> Result<Next> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build()?;
+    runtime.block_on(Box::pin(resume(slot, host, is_trial)))
 }
 
 /// An exec keeps the children, such as the keeper of the DNS sockets, but not the runtime that would reap them.
@@ -94,26 +120,28 @@ fn reap_inherited_children() {
 
 /// No failure to read or write the record may keep the node down.
 fn logged<T>(result: Result<T>) -> Option<T> {
-    result.inspect_err(|it| tracing::error!("{it:#}")).ok()
+    result
+        .inspect_err(|it| tracing::error!("{}", chain(it)))
+        .ok()
 }
 
-async fn resume(slot: &Slot, run_dir: &Path, is_trial: bool) -> Result<Next> {
+async fn resume(slot: &Slot, host: &dyn Host, is_trial: bool) -> Result<Next> {
     // A second start by mistake must not count as a failure of the upgrade.
     let lock = File::open(&slot.dir).ok();
     if !is_trial {
-        drop(RunDir::take(run_dir).await?);
+        host.wait_for_run_dir().await.map_err(Error::Host)?;
         slot.set_stopping(false);
     }
-    let locked = timeout(node::ANSWER, async {
+    let locked = timeout(RESPONSE_TIMEOUT, async {
         while let Some(Err(fs::TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock) {
             sleep(POLL_INTERVAL).await;
         }
     });
     if locked.await.is_err() {
-        return Err(node::StartError::RunDirInUse(run_dir.display().to_string()).into());
+        return Err(Error::Host(host.in_use()));
     }
-    match logged(select(slot, &Build::own()?, is_trial)).flatten() {
-        Some(record) => watch(slot, &record, run_dir).await,
+    match logged(select(slot, &Build::own(host.commit())?, is_trial)).flatten() {
+        Some(record) => watch(slot, &record, host).await,
         None => Ok(Next::RunNode),
     }
 }
@@ -147,22 +175,24 @@ fn select(slot: &Slot, own: &Build, is_trial: bool) -> Result<Option<Record>> {
     Ok(None)
 }
 
-async fn watch(slot: &Slot, record: &Record, run_dir: &Path) -> Result<Next> {
+async fn watch(slot: &Slot, record: &Record, host: &dyn Host) -> Result<Next> {
     // The OOM killer must not prefer this process to its child.
     pintle_agent::node::process::protect();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tracing::info!(from = %record.from, to = %record.to, "starting the staged binary");
-    let mut child = match spawn(slot) {
-        Ok(child) => child,
-        Err(error) => return Ok(go_back(slot, record, format!("{error:#}"))),
+    let (mut child, socket) = match spawn(slot) {
+        Ok(spawned) => spawned,
+        Err(error) => return Ok(go_back(slot, record, chain(&error))),
     };
-    logged(notify::release_stdout());
-    let mut trial = Box::pin(trial(record, run_dir));
+    logged(host.release_stdout().map_err(Error::Host));
+    let mut relay = Box::pin(relay(socket, host));
+    let mut trial = Box::pin(trial(record, host));
     let (mut is_healthy, mut is_stopping) = (record.phase == Phase::Healthy, false);
     let failure = loop {
         tokio::select! {
             biased;
+            never = &mut relay => match never {},
             _ = terminate.recv() => {
                 is_stopping = true;
                 send(&child, Signal::SIGTERM);
@@ -180,13 +210,13 @@ async fn watch(slot: &Slot, record: &Record, run_dir: &Path) -> Result<Next> {
                 let reason = format!("it exited ({status})");
                 if is_healthy {
                     // A mistake in the config file is no reason to go back.
-                    restart::check_settings(&record.installed).await.context(reason.clone())?;
+                    restart::check_settings(&record.installed).await.map_err(|it| it.at(&reason))?;
                 }
                 break Some(reason);
             }
             verdict = &mut trial, if !is_healthy => {
                 if let Err(error) = verdict.and_then(|()| slot.save(record, Phase::Healthy)) {
-                    break Some(format!("{error:#}"));
+                    break Some(chain(&error));
                 }
                 tracing::info!(to = %record.to, "the staged binary is healthy");
                 is_healthy = true;
@@ -203,7 +233,12 @@ async fn watch(slot: &Slot, record: &Record, run_dir: &Path) -> Result<Next> {
     tracing::info!("restarting from the installed binary");
     send(&child, Signal::SIGTERM);
     if timeout(limit, child.wait()).await.is_err() {
-        logged(child.kill().await.context("failed to kill the node"));
+        logged(
+            child
+                .kill()
+                .await
+                .map_err(|it| Error::System("kill the node", it)),
+        );
     }
     Ok(tokio::select! {
         biased;
@@ -228,55 +263,56 @@ fn send(child: &Child, signal: Signal) {
     }
 }
 
-fn spawn(slot: &Slot) -> Result<Child> {
+/// Starts the staged binary. The socket receives its notifications.
+fn spawn(slot: &Slot) -> Result<(Child, Option<UnixDatagram>)> {
     let mut command = Command::from(Mode::Child.command(Path::new(OWN_BINARY)));
-    // systemd accepts notifications only from the process that it started.
+    let mut socket = None;
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
         let path = std::path::absolute(slot.dir.join("notify"))?;
         let _absent = fs::remove_file(&path);
-        let socket = UnixDatagram::bind(&path)
-            .with_context(|| format!("failed to listen on {}", path.display()))?;
+        socket = Some(UnixDatagram::bind(&path).map_err(Error::file("listen on", &path))?);
         command.env("NOTIFY_SOCKET", path);
-        tokio::spawn(async move {
-            let mut message = vec![0; 4096];
-            while let Ok(length) = socket.recv(&mut message).await {
-                logged(notify::send(&String::from_utf8_lossy(&message[..length])));
-            }
-        });
     }
-    command.spawn().context("failed to start it")
+    let child = command
+        .spawn()
+        .map_err(|it| Error::System("start it", it))?;
+    Ok((child, socket))
+}
+
+/// systemd accepts notifications only from the process that it started.
+async fn relay(socket: Option<UnixDatagram>, host: &dyn Host) -> Infallible {
+    let mut message = vec![0; 4096];
+    while let Some(socket) = &socket
+        && let Ok(length) = socket.recv(&mut message).await
+    {
+        let sent = host.notify(&String::from_utf8_lossy(&message[..length]));
+        logged(sent.map_err(Error::Host));
+    }
+    std::future::pending().await
 }
 
 /// Returns once the node has been healthy for [`SETTLE`].
-async fn trial(record: &Record, run_dir: &Path) -> Result<()> {
+async fn trial(record: &Record, host: &dyn Host) -> Result<()> {
     let started = Instant::now();
     let (mut last_response, mut last_problem) = (started, started);
     // A node that does not even respond serves no DNS either.
     let silence = record.timeout / 3;
     loop {
         sleep(POLL_INTERVAL).await;
-        let status = timeout(node::ANSWER, async {
-            let mut client = admin::connect(run_dir).await.ok()??;
-            client.status(StatusRequest::default()).await.ok()
-        });
+        let status = timeout(RESPONSE_TIMEOUT, host.status());
         let problem = if let Ok(Some(status)) = status.await {
             last_response = Instant::now();
-            protocol::problem(status.get_ref(), &record.tolerated)
+            protocol::problem(&status, &record.tolerated)
         } else if last_response.elapsed() < silence {
             Some("it does not respond".to_owned())
         } else {
-            anyhow::bail!("it did not respond for {}", duration::show(silence));
+            return Err(Error::Silent(duration::show(silence)));
         };
         match problem {
             None if last_problem.elapsed() >= SETTLE => return Ok(()),
             None => {}
             Some(_) if started.elapsed() < record.timeout => last_problem = Instant::now(),
-            Some(problem) => {
-                anyhow::bail!(
-                    "it was not healthy after {}: {problem}",
-                    duration::show(record.timeout)
-                )
-            }
+            Some(problem) => return Err(Error::Unhealthy(duration::show(record.timeout), problem)),
         }
     }
 }
@@ -286,10 +322,7 @@ mod tests {
     use super::*;
 
     fn build(commit: &str) -> Build {
-        Build {
-            commit: commit.to_owned(),
-            ..Build::own().unwrap()
-        }
+        Build::own(commit).unwrap()
     }
 
     fn stage(data_dir: &Path, phase: Phase) -> Slot {

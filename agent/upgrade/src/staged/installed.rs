@@ -6,11 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::{AccessFlags, access};
 use pintle_util::atomic::{self, Durability};
 
-use crate::table;
+use crate::error::{Error, Result, ensure};
 
 /// Commands that exit with 0 if a package owns the path that follows, and with 1 if none does.
 const OWNER_QUERIES: [&[&str]; 4] = [
@@ -24,12 +23,11 @@ const SYSTEM_DIRS: [&str; 6] = ["/usr", "/bin", "/sbin", "/nix", "/gnu", "/snap"
 
 /// Fails if [`replace`] must not or cannot write a file of this size.
 pub(crate) fn check_replaceable(path: &Path, bytes: u64) -> Result<()> {
-    let shown = path.display();
     check_unowned(path, &OWNER_QUERIES)?;
     let dir = path.with_file_name("");
-    access(&dir, AccessFlags::W_OK).with_context(|| format!("{shown} is read-only"))?;
+    access(&dir, AccessFlags::W_OK).map_err(|it| Error::ReadOnly(path.into(), it))?;
     let is_mounted = pintle_agent::remove::is_mount_point(path)?;
-    ensure!(!is_mounted, "{shown} is a mount point");
+    ensure(!is_mounted, Error::MountPoint(path.into()))?;
     check_space(&dir, bytes)
 }
 
@@ -37,35 +35,25 @@ fn check_unowned(path: &Path, queries: &[&[&str]]) -> Result<()> {
     let mut is_owned =
         SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir)) && !path.starts_with("/usr/local");
     for (program, args) in queries.iter().filter_map(|it| it.split_first()) {
+        let failed = |cause| Err(Error::Query((*program).to_owned(), cause));
         let mut query = Command::new(program);
         match query.args(args).arg(path).stdin(Stdio::null()).output() {
             Ok(output) if output.status.success() => is_owned = true,
             Ok(output) if output.status.code() == Some(1) => {}
-            Ok(output) => bail!("failed to query {program}: {}", output.status),
+            Ok(output) => return failed(output.status.to_string()),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => bail!("failed to query {program}: {error}"),
+            Err(error) => return failed(error.to_string()),
         }
     }
-    ensure!(
-        !is_owned,
-        "{} belongs to the package manager",
-        path.display()
-    );
-    Ok(())
+    ensure(!is_owned, Error::Packaged(path.into()))
 }
 
-pub(crate) fn check_space(dir: &Path, bytes: u64) -> Result<()> {
+pub(crate) fn check_space(dir: &Path, needed: u64) -> Result<()> {
     let stat = nix::sys::statvfs::statvfs(dir);
-    let stat = stat.with_context(|| format!("failed to stat {}", dir.display()))?;
+    let stat = stat.map_err(|it| Error::File("stat", dir.into(), it.into()))?;
     let free = stat.blocks_available().saturating_mul(stat.fragment_size());
-    ensure!(
-        free >= bytes,
-        "not enough space in {}: {} free, {} needed",
-        dir.display(),
-        table::bytes(free),
-        table::bytes(bytes)
-    );
-    Ok(())
+    let dir = dir.into();
+    ensure(free >= needed, Error::Space { dir, free, needed })
 }
 
 /// Keeps the owner and mode. A copy, unlike a rename, gets the directory's SELinux label.
@@ -76,7 +64,7 @@ pub(crate) fn replace(path: &Path, with: &Path) -> Result<()> {
         std::os::unix::fs::chown(new, Some(old.uid()), Some(old.gid()))?;
         fs::set_permissions(new, old.permissions())
     });
-    replaced.with_context(|| format!("failed to replace {}", path.display()))
+    replaced.map_err(Error::file("replace", path))
 }
 
 #[cfg(test)]

@@ -2,13 +2,12 @@
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use clap::ValueEnum;
+use crate::error::{Error, Result, ensure};
 
 pub(crate) const OWN_BINARY: &str = "/proc/self/exe";
 const VARIABLE: &str = "PINTLE_UPGRADE_MODE";
@@ -18,8 +17,8 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) static TRIAL_REQUESTED: AtomicBool = AtomicBool::new(false);
 
 /// Why one binary started another. The names are shared between releases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Mode {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
     /// Validate the settings and exit.
     Check,
     /// Become the watchdog of a trial.
@@ -33,8 +32,19 @@ pub(crate) enum Mode {
 }
 
 impl Mode {
-    pub(crate) fn current() -> Option<Self> {
-        Self::from_str(&std::env::var(VARIABLE).ok()?, true).ok()
+    /// The mode of this process, if an upgrade started it.
+    pub fn current() -> Option<Self> {
+        let name = std::env::var(VARIABLE).ok()?;
+        let modes = [
+            Self::Check,
+            Self::Trial,
+            Self::Child,
+            Self::Watched,
+            Self::Installed,
+        ];
+        modes
+            .into_iter()
+            .find(|it| name.eq_ignore_ascii_case(&format!("{it:?}")))
     }
 
     pub(crate) fn command(self, binary: &Path) -> Command {
@@ -51,9 +61,8 @@ impl Mode {
     }
 
     /// Returns only if it fails.
-    pub(crate) fn exec(self, binary: &Path) -> anyhow::Error {
-        let error = anyhow::Error::new(self.command(binary).exec());
-        error.context(format!("failed to execute {}", binary.display()))
+    pub(crate) fn exec(self, binary: &Path) -> Error {
+        Error::File("execute", binary.into(), self.command(binary).exec())
     }
 }
 
@@ -74,21 +83,24 @@ fn without_join(mut args: impl Iterator<Item = OsString>) -> Vec<OsString> {
 /// Fails if the config file was edited so that `binary` would not start.
 pub(crate) async fn check_settings(binary: &Path) -> Result<()> {
     let checked = output(Mode::Check.command(binary)).await.map(drop);
-    checked.with_context(|| format!("{} would not start again", binary.display()))
+    checked.map_err(|it| Error::Settings(binary.into(), it.into()))
 }
 
 /// The standard output of a command that succeeds in time.
 pub(crate) async fn output(command: Command) -> Result<Vec<u8>> {
-    let program = command.get_program().display().to_string();
+    let program = PathBuf::from(command.get_program());
     let mut command = tokio::process::Command::from(command);
     command.stdin(Stdio::null()).env_remove("NOTIFY_SOCKET");
     let output = tokio::time::timeout(OUTPUT_TIMEOUT, command.kill_on_drop(true).output())
         .await
-        .with_context(|| format!("{program} did not exit"))?
-        .with_context(|| format!("failed to execute {program}"))?;
+        .map_err(|it| Error::Hung(program.clone(), it))?
+        .map_err(Error::file("execute", &program))?;
     let errors = String::from_utf8_lossy(&output.stderr);
     let first = errors.lines().next().unwrap_or_default();
-    ensure!(output.status.success(), "{}: {first:.500}", output.status);
+    ensure(
+        output.status.success(),
+        Error::Exited(output.status, first.to_owned()),
+    )?;
     Ok(output.stdout)
 }
 

@@ -4,20 +4,26 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, BufReader};
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
-use pintle_control_plane::upgrade::{self, minor};
+use pintle_control_plane::upgrade::minor;
+use pintle_util::formats::{ALL, BPF_MAPS};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::restart::{OWN_BINARY, output};
+use crate::error::{Error, Result, ensure};
 
 /// The argument that makes a binary print its [`Build`].
-pub(crate) const DESCRIBE: &str = "--describe-build";
+pub const DESCRIBE: &str = "--describe-build";
 
+/// The names in the `formats` of 0.3.0, which refuses a successor that lists any other until it is finalized.
+const KNOWN_TO_0_3: &str = "caRotation checkpoint devices encryptedObject ipam networks object podRecords shim \
+    snapshot state storeIdentity volumeRecords wal";
+
+/// A binary's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Build {
+pub struct Build {
     pub(crate) version: String,
     pub(crate) commit: String,
     pub(crate) arch: String,
@@ -25,33 +31,29 @@ pub(crate) struct Build {
     pub(crate) bytes: u64,
     /// The version of each stored format that it writes.
     pub(crate) formats: BTreeMap<String, u64>,
-    /// The same while `DATA_DIR/upgrade` has a record. The previous release refuses any but its own `formats`.
+    /// Overrides `formats` while `DATA_DIR/upgrade` has a record. The previous release refuses any but its own versions.
     pub(crate) formats_until_finalized: BTreeMap<String, u64>,
 }
 
 impl Build {
-    pub(crate) fn own() -> Result<Self> {
-        let formats: BTreeMap<_, _> = upgrade::formats()
-            .chain(pintle_view::formats::CURRENT)
-            .chain([
-                ("devices", pintle_agent::device::CHECKPOINT_VERSION),
-                (
-                    "networks",
-                    pintle_datapath::network::secondary::RECORD_VERSION,
-                ),
-                ("shim", pintle_shim::protocol::FORMAT),
-                ("volumeRecords", pintle_volumes::manager::RECORD_VERSION),
-            ])
-            .map(|(name, version)| (name.to_owned(), version))
+    /// The running binary. Only its own package knows the commit, so that a commit rebuilds no library.
+    pub fn own(commit: &str) -> Result<Self> {
+        // Maps of two versions exist side by side, so a new version does not prevent a rollback.
+        let stored = ALL.iter().filter(|it| **it != BPF_MAPS);
+        let formats: BTreeMap<_, _> = stored
+            .map(|it| (it.name.to_owned(), it.version.into()))
             .collect();
-        let metadata = std::fs::metadata(OWN_BINARY).context("failed to stat the executable")?;
+        let mut formats_until_finalized = formats.clone();
+        formats_until_finalized.retain(|name, _| KNOWN_TO_0_3.split(' ').any(|it| it == name));
+        let metadata =
+            std::fs::metadata(OWN_BINARY).map_err(|it| Error::System("stat the executable", it))?;
         Ok(Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            commit: crate::version::commit().unwrap_or_default().to_owned(),
+            commit: commit.to_owned(),
             arch: std::env::consts::ARCH.to_owned(),
             bytes: metadata.len(),
-            formats_until_finalized: formats.clone(),
             formats,
+            formats_until_finalized,
         })
     }
 
@@ -61,7 +63,7 @@ impl Build {
         command.arg(DESCRIBE);
         let json = output(command).await;
         json.and_then(|json| Ok(serde_json::from_slice(&json)?))
-            .context("invalid binary: expected Pintle 0.3.0 or later that runs on this machine")
+            .map_err(|it| Error::NotPintle(it.into()))
     }
 
     /// Also across architectures and kinds of package.
@@ -74,11 +76,17 @@ impl Build {
         check_skew(&self.version, &next.version)?;
         let written = &next.formats_until_finalized;
         for name in self.formats.keys().chain(written.keys()) {
-            let [now, then] = [&self.formats, written].map(|it| it.get(name).unwrap_or(&0));
-            ensure!(
-                now == then,
-                "{next} would write version {then} of the format `{name}` before --finalize, and {self} uses version {now}, so a rollback would fail"
-            );
+            let now = self.formats.get(name).unwrap_or(&0);
+            let then = written.get(name).or(next.formats.get(name)).unwrap_or(&0);
+            if now != then {
+                return Err(Error::Format {
+                    name: name.clone(),
+                    from: self.to_string(),
+                    to: next.to_string(),
+                    now: *now,
+                    then: *then,
+                });
+            }
         }
         Ok(())
     }
@@ -97,22 +105,7 @@ pub(crate) fn check_skew(from: &str, to: &str) -> Result<()> {
     let is_step = minor(from).zip(minor(to)).is_some_and(|(from, to)| {
         from.0 == to.0 && matches!(to.1.checked_sub(from.1), Some(0 | 1))
     });
-    ensure!(
-        is_step,
-        "invalid upgrade from {from} to {to}: expected the same minor version or the next"
-    );
-    Ok(())
-}
-
-/// Entry point of [`DESCRIBE`].
-pub(crate) fn describe() -> ExitCode {
-    match Build::own().and_then(|it| Ok(serde_json::to_writer(io::stdout(), &it)?)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("pintle: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    ensure(is_step, Error::Skew(from.to_owned(), to.to_owned()))
 }
 
 /// A file's SHA-256, in hex. Blocks.
@@ -120,7 +113,7 @@ pub(crate) fn sha256(path: &Path) -> Result<String> {
     let mut hash = Sha256::new();
     std::fs::File::open(path)
         .and_then(|file| io::copy(&mut BufReader::with_capacity(1 << 18, file), &mut hash))
-        .with_context(|| format!("failed to read {}", path.display()))?;
+        .map_err(Error::file("read", path))?;
     Ok(format!("{:x}", hash.finalize()))
 }
 
@@ -136,13 +129,17 @@ mod tests {
             "networks": 1, "shim": 1, "snapshot": 2, "state": 3, "storeIdentity": 1, "volumeRecords": 1, "wal": 2,
             "caRotation": 1,
         });
-        let written = Build::own().unwrap().formats_until_finalized;
-        assert_eq!(serde_json::json!(written), released);
+        let own = Build::own("").unwrap();
+        assert_eq!(serde_json::json!(own.formats_until_finalized), released);
+        // 0.3.0 has the others too, as version 1, and cannot check them.
+        for (name, version) in own.formats {
+            assert!(version == 1 || released.get(&name).is_some(), "{name}");
+        }
     }
 
     #[test]
     fn a_format_may_change_only_after_finalizing() {
-        let own = Build::own().unwrap();
+        let own = Build::own("").unwrap();
         for (name, version) in [("wal", 99), ("wal", 1), ("novel", 1)] {
             let mut next = own.clone();
             next.formats.insert(name.to_owned(), version);
@@ -151,6 +148,16 @@ mod tests {
             let error = own.check_successor(&next).unwrap_err().to_string();
             assert!(error.contains(name), "{error}");
         }
+    }
+
+    #[test]
+    fn a_format_without_an_override_is_written_at_once() {
+        let own = Build::own("").unwrap();
+        let mut next = own.clone();
+        next.formats.insert("joined".to_owned(), 2);
+        own.check_successor(&next).unwrap_err();
+        next.formats_until_finalized.insert("joined".to_owned(), 1);
+        own.check_successor(&next).unwrap();
     }
 
     #[test]

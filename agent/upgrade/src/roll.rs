@@ -5,14 +5,15 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
 use pintle_control_plane::upgrade::minor;
 use pintle_explain::text;
 use pintle_proto::admin::{Machine, SurveyResponse, UpgradeState};
+use pintle_util::error::chain;
 use tokio::time::{Instant, sleep};
 
-use super::link::{Cluster, TOO_OLD, Transient};
-use super::release::Binary;
+use crate::error::Error::{self, Transient};
+use crate::error::{HostError, Result, ensure};
+use crate::release::Binary;
 use crate::staged::build::{Build, check_skew};
 use crate::staged::protocol::{Phase, Report, Request};
 
@@ -25,10 +26,31 @@ const RESUME: &str =
     "if `pintle upgrade FILE` is not running, repeat it or run `pintle upgrade --rollback`";
 const DECIDE: &str = "run `pintle upgrade --finalize` to keep it, or `pintle upgrade --rollback`";
 
-pub(super) struct Roll<'a, C> {
-    pub(super) cluster: &'a C,
-    pub(super) skip: &'a [String],
-    pub(super) timeout: Duration,
+/// The I/O of a roll. Tests replace it with machines in memory.
+#[tonic::async_trait(?Send)]
+pub trait Cluster {
+    /// Lists the machines.
+    async fn survey(&self) -> Result<SurveyResponse>;
+    /// Takes or renews the cluster's lock, and writes the state under it.
+    async fn lock(&self, state: Option<UpgradeState>) -> Result<()>;
+    /// `file` is a path, or empty.
+    async fn call(&self, node: &str, request: &Request, file: &str) -> Result<Report>;
+    /// Saves the cluster's state.
+    async fn snapshot(&self) -> Result<(), HostError>;
+    /// Prints a finished step.
+    fn say(&self, line: &str);
+    /// Shows the current step on a terminal.
+    fn progress(&self, line: &str);
+}
+
+/// One run of `pintle upgrade`.
+pub struct Roll<'a> {
+    /// The local server, which restarts meanwhile.
+    pub cluster: &'a dyn Cluster,
+    /// Workers to leave out.
+    pub skip: &'a [String],
+    /// How long each machine may take to become healthy.
+    pub timeout: Duration,
 }
 
 type Reports = Vec<(Machine, Report)>;
@@ -37,7 +59,7 @@ async fn retry<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Resu
     let started = Instant::now();
     loop {
         match Box::pin(attempt()).await {
-            Err(it) if it.is::<Transient>() && started.elapsed() < limit => {
+            Err(it) if it.is_transient() && started.elapsed() < limit => {
                 sleep(POLL_INTERVAL).await;
             }
             outcome => return outcome,
@@ -47,28 +69,28 @@ async fn retry<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Resu
 
 fn require_healthy(report: &Report) -> Result<()> {
     match &report.problem {
-        Some(problem) => bail!(Transient(problem.clone())),
+        Some(problem) => Err(Transient(problem.clone())),
         None => Ok(()),
     }
 }
 
 fn refuse(problems: &[String]) -> Result<()> {
     let lines: Vec<_> = problems.iter().map(|it| text::line(it)).collect();
-    ensure!(lines.is_empty(), "{}", lines.join("\n"));
-    Ok(())
+    ensure(lines.is_empty(), Error::Refused(lines.join("\n")))
 }
 
 fn is_finalizing(survey: &SurveyResponse) -> bool {
     survey.state.as_ref().is_some_and(|it| it.finalizing)
 }
 
-impl<C: Cluster> Roll<'_, C> {
-    pub(super) async fn status(&self) -> Result<Vec<[String; 4]>> {
+impl Roll<'_> {
+    /// A table of the machines, with its header.
+    pub async fn status(&self) -> Result<Vec<[String; 4]>> {
         let mut rows = vec![["NODE", "ROLE", "VERSION", "UPGRADE"].map(str::to_owned)];
         for machine in self.cluster.survey().await?.machines {
             let (version, state) = match self.report(&machine).await {
                 Ok(it) => (it.build.to_string(), it.record.map(|it| it.to_string())),
-                Err(error) => (machine.version, Some(format!("unknown: {error:#}"))),
+                Err(error) => (machine.version, Some(format!("unknown: {}", chain(&error)))),
             };
             let role = if machine.server { "server" } else { "worker" };
             let row = [
@@ -83,7 +105,7 @@ impl<C: Cluster> Roll<'_, C> {
     }
 
     /// Returns a summary, as `rollback` and `finalize` do.
-    pub(super) async fn upgrade(&self, binaries: &[Binary]) -> Result<String> {
+    pub async fn upgrade(&self, binaries: &[Binary]) -> Result<String> {
         // Later passes find the machines that joined meanwhile.
         let mut upgraded = std::collections::BTreeSet::new();
         loop {
@@ -91,11 +113,7 @@ impl<C: Cluster> Roll<'_, C> {
             let finalizing = is_finalizing(&survey);
             let pending = pending(&reports, binaries)?;
             if pending.is_empty() {
-                let build = &reports
-                    .first()
-                    .context("the cluster has no machines")?
-                    .1
-                    .build;
+                let build = &reports.first().ok_or(Error::NoMachines)?.1.build;
                 let summary = format!("{} {build}", self.all_run());
                 if reports.iter().all(|(_, it)| it.record.is_none()) {
                     return Ok(summary);
@@ -108,7 +126,7 @@ impl<C: Cluster> Roll<'_, C> {
                 if !upgraded.insert(machine.name.clone()) {
                     let state = report.record.as_ref().map(ToString::to_string);
                     let state = state.unwrap_or_else(|| "was rolled back".to_owned());
-                    return self.stop(machine, &anyhow!(state), finalizing).await;
+                    return self.stop(machine, &state, finalizing).await;
                 }
             }
             let is_first = !finalizing && reports.iter().all(|(_, it)| !it.is_watched);
@@ -128,21 +146,19 @@ impl<C: Cluster> Roll<'_, C> {
                     .await?;
                 self.cluster.progress(&format!("{step}: restarting"));
                 if let Err(error) = self.activate(machine, binary).await {
-                    return self.stop(machine, &error, finalizing).await;
+                    return self.stop(machine, &chain(&error), finalizing).await;
                 }
                 self.cluster.say(&format!("{step}: healthy on {to}"));
             }
         }
     }
 
-    async fn stop(&self, at: &Machine, error: &anyhow::Error, finalizing: bool) -> Result<String> {
-        let summary = format!("the upgrade stopped at {}: {error:#}", at.name);
+    async fn stop(&self, at: &Machine, reason: &str, finalizing: bool) -> Result<String> {
+        let summary = format!("the upgrade stopped at {}: {reason}", at.name);
         let summary = text::line(&summary).into_owned();
         // The first error matters more, and the stored state already says that the upgrade is incomplete.
         drop(self.record(summary.clone(), RESUME, finalizing).await);
-        bail!(
-            "{summary}\nsee that machine's log, then repeat the command or run `pintle upgrade --rollback`"
-        )
+        Err(Error::Stopped(summary))
     }
 
     /// Stages the binaries everywhere and saves the snapshot.
@@ -162,25 +178,21 @@ impl<C: Cluster> Roll<'_, C> {
                 let request = Request::Stage { sha256, bytes };
                 record = self.send(machine, &request, &binary.path).await?.record;
             }
-            let to = record.context("the binary was not staged")?.to;
+            let to = record.ok_or(Error::NotStaged)?.to;
             let first = release.get_or_insert_with(|| to.clone());
-            ensure!(
-                first.is_same_release(&to),
-                "the files are different releases: {first} and {to}"
-            );
+            if !first.is_same_release(&to) {
+                return Err(Error::MixedReleases(first.to_string(), to.to_string()));
+            }
             self.cluster.say(&format!("{step}: staged {to}"));
         }
-        let to = release.context("nothing was staged")?;
+        let to = release.ok_or(Error::NotStaged)?;
         // The servers would refuse a skipped node that falls too far behind.
         for machine in survey.machines.iter().filter(|it| !it.version.is_empty()) {
             check_skew(&machine.version, &to.version)
-                .with_context(|| format!("first upgrade or delete the node {}", machine.name))?;
+                .map_err(|it| Error::Behind(machine.name.clone(), it.into()))?;
         }
         if saves_snapshot {
-            self.cluster
-                .snapshot()
-                .await
-                .context("failed to save a snapshot")?;
+            self.cluster.snapshot().await.map_err(Error::Snapshot)?;
         }
         let servers = survey.machines.iter().filter(|it| it.server).count();
         if servers < 3 && pending.iter().any(|(it, ..)| it.server) {
@@ -199,29 +211,24 @@ impl<C: Cluster> Roll<'_, C> {
         };
         retry(self.restart_timeout(), async || {
             let report = self.cluster.call(&machine.name, &request, "").await?;
-            let record = report.record.as_ref().context("it was rolled back")?;
+            let record = report.record.as_ref().ok_or(Error::RolledBack)?;
             match record.phase {
                 Phase::Healthy | Phase::Installed => require_healthy(&report),
-                Phase::Failed(_) if !report.is_watched => bail!("{record}"),
-                _ => bail!(Transient(record.to_string())),
+                Phase::Failed(_) if !report.is_watched => Err(Error::Refused(record.to_string())),
+                _ => Err(Transient(record.to_string())),
             }
         })
         .await
     }
 
-    pub(super) async fn rollback(&self) -> Result<String> {
+    /// Returns all machines to their installed binaries.
+    pub async fn rollback(&self) -> Result<String> {
         let (survey, mut reports) = self.inspect(false).await?;
-        ensure!(
-            !is_finalizing(&survey),
-            "too late for a rollback; finish with `pintle upgrade --finalize`"
-        );
+        ensure(!is_finalizing(&survey), Error::Finalizing)?;
         let mut records = reports.iter().filter_map(|(_, it)| it.record.as_ref());
         let from = records.next().map(|it| it.from.clone());
         let is_open = survey.state.is_some_and(|it| !it.summary.is_empty());
-        ensure!(
-            from.is_some() || is_open,
-            "there is no upgrade to roll back"
-        );
+        ensure(from.is_some() || is_open, Error::NoUpgrade)?;
         let installed = reports.iter().filter_map(|(machine, report)| {
             let record = report
                 .record
@@ -253,9 +260,10 @@ impl<C: Cluster> Roll<'_, C> {
         ))
     }
 
-    pub(super) async fn finalize(&self) -> Result<String> {
+    /// Installs the staged binary on all machines.
+    pub async fn finalize(&self) -> Result<String> {
         let (survey, reports) = self.inspect(true).await?;
-        let (_, first) = reports.first().context("the cluster has no machines")?;
+        let (_, first) = reports.first().ok_or(Error::NoMachines)?;
         let mut records = reports.iter().filter_map(|(_, it)| it.record.as_ref());
         let to = records.next().map_or(&first.build, |it| &it.to);
         let mut problems = Vec::new();
@@ -269,7 +277,7 @@ impl<C: Cluster> Roll<'_, C> {
             } else if record.is_some()
                 && let Err(error) = self.send(machine, &Request::CheckInstall, "").await
             {
-                problems.push(format!("{error:#}"));
+                problems.push(chain(&error));
             }
         }
         refuse(&problems)?;
@@ -284,11 +292,9 @@ impl<C: Cluster> Roll<'_, C> {
             self.cluster
                 .progress(&format!("{}: installing", machine.name));
             let Report { build, .. } = self.send(machine, &Request::Install, "").await?;
-            ensure!(
-                build.is_same_release(to),
-                "{} went back to {build}; repeat `pintle upgrade FILE` first",
-                machine.name
-            );
+            if !build.is_same_release(to) {
+                return Err(Error::WentBack(machine.name.clone(), build.to_string()));
+            }
         }
         self.clear(&reports).await?;
         Ok(format!("finalized: {} {to}", self.all_run()))
@@ -310,16 +316,16 @@ impl<C: Cluster> Roll<'_, C> {
                     .cluster
                     .call(&machine.name, &Request::Clear, "")
                     .await?;
-                ensure!(
+                ensure(
                     !report.is_watched,
-                    Transient("it has not restarted".to_owned())
-                );
+                    Transient("it has not restarted".to_owned()),
+                )?;
                 if before.is_watched {
                     require_healthy(&report)?;
                 }
                 Ok(report.build)
             });
-            let build = cleared.await.with_context(|| machine.name.clone())?;
+            let build = cleared.await.map_err(|it| it.at(&machine.name))?;
             self.cluster
                 .say(&format!("{step}: runs the installed {build}"));
         }
@@ -335,10 +341,7 @@ impl<C: Cluster> Roll<'_, C> {
                 .machines
                 .iter()
                 .any(|it| it.name == *name && !it.server);
-            ensure!(
-                is_worker,
-                "invalid --skip {name}: expected the name of a worker"
-            );
+            ensure(is_worker, Error::Skip(name.clone()))?;
         }
         // An interrupted command may have left a machine restarting. All machines share this time.
         let is_open = survey
@@ -368,7 +371,7 @@ impl<C: Cluster> Roll<'_, C> {
                     Some(Phase::Healthy | Phase::Installed) => true,
                     _ => !report.is_watched,
                 };
-                ensure!(is_settled, Transient("it is restarting".to_owned()));
+                ensure(is_settled, Transient("it is restarting".to_owned()))?;
                 if needs_health {
                     require_healthy(&report)?;
                 }
@@ -376,20 +379,19 @@ impl<C: Cluster> Roll<'_, C> {
             };
             let mut report = retry(left.min(QUIET_WAIT), &attempt).await;
             if let Err(error) = &report
-                && error.is::<Transient>()
+                && error.is_transient()
                 && let Some(rest) = left.checked_sub(started.elapsed())
             {
-                let seconds = rest.as_secs();
-                self.cluster.say(&format!(
-                    "{name}: waiting up to {seconds}s: {error:#}{hint}"
-                ));
+                let (seconds, error) = (rest.as_secs(), chain(error));
+                self.cluster
+                    .say(&format!("{name}: waiting up to {seconds}s: {error}{hint}"));
                 report = retry(rest, &attempt).await;
             }
             match report {
                 Ok(report) => reports.push((machine.clone(), report)),
                 Err(error) => {
                     left = left.saturating_sub(started.elapsed());
-                    problems.push(format!("{name}: {error:#}{hint}"));
+                    problems.push(format!("{name}: {}{hint}", chain(&error)));
                 }
             }
         }
@@ -406,7 +408,7 @@ impl<C: Cluster> Roll<'_, C> {
                         .report(&other)
                         .await
                         .and_then(|it| require_healthy(&it));
-                    health.with_context(|| format!("server {} is not healthy", other.name))?;
+                    health.map_err(|it| Error::Server(other.name.clone(), it.into()))?;
                 }
             }
             Ok(())
@@ -417,7 +419,7 @@ impl<C: Cluster> Roll<'_, C> {
     async fn survey(&self) -> Result<SurveyResponse> {
         let survey = self.cluster.survey().await?;
         if let Some(server) = survey.absent_servers.first() {
-            bail!(Transient(format!(
+            return Err(Transient(format!(
                 "server {server} is not running; start it or remove it from the cluster"
             )));
         }
@@ -425,10 +427,8 @@ impl<C: Cluster> Roll<'_, C> {
     }
 
     async fn report(&self, machine: &Machine) -> Result<Report> {
-        ensure!(
-            minor(&machine.version).is_none_or(|it| it >= (0, 3)),
-            TOO_OLD
-        );
+        let has_upgrade = minor(&machine.version).is_none_or(|it| it >= (0, 3));
+        ensure(has_upgrade, Error::TooOld)?;
         self.cluster.call(&machine.name, &Request::Report, "").await
     }
 
@@ -436,10 +436,11 @@ impl<C: Cluster> Roll<'_, C> {
         let call = async || self.cluster.call(&machine.name, request, file).await;
         retry(RETRY_TIMEOUT, call)
             .await
-            .with_context(|| machine.name.clone())
+            .map_err(|it| it.at(&machine.name))
     }
 
-    pub(super) async fn lock(&self, state: Option<UpgradeState>) -> Result<()> {
+    /// [`Cluster::lock`], with retries.
+    pub async fn lock(&self, state: Option<UpgradeState>) -> Result<()> {
         retry(RETRY_TIMEOUT, async || {
             self.cluster.lock(state.clone()).await
         })

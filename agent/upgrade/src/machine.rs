@@ -1,18 +1,21 @@
 //! Performs the upgrade requests that arrive through the node's session, one at a time.
 
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
 use pintle_agent::stream::upgrade::Call;
+use pintle_proto::admin::StatusResponse;
+use pintle_util::error::chain;
 use tokio::io::AsyncWriteExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
-use crate::instance::Running;
+use crate::error::{Error, Result, ensure};
 use crate::staged::build::{self, Build};
 use crate::staged::protocol::{self, Phase, Record, Report, Request};
 use crate::staged::restart::{self, Mode, OWN_BINARY, TRIAL_REQUESTED};
@@ -22,29 +25,22 @@ use crate::staged::{Slot, installed};
 const SPARE_BYTES: u64 = 256 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Machine {
-    running: Running,
-    slot: Slot,
-    is_watched: bool,
-    sha256: OnceCell<String>,
+/// The running instance.
+#[tonic::async_trait]
+pub trait Node: Send + Sync {
+    /// Its checks, with their IDs.
+    async fn status(&self) -> StatusResponse;
+    /// Makes it stop and leave its pods running.
+    fn shut_down(&self);
 }
 
-pub(crate) async fn serve(
-    running: Running,
+/// This machine's side of an upgrade.
+pub struct Machine {
+    running: Box<dyn Node>,
     slot: Slot,
-    mut calls: mpsc::Receiver<Call>,
-) -> Result<()> {
-    let machine = Machine {
-        running,
-        slot,
-        is_watched: Mode::current() == Some(Mode::Watched),
-        sha256: OnceCell::new(),
-    };
-    while let Some(mut call) = calls.recv().await {
-        let response = Box::pin(machine.handle(&mut call)).await;
-        let _disconnected = call.reply.send(response.map_err(|it| format!("{it:#}")));
-    }
-    Ok(())
+    commit: &'static str,
+    is_watched: bool,
+    sha256: OnceCell<String>,
 }
 
 async fn hash(path: PathBuf) -> Result<String> {
@@ -52,12 +48,31 @@ async fn hash(path: PathBuf) -> Result<String> {
 }
 
 impl Machine {
+    /// `commit` is that of the running binary.
+    pub fn new(running: Box<dyn Node>, slot: Slot, commit: &'static str) -> Self {
+        Self {
+            running,
+            slot,
+            commit,
+            is_watched: Mode::current() == Some(Mode::Watched),
+            sha256: OnceCell::new(),
+        }
+    }
+
+    /// Returns when the agent has closed the channel.
+    pub async fn serve(&self, calls: &mut mpsc::Receiver<Call>) {
+        while let Some(mut call) = calls.recv().await {
+            let response = Box::pin(self.handle(&mut call)).await;
+            let _disconnected = call.reply.send(response.map_err(|it| chain(&it)));
+        }
+    }
+
     async fn handle(&self, call: &mut Call) -> Result<Vec<u8>> {
-        match serde_json::from_slice(&call.request).context("unsupported upgrade request")? {
+        match serde_json::from_slice(&call.request).map_err(Error::Request)? {
             Request::Report => {}
             Request::Stage { sha256, bytes } => {
                 let is_idle = !self.is_watched && !TRIAL_REQUESTED.load(Ordering::SeqCst);
-                ensure!(is_idle, "another upgrade is not finalized");
+                ensure(is_idle, Error::Busy)?;
                 self.clear().await?;
                 if let Err(error) = self.stage(sha256, bytes, call).await {
                     self.clear().await?;
@@ -83,7 +98,7 @@ impl Machine {
         let sha256 = sha256.await?.clone();
         let status = self.running.status().await;
         Ok(serde_json::to_vec(&Report {
-            build: Build::own()?,
+            build: Build::own(self.commit)?,
             sha256,
             is_watched: self.is_watched,
             problem: protocol::problem(&status, &protocol::tolerable(&status)),
@@ -109,12 +124,9 @@ impl Machine {
         let installed = fallback().await?;
         let binary = self.slot.binary();
         let received = self.receive(bytes, call).await;
-        received.with_context(|| format!("failed to store {}", binary.display()))?;
-        ensure!(
-            hash(binary.clone()).await? == sha256,
-            "the received binary is incomplete or differs from the verified one"
-        );
-        let (from, to) = (Build::own()?, Build::of(&binary).await?);
+        received.map_err(|it| Error::Receive(binary.clone(), it.into()))?;
+        ensure(hash(binary.clone()).await? == sha256, Error::Incomplete)?;
+        let (from, to) = (Build::own(self.commit)?, Build::of(&binary).await?);
         from.check_successor(&to)?;
         tracing::info!(%to, sha256, "staged an upgrade");
         let record = Record {
@@ -137,10 +149,11 @@ impl Machine {
         options.write(true).create_new(true).mode(0o755);
         let mut file = options.open(self.slot.binary()).await?;
         let mut left = bytes;
-        while let Some(chunk) = tokio::time::timeout(CHUNK_TIMEOUT, call.body.recv()).await? {
-            left = left
-                .checked_sub(chunk.len() as u64)
-                .context("it has grown")?;
+        while let Some(chunk) = timeout(CHUNK_TIMEOUT, call.body.recv())
+            .await
+            .map_err(io::Error::other)?
+        {
+            left = left.checked_sub(chunk.len() as u64).ok_or(Error::Grown)?;
             file.write_all(&chunk).await?;
         }
         file.flush().await?;
@@ -149,7 +162,7 @@ impl Machine {
 
     async fn activate(&self, sha256: &str, timeout: Duration) -> Result<()> {
         let record = self.slot.load()?.filter(|it| it.sha256 == sha256);
-        let record = record.context("the binary is no longer staged")?;
+        let record = record.ok_or(Error::Unstaged)?;
         if record.phase != Phase::Staged {
             return Ok(());
         }
@@ -180,7 +193,9 @@ impl Machine {
     async fn install(&self, is_dry_run: bool) -> Result<()> {
         let record = match self.slot.load()? {
             Some(record) if record.phase == Phase::Healthy => record,
-            Some(record) if record.phase != Phase::Installed => bail!("{record}"),
+            Some(record) if record.phase != Phase::Installed => {
+                return Err(Error::Refused(record.to_string()));
+            }
             _ => return Ok(()),
         };
         let (path, binary) = (record.installed.clone(), self.slot.binary());
@@ -193,10 +208,12 @@ impl Machine {
             if is_packaged || build::sha256(&path)? == sha256 {
                 return Ok(());
             }
-            if let Err(error) = installed::check_replaceable(&path, to.bytes) {
-                bail!("{error:#}; install {to} there yourself, such as with `apt install ./FILE.deb` or `dnf install ./FILE.rpm`");
-            }
-            ensure!(build::sha256(&binary)? == sha256, "{} is corrupt", binary.display());
+            installed::check_replaceable(&path, to.bytes)
+                .map_err(|it| Error::Irreplaceable(chain(&it), to.to_string()))?;
+            ensure(
+                build::sha256(&binary)? == sha256,
+                Error::Corrupt(binary.clone()),
+            )?;
             if is_dry_run {
                 return Ok(());
             }
@@ -212,12 +229,8 @@ impl Machine {
 
 /// The path of this binary, if the node can start from it again.
 async fn fallback() -> Result<PathBuf> {
-    let path = std::env::current_exe().context("failed to locate the executable")?;
-    ensure!(
-        path.exists(),
-        "the node runs {}, which was replaced or removed; restart Pintle there first",
-        path.display()
-    );
+    let path = std::env::current_exe().map_err(|it| Error::System("locate the executable", it))?;
+    ensure(path.exists(), Error::Replaced(path.clone()))?;
     restart::check_settings(&path).await?;
     Ok(path)
 }

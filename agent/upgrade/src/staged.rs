@@ -8,32 +8,35 @@
 //! The installed binary is untouched until the last step, and it decides at every start which of the two runs.
 //! Going back is the deletion of the staged one, which also works on a full disk.
 
-pub(crate) mod build;
+pub mod build;
 pub(crate) mod installed;
-pub(crate) mod protocol;
-pub(crate) mod restart;
+pub mod protocol;
+pub mod restart;
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::atomic::{self, Durability};
+use pintle_util::error::chain;
+use pintle_util::formats::UPGRADE_RECORD;
 
 use self::protocol::{Phase, Record};
+use crate::error::{Error, Result, ensure};
 
 const RECORD: &str = "record.json";
 const STOPPING: &str = "stopping";
 
 /// The directory, which exists only during an upgrade.
 #[derive(Clone, Debug)]
-pub(crate) struct Slot {
+pub struct Slot {
     pub(crate) dir: PathBuf,
 }
 
 impl Slot {
-    pub(crate) fn of(data_dir: &Path) -> Self {
+    /// The slot of the node with this data directory.
+    pub fn of(data_dir: &Path) -> Self {
         Self {
             dir: data_dir.join("upgrade"),
         }
@@ -45,8 +48,8 @@ impl Slot {
 
     pub(crate) fn load(&self) -> Result<Option<Record>> {
         let path = self.dir.join(RECORD);
-        let read = fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<Record>(&json)?));
-        let record = if_present(read).with_context(|| format!("failed to read {}", path.display()));
+        let read = fs::read(&path).and_then(|json| UPGRADE_RECORD.decode::<Record>(&json));
+        let record = if_present(read).map_err(Error::file("read", &path));
         Ok(record?.map(|mut record| {
             let needs_binary = !matches!(record.phase, Phase::Failed(_) | Phase::Installed);
             if needs_binary && !self.binary().exists() {
@@ -62,13 +65,13 @@ impl Slot {
             phase,
             ..record.clone()
         })?;
-        atomic::write(&path, &json, 0o600, Durability::Full)
-            .with_context(|| format!("failed to write {}", path.display()))
+        atomic::write(&path, &json, 0o600, Durability::Full).map_err(Error::file("write", &path))
     }
 
     /// Makes the installed binary the one to run, and records why.
     pub(crate) fn fail(&self, record: &Record, reason: String) -> Result<()> {
-        if_present(fs::remove_file(self.binary())).context("failed to delete the new binary")?;
+        if_present(fs::remove_file(self.binary()))
+            .map_err(|it| Error::System("delete the new binary", it))?;
         self.save(record, Phase::Failed(reason))
     }
 
@@ -77,7 +80,16 @@ impl Slot {
         // Any order of deletions is safe: without either file, the installed binary runs.
         if_present(fs::remove_dir_all(&self.dir))
             .and_then(|_| self.sync_parent())
-            .with_context(|| format!("failed to remove {}", self.dir.display()))
+            .map_err(Error::file("remove", &self.dir))
+    }
+
+    /// `pintle upgrade --rollback --local`, which needs no running node.
+    pub fn roll_back(&self) -> Result<()> {
+        ensure(self.dir.exists(), Error::NoLocalUpgrade)?;
+        match self.load() {
+            Ok(Some(it)) if it.phase == Phase::Installed => Err(Error::Installed(it.to_string())),
+            _ => self.clear(),
+        }
     }
 
     pub(crate) fn sync_parent(&self) -> io::Result<()> {
@@ -85,7 +97,7 @@ impl Slot {
     }
 
     /// Lets the watchdog tell `pintle down` from a failure.
-    pub(crate) fn set_stopping(&self, is_stopping: bool) {
+    pub fn set_stopping(&self, is_stopping: bool) {
         let path = self.dir.join(STOPPING);
         let changed = if is_stopping {
             fs::write(&path, "")
@@ -102,13 +114,13 @@ impl Slot {
     }
 
     /// The line of `pintle status`.
-    pub(crate) fn check(&self) -> Option<Check> {
+    pub fn check(&self) -> Option<Check> {
         let record = self.load().transpose()?;
         Some(Check {
             component: "node".to_owned(),
             name: "upgrade".to_owned(),
             health: Health::Degraded.into(),
-            detail: record.map_or_else(|error| format!("{error:#}"), |it| it.to_string()),
+            detail: record.map_or_else(|error| chain(&error), |it| it.to_string()),
             hint: "run `pintle upgrade --status` on a server".to_owned(),
         })
     }
@@ -118,5 +130,27 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
         other => other.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_upgrade_record() {
+        let dir = tempfile::tempdir().unwrap();
+        let slot = Slot::of(dir.path());
+        fs::create_dir(&slot.dir).unwrap();
+        for record in pintle_samples::of(UPGRADE_RECORD, "json").open(|json| {
+            fs::write(slot.dir.join(RECORD), json).unwrap();
+            slot.load()
+        }) {
+            let shown = record.unwrap().to_string();
+            assert_eq!(
+                shown,
+                "went back to 0.3.0 (04eba27) because 0.3.1 failed: it crashed"
+            );
+        }
     }
 }

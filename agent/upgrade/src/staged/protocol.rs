@@ -12,18 +12,14 @@ use super::build::Build;
 
 /// Each can be repeated, and returns a [`Report`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
+#[expect(missing_docs, reason = "the fields are those of `Record`")]
+pub enum Request {
+    /// Changes nothing.
     Report,
     /// Stores and checks the binary that follows.
-    Stage {
-        sha256: String,
-        bytes: u64,
-    },
+    Stage { sha256: String, bytes: u64 },
     /// Restarts the node from the staged binary.
-    Activate {
-        sha256: String,
-        timeout: Duration,
-    },
+    Activate { sha256: String, timeout: Duration },
     /// Fails if `Install` would.
     CheckInstall,
     /// Replaces the installed binary with the staged one.
@@ -32,8 +28,9 @@ pub(crate) enum Request {
     Clear,
 }
 
+/// The state of a machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Report {
+pub struct Report {
     /// The running binary.
     pub(crate) build: Build,
     pub(crate) sha256: String,
@@ -87,8 +84,10 @@ impl fmt::Display for Record {
     }
 }
 
+// A check's `name` is its ID. The previous release judges a trial by these, so they never change.
+
 /// The check that fails while the agent is blocked.
-pub(crate) const AGENT_CHECK: &str = "agent";
+pub const AGENT_CHECK: &str = "agent";
 /// Checks that are never tolerated.
 const ESSENTIAL: [&str; 4] = [AGENT_CHECK, "api", "store", "session"];
 /// Checks that follow the leader and depend on other systems.
@@ -117,20 +116,34 @@ pub(crate) fn problem(status: &StatusResponse, tolerated: &[String]) -> Option<S
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_blocked_agent_prevents_an_upgrade() {
-        let checks = ["dns", AGENT_CHECK].map(|name| Check {
-            name: name.to_owned(),
+    /// A Ready node whose checks of these IDs have failed.
+    fn failing(ids: &[&str]) -> StatusResponse {
+        let check = |id: &&str| Check {
+            name: (*id).to_owned(),
             health: Health::Failed.into(),
             detail: "blocked".to_owned(),
             ..Check::default()
-        });
-        let status = StatusResponse {
-            checks: checks.into(),
+        };
+        StatusResponse {
+            checks: ids.iter().map(check).collect(),
             ready: true,
             ..StatusResponse::default()
-        };
+        }
+    }
+
+    #[test]
+    fn a_blocked_agent_prevents_an_upgrade() {
+        let status = failing(&["dns", "agent"]);
         let problem = problem(&status, &tolerable(&status));
         assert_eq!(problem.as_deref(), Some("agent: blocked"));
+    }
+
+    #[test]
+    fn a_trial_fails_only_for_a_check_that_is_related_and_did_not_fail_before() {
+        let tolerated = tolerable(&failing(&["dns"]));
+        let after = failing(&["dns", "backups", "volume backups", "CA rotation"]);
+        assert_eq!(problem(&after, &tolerated), None);
+        let problem = problem(&failing(&["dns", "components"]), &tolerated);
+        assert_eq!(problem.as_deref(), Some("components: blocked"));
     }
 }

@@ -4,13 +4,14 @@ use std::cell::{Cell, RefCell};
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
 use pintle_proto::admin::{Machine, SurveyResponse, UpgradeState};
+use pintle_util::error::chain;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::link::{Cluster, Transient};
-use super::release::{Binary, verify};
-use super::roll::Roll;
+use crate::error::Error::{Refused, Transient};
+use crate::error::{HostError, Result, ensure};
+use crate::release::{Binary, verify};
+use crate::roll::{Cluster, Roll};
 use crate::staged::build::{self, Build};
 use crate::staged::protocol::{Phase, Record, Report, Request};
 
@@ -25,7 +26,7 @@ struct Node {
 
 impl Node {
     fn new(name: &'static str) -> Self {
-        let mut installed = Build::own().unwrap();
+        let mut installed = Build::own("").unwrap();
         (installed.version, installed.arch) = ("0.3.0".to_owned(), "x86_64".to_owned());
         Self {
             name,
@@ -58,7 +59,7 @@ impl Node {
         let was_watched = self.report().is_watched;
         match (request, &mut self.record) {
             (Request::Stage { sha256, .. }, record) => {
-                ensure!(self.fault != "full", "not enough space");
+                ensure(self.fault != "full", Refused("not enough space".to_owned()))?;
                 let mut to = self.installed.clone();
                 to.version.clone_from(sha256);
                 *record = Some(Record {
@@ -78,7 +79,10 @@ impl Node {
                 };
                 return Ok(true);
             }
-            (Request::CheckInstall, _) => ensure!(self.fault != "packaged", "package manager"),
+            (Request::CheckInstall, _) => ensure(
+                self.fault != "packaged",
+                Refused("package manager".to_owned()),
+            )?,
             (Request::Install, Some(record)) => {
                 (self.installed, record.phase) = (record.to.clone(), Phase::Installed);
             }
@@ -101,6 +105,7 @@ struct Fake {
     last_line: RefCell<String>,
 }
 
+#[tonic::async_trait(?Send)]
 impl Cluster for Fake {
     async fn survey(&self) -> Result<SurveyResponse> {
         let machine = |node: &Node| Machine {
@@ -131,18 +136,18 @@ impl Cluster for Fake {
             .iter()
             .any(|it| it.report().phase() == Some(&Phase::Healthy));
         let node = nodes.iter_mut().find(|it| it.name == name).unwrap();
-        ensure!(!node.is_down(), Transient("not connected".to_owned()));
+        ensure(!node.is_down(), Transient("not connected".to_owned()))?;
         if node.handle(request)? {
             assert!(!is_one_restarting && self.has_snapshot.get());
             assert!(!(self.state.borrow().finalizing && could_go_back));
             self.restarts.borrow_mut().push(node.name);
             node.down_until = Instant::now() + Duration::from_secs(1);
-            bail!(Transient("disconnected".to_owned()));
+            return Err(Transient("disconnected".to_owned()));
         }
         Ok(node.report())
     }
 
-    async fn snapshot(&self) -> Result<()> {
+    async fn snapshot(&self) -> Result<(), HostError> {
         assert!(self.nodes.borrow().iter().all(|it| !it.report().is_watched));
         self.has_snapshot.set(true);
         Ok(())
@@ -185,7 +190,7 @@ impl Fake {
     }
 
     async fn fails(&self, command: &str, message: &str) {
-        let error = format!("{:#}", self.run(command).await.unwrap_err());
+        let error = chain(&self.run(command).await.unwrap_err());
         assert!(error.contains(message), "{error}");
     }
 
@@ -320,7 +325,7 @@ fn only_a_whole_binary_with_its_checksum_is_accepted() {
     let files = [dir.path().join("pintle")];
     let error = |content: &[u8]| {
         fs::write(&files[0], content).unwrap();
-        format!("{:#}", verify(&files, &[], None).unwrap_err())
+        chain(&verify(&files, &[], None).unwrap_err())
     };
     assert!(error(&elf()).contains("pass --sha256"));
     let sum = build::sha256(&files[0]).unwrap();
