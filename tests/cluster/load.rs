@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use http::{Request, header};
+use http::{Request, StatusCode, header};
 use serde_json::json;
 
 use crate::harness::node::{Node, PATIENCE};
@@ -15,9 +15,10 @@ use crate::survival::start_pod;
 use crate::traffic::{Progress, STREAMS, Traffic, pages, stream};
 
 const API_INTERVAL: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL: Duration = Duration::from_millis(150);
 
 pub(crate) struct Load {
-    traffic: Traffic,
+    pub(crate) traffic: Traffic,
     containers: String,
 }
 
@@ -77,6 +78,66 @@ impl Load {
         );
         let issued: serde_json::Value = serde_json::from_slice(&issued.stdout).unwrap();
         let token = issued["status"]["token"].as_str().unwrap().to_owned();
+        let discover = async move |kubeconfig: &Path, addresses: &[SocketAddr], _: u64| {
+            let request =
+                Request::get("/api").header(header::AUTHORIZATION, format!("Bearer {token}"));
+            let request = request.body(String::new()).unwrap();
+            let connect = |address| Rest::anonymous(kubeconfig, address);
+            send(connect, addresses, &request, &[StatusCode::OK])
+                .await
+                .map(drop)
+        };
+        self.add_api_flow("API client", server, addresses, API_INTERVAL, discover);
+    }
+
+    /// Adds a client that creates ConfigMaps and reads each back, from another server if one responds. A write that a
+    /// stopping leader interrupts has an unknown outcome, so it tries each server twice.
+    pub(crate) fn add_api_writer(&mut self, server: &Node, addresses: &[String]) {
+        const PATH: &str = "/api/v1/namespaces/default/configmaps";
+        let write = async |kubeconfig: &Path, addresses: &[SocketAddr], number: u64| {
+            let connect = |address| Rest::new(kubeconfig, address);
+            let (name, mut addresses) = (format!("write-{number}"), addresses.repeat(2));
+            let object =
+                json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+            let create = Request::post(PATH).header(header::CONTENT_TYPE, "application/json");
+            let create = create.body(object.to_string()).unwrap();
+            send(
+                connect,
+                &addresses,
+                &create,
+                &[StatusCode::CREATED, StatusCode::CONFLICT],
+            )
+            .await?;
+            addresses.reverse();
+            let get = Request::get(format!("{PATH}/{name}"))
+                .body(String::new())
+                .unwrap();
+            match send(
+                connect,
+                &addresses,
+                &get,
+                &[StatusCode::OK, StatusCode::NOT_FOUND],
+            )
+            .await?
+            {
+                StatusCode::OK => Ok(()),
+                _ => Err(io::Error::other(format!(
+                    "{name} was acknowledged and is lost"
+                ))),
+            }
+        };
+        self.add_api_flow("API writer", server, addresses, WRITE_INTERVAL, write);
+    }
+
+    /// Repeats `step` with a copy of the kubeconfig and a counter.
+    fn add_api_flow(
+        &mut self,
+        name: &str,
+        server: &Node,
+        addresses: &[String],
+        interval: Duration,
+        step: impl AsyncFn(&Path, &[SocketAddr], u64) -> io::Result<()> + Send + 'static,
+    ) {
         let kubeconfig = tempfile::NamedTempFile::new().unwrap();
         std::fs::copy(server.path("kubeconfig"), &kubeconfig).unwrap();
         let addresses: Vec<SocketAddr> = addresses.iter().map(|it| it.parse().unwrap()).collect();
@@ -85,15 +146,15 @@ impl Load {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            while !progress.is_over() {
-                runtime.block_on(discover(kubeconfig.path(), &token, &addresses))?;
+            for number in (0..u64::MAX).take_while(|_| !progress.is_over()) {
+                runtime.block_on(step(kubeconfig.path(), &addresses, number))?;
                 progress.step();
-                std::thread::park_timeout(API_INTERVAL);
+                std::thread::park_timeout(interval);
             }
             Ok(())
         };
         self.traffic
-            .add("API client", server.machine().netns(), work, first);
+            .add(name, server.machine().netns(), work, first);
     }
 
     /// Waits until every client has made more requests, and panics if one has failed.
@@ -115,14 +176,18 @@ fn containers(server: &Node) -> String {
     server.kubectl("get pods -l app=load -o jsonpath={..containerID}{..restartCount}")
 }
 
-async fn discover(kubeconfig: &Path, token: &str, addresses: &[SocketAddr]) -> io::Result<()> {
+/// The status of the first server that responds with an expected one.
+async fn send(
+    connect: impl Fn(SocketAddr) -> Rest,
+    addresses: &[SocketAddr],
+    request: &Request<String>,
+    expected: &[StatusCode],
+) -> io::Result<StatusCode> {
     let mut failures = Vec::new();
     for address in addresses {
-        let request = Request::get("/api").header(header::AUTHORIZATION, format!("Bearer {token}"));
-        let mut client = Rest::anonymous(kubeconfig, *address);
-        let response = client.send(request.body(String::new()).unwrap());
-        match tokio::time::timeout(PATIENCE / 4, response).await {
-            Ok(Ok((status, _))) if status.is_success() => return Ok(()),
+        let mut client = connect(*address);
+        match tokio::time::timeout(PATIENCE / 4, client.send(request.clone())).await {
+            Ok(Ok((status, _))) if expected.contains(&status) => return Ok(status),
             failure => failures.push(format!("{address}: {failure:?}")),
         }
     }

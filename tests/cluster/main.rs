@@ -75,6 +75,7 @@ mod workloads;
 /// What the stories share.
 #[path = "../harness"]
 mod harness {
+    pub mod device_plugin;
     pub mod dns;
     pub mod etcdctl;
     pub mod http;

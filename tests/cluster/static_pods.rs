@@ -13,7 +13,7 @@ const POD: &str = "pod/web-node2";
 const HOST_PORT: ([u8; 4], u16) = ([198, 18, 0, 2], 8080);
 
 /// A pod whose page is `version` and a number that changes when its container restarts.
-fn manifest(version: &str) -> String {
+pub(crate) fn manifest(version: &str) -> String {
     format!(
         "apiVersion: v1
 kind: Pod

@@ -1,5 +1,5 @@
-//! Upgrades from the previous release and from the first, whose binaries the environment names
-//! (`cargo xtask released [--first]` builds one and prints the path).
+//! Upgrades from each release, whose binaries the environment names (`cargo xtask released [VERSION]` builds one and
+//! prints the path). Only the last release can share a cluster with this build.
 //!
 //! To extend the tests, add objects to `tests/manifests/upgrade.yaml`: [`Inventory`] finds and
 //! compares them. Checks that hold at every stage go in [`Cluster::assert_undisturbed`], and those
@@ -7,6 +7,7 @@
 
 mod addresses;
 mod ca;
+mod features;
 mod inventory;
 mod networks;
 mod rolling;
@@ -31,6 +32,7 @@ const MANIFESTS: [&str; 2] = [
     include_str!("../manifests/upgrade.yaml"),
 ];
 const LATER_KINDS: &str = include_str!("../manifests/upgrade-kinds.yaml");
+const LAST_KINDS: &str = include_str!("../manifests/upgrade-kinds-0.3.yaml");
 const VOLUMES_POD: &str = include_str!("../manifests/upgrade-volumes.yaml");
 const NODES: [&str; 2] = ["server1", "node2"];
 /// A copy of the kubeconfig as the release wrote it.
@@ -46,6 +48,7 @@ struct Cluster {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Release {
     First,
+    Second,
     Last,
 }
 
@@ -53,6 +56,7 @@ impl Release {
     fn binary(self) -> PathBuf {
         let variable = match self {
             Self::First => "PINTLE_FIRST_RELEASE_BIN",
+            Self::Second => "PINTLE_SECOND_RELEASE_BIN",
             Self::Last => "PINTLE_RELEASED_BIN",
         };
         std::env::var_os(variable).expect(variable).into()
@@ -76,8 +80,11 @@ impl Cluster {
         let cluster = Self { agent, server, lan };
         cluster.wait_for_upgraded([false, false]);
         cluster.apply_manifests();
-        if release == Release::Last {
+        if release != Release::First {
             cluster.create_later_kinds();
+        }
+        if release == Release::Last {
+            apply(&cluster.server, LAST_KINDS);
         }
         cluster.wait_for_workloads();
         cluster.assert_pods_work();
@@ -238,13 +245,7 @@ impl Cluster {
                 "data/kubelet/pods",
             ];
             let state = dirs.map(|dir| node.path(dir).join(&uid));
-            let version = server.field(
-                &format!("node/{}", node.name()),
-                "{.status.nodeInfo.kubeletVersion}",
-            );
-            let is_upgraded = version.ends_with(env!("CARGO_PKG_VERSION"));
-            let found = state.each_ref().map(|path| path.exists());
-            assert_eq!(found, [true, true, true, is_upgraded], "{state:?}");
+            assert!(state.iter().all(|path| path.exists()), "{state:?}");
             server.kubectl(&format!("delete {pod} --timeout=60s"));
             server.wait("the pod's shim and state are gone", |_| {
                 let runs = node.processes().iter().any(|line| line.contains(&uid));
@@ -285,6 +286,21 @@ fn pods_and_objects_survive_an_upgrade() {
     let (flows, connections) = traffic.end();
     println!("{flows} flows made {connections} connection attempts, all with the expected result");
 
+    cluster.assert_manageable();
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn data_directories_of_the_second_release_open() {
+    let Some(mut cluster) = Cluster::released(Release::Second) else {
+        return;
+    };
+    let before = Inventory::take(&cluster.server, &cluster.agent);
+    cluster.upgrade_server();
+    cluster.upgrade_agent();
+    cluster.wait_for_upgraded([true, true]);
+    cluster.assert_undisturbed(&before);
+
     // An older shim still restarts a container with runAsNonRoot, and is listed until its pod is recreated.
     let server = &cluster.server;
     let is_listed = || run(&mut cluster.agent.pintle(&["status"])).contains("default/database-0");
@@ -309,7 +325,7 @@ fn pods_and_objects_survive_an_upgrade() {
 #[test]
 #[ignore = "full: needs the released binary"]
 fn a_cluster_whose_api_address_was_captured_recovers() {
-    let Some(mut cluster) = Cluster::released(Release::Last) else {
+    let Some(mut cluster) = Cluster::released(Release::Second) else {
         return;
     };
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: captor, namespace: stored}\n\
@@ -364,32 +380,46 @@ fn data_directories_of_the_first_release_open() {
 #[test]
 #[ignore = "full: needs the released binary"]
 fn a_snapshot_of_the_release_restores() {
-    restore_snapshot_of(Release::Last);
+    restore(Release::Last, "snapshot");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_backup_of_the_release_restores() {
+    restore(Release::Last, "backup");
+}
+
+#[test]
+#[ignore = "full: needs the released binary"]
+fn a_snapshot_of_the_second_release_restores() {
+    restore(Release::Second, "snapshot");
 }
 
 #[test]
 #[ignore = "full: needs the released binary"]
 fn a_snapshot_of_the_first_release_restores() {
-    restore_snapshot_of(Release::First);
+    restore(Release::First, "snapshot");
 }
 
-fn restore_snapshot_of(release: Release) {
+/// `command` is `snapshot` or `backup`.
+fn restore(release: Release, command: &str) {
     let Some(mut cluster) = Cluster::released(release) else {
         return;
     };
     let before = Inventory::take(&cluster.server, &cluster.agent);
     let server = &mut cluster.server;
-    let file = server.path("snapshot");
-    run(server.pintle(&["snapshot", "save"]).arg(&file));
+    let file = (command == "snapshot").then(|| server.path("snapshot"));
+    let verb = if file.is_some() { "save" } else { "now" };
+    run(server.pintle(&[command, verb]).args(&file));
     server.kubectl("create configmap too-late");
     server.signal(Signal::SIGKILL);
     fs::remove_dir_all(server.path("data/control-plane")).unwrap();
 
     server.install();
-    run(server.pintle(&["snapshot", "restore"]).arg(&file));
+    run(server.pintle(&[command, "restore"]).args(&file));
     cluster.start_server();
-    // The server refuses an agent that is two minor versions behind.
-    let is_too_old = release == Release::First;
+    // The server refuses an agent that is two or more minor versions behind.
+    let is_too_old = release != Release::Last;
     if is_too_old {
         cluster.upgrade_agent();
     }

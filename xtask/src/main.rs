@@ -129,12 +129,12 @@ enum Task {
     },
     #[command(hide = true)]
     Layout,
-    /// Build the previous release for the upgrade tests and print its path
+    /// Build a release for the upgrade tests and print its path
     #[command(hide = true)]
     Released {
-        /// Build the first release instead
-        #[arg(long)]
-        first: bool,
+        /// Its version
+        #[arg(default_value = released::LAST.version)]
+        version: String,
     },
     /// Check the house rules: arrows between crates, file length, module docs
     Tidy,
@@ -448,11 +448,10 @@ fn run(task: Task) -> Result<()> {
             println!("layout: not needed; the binary is linked without a recorded function order");
             Ok(())
         }
-        Task::Released { first } => {
-            let release = if first {
-                released::FIRST
-            } else {
-                released::LAST
+        Task::Released { version } => {
+            let release = released::ALL.into_iter().find(|it| it.version == version);
+            let Some(release) = release else {
+                anyhow::bail!("invalid version {version}: expected that of a release");
             };
             released::binary(&workspace, &release).map(|path| println!("{}", path.display()))
         }

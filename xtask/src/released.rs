@@ -17,19 +17,28 @@ use crate::{build_ebpf, target_dir};
 /// A released commit.
 pub(crate) struct Release {
     commit: &'static str,
-    version: &'static str,
+    pub(crate) version: &'static str,
     /// The variable that gives the tests the binary's path.
     pub(crate) variable: &'static str,
 }
 
-/// The previous release.
+/// Every release, oldest first. Their data directories, snapshots and backups must still open.
+pub(crate) const ALL: [Release; 3] = [
+    FIRST,
+    Release {
+        commit: "725e0b6e28ab4d6a28d515bdd1d2cbd24ffefd44",
+        version: "0.2.0",
+        variable: "PINTLE_SECOND_RELEASE_BIN",
+    },
+    LAST,
+];
+/// The previous release, the only one that can share a cluster with this build.
 pub(crate) const LAST: Release = Release {
-    commit: "725e0b6e28ab4d6a28d515bdd1d2cbd24ffefd44",
-    version: "0.2.0",
+    commit: "04eba27635e51876d94908b82fb6a8f3360d2069",
+    version: "0.3.0",
     variable: "PINTLE_RELEASED_BIN",
 };
-/// The first release, whose data directories and snapshots must still open.
-pub(crate) const FIRST: Release = Release {
+const FIRST: Release = Release {
     commit: "560a92d554288a568970924d7cee2994741fa558",
     version: "0.1.0",
     variable: "PINTLE_FIRST_RELEASE_BIN",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::{IpAddr, TcpListener, UdpSocket};
+use std::net::IpAddr;
 
 use nix::sys::signal::Signal;
 use pintle_lab::{Lan, Machine, Nic};
@@ -95,9 +95,10 @@ fn forwarded_connections_work_before_the_pod_network_is_up() {
     let (leases, saved) = (agent.path("data/agent/ipam"), agent.path("data/ipam"));
     fs::rename(&leases, &saved).unwrap();
     fs::write(&leases, "").unwrap();
+    let logged = agent.log().len();
     agent.launch(agent.agent_command(&[]));
     agent.wait("the uplink's new programs", |it| {
-        it.log().contains("external traffic is served")
+        it.log()[logged..].contains("external traffic is served")
     });
     let response = get();
     fs::remove_file(&leases).unwrap();
@@ -151,25 +152,16 @@ fn load_balancers_and_dns_serve_throughout() {
         } else {
             node.agent_command(&[])
         };
+        let logged = node.log().len();
         node.start_command(command);
-        let log = node.log();
+        let log = node.log().split_off(logged);
         let mut changes = log.lines().filter(|it| it.contains("readiness changed"));
         assert!(changes.all(|it| it.contains("ready=true")), "{log}");
         assert_eq!(response().unwrap(), API_IP, "the queued query");
         node.enter();
-        node.wait("port 53 to be free", |_| {
-            keeps_flowing();
-            UdpSocket::bind("0.0.0.0:53").is_ok() && TcpListener::bind("0.0.0.0:53").is_ok()
-        });
+        keeps_flowing();
         pod.run(dns::serves_cluster_names).unwrap();
         assert_eq!(addresses(&nodes[0]), before);
-    }
-    for node in &nodes {
-        node.wait("the addresses to leave the interfaces", |node| {
-            keeps_flowing();
-            let own = node.machine().netns().ip("-oneline address").unwrap();
-            !balancers.iter().any(|ip| own.contains(&format!(" {ip}/")))
-        });
     }
     keeps_flowing();
     traffic.end();

@@ -1,16 +1,16 @@
-//! CA rotation beside machines of a release that does not know it.
+//! CA rotation beside machines of the last release.
 
 use nix::sys::signal::Signal;
 
 use super::Release;
 use crate::ca_rotation::until_complete;
-use crate::harness::node::{Node, lan};
-use crate::joining::{join, says};
-use crate::servers::{add, prepare, refused, vote};
+use crate::harness::node::{Node, lan, run};
+use crate::joining::join;
+use crate::servers::{add, prepare, vote};
 
 #[test]
 #[ignore = "full: needs the last release"]
-fn an_old_server_prevents_a_rotation_and_an_old_worker_is_named() {
+fn a_rotation_includes_a_server_and_a_worker_of_the_last_release() {
     let Some(lan) = lan() else { return };
     let (release, mut servers) = (Release::Last.binary(), Vec::new());
     for number in 1..=2 {
@@ -22,24 +22,16 @@ fn an_old_server_prevents_a_rotation_and_an_old_worker_is_named() {
     worker.install_from(&release);
     join(&servers[0], &mut worker);
     servers[0].wait("both servers vote", |it| vote(it, 2));
-    for (server, refusal) in servers
-        .iter_mut()
-        .zip(["198.18.0.2:2380: start it with", "node worker: too old"])
-    {
-        server.signal(Signal::SIGTERM);
-        server.install();
-        server.up();
-        says(&refused(server.pintle(&["ca", "rotate", "--yes"])), refusal);
-    }
-    for _version in ["released", "current"] {
-        worker.signal(Signal::SIGTERM);
-        worker.start_command(worker.agent_command(&[]));
-        servers[0].wait("the worker has a session", |it| {
-            it.try_kubectl("get --raw /api/v1/nodes/worker/proxy/stats/summary")
-                .status
-                .success()
-        });
-        worker.install();
-    }
-    until_complete(&servers[0], 1);
+    let server = &mut servers[0];
+    server.signal(Signal::SIGTERM);
+    server.install();
+    server.up();
+    let has_session = |server: &Node| {
+        let line = "get --raw /api/v1/nodes/worker/proxy/healthz";
+        server.try_kubectl(line).status.success()
+    };
+    server.wait("the worker has a session", has_session);
+    run(&mut server.pintle(&["ca", "rotate", "--yes"]));
+    until_complete(server, 1);
+    server.wait("the worker has a session again", has_session);
 }

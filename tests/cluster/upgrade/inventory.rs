@@ -11,14 +11,16 @@ use crate::harness::node::Node;
 /// API groups whose objects exist only in memory.
 const NOT_STORED: [&str; 2] = [".metrics.k8s.io", ".journey.pintle.io"];
 
+/// The PIDs of shims and containers, by the pod's UID: an upgrade may move a shim to another cgroup.
+pub(super) type Processes = BTreeMap<String, BTreeSet<String>>;
+
 /// The state of a cluster at one moment.
 pub(super) struct Inventory {
     /// The resources that the server's discovery listed.
     resources: Vec<String>,
     /// By `resource/namespace/name`.
     objects: BTreeMap<String, Value>,
-    /// The PIDs of shims and containers, by the pod's UID: an upgrade may move a shim to another cgroup.
-    processes: BTreeMap<String, BTreeSet<String>>,
+    processes: Processes,
 }
 
 impl Inventory {
@@ -32,7 +34,7 @@ impl Inventory {
             .collect();
         Self {
             objects: objects(server, &resources),
-            processes: processes([server, agent]),
+            processes: processes(&[server, agent]),
             resources,
         }
     }
@@ -71,7 +73,7 @@ impl Inventory {
                 assert!(self.objects.contains_key(key), "{key} is new");
             }
         }
-        assert_eq!(processes([server, agent]), self.processes);
+        assert_eq!(processes(&[server, agent]), self.processes);
     }
 }
 
@@ -124,8 +126,8 @@ fn assert_contains(path: &str, before: &Value, after: &Value) {
     }
 }
 
-fn processes(nodes: [&Node; 2]) -> BTreeMap<String, BTreeSet<String>> {
-    let mut found = BTreeMap::<_, BTreeSet<_>>::new();
+pub(super) fn processes(nodes: &[&Node]) -> Processes {
+    let mut found = Processes::new();
     for node in nodes {
         let before = found.len();
         for cgroup in cgroup::walk(node.cgroup()) {

@@ -1,4 +1,4 @@
-//! The last release ignored the annotation of secondary networks.
+//! Release 0.2.0 ignored the annotation of secondary networks.
 
 use nix::sys::signal::Signal;
 
@@ -12,7 +12,7 @@ use crate::servers::prepare;
 fn a_running_pod_keeps_its_interfaces_until_its_next_sandbox() {
     let Some(lan) = lan() else { return };
     let mut server = prepare(&lan, 1, "").unwrap();
-    server.install_from(&Release::Last.binary());
+    server.install_from(&Release::Second.binary());
     server.up();
     server.import_busybox();
     create(&server, "web", "lan");

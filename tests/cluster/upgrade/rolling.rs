@@ -11,31 +11,45 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use pintle_lab::Lan;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::Release;
+use super::inventory::processes;
 use crate::harness::node::{Node, PATIENCE, lan, pintle_binary, run, text};
 use crate::load::Load;
 use crate::node_failure::join;
 use crate::servers::{add, api, prepare, refused, vote};
+use crate::survival::start_pod;
 
 /// A release directory with the binaries `old` and `new`.
-struct Builds(TempDir);
+pub(super) struct Builds(TempDir);
 
 impl Builds {
     fn new() -> Self {
+        Self::after(&pintle_binary())
+    }
+
+    /// `new` is the binary under test.
+    pub(super) fn after(old: &Path) -> Self {
         let builds = Self(tempfile::tempdir().unwrap());
-        run(Command::new("strip")
-            .arg("-o")
-            .arg(builds.path("old"))
-            .arg(pintle_binary()));
-        fs::copy(builds.path("old"), builds.path("new")).unwrap();
+        for (name, binary) in [("old", old), ("new", pintle_binary().as_path())] {
+            run(Command::new("strip")
+                .arg("-o")
+                .arg(builds.path(name))
+                .arg(binary));
+        }
         append(&builds.path("new"), "next release");
         builds.publish("new");
         builds
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn version(&self, name: &str) -> String {
+        let version = run(Command::new(self.path(name)).args(["version", "-o", "json"]));
+        let version: Value = serde_json::from_str(&version).unwrap();
+        version["pintle"].as_str().unwrap().to_owned()
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
@@ -69,7 +83,7 @@ impl Builds {
         command
     }
 
-    fn succeeds(&self, server: &Node, args: &str) -> String {
+    pub(super) fn succeeds(&self, server: &Node, args: &str) -> String {
         let output = run(&mut self.upgrade(server, args));
         println!("$ pintle upgrade {args}\n{output}");
         output
@@ -90,23 +104,31 @@ impl Builds {
         node_pid(node).is_some_and(|pid| self.is(Path::new(&format!("/proc/{pid}/exe")), name))
     }
 
-    fn assert_all(&self, nodes: &[Node], running: &str, installed: &str) {
+    pub(super) fn assert_all(&self, nodes: &[Node], running: &str, installed: &str) {
         for node in nodes {
-            assert!(self.runs(node, running), "{}", node.name());
-            assert!(self.is(&node.path("pintle"), installed), "{}", node.name());
+            let name = node.name();
+            assert!(
+                self.runs(node, running),
+                "{name} does not run `{running}`:\n{}",
+                status(node)
+            );
+            assert!(
+                self.is(&node.path("pintle"), installed),
+                "`{installed}` is not installed on {name}"
+            );
         }
     }
 
-    /// Three servers and a worker, under load.
-    fn cluster(&self, lan: &Lan) -> (Vec<Node>, Load) {
+    /// Three servers and a worker with these settings, under load.
+    pub(super) fn cluster(&self, lan: &Lan, servers: &str, worker: &str) -> (Vec<Node>, Load) {
         let mut nodes = Vec::new();
         for number in 1..=3 {
-            let mut server = prepare(lan, number, "").unwrap();
+            let mut server = prepare(lan, number, servers).unwrap();
             server.install_from(&self.path("old"));
             add(&mut nodes, server);
         }
         nodes[0].wait("three servers vote", |it| vote(it, 3));
-        let mut worker = Node::prepare_on(lan, "worker", 4, "").unwrap();
+        let mut worker = Node::prepare_on(lan, "worker", 4, worker).unwrap();
         worker.install_from(&self.path("old"));
         nodes.push(join(&nodes[0], worker));
         let mut load = Load::start(&nodes.iter().collect::<Vec<_>>());
@@ -137,11 +159,45 @@ fn wait_for_trial(node: &Node) {
 }
 
 #[test]
+fn a_server_is_upgraded_and_finalized_while_its_pod_runs() {
+    let Some(lan) = lan() else { return };
+    let builds = Builds::new();
+    let mut nodes = [prepare(&lan, 1, "").unwrap()];
+    nodes[0].install_from(&builds.path("old"));
+    nodes[0].up();
+    let server = &nodes[0];
+    server.import_busybox();
+    let container = json!({"name": "main", "image": "busybox:1.36", "command": ["sleep", "3600"]});
+    start_pod(server, "kept", server.name(), &container);
+    server.kubectl("wait --for=condition=Ready pod/kept --timeout=60s");
+    let before = processes(&[server]);
+
+    builds.succeeds(server, "new --timeout 3m");
+    builds.assert_all(&nodes, "new", "old");
+    // The watchdog of 0.3.0 knows checks only by their names.
+    let report = server.pintle(&["status", "-o", "json"]).output().unwrap();
+    let report: Value = serde_json::from_slice(&report.stdout).unwrap();
+    let checks = report["checks"].as_array().unwrap();
+    for name in ["api", "store", "session", "backups", "upgrade"] {
+        assert!(
+            checks.iter().any(|it| it["name"] == name),
+            "{report:#} lacks {name}"
+        );
+    }
+
+    builds.succeeds(server, "--finalize --timeout 3m");
+    builds.assert_all(&nodes, "new", "new");
+    assert!(!server.path("data/upgrade").exists());
+    assert_eq!(processes(&[server]), before);
+    assert_eq!(server.field("pod/kept", "{..restartCount}"), "0");
+}
+
+#[test]
 #[ignore = "full: restarts four machines four times"]
 fn an_upgrade_a_rollback_and_a_finalized_upgrade_disturb_no_client() {
     let Some(lan) = lan() else { return };
     let builds = Builds::new();
-    let (nodes, mut load) = builds.cluster(&lan);
+    let (nodes, mut load) = builds.cluster(&lan, "", "");
     let server = &nodes[0];
     builds.fails(&nodes[3], "new", "run the command on a server");
 
@@ -194,7 +250,7 @@ fn an_upgrade_a_rollback_and_a_finalized_upgrade_disturb_no_client() {
 fn a_broken_build_goes_back_and_disturbs_no_client() {
     let Some(lan) = lan() else { return };
     let builds = Builds::new();
-    let (nodes, mut load) = builds.cluster(&lan);
+    let (nodes, mut load) = builds.cluster(&lan, "", "");
     let server = &nodes[0];
     let new_format = r#""$0/new" $1 | sed 's/"wal":/&9/g'"#;
     for (name, verb, script, message) in [
@@ -317,8 +373,8 @@ fn a_machine_survives_faults_at_each_phase() {
 }
 
 #[test]
-#[ignore = "full: needs the last release"]
-fn a_packaged_binary_and_a_node_of_the_last_release_are_explained() {
+#[ignore = "full: restarts a server three times"]
+fn a_packaged_binary_is_left_to_the_package_manager() {
     let Some(lan) = lan() else { return };
     let builds = Builds::new();
     let mut server = prepare(&lan, 1, "").unwrap();
@@ -338,25 +394,17 @@ fn a_packaged_binary_and_a_node_of_the_last_release_are_explained() {
         server.start_command(up);
     };
     start(&mut server);
-    let mut worker = Node::prepare_on(&lan, "worker", 2, "").unwrap();
-    worker.install_from(&Release::Last.binary());
-    let _worker = join(&server, worker);
 
-    builds.fails(&server, "new", "worker: runs a release before 0.3.0");
-    builds.succeeds(&server, "new --skip worker");
-    builds.fails(
-        &server,
-        "--finalize --skip worker",
-        "belongs to the package manager",
-    );
+    builds.succeeds(&server, "new");
+    builds.fails(&server, "--finalize", "belongs to the package manager");
     assert!(builds.is(&installed, "old"));
 
     server.install_from(&builds.path("new"));
     let inode = installed.metadata().unwrap().ino();
     server.signal(Signal::SIGTERM);
     start(&mut server);
-    builds.fails(&server, "--rollback --skip worker", "reinstall");
-    builds.succeeds(&server, "--finalize --skip worker");
+    builds.fails(&server, "--rollback", "reinstall");
+    builds.succeeds(&server, "--finalize");
     assert_eq!(installed.metadata().unwrap().ino(), inode);
     assert!(builds.runs(&server, "new") && !server.path("data/upgrade").exists());
 }

@@ -1,4 +1,4 @@
-# The upgrade from the last release corrects the cgroups of running pods, and `pintle upgrade` works under
+# The upgrade from the last release keeps the processes and cgroup values of running pods, and `pintle upgrade` works under
 # systemd. Sourced by guest.sh.
 
 boot_1() {

@@ -1,4 +1,4 @@
-# Pods for which 0.2.0 sets other cgroup values than the kubelet.
+# Pods whose cgroup values follow different rules of the kubelet.
 apiVersion: v1
 kind: Pod
 metadata: {name: sidecar}

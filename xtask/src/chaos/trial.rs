@@ -286,8 +286,7 @@ impl Trial<'_> {
                     devices::sample(&record.devices, &self.cluster, &state, &mut clients[0])?;
                     routes::sample(&record.routes, router, &state, site)?;
                 }
-                let is_upgraded = self.equipment.is_some();
-                leaks::sample(&record.leaks, &self.cluster, &state, healed, is_upgraded)?;
+                leaks::sample(&record.leaks, &self.cluster, &state, healed)?;
                 ensure!(
                     status::sample(&record.status, &self.cluster, timeline, None),
                     "pintle status fails"

@@ -25,9 +25,6 @@ const DIRECTORIES: [&str; 7] = [
     "data/volumes",
 ];
 
-/// The kinds that pods of the last release lack.
-const RECENT: [&str; 2] = ["data/kubelet/pods", "netns"];
-
 /// The last inventory after each healing, by its time and the machine.
 pub(crate) type Observed = BTreeMap<(Duration, usize), Inventory>;
 
@@ -44,7 +41,6 @@ pub(crate) fn sample(
     cluster: &Cluster,
     state: &State,
     healed: Duration,
-    is_upgraded: bool,
 ) -> Result<()> {
     for (at, node) in cluster.nodes.iter().enumerate() {
         let pods = state
@@ -54,11 +50,9 @@ pub(crate) fn sample(
         let owners = pods
             .chain(&state.claims)
             .map(|it| text(&it["metadata"]["uid"]).to_owned());
-        let mut found = scan(node)?;
-        found.retain(|kind, _| is_upgraded || !RECENT.contains(kind));
         let inventory = Inventory {
             owners: owners.collect(),
-            found,
+            found: scan(node)?,
         };
         lock(observed).insert((healed, at), inventory);
     }

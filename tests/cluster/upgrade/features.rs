@@ -1,0 +1,443 @@
+//! `pintle upgrade` from the last release to this build and back, under traffic and with every feature in use but
+//! WireGuard, which needs a VM.
+//!
+//! Each stage uses what the one before it wrote ([`Site::check`]), and writes for the next ([`Site::change`]).
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use pintle_lab::command::output;
+use pintle_lab::{Daemon, Lan, Machine, Nic, Router, RouterConfig, Wait};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::Release;
+use super::inventory::{Processes, processes};
+use super::rolling::Builds;
+use crate::harness::device_plugin::Plugin;
+use crate::harness::dns::{self, API_IP, API_NAME, CLUSTER_DNS};
+use crate::harness::http;
+use crate::harness::node::{Node, cni_plugins, lan, run, target_dir, text};
+use crate::joining::says;
+use crate::load::Load;
+use crate::network_policy::apply;
+use crate::second_networks::{define, macvlan};
+use crate::servers::api;
+use crate::services::place_of;
+use crate::traffic::{Progress, in_vain, pages};
+
+const LASTING: &str = include_str!("../../manifests/upgrade-features.yaml");
+const GANG: &str = include_str!("../../manifests/upgrade-stage.yaml");
+const PASSWORD: &str = "sesame";
+/// Addresses of [`LASTING`]: the one that nodes announce by ARP, and the first of the second network.
+const ANNOUNCED: &str = "198.18.0.241";
+const HOLDER: &str = "198.18.0.100";
+const WORKER: &str = "198.18.0.4";
+
+/// Three servers and a worker behind a BGP router. The test's thread stays on the first server.
+struct Site {
+    load: Load,
+    _plugin: Plugin,
+    nodes: Vec<Node>,
+    router: Router,
+    gateway: Machine,
+    /// Behind the router.
+    client: Machine,
+    /// The add-ons, static pods, backups and their key.
+    files: TempDir,
+    backups: Vec<String>,
+}
+
+fn at(address: &str, port: u16) -> SocketAddr {
+    SocketAddr::new(address.parse().unwrap(), port)
+}
+
+fn name(stage: usize) -> String {
+    format!("stage-{stage}")
+}
+
+/// The address of a stage's Service, which only BGP announces.
+fn routed(stage: usize) -> String {
+    format!("198.19.0.{}", stage + 1)
+}
+
+fn nodes() -> Vec<IpAddr> {
+    (1..=4_u8)
+        .map(|it| IpAddr::from([198, 18, 0, it]))
+        .collect()
+}
+
+#[track_caller]
+fn eventually<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> T {
+    Wait::default().retry(what, attempt).unwrap()
+}
+
+#[track_caller]
+fn fetch(what: &str, from: &Machine, to: SocketAddr) -> String {
+    eventually(what, || Ok(from.netns().run(|| http::get(to))?))
+}
+
+fn lookups(server: SocketAddr, progress: &Progress) -> io::Result<()> {
+    while !progress.is_over() {
+        let address = dns::resolve(server, API_NAME)?;
+        if address != API_IP {
+            return Err(io::Error::other(format!("{API_NAME} is at {address:?}")));
+        }
+        progress.step();
+        std::thread::park_timeout(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
+/// Writes a manifest at once, as a user would move it in.
+fn put(file: &Path, content: &str) {
+    let hidden = file.with_file_name(".new");
+    fs::write(&hidden, content).unwrap();
+    fs::rename(hidden, file).unwrap();
+}
+
+impl Site {
+    fn new(lan: &Lan, builds: &Builds) -> Self {
+        let nics = [0, 1].map(|link| Nic {
+            gateways: Vec::new(),
+            ..Nic::dual_stack(link, 254)
+        });
+        let gateway = Machine::on(lan, "router", nics).unwrap();
+        let config = RouterConfig {
+            asn: 64512,
+            peer_asn: 64513,
+            peers: nodes(),
+            password: Some(PASSWORD.to_owned()),
+        };
+        let tools = target_dir().join("tools");
+        let router = Router::start(&gateway, Daemon::Bird, &tools, &config).unwrap();
+        let client = Machine::on(lan, "client", [Nic::new(1, 9)]).unwrap();
+
+        let files = tempfile::tempdir().unwrap();
+        let [addons, pods, backups, key] =
+            ["addons", "pods", "backups", "key"].map(|it| files.path().join(it));
+        for dir in [&addons, &pods, &backups] {
+            fs::create_dir(dir).unwrap();
+        }
+        let mut keygen = Command::new(builds.path("old"));
+        run(keygen.args(["backup", "keygen"]).arg(&key));
+        let backup = json!({"destination": backups, "keyFile": key});
+        let addons = addons.display();
+        let (nodes, load) = builds.cluster(
+            lan,
+            &format!("strictNetworkPolicy: true\naddonPath: {addons}\nbackup: {backup}"),
+            &format!(
+                "staticPodPath: {}\ncniBinDirs: [{}]",
+                pods.display(),
+                cni_plugins().display()
+            ),
+        );
+        put(&pods.join("web.yaml"), &crate::static_pods::manifest("one"));
+        let mut plugin = Plugin::new("example.com/gpu", "abc");
+        plugin.start(nodes[3].path("data/kubelet/device-plugins"));
+        let mut site = Self {
+            load,
+            _plugin: plugin,
+            nodes,
+            router,
+            gateway,
+            client,
+            files,
+            backups: Vec::new(),
+        };
+        site.deploy();
+        site.add_traffic();
+        site
+    }
+
+    fn deploy(&self) {
+        let server = &self.nodes[0];
+        server.kubectl(&format!(
+            "create secret generic bgp -n kube-system --from-literal=password={PASSWORD}"
+        ));
+        self.set_ranges(0);
+        define(server, "lan", &[macvlan(&self.nodes[3], 120)]);
+        self.wait_for_devices();
+        apply(server, LASTING);
+        server.kubectl("wait --for=condition=Established crd/widgets.example.com --timeout=60s");
+        self.expect("pod/web-worker", "{.status.phase}", "Running");
+        server.kubectl("wait --for=condition=Ready pod --all --timeout=120s");
+    }
+
+    /// [`Load`] has requests to a ClusterIP, open connections and API reads.
+    fn add_traffic(&mut self) {
+        let (server, worker) = (&self.nodes[0], &self.nodes[3]);
+        self.load.add_api_writer(server, &[1, 2, 3].map(api));
+        let traffic = &mut self.load.traffic;
+        for node in [server, worker] {
+            let pod = place_of(server, &format!("load-{}", node.name()), node);
+            traffic.add(
+                &format!("DNS on {}", node.name()),
+                &pod,
+                lookups,
+                CLUSTER_DNS,
+            );
+        }
+        for address in ["198.18.0.1", WORKER] {
+            let node_port = at(address, 30_080);
+            fetch("the NodePort responds", &self.client, node_port);
+            traffic.add("NodePort", self.client.netns(), pages, node_port);
+        }
+        let isolated = at(&server.field("pod/isolated", "{.status.podIP}"), 80);
+        let from = place_of(server, "load-server1", server);
+        traffic.add("denied ingress", &from, in_vain, isolated);
+        // Only the strict mode isolates a pod from its own node.
+        let from = place_of(server, "isolated", worker);
+        traffic.add("denied egress", &from, in_vain, at(WORKER, 90));
+        self.load.goes_on();
+    }
+
+    #[track_caller]
+    fn expect(&self, object: &str, path: &str, expected: &str) {
+        let server = &self.nodes[0];
+        let waited = Wait::default().retry(&format!("{path} of {object} is {expected}"), || {
+            let found = server.field(object, path);
+            ensure!(found == expected, "it is {found:?}");
+            Ok(())
+        });
+        if let Err(error) = waited {
+            let why = text(&server.pintle(&["why", object]).output().unwrap().stdout);
+            panic!("{error:#}\n{why}\n{}", server.kubectl("get events"));
+        }
+    }
+
+    fn wait_for_devices(&self) {
+        self.expect(
+            "node/worker",
+            r"{.status.allocatable.example\.com/gpu}",
+            "3",
+        );
+    }
+
+    fn set_ranges(&self, stage: usize) {
+        let addresses = (0..=stage).map(routed).chain([ANNOUNCED.to_owned()]);
+        let ranges: Vec<_> = addresses.map(|it| format!("{it}/32")).collect();
+        let patch = json!({"spec": {"loadBalancerRanges": ranges}});
+        self.nodes[0].kubectl(&format!(
+            "patch clusterconfig cluster --type=merge -p {patch}"
+        ));
+    }
+
+    /// Writes through each feature, and waits for the effect.
+    fn change(&mut self, stage: usize) {
+        let (server, name) = (&self.nodes[0], name(stage));
+        let metadata = json!({"name": name, "labels": {"stage": name}});
+        let addon = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+        let file = |dir: &str| self.files.path().join(format!("{dir}/{name}.json"));
+        put(&file("addons"), &addon.to_string());
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {
+            "containers": [{"name": "main", "image": "busybox:1.36", "command": ["sleep", "3600"]}],
+        }});
+        put(&file("pods"), &pod.to_string());
+
+        self.set_ranges(stage);
+        let write = format!("echo {name} >/data/index.html");
+        run(server.kubectl_command("exec holder -- sh -ec").arg(write));
+        let objects = json!({"apiVersion": "v1", "kind": "List", "items": [
+            {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"value": name}},
+            {"apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata},
+            {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {
+                "type": "LoadBalancer", "loadBalancerIP": routed(stage), "selector": {"app": "load"},
+                "ports": [{"port": 80}],
+            }},
+            {"apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshot", "metadata": metadata, "spec": {
+                "source": {"persistentVolumeClaimName": "data"},
+            }},
+        ]});
+        apply(server, &objects.to_string());
+        let saved = eventually("a backup", || {
+            output(&mut server.pintle(&["backup", "now"]))
+        });
+        let path = saved.split([' ', ',']).find(|it| it.starts_with('/'));
+        self.backups.push(path.expect(&saved).trim().to_owned());
+
+        // The router keeps old routes after a restart, so only a new one shows that every session is up.
+        let prefix = format!("{}/32", routed(stage));
+        self.router.wait_next_hops(&prefix, &nodes()).unwrap();
+        self.expect(
+            &format!("volumesnapshot/{name}"),
+            "{.status.readyToUse}",
+            "true",
+        );
+        self.expect(&format!("configmap/{name}"), "{.metadata.name}", &name);
+        self.expect(&format!("pod/{name}-worker"), "{.status.phase}", "Running");
+    }
+
+    /// What [`Self::change`] wrote at that stage is there and works.
+    fn check(&self, stage: usize) {
+        let (server, name) = (&self.nodes[0], name(stage));
+        let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": {
+            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "16Mi"}},
+            "dataSource": {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": name},
+        }});
+        apply(server, &claim.to_string());
+        self.expect(&format!("widget/{name}"), "{.size}", "3");
+        self.expect(&format!("configmap/{name}"), "{.metadata.name}", &name);
+        let secrets = run(&mut server.pintle(&["secrets", "status"]));
+        says(&secrets, "encryption on");
+        says(&secrets, " 0 in plain text");
+        for backup in BTreeSet::from([&self.backups[0], &self.backups[stage]]) {
+            run(&mut server.pintle(&["backup", "verify", backup]));
+        }
+
+        // A cached MAC address would hide that no node answers ARP.
+        let flush = format!("neighbour flush to {ANNOUNCED}");
+        self.gateway.netns().ip(&flush).unwrap();
+        fetch(
+            "the address announced by ARP",
+            &self.gateway,
+            at(ANNOUNCED, 80),
+        );
+        fetch(
+            "the address announced by BGP",
+            &self.client,
+            at(&routed(stage), 80),
+        );
+        fetch("the static pod's hostPort", &self.client, at(WORKER, 8080));
+        let page = fetch(
+            "the pod on the second network",
+            &self.gateway,
+            at(HOLDER, 80),
+        );
+        says(&page, &name);
+
+        self.expect(&format!("pvc/{name}"), "{.status.phase}", "Bound");
+        self.wait_for_devices();
+        let held = run(server
+            .kubectl_command("exec holder -- sh -c")
+            .arg("echo $DEVICES"));
+        assert!(
+            ["a", "b", "c"].contains(&held.trim()),
+            "holder has the devices {held:?}"
+        );
+        apply(
+            server,
+            &GANG.replace("STAGE", &name).replace("HELD", held.trim()),
+        );
+        let job = format!("job/{name}");
+        server.wait(&format!("{job} has ended"), |it| {
+            it.field(&job, "{.status.succeeded}") == "2"
+                || !it.field(&job, "{.status.failed}").is_empty()
+        });
+        let pods = format!("-l job-name={name}");
+        assert_eq!(
+            server.field(&job, "{.status.succeeded}"),
+            "2",
+            "{}\n{}",
+            text(&server.try_kubectl(&format!("logs {pods}")).stdout),
+            server.kubectl(&format!("describe pods {pods}"))
+        );
+        let groups = server.fields(
+            &format!("pods {pods}"),
+            "{.items[*].spec.schedulingGroup.podGroupName}",
+        );
+        assert_eq!(groups.len(), 2, "the pods of {job} are no gang");
+    }
+
+    /// Waits until every node runs this version and passes `pintle status`. Returns the names of the checks that are ok.
+    fn checks(&self, version: &str) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for node in &self.nodes {
+            let status = eventually(&format!("{} passes `pintle status`", node.name()), || {
+                let status = node.pintle(&["status", "-o", "json"]).output()?;
+                ensure!(
+                    status.status.success(),
+                    "{}{}",
+                    text(&status.stdout),
+                    text(&status.stderr)
+                );
+                Ok(serde_json::from_slice::<Value>(&status.stdout)?)
+            });
+            assert_eq!(status["version"], version, "{}", node.name());
+            let checks = status["checks"].as_array().unwrap().iter();
+            let passed = checks.filter(|it| it["health"] == "ok");
+            names.extend(passed.map(|it| it["name"].as_str().unwrap().to_owned()));
+        }
+        names
+    }
+
+    fn processes(&self) -> Processes {
+        processes(&self.nodes.iter().collect::<Vec<_>>())
+    }
+
+    /// The containers and restart counts of the pods that belong to no stage.
+    fn containers(&self) -> String {
+        let columns = "POD:.metadata.name,ID:.status.containerStatuses[*].containerID,\
+            RESTARTS:.status.containerStatuses[*].restartCount";
+        self.nodes[0].kubectl(&format!("get pods -l !stage -o custom-columns={columns}"))
+    }
+}
+
+#[test]
+#[ignore = "full: needs the last release, and restarts four machines four times"]
+fn the_last_release_upgrades_and_rolls_back_with_every_feature_in_use() {
+    let Some(lan) = lan() else { return };
+    let started = Instant::now();
+    let builds = Builds::after(&Release::Last.binary());
+    let mut site = Site::new(&lan, &builds);
+    let (processes, containers) = (site.processes(), site.containers());
+    site.change(0);
+    let (old, new) = (builds.version("old"), env!("CARGO_PKG_VERSION"));
+    assert_ne!(old, new, "the released binary has this build's version");
+    let released_checks = site.checks(&old);
+
+    let stages = [
+        (None, "old", "old"),
+        (Some("new"), "new", "old"),
+        (Some("--rollback"), "old", "old"),
+        (Some("new"), "new", "old"),
+        (Some("--finalize"), "new", "new"),
+    ];
+    for (stage, (command, running, installed)) in stages.into_iter().enumerate() {
+        if let Some(command) = command {
+            builds.succeeds(&site.nodes[0], &format!("{command} --timeout 3m"));
+        }
+        println!(
+            "{:.0?}: stage {stage} runs the {running} binary",
+            started.elapsed()
+        );
+        site.load.goes_on();
+        builds.assert_all(&site.nodes, running, installed);
+        site.check(stage);
+        site.change(stage + 1);
+
+        // The last release knows checks only by these names, and so do scripts.
+        eventually(
+            "the checks of the last release pass under their names",
+            || {
+                let checks = site.checks(if running == "old" { &old } else { new });
+                let missing: Vec<_> = released_checks.difference(&checks).collect();
+                ensure!(missing.is_empty(), "not ok or renamed: {missing:?}");
+                Ok(())
+            },
+        );
+        // httpd forks for each request, and that process may linger.
+        eventually("every pod has the processes that it began with", || {
+            let now = site.processes();
+            for (pod, before) in &processes {
+                let now = now.get(pod);
+                ensure!(
+                    now == Some(before),
+                    "pod {pod} had {before:?}, and has {now:?}"
+                );
+            }
+            Ok(())
+        });
+        assert_eq!(site.containers(), containers, "stage {stage}");
+    }
+    for node in &site.nodes {
+        assert!(!node.path("data/upgrade").exists(), "{}", node.name());
+    }
+    site.load.finish(&site.nodes[0]);
+}
