@@ -9,8 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use pintle_agent::node::NodeAddress;
-use pintle_agent::node::address::routed;
+use pintle_datapath::links::{NodeAddress, routed};
 use pintle_proto::admin::{Check, Health};
 
 use crate::config::Settings;

@@ -111,6 +111,8 @@ pub struct AgentConfig {
     pub cni_bin_dirs: Vec<PathBuf>,
     /// Resolvers for names outside the cluster; empty: those of the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<Nameserver>,
+    /// Where the agent's components report their health.
+    pub components: pintle_supervisor::Registry,
 }
 
 /// What protects the node from its pods.

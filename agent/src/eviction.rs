@@ -105,6 +105,7 @@ impl Evictor {
                 !entry.is_ending && !rank::is_critical(&entry.pod) && limits::has_any(&entry.pod)
             });
             for entry in pods {
+                let _busy = pintle_supervisor::busy();
                 let (meter, measured) = (self.meter.clone(), entry.clone());
                 let exceeded = move || limits::exceeded(&measured.pod, &meter.disk(&measured)?);
                 if let Ok(Some((signal, message))) = tokio::task::spawn_blocking(exceeded).await {

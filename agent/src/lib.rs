@@ -25,7 +25,6 @@ pub mod host;
 pub mod huge_pages;
 pub mod preflight;
 pub mod session;
-mod supervisor;
 pub mod sys;
 
 // Layer: the model of a pod

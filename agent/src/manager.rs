@@ -14,9 +14,15 @@ mod static_pods;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pintle_supervisor::{contain, contain_sync};
+use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 use pintle_view::pod::key;
 use pintle_view::resources::allocation::Allocation;
@@ -24,9 +30,10 @@ use pintle_view::static_pod::is_static;
 use pintle_view::{Health, PodChange};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::task::JoinError;
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::admit::{Held, Verdict};
 use crate::pod::admission::Share;
@@ -35,13 +42,20 @@ use crate::pod::{Message, record};
 use crate::runtime::{ContainerStatus, RuntimeEvent, SandboxState};
 use crate::worker::{Handles, Worker};
 
-/// The owner of the workers.
+/// Between the panic of a worker and its successor.
+const RESTART: Backoff = Backoff::from_millis(500, 60_000);
+
+/// The owner of the workers. They keep running while it is not, so it can be run again after a panic.
 pub struct Manager {
     handles: Arc<Handles>,
     /// Pressure and node shutdown, for admission.
     health: Health,
     workers: HashMap<String, Handle>,
-    tasks: JoinSet<String>,
+    /// Each awaits a worker, and yields its pod's UID and, after a panic, the delay that it has waited.
+    tasks: FuturesUnordered<BoxFuture<'static, (String, Option<Duration>)>>,
+    /// The last such delay of each pod, by UID.
+    delays: HashMap<String, Duration>,
+    has_started: bool,
     synced: bool,
     /// Pods that ran when this agent started, by uid.
     adopted: BTreeSet<String>,
@@ -79,7 +93,9 @@ impl Manager {
             handles,
             health,
             workers: HashMap::new(),
-            tasks: JoinSet::new(),
+            tasks: FuturesUnordered::new(),
+            delays: HashMap::new(),
+            has_started: false,
             synced: false,
             adopted: BTreeSet::new(),
             held: Vec::new(),
@@ -88,10 +104,12 @@ impl Manager {
     }
 
     /// Manages until `shutdown`, which leaves the pods running.
-    pub async fn run(mut self, mut inputs: Inputs, shutdown: CancellationToken) {
-        let running = (inputs.list)().into_iter().filter(|sandbox| sandbox.alive);
-        self.adopted = running.map(|sandbox| sandbox.spec.pod_uid).collect();
-        self.stop_stale_static_pods(&shutdown);
+    pub async fn run(&mut self, inputs: &mut Inputs, shutdown: CancellationToken) {
+        if !std::mem::replace(&mut self.has_started, true) {
+            let running = (inputs.list)().into_iter().filter(|sandbox| sandbox.alive);
+            self.adopted = running.map(|sandbox| sandbox.spec.pod_uid).collect();
+            self.stop_stale_static_pods(&shutdown);
+        }
         loop {
             let due = self.next_verdict();
             tokio::select! {
@@ -113,37 +131,38 @@ impl Manager {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.admit_held(&shutdown);
                 }
-                Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
-                    self.ended(ended, &shutdown);
+                Some((uid, delay)) = self.tasks.next() => {
+                    self.ended(&uid, delay, inputs.list.as_ref(), &shutdown);
                 }
             }
         }
         // The workers see the same signal.
-        while self.tasks.join_next().await.is_some() {}
+        while self.tasks.next().await.is_some() {}
     }
 
     fn ended(
         &mut self,
-        ended: Result<String, tokio::task::JoinError>,
+        uid: &str,
+        delay: Option<Duration>,
+        list: &dyn Fn() -> Vec<SandboxState>,
         shutdown: &CancellationToken,
     ) {
-        match ended {
-            Ok(uid) => {
-                if let Some(handle) = self.workers.remove(&uid) {
-                    tracing::debug!(uid, pod = handle.key, "pod cleanup finished");
-                    self.start_successor(&handle.key, &uid, shutdown);
-                }
-            }
-            Err(error) => {
-                tracing::error!(%error, "a pod worker died");
-                // Its pod is taken up again from the record.
-                self.workers.retain(|_, handle| !handle.inbox.is_closed());
-                for pod in self.admission_order() {
-                    self.pod(&pod, shutdown);
-                }
-                self.admit_resizes();
-            }
+        let Some(Handle { key, .. }) = self.workers.remove(uid) else {
+            return;
+        };
+        let Some(delay) = delay else {
+            tracing::debug!(uid, pod = key, "pod cleanup finished");
+            self.delays.remove(uid);
+            return self.start_successor(&key, uid, shutdown);
+        };
+        self.delays.insert(uid.to_owned(), delay);
+        // The next worker takes the pod up from its record.
+        let pod = self.handles.cluster.state.pod(&key);
+        match pod.filter(|it| it.metadata.uid.as_deref() == Some(uid)) {
+            Some(pod) => self.pod(&pod, shutdown),
+            None => self.orphan(uid, &list(), shutdown),
         }
+        self.admit_resizes();
     }
 
     fn changed(
@@ -176,7 +195,14 @@ impl Manager {
         self.admit_resizes();
     }
 
+    /// A pod that panics here delays no other, and is tried again when it changes.
     fn pod(&mut self, pod: &Arc<Pod>, shutdown: &CancellationToken) {
+        drop(contain_sync(&key(&pod.metadata), || {
+            self.sync_pod(pod, shutdown)
+        }));
+    }
+
+    fn sync_pod(&mut self, pod: &Arc<Pod>, shutdown: &CancellationToken) {
         let Some(uid) = pod.metadata.uid.clone().filter(|uid| is_file_name(uid)) else {
             tracing::warn!(pod = ?pod.metadata.name, "ignoring a pod with an invalid UID");
             return;
@@ -228,8 +254,9 @@ impl Manager {
         shutdown: &CancellationToken,
     ) {
         let (inbox, messages) = mpsc::unbounded_channel();
-        let worker = Worker::build(self.handles.clone(), pod, messages);
-        let allocation = worker.allocation();
+        let worker = contain_sync(&key, || Worker::build(self.handles.clone(), pod, messages));
+        let allocation =
+            (worker.as_ref()).map_or_else(|_| Allocation::desired(pod), Worker::allocation);
         // A pod that was resized while no agent ran still has its old share.
         let share = match share {
             Some(_) if !allocation.matches(pod) => {
@@ -238,10 +265,29 @@ impl Manager {
             share => share,
         };
         let (name, shutdown) = (uid.clone(), shutdown.clone());
-        self.tasks.spawn(async move {
-            Box::pin(worker.run(shutdown)).await;
-            name
+        let last = self.delays.get(&uid).copied().unwrap_or_default();
+        let began = Instant::now();
+        let task = worker.map(|worker| {
+            let task = AbortOnDropHandle::new(tokio::spawn(Box::pin(worker.run(shutdown.clone()))));
+            async move {
+                if let Err(Ok(panic)) = task.await.map_err(JoinError::try_into_panic) {
+                    std::panic::resume_unwind(panic);
+                }
+            }
         });
+        let pod_key = key.clone();
+        self.tasks.push(Box::pin(async move {
+            if let Ok(task) = task
+                && contain(&pod_key, task).await.is_ok()
+            {
+                return (name, None);
+            }
+            // The pod keeps its handle meanwhile, and with it its share of the node.
+            let has_recovered = began.elapsed() > RESTART.max;
+            let delay = RESTART.after(if has_recovered { Duration::ZERO } else { last });
+            shutdown.run_until_cancelled(sleep(delay)).await;
+            (name, Some(delay))
+        }));
         let handle = Handle {
             key,
             inbox,
@@ -268,19 +314,22 @@ impl Manager {
         uids.extend(self.handles.backends.devices.pods());
         uids.extend(self.handles.backends.secondary.pods());
         for uid in uids {
-            if self.workers.contains_key(&uid) || !is_file_name(&uid) {
-                continue;
+            if !self.workers.contains_key(&uid) && is_file_name(&uid) {
+                self.orphan(&uid, &sandboxes, shutdown);
             }
-            let (pod, _) = record::read(&self.handles.dirs.pod(&uid));
-            let sandbox = sandboxes.iter().find(|state| state.spec.pod_uid == uid);
-            let logs = &self.handles.dirs.logs_dir;
-            let pod = Arc::new(pod.unwrap_or_else(|| remains(&uid, sandbox, logs)));
-            let key = key(&pod.metadata);
-            tracing::info!(pod = key, uid, "cleaning up an orphaned pod");
-            self.start(uid.clone(), key, &pod, None, shutdown);
-            if let Some(handle) = self.workers.get(&uid) {
-                tell(handle, Message::Gone);
-            }
+        }
+    }
+
+    fn orphan(&mut self, uid: &str, sandboxes: &[SandboxState], shutdown: &CancellationToken) {
+        let (pod, _) = record::read(&self.handles.dirs.pod(uid));
+        let sandbox = sandboxes.iter().find(|state| state.spec.pod_uid == uid);
+        let logs = &self.handles.dirs.logs_dir;
+        let pod = Arc::new(pod.unwrap_or_else(|| remains(uid, sandbox, logs)));
+        let key = key(&pod.metadata);
+        tracing::info!(pod = key, uid, "cleaning up an orphaned pod");
+        self.start(uid.to_owned(), key, &pod, None, shutdown);
+        if let Some(handle) = self.workers.get(uid) {
+            tell(handle, Message::Gone);
         }
     }
 

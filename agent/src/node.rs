@@ -4,7 +4,6 @@
 //! changes the Node's labels, status and Lease, and records its Events. Reacts next: the
 //! scheduler and the node life-cycle controller.
 //!
-//! - [`link`]: its addresses, which the cluster's ranges must leave alone.
 //! - [`object`]: facts and health → Node (pure).
 //! - [`allocatable`]: what is reserved, and what is left for pods (pure).
 //! - [`oom`]: reports that the machine ran out of memory.
@@ -12,15 +11,12 @@
 //! - [`shutdown`]: stops the pods when the machine shuts down.
 //! - [`heartbeat`]: registers, refreshes, renews the Lease.
 
-pub mod address;
 pub mod allocatable;
 pub mod heartbeat;
-pub mod link;
 pub mod object;
 pub mod oom;
 pub mod process;
 pub mod shutdown;
 
-pub use address::NodeAddress;
 pub use heartbeat::{Heartbeat, HeartbeatConfig, Periods};
-pub use link::LinkAddress;
+pub use pintle_datapath::links::{LinkAddress, NodeAddress};

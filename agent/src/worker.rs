@@ -33,7 +33,7 @@ use pintle_view::resources::allocation::Allocation;
 use pintle_volumes::downward::Downward;
 use pintle_volumes::{Prepared, VolumeError};
 use tokio::sync::mpsc;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::device::Devices;
@@ -172,8 +172,9 @@ impl Worker {
                     None => return,
                 },
                 Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
-                    if let Err(error) = ended && error.is_panic() {
-                        tracing::error!(pod = self.uid, %error, "an action panicked");
+                    // The machine would wait for its answer for ever. The manager starts another worker.
+                    if let Err(Ok(panic)) = ended.map_err(JoinError::try_into_panic) {
+                        std::panic::resume_unwind(panic);
                     }
                 }
                 () = wait(wake) => self.timer(),

@@ -5,37 +5,26 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use crate::driver::Driver;
 use crate::peer::{Peer, Status};
 
 /// Keeps a session with each peer. Dropping it closes the connections as a crash would, so that routers with graceful
 /// restart keep the routes.
+///
+/// Each session is a child of the calling component. Keepalives depend on its runtime, whose threads must not block.
+#[derive(Default)]
 pub struct Speaker {
-    runtime: Handle,
     peers: BTreeMap<String, watch::Sender<Option<Peer>>>,
-    /// Also those of removed peers, until they have ended.
-    tasks: Vec<JoinHandle<()>>,
+    /// Each session holds a receiver until it has ended, also that of a removed peer.
+    sessions: watch::Sender<()>,
     statuses: watch::Sender<BTreeMap<String, Status>>,
 }
 
 impl Speaker {
-    /// Starts nothing. Keepalives depend on `runtime`, so its threads must not block.
-    pub fn new(runtime: Handle) -> Self {
-        Self {
-            runtime,
-            peers: BTreeMap::new(),
-            tasks: Vec::new(),
-            statuses: watch::Sender::default(),
-        }
-    }
-
     /// Sets all peers, by name. After a restart, add a peer only once all its routes are known.
     pub fn apply(&mut self, peers: BTreeMap<String, Peer>) {
-        self.tasks.retain(|it| !it.is_finished());
         for (_, removed) in self
             .peers
             .extract_if(.., |name, _| !peers.contains_key(name))
@@ -63,7 +52,11 @@ impl Speaker {
                 statuses: self.statuses.clone(),
                 is_restart: true,
             };
-            self.tasks.push(self.runtime.spawn(driver.run()));
+            let running = self.sessions.subscribe();
+            pintle_supervisor::spawn(async move {
+                Box::pin(driver.run()).await;
+                drop(running);
+            });
         }
     }
 
@@ -75,6 +68,6 @@ impl Speaker {
     /// Withdraws all routes, and waits up to a second for the routers to close their sessions.
     pub async fn shutdown(mut self) {
         self.apply(BTreeMap::new());
-        futures_util::future::join_all(self.tasks).await;
+        self.sessions.closed().await;
     }
 }

@@ -3,6 +3,8 @@
 //! It is read again after each netlink notification. The node's addresses and the links that get BPF programs are pure
 //! functions of it.
 
+mod link_address;
+mod node_address;
 mod node_ip;
 mod settings;
 #[cfg(test)]
@@ -12,15 +14,17 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
-use rtnetlink::packet_route::link::{
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::link::{
     InfoKind, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 
 use crate::link_names::is_own_link;
 use crate::netlink::{BALANCED_PROTOCOL, Link, Netlink, NetlinkError, local_address};
 
+pub use link_address::LinkAddress;
+pub use node_address::{NodeAddress, Selected, routed};
 pub use node_ip::NodeRoutes;
 pub use settings::{InterfacePattern, InterfaceSettings, InvalidPattern};
 

@@ -15,6 +15,7 @@ pub(crate) mod cluster;
 mod datapath;
 mod desired;
 mod driver;
+mod error;
 mod health_check;
 mod hook;
 mod host_ports;
@@ -39,10 +40,14 @@ mod uplink;
 mod warnings;
 mod xdp;
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
 use pintle_kube_types::external::Reserved;
 use pintle_view::{ClusterChange, EventSink};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -58,8 +63,9 @@ use crate::cidr::ClusterCidr;
 
 pub use api_address::ApiFrontend;
 pub use arrivals::ServiceBackends;
-pub use datapath::{DataPath, DataPathError, PodLink};
+pub use datapath::{DataPath, PodLink};
 pub(crate) use datapath::{Isolation, PortPrefix, RemoteRange};
+pub use error::DataPathError;
 pub use hook::has_tcx;
 pub(crate) use local_endpoints::local_endpoints;
 pub use reserved::release_endpoints;
@@ -141,6 +147,8 @@ pub struct ServiceHandle {
     api: watch::Sender<Option<ApiFrontend>>,
     status: watch::Sender<ServiceStatus>,
     served: watch::Sender<Option<Served>>,
+    /// Those of CRI clients that have host ports, by ID.
+    sandboxes: Arc<Mutex<HashMap<String, Arc<Pod>>>>,
 }
 
 impl ServiceProxy {
@@ -165,6 +173,7 @@ impl ServiceProxy {
                 api: watch::Sender::default(),
                 status: watch::Sender::default(),
                 served: watch::Sender::default(),
+                sandboxes: Arc::default(),
             },
             changes,
             queries,
@@ -188,12 +197,22 @@ impl ServiceProxy {
         self.data_path.clone()
     }
 
+    /// Discards the queued changes of the cluster, whose whole state must be applied again before another run.
+    pub(crate) fn reset(&mut self) {
+        let sandboxes = self.handle.sandboxes.lock();
+        while self.changes.try_recv().is_ok() {}
+        for (id, pod) in sandboxes.iter() {
+            let change = ClusterChange::Pod(id.clone(), Some(pod.clone()));
+            self.handle.apply(change);
+        }
+    }
+
     /// Applies changes until `shutdown`; the data path stays in the kernel.
     ///
     /// Nothing is written before the first [`ClusterChange::Synced`], so that what an earlier
     /// process left in the maps serves until the whole new state is known. After an upgrade to other
     /// maps that takes the pods too, whom the programs have to know as well.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    pub async fn run(&mut self, shutdown: CancellationToken) {
         let mut has_pods = self.data_path.has_pods();
         let pods = tokio::time::timeout(PODS_PATIENCE, has_pods.wait_for(|has| *has));
         match shutdown.run_until_cancelled(pods).await {
@@ -207,8 +226,9 @@ impl ServiceProxy {
         }
         let mut synchroniser = Synchroniser::new(self.data_path.clone(), self.node_name.clone())
             .with_shares(Shares::new(&self.sizes));
+        let log = self.data_path.take_log();
         let program_log = async {
-            if let Some(log) = self.data_path.take_log() {
+            if let Some(log) = log {
                 log.run().await;
             }
             std::future::pending::<()>().await;
@@ -225,6 +245,7 @@ impl ServiceProxy {
         let mut reserved = self.handle.reserved();
         synchroniser.reserve(reserved.borrow_and_update().clone());
         let mut api = self.handle.api.subscribe();
+        synchroniser.set_api_frontend(*api.borrow_and_update());
         let mut retry = pin!(tokio::time::sleep(RETRY));
         let mut has_failed = false;
         loop {
@@ -318,6 +339,16 @@ impl ServiceHandle {
         }
     }
 
+    /// Sets or removes the pod that stands for a CRI client's sandbox.
+    pub fn set_sandbox(&self, id: &str, pod: Option<Arc<Pod>>) {
+        let mut sandboxes = self.sandboxes.lock();
+        match &pod {
+            Some(pod) => sandboxes.insert(id.to_owned(), pod.clone()),
+            None => sandboxes.remove(id),
+        };
+        self.apply(ClusterChange::Pod(id.to_owned(), pod));
+    }
+
     /// The ready backends that the maps have of these Services. `None`: the data path has stopped.
     pub async fn backends(&self, keys: Vec<String>) -> Option<Vec<ServiceBackends>> {
         let (reply, backends) = oneshot::channel();
@@ -367,8 +398,10 @@ impl ServiceHandle {
     }
 
     fn publish_served(&self, synchroniser: &Synchroniser) {
-        if !self.served.is_closed() {
-            let served = synchroniser.served();
+        // After a restart the maps serve the same addresses as before, although the synchroniser has not read them yet.
+        if !self.served.is_closed()
+            && let served @ Some(_) = synchroniser.served()
+        {
             self.served
                 .send_if_modified(|known| std::mem::replace(known, served) != *known);
         }

@@ -156,6 +156,7 @@ impl ImageStore {
                 () = tokio::time::sleep(PERIOD) => {}
                 () = self.inner.pulled.notified() => {}
             }
+            let _busy = pintle_supervisor::busy();
             // The last uses before a restart may not have been written.
             let maximum_age = policy.maximum_age.filter(|age| started.elapsed() > *age);
             // Also records which images are in use.

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use pintle_supervisor::Supervisor;
 use pintle_volumes::csi::Csi;
-use pintle_volumes::sockets::registration::Registration;
+use pintle_volumes::sockets::registration::{Handler, Registration};
 use tokio::sync::mpsc;
 
 use crate::config::AgentConfig;
 use crate::device::{DevicesConfig, DraDrivers};
 use crate::pod::{Message, PodTable};
 use crate::runtime::cdi::Cdi;
-use crate::supervisor::{Kind, Supervisor};
 
 pub(super) fn config(config: &AgentConfig) -> DevicesConfig {
     DevicesConfig {
@@ -28,18 +28,20 @@ pub(super) fn start_plugins(
     workers: mpsc::UnboundedSender<Message>,
     supervisor: &Supervisor,
 ) {
-    let devices = drivers.devices.clone();
-    let registration = Registration {
-        kubelet_dir: config.kubelet_dir.clone(),
-        handlers: vec![csi, Arc::new(devices.clone()), Arc::new(drivers.clone())],
-    };
-    let registration = Box::pin(registration.run());
-    let devices = Box::pin(devices.run(table, workers));
-    supervisor.spawn_cancellable("plugins", Kind::Essential, async move {
-        tokio::select! {
-            () = registration => {}
-            () = devices => {}
-            () = Box::pin(drivers.run()) => {}
-        }
-    });
+    let (devices, kubelet_dir) = (drivers.devices.clone(), config.kubelet_dir.clone());
+    let handlers: Vec<Arc<dyn Handler>> =
+        vec![csi, Arc::new(devices.clone()), Arc::new(drivers.clone())];
+    supervisor
+        .component("node/plugin-registration")
+        .restart(move || {
+            let registration = Registration {
+                kubelet_dir: kubelet_dir.clone(),
+                handlers: handlers.clone(),
+            };
+            registration.run()
+        });
+    let component = supervisor.component("node/devices");
+    component.restart(move || devices.clone().run(table.clone(), workers.clone()));
+    let component = supervisor.component("node/dra-drivers");
+    component.restart(move || drivers.clone().run());
 }

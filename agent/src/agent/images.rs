@@ -1,10 +1,10 @@
 //! Starts image garbage collection, with the node's pods and Events.
 
 use k8s_openapi::api::core::v1::Pod;
+use pintle_supervisor::Supervisor;
+use pintle_view::View;
 
-use super::View;
 use crate::image::ImageStore;
-use crate::supervisor::{Kind, Supervisor};
 
 pub(super) fn start_gc(images: ImageStore, view: View, supervisor: &Supervisor) {
     let state = view.state.clone();
@@ -15,7 +15,9 @@ pub(super) fn start_gc(images: ImageStore, view: View, supervisor: &Supervisor) 
             .flat_map(|pod| references(pod))
             .collect()
     });
-    supervisor.spawn_cancellable("image gc", Kind::Essential, async move {
+    let component = supervisor.component("node/image-gc");
+    component.restart_with((images, view), |state| async move {
+        let (images, view) = &*state;
         let report = move |message| {
             tracing::warn!("{message}");
             view.warn("FreeDiskSpaceFailed", message);

@@ -43,8 +43,8 @@ impl Agent {
     pub async fn teardown(&self, progress: Progress<'_>) -> Result<(), AgentError> {
         let inner = &self.inner;
         tokio::join!(
-            inner.announcements.hand_over(&inner.view.state),
-            inner.bgp.leave(),
+            inner.reconcilers.hand_over(),
+            inner.reconcilers.withdraw_routes(),
             self.withdraw_endpoints(progress)
         );
         self.release_volumes(progress).await;

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
+use pintle_view::View;
 use pintle_view::resources::{self, NodeResources};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::{Agent, AgentError, View};
+use super::{Agent, AgentError};
 use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
 use crate::eviction::Evictor;
@@ -18,7 +20,6 @@ use crate::node::oom;
 use crate::pod::{Message, PodTable};
 use crate::runtime::Runtime;
 use crate::status::StatusPublisher;
-use crate::supervisor::{Kind, Supervisor};
 
 /// Pod changes within this interval share one update of the Burstable weight.
 const WEIGHT_INTERVAL: Duration = Duration::from_millis(200);
@@ -55,16 +56,17 @@ impl Agent {
             events: inner.view.events.clone(),
             workers: workers.clone(),
         };
-        let weights = weigh_burstable(inner.table.clone(), self.node_resources(), cgroups);
-        supervisor.spawn_cancellable("qos", Kind::Essential, weights);
-        let storage_limits = evictor.clone().enforce_limits();
-        supervisor.spawn_cancellable("storage limits", Kind::Essential, storage_limits);
-        supervisor.spawn_cancellable("eviction", Kind::Essential, evictor.enforce_thresholds());
-        supervisor.spawn_cancellable(
-            "system OOM",
-            Kind::Essential,
-            oom::watch(inner.view.events.clone()),
-        );
+        let (table, node) = (inner.table.clone(), self.node_resources());
+        let component = supervisor.component("node/qos");
+        component.restart(move || weigh_burstable(table.clone(), node, cgroups.clone()));
+        let limits = evictor.clone();
+        let component = supervisor.component("node/storage-limits");
+        component.restart(move || limits.clone().enforce_limits());
+        let component = supervisor.component("node/eviction");
+        component.restart(move || evictor.clone().enforce_thresholds());
+        let events = inner.view.events.clone();
+        let component = supervisor.component("node/oom-watcher");
+        component.restart(move || oom::watch(events.clone()));
         let node_shutdown = NodeShutdown {
             config: inner.config.clone(),
             view: inner.view.clone(),
@@ -74,7 +76,8 @@ impl Agent {
             workers: workers.clone(),
             pods_stopped: inner.pods_stopped.clone(),
         };
-        supervisor.spawn_cancellable("node shutdown", Kind::Essential, node_shutdown.run());
+        let component = supervisor.component("node/shutdown");
+        component.restart_with(node_shutdown, |it| async move { it.run().await });
         Ok(())
     }
 
@@ -105,11 +108,11 @@ impl Agent {
         }
         let inner = &self.inner;
         let pods_stopped = async {
-            inner.bgp.leave().await;
+            inner.reconcilers.withdraw_routes().await;
             inner.view.health.set_shutting_down();
             inner.pods_stopped.cancelled().await;
         };
-        let handed_over = inner.announcements.hand_over(&inner.view.state);
+        let handed_over = inner.reconcilers.hand_over();
         let stopped = async { tokio::join!(pods_stopped, handed_over) };
         let stopped = tokio::time::timeout(self.shutdown_timeout(), stopped);
         if stopped.await.is_err() {
@@ -130,7 +133,7 @@ struct NodeShutdown {
 }
 
 impl NodeShutdown {
-    async fn run(self) {
+    async fn run(&self) {
         let mut health = self.view.health.watch();
         if health.wait_for(|it| it.is_shutting_down).await.is_err() {
             return;
@@ -166,6 +169,10 @@ impl NodeShutdown {
 
 async fn weigh_burstable(table: PodTable, node: NodeResources, cgroups: CgroupTree) {
     let mut changes = table.watch();
+    // After a restart, the table has pods already.
+    if *changes.borrow() > 0 {
+        changes.mark_changed();
+    }
     let mut applied = None;
     while changes.changed().await.is_ok() {
         tokio::time::sleep(WEIGHT_INTERVAL).await;

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use pintle_proto::admin::{Check, Health};
-use pintle_view::{Clock, ClusterState};
+use pintle_supervisor::Supervisor;
+use pintle_view::{Clock, ClusterState, View};
 use tokio::sync::watch;
 
-use super::View;
 use crate::config::AgentConfig;
 use crate::static_pod::directory::Directory;
 use crate::static_pod::mirror::Mirrors;
-use crate::supervisor::{Kind, Supervisor};
 
 /// Their current problems, one line each.
 #[derive(Clone, Debug, Default)]
@@ -28,13 +27,16 @@ impl StaticPods {
         mirrors: Mirrors,
         supervisor: &Supervisor,
     ) {
-        let (problems, mut scanned) = (self.clone(), self.manifests.subscribe());
-        supervisor.spawn_cancellable("static pods", Kind::Essential, async move {
+        let mut scanned = self.manifests.subscribe();
+        let state = (self.clone(), config, view, mirrors);
+        let component = supervisor.component("node/static-pods");
+        component.restart_with(state, |mut state| async move {
+            let (problems, config, view, mirrors) = &mut *state;
             tokio::select! {
-                _ = follow(config, &view.state, &problems.manifests) => {}
-                () = mirrors.run(&problems.mirrors) => {}
-                () = report(&view, &problems.manifests, "InvalidStaticPod") => {}
-                () = report(&view, &problems.mirrors, "FailedMirrorPod") => {}
+                ended = follow(config.clone(), &view.state, &problems.manifests) => ended,
+                () = mirrors.run(&problems.mirrors) => Ok(()),
+                () = report(view, &problems.manifests, "InvalidStaticPod") => Ok(()),
+                () = report(view, &problems.mirrors, "FailedMirrorPod") => Ok(()),
             }
         });
         let shutdown = supervisor.shutdown();
@@ -80,10 +82,12 @@ async fn follow(
     let mut directory = open.await?;
     loop {
         let scan;
+        let busy = pintle_supervisor::busy();
         let read = move || (directory.scan(Clock::system().now()), directory);
         (scan, directory) = tokio::task::spawn_blocking(read).await?;
         state.set_static_pods(scan.pods);
         problems.send_replace(scan.problems);
+        drop(busy);
         directory.changed().await;
     }
 }

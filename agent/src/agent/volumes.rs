@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use pintle_kube_types::storage::{LOCAL_DRIVER, unique_name};
 use pintle_proto::admin::{Check, Health};
+use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
-use pintle_view::{Clock, ControlPlane};
+use pintle_view::{Clock, ControlPlane, View};
 use pintle_volumes::csi::Csi;
 use pintle_volumes::disk::Disk;
 use pintle_volumes::host_path::HostPath;
@@ -15,11 +16,10 @@ use pintle_volumes::nfs::Nfs;
 use pintle_volumes::plugin::VolumePlugin;
 use pintle_volumes::{VolumeError, Volumes, freeze};
 
-use super::{View, volume_config};
+use super::volume_config;
 use crate::cgroup::CgroupTree;
 use crate::config::AgentConfig;
 use crate::eviction::threshold::Signal;
-use crate::supervisor::{Kind, Supervisor};
 
 /// The plugins; the first that supports a volume provides it.
 fn plugins(config: &AgentConfig, local: Local, csi: Arc<Csi>) -> Vec<Arc<dyn VolumePlugin>> {
@@ -111,16 +111,23 @@ impl Storage {
     }
 
     pub(super) fn start(&self, supervisor: &Supervisor) {
-        let node_info = self.csi.clone().run(supervisor.shutdown());
-        supervisor.spawn("csi", Kind::Essential, node_info);
+        let (csi, shutdown) = (self.csi.clone(), supervisor.shutdown());
+        let component = supervisor.component("node/csi").graceful();
+        component.restart(move || csi.clone().run(shutdown.clone()));
         let (manager, local) = (self.manager.clone(), self.local.clone());
-        supervisor.spawn_cancellable("volumes", Kind::Essential, manager.clone().run());
-        let populate = Box::pin(local.clone().populate());
-        supervisor.spawn_cancellable("populate", Kind::Essential, populate);
-        let uses = manager.changes();
-        supervisor.spawn_cancellable("reclaim", Kind::Essential, async move {
-            Box::pin(local.reclaim(|name| manager.is_in_use(name), uses)).await;
-        });
+        let component = supervisor.component("node/volumes");
+        component.restart(move || manager.clone().run());
+        let component = supervisor.component("node/volume-populator");
+        component.restart(move || local.clone().populate());
+        let (manager, local) = (self.manager.clone(), self.local.clone());
+        supervisor
+            .component("node/volume-reclaimer")
+            .restart(move || {
+                let (manager, uses) = (manager.clone(), manager.changes());
+                local
+                    .clone()
+                    .reclaim(move |name| manager.is_in_use(name), uses)
+            });
     }
 
     /// One line of `pintle status` for each built-in volume that has no PersistentVolume.

@@ -10,18 +10,17 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ContainerImage, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use pintle_view::health::{State, Subsystem};
 use pintle_view::{Clock, ClusterState, ControlPlane, EventSink, Health, RequestError};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::address::NodeAddress;
+use super::NodeAddress;
 use super::object::{self, NodeFacts};
 use crate::huge_pages;
 use crate::image::ImageStore;
 
-/// The part of the health report that says that the Node was deleted.
-pub(crate) const REGISTRATION: &str = "registration";
 const LEASE_DURATION_SECONDS: u32 = 40;
 /// A Lease is renewed by this part later, at most.
 const LEASE_JITTER: f64 = 0.04;
@@ -152,7 +151,7 @@ impl Heartbeat {
     }
 
     /// Beats until `shutdown`.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    pub async fn run(&mut self, shutdown: CancellationToken) {
         let (control_plane, periods) = (self.control_plane.clone(), self.config.periods);
         let (registered, (results, mut renewals)) = (Notify::new(), mpsc::channel(1));
         let renew = || control_plane.renew_lease(LEASE_DURATION_SECONDS);
@@ -195,7 +194,7 @@ impl Heartbeat {
     /// Waits until the Node exists again, as after a restore. Only the next agent process creates it.
     async fn stay_deleted(&self, message: String) {
         tracing::warn!("{message}; restart the agent to register it again");
-        self.health.set(REGISTRATION, message);
+        self.health.fail(Subsystem::Registration, message);
         self.health.announce(false);
         // The deletion may not have reached the node's copy yet.
         tokio::time::sleep(RETRY).await;
@@ -266,6 +265,7 @@ impl Heartbeat {
     }
 
     async fn register(&mut self) -> Result<(), RequestError> {
+        let _busy = pintle_supervisor::busy();
         let status = self.status();
         let node = object::node(&self.config.facts, status.clone());
         let registered = self.control_plane.register_node(&node).await;
@@ -277,7 +277,7 @@ impl Heartbeat {
             self.health.announce(is_true(&stored, "Ready"));
         }
         registered?;
-        self.health.set(REGISTRATION, String::new());
+        self.health.set(Subsystem::Registration, State::Ok);
         if !self.greeted {
             self.greeted = true;
             let node = self.state.node();
@@ -303,6 +303,7 @@ impl Heartbeat {
 
     /// Sends the status when it is due or says something new; true when it was sent.
     async fn refresh(&mut self, due: bool) -> Result<bool, RequestError> {
+        let _busy = pintle_supervisor::busy();
         self.tell_when_cordoned();
         // The control plane thought the node lost: that is what it has to hear the news of.
         if let Some(status) = self.state.node().and_then(|node| node.status.clone())

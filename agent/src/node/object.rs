@@ -12,6 +12,7 @@ use k8s_openapi::jiff::Timestamp;
 use pintle_kube_types::node_features;
 use pintle_kube_types::storage::LOCAL_DISK;
 use pintle_view::HealthReport;
+use pintle_view::health::Subsystem;
 
 use super::allocatable::Reserved;
 use crate::host::HostInfo;
@@ -269,17 +270,12 @@ fn conditions(
             "pods of this node are connected".to_owned(),
         ));
     } else {
-        let words = report
-            .rooms
-            .get("network")
-            .filter(|words| !words.is_empty());
+        let problem = report.problem(Subsystem::Network);
         list.push(make(
             "NetworkUnavailable",
             true,
             "PodNetworkNotReady",
-            words
-                .cloned()
-                .unwrap_or_else(|| "waiting for a PodCIDR".to_owned()),
+            problem.unwrap_or_else(|| "waiting for a PodCIDR".to_owned()),
         ));
     }
     if !facts.missing_controllers.is_empty() {
@@ -397,8 +393,9 @@ mod tests {
             find(&made, "Ready").map(|c| c.status.as_str()),
             Some("False")
         );
-        for room in pintle_view::health::ROOMS {
-            report.rooms.insert(room, String::new());
+        for (subsystem, _) in Subsystem::REQUIRED {
+            let ok = pintle_view::health::State::Ok;
+            report.subsystems.insert(subsystem, ok);
         }
         let later = status(&facts, &report, vec![], Some(&made), at);
         assert_eq!(

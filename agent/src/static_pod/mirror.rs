@@ -108,7 +108,7 @@ impl Mirrors {
     }
 
     /// Runs until it is dropped. `problems` gets a line for each write that the API refuses.
-    pub(crate) async fn run(mut self, problems: &watch::Sender<Vec<String>>) {
+    pub(crate) async fn run(&mut self, problems: &watch::Sender<Vec<String>>) {
         let mut changes = self.state.watch_static_pods();
         loop {
             self.session.connected().await;
@@ -125,6 +125,7 @@ impl Mirrors {
     }
 
     async fn sync(&mut self) {
+        let _busy = pintle_supervisor::busy();
         let mut before = std::mem::take(&mut self.attempts);
         let node = self.state.node();
         let Some(node) = node.filter(|it| it.metadata.deletion_timestamp.is_none()) else {

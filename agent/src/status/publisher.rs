@@ -335,6 +335,7 @@ impl StatusPublisher {
         control_plane: &dyn ControlPlane,
         batch: Vec<(String, String, String, Arc<PodStatus>)>,
     ) -> Option<RequestError> {
+        let _busy = pintle_supervisor::busy();
         let writes = batch
             .into_iter()
             .map(|(uid, namespace, name, status)| async move {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use crate::{ApiObject, Clock, ControlPlane, RequestError};
 
@@ -163,24 +162,16 @@ fn reference<K: ApiObject>(object: &K, field_path: Option<String>) -> ObjectRefe
 }
 
 impl Events {
-    /// Sends until `shutdown`.
-    pub async fn run(mut self, control_plane: Arc<dyn ControlPlane>, shutdown: CancellationToken) {
-        loop {
-            let Some(Some(event)) = shutdown.run_until_cancelled(self.receiver.recv()).await else {
-                return;
-            };
+    /// Sends until it is dropped.
+    pub async fn run(&mut self, control_plane: &dyn ControlPlane) {
+        while let Some(event) = self.receiver.recv().await {
             loop {
-                match control_plane.record_event(&event).await {
+                let busy = pintle_supervisor::busy();
+                let result = control_plane.record_event(&event).await;
+                drop(busy);
+                match result {
                     Ok(()) => break,
-                    Err(RequestError::Disconnected) => {
-                        if shutdown
-                            .run_until_cancelled(control_plane.connected())
-                            .await
-                            .is_none()
-                        {
-                            return;
-                        }
-                    }
+                    Err(RequestError::Disconnected) => control_plane.connected().await,
                     Err(error) => {
                         tracing::debug!(%error, "the control plane rejected an Event");
                         break;

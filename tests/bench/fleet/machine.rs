@@ -87,7 +87,7 @@ impl Machine {
             checkpoint_key: dir.join("checkpoint.key"),
         };
         let (mut link, session, streams) = Link::build(link, state.clone(), fleet.clock.clone())?;
-        let (sink, events) = EventSink::new(name, fleet.clock.clone());
+        let (sink, mut events) = EventSink::new(name, fleet.clock.clone());
         let mut periods = Periods::default();
         if fleet.is_light {
             link.set_filter(Box::new(Reporter {
@@ -103,8 +103,8 @@ impl Machine {
         let control_plane: Arc<dyn ControlPlane> = Arc::new(session);
         let status = StatusPublisher::new();
         let health = Health::default();
-        for room in health::ROOMS {
-            health.set(room, String::new());
+        for (subsystem, _) in health::Subsystem::REQUIRED {
+            health.set(subsystem, health::State::Ok);
         }
         let volumes = VolumeConfig {
             pods_dir: dir.join("pods"),
@@ -155,7 +155,7 @@ impl Machine {
             },
             table: PodTable::default(),
         };
-        let heartbeat = Heartbeat::new(
+        let mut heartbeat = Heartbeat::new(
             HeartbeatConfig {
                 facts: facts(name, address, &version),
                 address: NodeAddress::fixed(address),
@@ -170,23 +170,27 @@ impl Machine {
         );
         let shutdown = fleet.shutdown.clone();
         let mut tasks = JoinSet::new();
-        tasks.spawn(link.run(shutdown.clone()));
-        tasks.spawn(events.run(control_plane.clone(), shutdown.clone()));
-        tasks.spawn(status.run(control_plane, shutdown.clone()));
-        tasks.spawn(heartbeat.run(shutdown.clone()));
-        let manager = Manager::new(Arc::new(handles), health.clone());
+        tasks.spawn(status.run(control_plane.clone(), shutdown.clone()));
+        let [session_end, events_end, heartbeat_end] = [&shutdown; 3].map(Clone::clone);
+        tasks.spawn(async move { Box::pin(link.run(session_end)).await });
+        tasks.spawn(async move {
+            let run = events.run(&*control_plane);
+            events_end.run_until_cancelled(run).await;
+        });
+        tasks.spawn(async move { Box::pin(heartbeat.run(heartbeat_end)).await });
+        let mut manager = Manager::new(Arc::new(handles), health.clone());
         tasks.spawn(async move {
             // Nothing here ends by itself, nothing is told to all, no stream is served.
             let (_ends, runtime) = broadcast::channel(1);
             let (_news, broadcast) = mpsc::unbounded_channel();
             let _streams = streams;
-            let inputs = Inputs {
+            let mut inputs = Inputs {
                 changes: state.subscribe_pods(),
                 runtime,
                 broadcast,
                 list: Arc::new(move || sandboxes.list()),
             };
-            manager.run(inputs, shutdown).await;
+            manager.run(&mut inputs, shutdown).await;
         });
         Ok(Self {
             name: name.to_owned(),

@@ -74,7 +74,7 @@ fn peers(routers: &[&Router]) -> BTreeMap<String, Peer> {
 }
 
 fn start(routers: &[&Router]) -> Speaker {
-    let mut speaker = Speaker::new(Handle::current());
+    let mut speaker = Speaker::default();
     speaker.apply(peers(routers));
     speaker
 }

@@ -94,9 +94,12 @@ impl Server {
         let accept = self.clone().accept(TcpListener::from_std(listener)?);
         let this = self.clone();
         tokio::spawn(async move {
+            let accept = pintle_supervisor::contain(&"the CRI streaming server", accept);
             this.shutdown.run_until_cancelled(accept).await;
-            // Handlers refer to this server.
-            this.state.lock().urls.clear();
+            // Handlers refer to this server. After a panic, the next request listens again.
+            let mut state = this.state.lock();
+            state.urls.clear();
+            state.address = None;
         });
         Ok(address)
     }

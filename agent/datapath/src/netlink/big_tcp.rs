@@ -4,8 +4,8 @@
 //! one GSO size for all destinations, and a link with a smaller one segments such packets in software, which is slower
 //! than not building them.
 
+use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
-use rtnetlink::packet_route::link::LinkAttribute;
 
 use super::{Link, Netlink, NetlinkError};
 

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::route::{
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteVia,
 };
 

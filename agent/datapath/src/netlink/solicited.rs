@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
-use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags};
 
 use super::{Netlink, NetlinkError, gone_is_fine};
 

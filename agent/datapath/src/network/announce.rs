@@ -18,7 +18,7 @@ use pintle_kube_types::announce::Report;
 use pintle_util::error::chain;
 use tokio::time::Instant;
 
-use super::node::route_metric;
+use super::routes::route_metric;
 use crate::cidr::Address as _;
 use crate::netlink::Netlink;
 use crate::sys::clock::monotonic_nanoseconds;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::route::{RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteMessage, RouteType};
 
 use super::NetworkError;
-use super::node::{destination_of, is_own_route, route_metric};
+use super::routes::{destination_of, is_own_route, route_metric};
 use crate::cidr::Address;
 use crate::netlink::{Netlink, Route, Via};
 

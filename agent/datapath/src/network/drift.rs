@@ -8,19 +8,18 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use nix::net::if_::if_indextoname;
-use rtnetlink::MulticastGroup;
-use rtnetlink::packet_route::RouteNetlinkMessage::{
+use netlink_packet_route::RouteNetlinkMessage::{
     DelAddress, DelLink, DelNeighbour, DelRoute, NewLink,
 };
-use rtnetlink::packet_route::route::RouteAttribute;
+use netlink_packet_route::route::RouteAttribute;
+use nix::net::if_::if_indextoname;
+use rtnetlink::MulticastGroup;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::nft;
-use super::node::table_name;
+use super::nft::{self, table_name};
 use crate::link_names::link_prefix;
 use crate::netlink::{Link, Notification, Notifications, ROUTE_PROTOCOL, raw};
 use crate::sys;

@@ -7,9 +7,9 @@
 use std::io;
 use std::time::Duration;
 
+use netlink_packet_route::RouteNetlinkMessage::{DelLink, DelRoute, NewLink, NewRoute};
+use netlink_packet_route::route::RouteProtocol::{Boot, Dhcp, Ra, Static, Unspec};
 use rtnetlink::MulticastGroup::{self, Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route};
-use rtnetlink::packet_route::RouteNetlinkMessage::{DelLink, DelRoute, NewLink, NewRoute};
-use rtnetlink::packet_route::route::RouteProtocol::{Boot, Dhcp, Ra, Static, Unspec};
 use tokio::time::Instant;
 
 use crate::link_names::link_prefix;

@@ -82,6 +82,10 @@ const FULLY_RANDOM: u32 = 1 << 4;
 /// The first and the last port that pods may have outside.
 const PORTS: [u16; 2] = [1_024, FIRST_PORT - 1];
 
+pub(super) fn table_name(instance: &str) -> String {
+    format!("pintle-{instance}")
+}
+
 /// Puts the table in place, replacing one that is there.
 pub(super) fn install<A: Address>(
     name: &str,

@@ -27,16 +27,17 @@ pub use repair::Repair;
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::AtomicU32;
 
+use netlink_packet_route::link::InfoKind;
+use netlink_packet_route::route::{RouteAttribute, RouteType};
 use parking_lot::Mutex;
 use pintle_kube_types::cidr::index_of;
 use pintle_util::error;
-use rtnetlink::packet_route::link::InfoKind;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 
 use super::ipam::{self, Ipam};
+use super::nft::table_name;
 use super::overlay::overlay_name;
 use super::paths::{Choices, Path as PeerPath};
 use super::peers::{Peers, Routed, Settled};
@@ -44,11 +45,13 @@ use super::pod::{
     Connected, INSIDE, Inside, PodPlan, host_mac, host_route, pod_mac, remove_link, set_ipv6,
 };
 use super::reserved::ReservedPorts;
+use super::routes::{destination_of, is_own_route, route_metric, set_addresses};
+use super::sysctl::{set_sysctl, sysctl_path};
 use super::wireguard::{self, WireGuard};
 use super::{Bandwidth, NetworkConfig, NetworkError, PeerRoute, PodNetwork, PodRequest, nft};
 use crate::cidr::Address;
 use crate::link_names::{link_alias, link_name, link_prefix};
-use crate::netlink::{GsoSize, Link, Netlink, ROUTE_PROTOCOL, Route, Via};
+use crate::netlink::{GsoSize, Link, Netlink, Route, Via};
 use crate::service::{DataPath, PodLink};
 use repair::{Desired, Sandbox};
 
@@ -596,23 +599,6 @@ pub fn gateway_name(instance: &str) -> String {
     format!("{}gw", link_prefix(instance))
 }
 
-pub(super) fn table_name(instance: &str) -> String {
-    format!("pintle-{instance}")
-}
-
-/// Metric of the instance's unreachable routes, by which they are found again.
-pub(super) fn route_metric(instance: &str) -> u32 {
-    u32::from_str_radix(instance, 16).unwrap_or_default() | 0x8000_0000
-}
-
-pub(super) fn is_own_route(route: &RouteMessage, instance: &str) -> bool {
-    let metric = route_metric(instance);
-    route.header.protocol == ROUTE_PROTOCOL
-        && route.attributes.iter().any(
-            |attribute| matches!(attribute, RouteAttribute::Priority(value) if *value == metric),
-        )
-}
-
 fn make_gateway(
     netlink: &mut Netlink,
     config: &NetworkConfig,
@@ -639,23 +625,6 @@ fn make_gateway(
     netlink.set_up(link.index)?;
     if gateway_6.is_some() {
         set_addresses::<Ipv6Addr>(netlink, link.index, gateway_6.into_iter().collect())?;
-    }
-    Ok(())
-}
-
-/// Brings the addresses of one family that a link has to those wanted.
-pub(super) fn set_addresses<A: Address>(
-    netlink: &mut Netlink,
-    link: u32,
-    wanted: Vec<A>,
-) -> Result<(), NetworkError> {
-    for address in netlink.addresses::<A>(link)? {
-        if !wanted.contains(&address) {
-            netlink.delete_address(link, address)?;
-        }
-    }
-    for address in wanted {
-        netlink.add_address(link, address)?;
     }
     Ok(())
 }
@@ -698,37 +667,6 @@ fn make_unreachable<A: Address>(
         })?;
     }
     Ok(())
-}
-
-/// Where a route of that family leads.
-pub(super) fn destination_of<A: Address>(route: &RouteMessage) -> A::Net {
-    let network = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Destination(address) => of_family(address),
-            _ => None,
-        });
-    let network = network.unwrap_or(A::UNSPECIFIED);
-    network.net(route.header.destination_prefix_length)
-}
-
-fn of_family<A: Address>(address: &RouteAddress) -> Option<A> {
-    match address {
-        RouteAddress::Inet(address) => A::try_from_ip((*address).into()),
-        RouteAddress::Inet6(address) => A::try_from_ip((*address).into()),
-        _ => None,
-    }
-}
-
-pub(super) fn gateway_of<A: Address>(route: &RouteMessage) -> Option<A> {
-    route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(address) => of_family(address),
-            _ => None,
-        })
 }
 
 /// Returns what is wrong when the kernel has no nf_tables; pods then reach only what has a
@@ -822,16 +760,6 @@ fn restore_forwarding(state_dir: &Path, setting: Forwarding) -> Result<(), Netwo
     };
     set_sysctl(setting.name, before.trim())?;
     std::fs::remove_file(&note).map_err(|source| NetworkError::Sysctl { path: note, source })
-}
-
-fn sysctl_path(name: &str) -> PathBuf {
-    Path::new("/proc/sys").join(name)
-}
-
-/// Sets a kernel setting of the calling thread's network namespace.
-pub(super) fn set_sysctl(name: &str, value: &str) -> Result<(), NetworkError> {
-    let path = sysctl_path(name);
-    std::fs::write(&path, value).map_err(|source| NetworkError::Sysctl { path, source })
 }
 
 #[cfg(test)]

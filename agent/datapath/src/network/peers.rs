@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use netlink_packet_route::route::{RouteMessage, RouteType};
 use pintle_kube_types::cidr::overlaps;
 use pintle_util::error::chain;
-use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 
-use super::node::{destination_of, is_own_route, route_metric};
 use super::overlay::{self, Overlay, overlay_name};
 use super::paths::{Choice, Choices, Mode, Path, Transport, gateway, minimum_mtu};
+use super::routes::{destination_of, is_own_route, route_metric};
 use super::wireguard::{self, Tunnel};
 use super::{NetworkConfig, NetworkError, PeerRoute};
 use crate::cidr::Address;

@@ -17,12 +17,12 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::route::RouteAttribute;
+use netlink_packet_route::route::RouteAttribute;
 
 use super::NetworkError;
 use super::bandwidth::{self, Bandwidth};
 use super::multihoming::add_primary_route;
-use super::node::set_sysctl;
+use super::sysctl::set_sysctl;
 use crate::cidr::Address;
 use crate::netlink::{GsoSize, Link, LinkPair, Mac, Netlink, NetlinkError, Route, Via};
 use crate::netns;

@@ -25,9 +25,8 @@ mod table;
 
 use std::time::Duration;
 
-use pintle_view::PolicyChange;
+use pintle_view::View;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio_util::sync::CancellationToken;
 
 use super::NetworkError;
 use crate::network::PodCidrCache;
@@ -45,8 +44,10 @@ const RETRY: Duration = Duration::from_secs(10);
 /// The task that enforces policies; [`run`](Self::run) it.
 #[derive(Debug)]
 pub struct Policies {
-    synchroniser: Synchroniser,
+    data_path: DataPath,
+    pod_cidrs: PodCidrCache,
     asked: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
+    waiting: Vec<oneshot::Sender<()>>,
     problem: watch::Sender<Option<String>>,
 }
 
@@ -63,27 +64,25 @@ impl Policies {
         let (ask, asked) = mpsc::unbounded_channel();
         let (sender, problem) = watch::channel(None);
         let policies = Self {
-            synchroniser: Synchroniser::new(data_path, pod_cidrs),
+            data_path,
+            pod_cidrs,
             asked,
+            waiting: Vec::new(),
             problem: sender,
         };
         (policies, PolicyHandle { ask, problem })
     }
 
-    /// Applies changes until `shutdown`; what is enforced stays so.
-    pub async fn run(
-        mut self,
-        mut changes: mpsc::UnboundedReceiver<Vec<PolicyChange>>,
-        shutdown: CancellationToken,
-    ) {
-        let mut waiting = Vec::new();
+    /// Adopts the maps, and applies changes until it is dropped; what is enforced stays so.
+    pub async fn run(&mut self, view: &View) {
+        let mut synchroniser = Synchroniser::new(self.data_path.clone(), self.pod_cidrs.clone());
+        let mut changes = view.state.subscribe_policies();
         loop {
             let has_failed = self.problem.borrow().is_some();
             let mut batch = tokio::select! {
-                () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(RETRY), if has_failed => Vec::new(),
                 Some(asker) = self.asked.recv() => {
-                    waiting.push(asker);
+                    self.waiting.push(asker);
                     Vec::new()
                 }
                 Some(batch) = changes.recv() => batch,
@@ -93,10 +92,10 @@ impl Policies {
                 batch.extend(more);
             }
             if has_failed || !batch.is_empty() {
-                self.apply(batch);
+                self.report(synchroniser.apply(batch), view);
             }
-            if self.synchroniser.is_synced() {
-                for asker in waiting.drain(..) {
+            if synchroniser.is_synced() {
+                for asker in self.waiting.drain(..) {
                     if asker.send(()).is_err() {
                         tracing::debug!(
                             "pod network setup was cancelled before the policy sync finished"
@@ -107,14 +106,15 @@ impl Policies {
         }
     }
 
-    fn apply(&mut self, batch: Vec<PolicyChange>) {
-        let problem = self.synchroniser.apply(batch);
+    fn report(&self, problem: Option<String>, view: &View) {
         self.problem.send_if_modified(|known| {
             if *known == problem {
                 return false;
             }
             if let Some(problem) = &problem {
                 tracing::error!(problem, "NetworkPolicies are not fully enforced");
+                let message = format!("NetworkPolicies are not fully enforced: {problem}");
+                view.warn("NetworkPolicyNotEnforced", message);
             }
             *known = problem;
             true
@@ -131,11 +131,6 @@ impl PolicyHandle {
             return Err(NetworkError::PoliciesStopped);
         }
         Ok(())
-    }
-
-    /// Follows what is wrong.
-    pub fn problems(&self) -> watch::Receiver<Option<String>> {
-        self.problem.clone()
     }
 
     /// What is wrong, in one line for people.

@@ -5,10 +5,10 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 use nix::net::if_::if_indextoname;
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
-use super::node::{destination_of, gateway_of, is_own_route};
+use super::routes::{destination_of, gateway_of, is_own_route};
 use crate::cidr::Address;
 use crate::netlink::{Netlink, NetlinkError};
 

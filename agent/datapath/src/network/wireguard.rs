@@ -18,8 +18,9 @@ use pintle_kube_types::wireguard::PublicKey;
 use pintle_util::error::chain;
 use rtnetlink::LinkWireguard;
 
-use super::node::{route_metric, set_sysctl};
 use super::pod::set_ipv6;
+use super::routes::{route_metric, set_addresses};
+use super::sysctl::set_sysctl;
 use super::{NetworkConfig, NetworkError, PeerRoute};
 use crate::cidr::Address;
 use crate::link_names::{link_alias, link_prefix};
@@ -166,7 +167,7 @@ fn make_device(
     set_sysctl(&format!("net/ipv4/conf/{name}/rp_filter"), "2")?;
     let gateway = Vec::from_iter(Ipv4Addr::nth(config.pod_cidr, 1));
     if netlink.addresses::<Ipv4Addr>(link.index)? != gateway {
-        super::node::set_addresses(netlink, link.index, gateway)?;
+        set_addresses(netlink, link.index, gateway)?;
     }
     if !link.is_up {
         netlink.set_up(link.index)?;

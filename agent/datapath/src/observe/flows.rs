@@ -130,7 +130,9 @@ impl Flows {
         let news = self.news.upgrade()?.subscribe();
         self.viewer.notify_one();
         let mut is_on = self.is_on.clone();
-        is_on.wait_for(|is_on| *is_on).await.ok()?;
+        // The reader may be in a crash loop.
+        let started = tokio::time::timeout(LEASE, is_on.wait_for(|is_on| *is_on));
+        started.await.ok()?.ok()?;
         Some(news)
     }
 }
@@ -141,7 +143,8 @@ fn missed(lost: u64) -> FlowNews {
 
 impl FlowReader {
     /// Reads while somebody follows, for as long as it is let.
-    pub async fn run(self, bpffs_dir: &Path, clock: &Clock) -> Result<(), FlowsError> {
+    pub async fn run(&self, bpffs_dir: &Path, clock: &Clock) -> Result<(), FlowsError> {
+        self.is_on.send_replace(false);
         let mut programs = Programs::open(bpffs_dir)?;
         loop {
             self.is_on.send_replace(false);

@@ -122,7 +122,7 @@ impl Traffic {
 
 impl Collector {
     /// Runs until it is dropped.
-    pub async fn run(mut self) {
+    pub async fn run(&mut self) {
         while let Some(first) = self.polls.recv().await {
             self.collect(first).await;
         }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags};
 
-use super::datapath::DataPathError;
+use super::error::DataPathError;
 
 /// Where bpffs is mounted on an ordinary host.
 const USUAL: &str = "/sys/fs/bpf";

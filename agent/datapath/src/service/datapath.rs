@@ -32,7 +32,6 @@ mod places;
 mod release;
 mod resize;
 
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -40,11 +39,9 @@ use std::sync::Arc;
 
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Array, HashMap, MapData, MapError, PerCpuHashMap};
-use aya::programs::links::{FdLink, LinkError};
 use aya::programs::tc::TcAttachType;
-use aya::programs::{ProgramError, SchedClassifier};
 use aya::sys::SyscallError;
-use aya::{Ebpf, EbpfError, Pod as Plain};
+use aya::{Ebpf, Pod as Plain};
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use pintle_ebpf_abi::{
@@ -54,8 +51,10 @@ use pintle_ebpf_abi::{
 use tokio::sync::watch;
 
 use super::aliases::AliasBook;
-use super::hook::{self, Hook, remove_clsact};
+use super::error::DataPathError;
+use super::hook::{self, Hook, classifier, remove_clsact};
 use super::log::ProgramLog;
+use super::pins::{link_error, pin_error, pin_link, remove_pin, replace_program};
 use super::table::{Op, Table};
 use super::{ServiceConfig, bpffs, btf, pins, sizes};
 use crate::cidr::{Address, ClusterCidr};
@@ -74,107 +73,6 @@ const HOST: u32 = 0;
 
 /// The compiled programs, from `cargo xtask build-ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../agent-ebpf/pintle.bpf.o");
-
-/// Why there is no data path, or why a change did not get into it.
-#[derive(Debug, thiserror::Error)]
-pub enum DataPathError {
-    /// bpffs is not mounted and cannot be.
-    #[error("failed to mount bpffs at {path}; hint: `pintle` needs to run as root")]
-    Mount {
-        /// The mount point.
-        path: PathBuf,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// A directory for pins cannot be made.
-    #[error("failed to create {path} for pinned BPF objects")]
-    CreateDirectory {
-        /// The directory.
-        path: PathBuf,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// A pin cannot be removed.
-    #[error("failed to remove {path}")]
-    RemovePin {
-        /// The pin.
-        path: PathBuf,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// The kernel does not take the object.
-    #[error("failed to load the BPF programs; hint: Linux 6.1 or newer is required")]
-    Load(#[source] Box<EbpfError>),
-    /// The object lacks a program or map that this program knows.
-    #[error(
-        "the BPF object embedded in `pintle` is out of date: `{0}` is missing; hint: rebuild with `cargo xtask build`"
-    )]
-    Missing(&'static str),
-    /// The kernel does not take one program.
-    #[error("failed to load the BPF program `{name}`")]
-    LoadProgram {
-        /// Its name.
-        name: &'static str,
-        /// What the kernel said.
-        source: Box<ProgramError>,
-    },
-    /// The cgroup to attach to cannot be opened.
-    #[error("failed to open the cgroup {path}; hint: cgroup v2 must be mounted")]
-    OpenCgroup {
-        /// Its directory.
-        path: PathBuf,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// A program cannot be attached.
-    #[error("failed to attach the BPF program `{name}` to {target}")]
-    Attach {
-        /// Its name.
-        name: &'static str,
-        /// The cgroup or interface.
-        target: String,
-        /// What the kernel said.
-        source: Box<ProgramError>,
-    },
-    /// A link or map cannot be pinned.
-    #[error("failed to pin a BPF object at {path}")]
-    Pin {
-        /// The pin.
-        path: PathBuf,
-        /// What the kernel said.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// A pinned link cannot be opened or given another program.
-    #[error("failed to replace the program of the BPF link {path}")]
-    ReplaceLink {
-        /// The pin.
-        path: PathBuf,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// The network namespace cannot be identified.
-    #[error("failed to identify the network namespace")]
-    Namespace(#[source] io::Error),
-    /// The monotonic clock cannot be read.
-    #[error("failed to read the monotonic clock")]
-    Clock(#[source] io::Error),
-    /// A map has no room for another entry.
-    #[error(
-        "the BPF map {map} is full: existing entries keep working, and new entries are refused; hint: raise `dataPathMemory` and restart the agent"
-    )]
-    MapFull {
-        /// Its name.
-        map: &'static str,
-    },
-    /// A map cannot be read or written.
-    #[error("failed to access the BPF map {map}")]
-    Map {
-        /// Its name.
-        map: &'static str,
-        /// What the kernel said.
-        source: Box<MapError>,
-    },
-}
 
 /// One pod's way into the data path.
 #[derive(Clone, Debug)]
@@ -824,15 +722,6 @@ fn take_counters(
     PerCpuHashMap::try_from(map).map_err(|source| map_error(name, source))
 }
 
-pub(super) fn classifier<'a>(
-    ebpf: &'a mut Ebpf,
-    name: &'static str,
-) -> Result<&'a mut SchedClassifier, DataPathError> {
-    ebpf.program_mut(name)
-        .and_then(|program| program.try_into().ok())
-        .ok_or(DataPathError::Missing(name))
-}
-
 fn collect<T>(
     map: &'static str,
     items: impl Iterator<Item = Result<T, MapError>>,
@@ -863,70 +752,6 @@ fn os_error(error: &MapError) -> Option<i32> {
 
 fn is_not_found(error: &MapError) -> bool {
     matches!(error, MapError::KeyNotFound) || os_error(error) == Some(libc::ENOENT)
-}
-
-pub(super) fn link_error(pin: &Path, source: LinkError) -> DataPathError {
-    pin_error(pin, source)
-}
-
-pub(super) fn pin_error(
-    pin: &Path,
-    source: impl std::error::Error + Send + Sync + 'static,
-) -> DataPathError {
-    DataPathError::Pin {
-        path: pin.to_owned(),
-        source: Box::new(source),
-    }
-}
-
-pub(super) fn pin_link(link: FdLink, pin: &Path) -> Result<(), DataPathError> {
-    link.pin(pin)
-        .map(drop)
-        .map_err(|source| DataPathError::Pin {
-            path: pin.to_owned(),
-            source: Box::new(source),
-        })
-}
-
-pub(super) fn remove_pin(pin: &Path) -> Result<(), DataPathError> {
-    match std::fs::remove_file(pin) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DataPathError::RemovePin {
-            path: pin.to_owned(),
-            source,
-        }),
-        _ => Ok(()),
-    }
-}
-
-/// The interface a pinned TCX link is on; `None` when it is on none any more.
-pub(super) fn tcx_ifindex(pin: &Path) -> Option<u32> {
-    let fd = bpf::obj_get(pin).ok()?;
-    bpf::link_ifindex(fd.as_fd())
-        .ok()
-        .filter(|index| *index != 0)
-}
-
-/// Gives the pinned link another program; false, with the pin removed, when what the link was
-/// attached to is gone.
-pub(super) fn replace_program(
-    pin: &Path,
-    program: std::os::fd::BorrowedFd<'_>,
-) -> Result<bool, DataPathError> {
-    let update = || {
-        let link = bpf::obj_get(pin)?;
-        bpf::link_update(link.as_fd(), program)
-    };
-    match update() {
-        Ok(()) => Ok(true),
-        Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {
-            remove_pin(pin)?;
-            Ok(false)
-        }
-        Err(source) => Err(DataPathError::ReplaceLink {
-            path: pin.to_owned(),
-            source,
-        }),
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 
 use std::io;
 
-use rtnetlink::packet_route::link::InfoKind;
+use netlink_packet_route::link::InfoKind;
 use rtnetlink::sys::protocols::NETLINK_GENERIC;
 
 use crate::netlink::{Netlink, NetlinkError, generic, raw};

@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 /// How long a client may take to ask.
@@ -67,7 +67,9 @@ pub(super) async fn run(mut checks: watch::Receiver<HealthChecks>, shutdown: Can
         tokio::select! {
             () = shutdown.cancelled() => break,
             changed = checks.changed() => if changed.is_err() { break },
-            Some(_ended) = tasks.join_next(), if !tasks.is_empty() => {}
+            Some(ended) = tasks.join_next() => if let Err(Ok(panic)) = ended.map_err(JoinError::try_into_panic) {
+                std::panic::resume_unwind(panic);
+            },
         }
     }
 }

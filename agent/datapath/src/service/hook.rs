@@ -14,10 +14,8 @@ use aya::programs::tc::{
 };
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier};
 
-use super::datapath::{
-    DataPathError, classifier, link_error, pin_error, pin_link, remove_pin, replace_program,
-    tcx_ifindex,
-};
+use super::error::DataPathError;
+use super::pins::{link_error, pin_error, pin_link, remove_pin, replace_program, tcx_ifindex};
 use crate::sys::bpf;
 
 /// Beginning of the names of what is pinned for an uplink with clsact filters.
@@ -164,4 +162,13 @@ pub(super) fn remove_clsact(links: &Path, keep: impl Fn(u32) -> bool) -> Result<
 /// Where the filters of an uplink are noted, for [`remove_clsact`].
 pub(super) fn clsact_mark(links: &Path, ifindex: u32) -> PathBuf {
     links.join(format!("{CLSACT}{ifindex}"))
+}
+
+pub(super) fn classifier<'a>(
+    ebpf: &'a mut Ebpf,
+    name: &'static str,
+) -> Result<&'a mut SchedClassifier, DataPathError> {
+    ebpf.program_mut(name)
+        .and_then(|program| program.try_into().ok())
+        .ok_or(DataPathError::Missing(name))
 }

@@ -1,4 +1,4 @@
-//! Where the maps are pinned, and what other versions of them left.
+//! Pins maps and links on bpffs, and finds the maps that other versions left.
 //!
 //! ```text
 //! <bpffs_dir>/v<ABI>/FRONTENDS BACKENDS PODS …          maps that change their layout together
@@ -8,13 +8,17 @@
 //! frees a map when no pin, no program and no process has it any more.
 
 use std::ffi::OsStr;
+use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use aya::EbpfLoader;
+use aya::programs::links::{FdLink, LinkError};
 use pintle_ebpf_abi::{LASTING, LASTING_DIR, Pin, VERSION};
 
 use super::bpffs;
-use super::datapath::DataPathError;
+use super::error::DataPathError;
+use crate::sys::bpf;
 
 /// Where a map is.
 pub(crate) fn of(bpffs_dir: &Path, map: &str) -> PathBuf {
@@ -103,4 +107,68 @@ fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .flatten()
         .flatten()
         .map(|entry| entry.path())
+}
+
+pub(super) fn link_error(pin: &Path, source: LinkError) -> DataPathError {
+    pin_error(pin, source)
+}
+
+pub(super) fn pin_error(
+    pin: &Path,
+    source: impl std::error::Error + Send + Sync + 'static,
+) -> DataPathError {
+    DataPathError::Pin {
+        path: pin.to_owned(),
+        source: Box::new(source),
+    }
+}
+
+pub(super) fn pin_link(link: FdLink, pin: &Path) -> Result<(), DataPathError> {
+    link.pin(pin)
+        .map(drop)
+        .map_err(|source| DataPathError::Pin {
+            path: pin.to_owned(),
+            source: Box::new(source),
+        })
+}
+
+pub(super) fn remove_pin(pin: &Path) -> Result<(), DataPathError> {
+    match std::fs::remove_file(pin) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(DataPathError::RemovePin {
+            path: pin.to_owned(),
+            source,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// The interface a pinned TCX link is on; `None` when it is on none any more.
+pub(super) fn tcx_ifindex(pin: &Path) -> Option<u32> {
+    let fd = bpf::obj_get(pin).ok()?;
+    bpf::link_ifindex(fd.as_fd())
+        .ok()
+        .filter(|index| *index != 0)
+}
+
+/// Gives the pinned link another program; false, with the pin removed, when what the link was
+/// attached to is gone.
+pub(super) fn replace_program(
+    pin: &Path,
+    program: std::os::fd::BorrowedFd<'_>,
+) -> Result<bool, DataPathError> {
+    let update = || {
+        let link = bpf::obj_get(pin)?;
+        bpf::link_update(link.as_fd(), program)
+    };
+    match update() {
+        Ok(()) => Ok(true),
+        Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {
+            remove_pin(pin)?;
+            Ok(false)
+        }
+        Err(source) => Err(DataPathError::ReplaceLink {
+            path: pin.to_owned(),
+            source,
+        }),
+    }
 }

@@ -18,7 +18,8 @@ use rustix::net::sockopt::socket_cookie;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
 use super::aliases::AliasBook;
-use super::datapath::{DataPath, DataPathError};
+use super::datapath::DataPath;
+use super::error::DataPathError;
 
 /// The discard port. Of the socket's own loopback device it leads nowhere: who listens there throws away.
 const DISCARD: u16 = 9;

@@ -14,10 +14,9 @@ use aya::sys::SyscallError;
 use pintle_ebpf_abi::program;
 use pintle_util::error;
 
-use super::datapath::{
-    DataPathError, link_error, pin_link, remove_pin, replace_program, tcx_ifindex,
-};
 use super::driver::Driver;
+use super::error::DataPathError;
+use super::pins::{link_error, pin_link, remove_pin, replace_program, tcx_ifindex};
 
 /// Puts the program in place, or says why the interface has to do without.
 pub(super) fn attach(

@@ -347,6 +347,11 @@ impl Machine {
         }
     }
 
+    /// The operation in flight will have no outcome. What it may have changed is already marked as uncertain.
+    pub(super) fn abandon(&mut self) {
+        self.in_flight = None;
+    }
+
     /// Takes the outcome of the operation in flight.
     pub(super) fn finish(&mut self, now: Instant, step: &Step, outcome: Outcome) {
         self.in_flight = None;

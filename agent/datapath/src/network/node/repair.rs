@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use ipnet::IpNet;
-use rtnetlink::packet_route::route::RouteAttribute;
+use netlink_packet_route::route::RouteAttribute;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
 use super::{

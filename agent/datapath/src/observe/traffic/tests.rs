@@ -158,9 +158,10 @@ fn a_port_scan_is_bounded_and_reported() {
 #[tokio::test(start_paused = true)]
 async fn the_window_is_shared_and_closes_when_the_polls_stop() {
     let (flows, reader) = Flows::new(cluster());
-    let (traffic, collector) = Traffic::new(flows, Drops::default(), pod_cidr(), Clock::manual(0));
+    let (traffic, mut collector) =
+        Traffic::new(flows, Drops::default(), pod_cidr(), Clock::manual(0));
     let mut tasks = JoinSet::new();
-    tasks.spawn(collector.run());
+    tasks.spawn(async move { collector.run().await });
     let first = tokio::join!(traffic.poll(), reader.serve_first_viewer());
     let first = first.0.unwrap();
     for _ in 0..3 {

@@ -14,7 +14,7 @@ use std::process::Command;
 use std::thread;
 
 use aya::maps::{Map, RingBuf};
-use aya::programs::{SchedClassifier, TestRun as _, Xdp};
+use aya::programs::{ProgramError, SchedClassifier, TestRun as _, Xdp};
 use aya::{TestRunOptions, TestRunResult};
 use nix::sched::{CloneFlags, unshare};
 use pintle_ebpf_abi::{

@@ -16,7 +16,7 @@ async fn a_failed_start_is_retried_without_a_change() {
     let mut config = node.config();
     config.attach_cgroup = directory.path().join("cgroup");
     symlink(&node.cgroup, &config.attach_cgroup).unwrap();
-    let proxy = ServiceProxy::build(&config).unwrap();
+    let mut proxy = ServiceProxy::build(&config).unwrap();
     std::fs::remove_file(&config.attach_cgroup).unwrap();
 
     let handle = proxy.handle();

@@ -6,19 +6,18 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
-use pintle_datapath::links::{HostLink, HostLinks, InterfaceSettings, LinkKind};
-use pintle_datapath::netlink::NetlinkError;
-use pintle_datapath::network::{LinkMonitor, PeerRoute, overlay_name, way_to};
-use pintle_datapath::service::Uplink;
 use pintle_kube_types::cidr::nth;
 use pintle_proto::admin::{Check, Health};
+use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
+use pintle_view::health::{State, Subsystem, check};
 
-use super::checks::check;
-use super::network::{pod_cidrs, ranges};
 use super::{Networking, wireguard};
-use crate::node::{LinkAddress, NodeAddress};
-use crate::session::SessionHandle;
+use crate::cidr::ClusterCidr;
+use crate::links::{HostLink, HostLinks, InterfaceSettings, LinkAddress, LinkKind};
+use crate::netlink::NetlinkError;
+use crate::network::{LinkMonitor, PeerRoute, overlay_name, way_to};
+use crate::service::Uplink;
 
 const INTERFACES: &str = "interfaces";
 const RETRY: Duration = Duration::from_secs(2);
@@ -35,14 +34,14 @@ pub(super) fn uplink(net: &Networking) -> Option<Uplink> {
 
 fn plan(net: &Networking) -> Result<Option<Uplink>, NetlinkError> {
     let (links, config) = (net.address.update()?, &net.config);
-    let routes = &pod_cidrs(net).routes;
+    let routes = &net.pod_cidrs().routes;
     let peers = routes.iter().flat_map(PeerRoute::addresses).collect();
     let mut uplink = Uplink::plan(
         &links,
         net.address.by_family(),
         peers,
         &config.interfaces,
-        config.pod_plugins.is_some(),
+        config.has_plugins(),
     );
     if let Some(network) = net.slot.get() {
         let overlay = overlay_name(&config.instance_id);
@@ -51,13 +50,21 @@ fn plan(net: &Networking) -> Result<Option<Uplink>, NetlinkError> {
     Ok(uplink.map(|it| wireguard::guard(net, &links, it)))
 }
 
+/// The links are planned when this returns.
+pub(super) fn start(net: &Networking, supervisor: &Supervisor) {
+    net.services.set_uplink(uplink(net));
+    let component = supervisor.component("node/interfaces");
+    component.restart_with(net.clone(), |net| async move { follow(&net).await });
+}
+
 /// Plans again whenever a link, an address or a route changes.
-pub(super) async fn follow(net: Networking) {
+async fn follow(net: &Networking) {
+    let _running = net.view.health.running(Subsystem::Interfaces);
     loop {
-        let Err(error) = follow_until_error(&net).await;
+        let Err(error) = follow_until_error(net).await;
         let problem = format!("failed to follow the host's links: {}", chain(&error));
         tracing::error!("{problem}");
-        net.view.health.set(INTERFACES, problem);
+        net.view.health.fail(Subsystem::Interfaces, problem);
         tokio::time::sleep(RETRY).await;
     }
 }
@@ -68,20 +75,10 @@ async fn follow_until_error(net: &Networking) -> io::Result<Infallible> {
     loop {
         net.services
             .set_uplink(plan(net).map_err(io::Error::other)?);
-        net.view.health.set(INTERFACES, String::new());
+        net.view.health.set(Subsystem::Interfaces, State::Ok);
         tokio::select! {
             changed = links.changed() => changed?,
             Ok(()) = moves.changed() => {}
-        }
-    }
-}
-
-/// A connection from an address that is gone would end only by its timeout.
-pub(super) async fn reconnect_on_change(address: NodeAddress, session: SessionHandle) {
-    let (mut changes, mut known) = (address.watch(), address.known());
-    while changes.changed().await.is_ok() {
-        if std::mem::replace(&mut known, address.known()) != known {
-            session.address_changed();
         }
     }
 }
@@ -96,8 +93,7 @@ pub(super) fn checks(net: &Networking) -> Vec<Check> {
         Err(error) => return vec![degraded(INTERFACES, chain(&error), "")],
     };
     let mut problems = net.config.interfaces.problems(&links);
-    let failure = net.view.health.now().rooms.remove(INTERFACES);
-    problems.extend(failure.filter(|it| !it.is_empty()));
+    problems.extend(net.view.health.now().problem(Subsystem::Interfaces));
     let settings = (!problems.is_empty()).then(|| degraded(INTERFACES, problems.join("; "), ""));
     let all = [
         node_ip(net, &links),
@@ -128,9 +124,7 @@ fn restrictions(net: &Networking, links: &HostLinks) -> Option<Check> {
 
 /// The routes to pods are in the main table, so a rule for the node's address can hide them.
 fn routing_rules(net: &Networking) -> Option<Check> {
-    net.slot
-        .get()
-        .filter(|_| net.config.pod_plugins.is_none())?;
+    net.slot.get().filter(|_| !net.config.has_plugins())?;
     let own = net
         .view
         .state
@@ -140,7 +134,8 @@ fn routing_rules(net: &Networking) -> Option<Check> {
         .pod_cidrs
         .as_ref()?
         .join(",");
-    let (own, cluster) = (ranges(&own), ranges(&net.config.cluster_cidr));
+    let own = own.parse::<ClusterCidr>().ok()?.ranges();
+    let cluster = net.config.cluster_cidr.ranges();
     let diverted = |source: IpAddr| {
         let pod = nth(
             *own.iter()
@@ -193,12 +188,12 @@ fn node_ip(net: &Networking, links: &HostLinks) -> Option<Check> {
 fn overlap(net: &Networking, links: &HostLinks) -> Option<Check> {
     let (own, config) = (LinkAddress::of(links, net.address.known()), &net.config);
     let cidrs = [
-        (&config.cluster_cidr, config.pod_plugins.is_some()),
+        (&config.cluster_cidr, config.has_plugins()),
         (&config.service_cidr, false),
     ];
     let mut found = Vec::new();
-    for (text, is_of_plugins) in cidrs {
-        for cidr in ranges(text) {
+    for (both, is_of_plugins) in cidrs {
+        for cidr in both.ranges() {
             let inside = own.iter().filter(|it| it.conflicts(cidr, is_of_plugins));
             found.extend(inside.map(|it| format!("{it} is inside the cluster CIDR {cidr}")));
         }

@@ -1,7 +1,5 @@
 //! The routes and sessions of node `a`.
 
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
 use pintle_kube_types::announce::EXCLUDED;
 use serde_json::{Value, from_value, json};
 
@@ -49,17 +47,12 @@ fn plan(adjust: impl FnOnce(&mut Inputs)) -> Plan {
         .map(|it| (it, ServedBy::AnyNode))
         .into_iter()
         .chain(local);
-    let data = inputs
-        .password
-        .map(|it| [("tor".to_owned(), ByteString(it.into()))].into());
+    let password = inputs.password.map(|it| ("tor".to_owned(), it.into()));
     let node = json!({"metadata": {"name": "a", "labels": inputs.labels}, "spec": {"podCIDRs": [PODS, "::/0"]}});
     let situation = Situation {
         bgp: &BgpState {
             config: Arc::new(from_value(inputs.config).unwrap()),
-            passwords: Some(Arc::new(Secret {
-                data,
-                ..Secret::default()
-            })),
+            passwords: password.into_iter().collect(),
         },
         node: &from_value(node).unwrap(),
         addresses: ([192, 0, 2, 1].into(), None),

@@ -4,29 +4,30 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use pintle_datapath::service::reserved::Endpoints;
 use pintle_ebpf_abi::OVERLAY_PORT;
 use pintle_ebpf_abi::link::WIREGUARD_PORT;
 use pintle_kube_types::external::{ExternalPort, Reserved};
+use pintle_supervisor::Supervisor;
 
 use super::Networking;
-use crate::supervisor::{Kind, Supervisor};
+use crate::service::reserved::Endpoints;
 
 /// DNS has no notifications.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 const LOOKUP_RETRY: Duration = Duration::from_secs(5);
 
 /// Everything but the results of lookups is reserved when this returns.
-pub(super) fn start(net: Networking, supervisor: &Supervisor) {
-    let config = &net.config;
-    let endpoints = Endpoints::new(config.servers.iter().chain(&config.server_endpoints));
-    publish(&net, &endpoints);
-    supervisor.spawn_cancellable("reserved addresses", Kind::Essential, async move {
-        follow(&net, endpoints).await;
+pub(super) fn start(net: &Networking, supervisor: &Supervisor) {
+    let endpoints = Endpoints::new(&net.config.servers);
+    publish(net, &endpoints);
+    let component = supervisor.component("node/reserved-addresses");
+    component.restart_with((net.clone(), endpoints), |mut state| async move {
+        let (net, endpoints) = &mut *state;
+        follow(net, endpoints).await;
     });
 }
 
-async fn follow(net: &Networking, mut endpoints: Endpoints) {
+async fn follow(net: &Networking, endpoints: &mut Endpoints) {
     let mut uplinks = net.services.uplink();
     loop {
         let pause = if endpoints.resolve().await {
@@ -34,7 +35,7 @@ async fn follow(net: &Networking, mut endpoints: Endpoints) {
         } else {
             LOOKUP_RETRY
         };
-        publish(net, &endpoints);
+        publish(net, endpoints);
         tokio::select! {
             Ok(()) = uplinks.changed() => {}
             () = tokio::time::sleep(pause), if endpoints.has_names() => {}
@@ -45,7 +46,8 @@ async fn follow(net: &Networking, mut endpoints: Endpoints) {
 
 fn publish(net: &Networking, endpoints: &Endpoints) {
     let config = &net.config;
-    let mut reserved = Reserved::of_cidrs(&config.cluster_cidr, &config.service_cidr);
+    let [pods, services] = [config.cluster_cidr, config.service_cidr].map(|it| it.to_string());
+    let mut reserved = Reserved::of_cidrs(&pods, &services);
     let wireguard = super::wireguard::is_on(net).then_some(WIREGUARD_PORT);
     for (port, protocol) in [
         (Some(OVERLAY_PORT), "UDP"),

@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_bgp::{Community, Config, Password, Peer, Routes};
-use pintle_datapath::service::{Served, ServedBy};
 use pintle_kube_types::bgp::{self, Neighbor, RouteKind, Rule, SECRET_NAMESPACE, covers};
 use pintle_kube_types::cidr::{self, IpNet};
 use pintle_kube_types::external::Reserved;
 use pintle_view::desired::BgpState;
+
+use crate::service::{Served, ServedBy};
 
 /// How much traffic the node can take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,19 +121,11 @@ impl Situation<'_> {
     }
 
     fn password(&self, name: &str, secret: &str) -> Result<Password, String> {
-        let stored = self
-            .bgp
-            .passwords
-            .as_ref()
-            .and_then(|it| it.data.as_ref()?.get(name));
-        let stored = stored.ok_or_else(|| {
+        let stored = self.bgp.passwords.get(name).ok_or_else(|| {
             format!("Secret {SECRET_NAMESPACE}/{secret} or its key `password` is missing, or no server has sent it since the node booted")
         })?;
         // As an editor saves a file for `kubectl create secret --from-file`.
-        let mut bytes = stored
-            .0
-            .strip_prefix("\u{feff}".as_bytes())
-            .unwrap_or(&stored.0);
+        let mut bytes = stored.strip_prefix("\u{feff}".as_bytes()).unwrap_or(stored);
         while let [rest @ .., b'\r' | b'\n'] = bytes {
             bytes = rest;
         }

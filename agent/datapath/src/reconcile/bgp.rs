@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_bgp::Speaker;
-use pintle_datapath::network::set_blackholes;
-use pintle_datapath::service::Served;
 use pintle_proto::admin::Check;
+use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
 use pintle_view::desired::BgpState;
+use pintle_view::health::{State, Subsystem};
 use pintle_view::{HealthReport, PodChange};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Networking;
-use crate::session::SessionHandle;
-use crate::supervisor::{Kind, Supervisor};
+use crate::network::set_blackholes;
+use crate::service::Served;
 use plan::{Plan, Situation, Standing};
 use report::{Session, Sessions};
 
@@ -42,18 +42,19 @@ pub(super) struct Bgp {
 }
 
 impl Bgp {
-    pub(super) fn start(&self, net: Networking, session: SessionHandle, supervisor: &Supervisor) {
-        let (this, shutdown, runtime) = (
-            self.clone(),
-            supervisor.shutdown(),
-            net.main_runtime.clone(),
-        );
-        let _entered = runtime.enter();
-        supervisor.spawn("bgp", Kind::Essential, async move {
+    /// During a restart, routers with graceful restart keep the routes.
+    pub(super) fn start(&self, net: &Networking, supervisor: &Supervisor) {
+        let state = (self.clone(), net.clone(), supervisor.shutdown());
+        let component = supervisor.component("node/bgp").graceful();
+        let component = component.on(net.main_runtime.clone());
+        component.restart_with(state, |state| async move {
+            let (this, net, shutdown) = &*state;
+            let _running = net.view.health.running(Subsystem::Bgp);
+            net.view.health.set(Subsystem::Bgp, State::Ok);
             tokio::select! {
                 biased;
-                () = this.run(&net, &shutdown) => {}
-                () = report::publish(this.sessions.subscribe(), &net.view.state, &session) => {}
+                () = this.run(net, shutdown) => {}
+                () = report::publish(this.sessions.subscribe(), &net.view.state, &*net.control_plane) => {}
             }
         });
     }
@@ -94,8 +95,8 @@ impl Bgp {
         let (mut config, mut node) = (state.watch_bgp(), state.watch_node());
         let (mut served, mut uplink, mut reserved) =
             (services.served(), services.uplink(), services.reserved());
-        let (mut health, mut backend) = (net.view.health.watch(), net.config.api_backend.clone());
-        let mut speaker = Speaker::new(net.main_runtime.clone());
+        let (mut health, mut backend) = (net.view.health.watch(), net.api_backend.clone());
+        let mut speaker = Speaker::default();
         let mut status = speaker.status();
         // The first routes of a session replace those that the router kept of the previous agent.
         let mut ready = std::pin::pin!(until_ready(net, served.clone()));
@@ -206,7 +207,7 @@ fn decide(net: &Networking, bgp: &BgpState, served: Option<&Served>, is_leaving:
         served,
         reserved: &reserved,
         standing,
-        serves_api: net.config.api_backend.borrow().is_some(),
+        serves_api: net.api_backend.borrow().is_some(),
     };
     situation.plan()
 }
@@ -223,6 +224,7 @@ async fn blackhole(
     if known.as_ref() == Some(&addresses) {
         return;
     }
+    let _busy = pintle_supervisor::busy();
     let instance = net.config.instance_id.clone();
     let set = tokio::task::spawn_blocking(move || {
         let result = set_blackholes(&instance, &addresses);

@@ -6,8 +6,9 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use pintle_datapath::links::HostLinks;
 use pintle_kube_types::cidr::IpNet;
+
+use super::HostLinks;
 
 /// An address of this machine. As text, `192.0.2.7/24 on eth0`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +54,7 @@ impl fmt::Display for LinkAddress {
 
 #[cfg(test)]
 mod tests {
-    use pintle_datapath::links::{AddressState, HostAddress, HostLink};
+    use crate::links::{AddressState, HostAddress, HostLink};
 
     use super::*;
 

@@ -11,21 +11,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Service;
-use pintle_datapath::network::LinkMonitor;
-use pintle_datapath::network::announce::{
-    AnnounceError, Condition, Fitness, Plan, Situation, Speaker, is_local,
-};
-use pintle_datapath::service::{ApiFrontend, release_endpoints};
 use pintle_kube_types::announce::Announcer;
-use pintle_kube_types::external::{API_ADDRESS, API_SERVICE};
+use pintle_supervisor::Supervisor;
 use pintle_util::error::chain;
 use pintle_view::ClusterChange;
+use pintle_view::health::{State, Subsystem};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Networking;
-use crate::session::SessionHandle;
-use crate::supervisor::{Kind, Supervisor};
+use crate::network::LinkMonitor;
+use crate::network::announce::{
+    AnnounceError, Condition, Fitness, Plan, Situation, Speaker, is_local,
+};
+use crate::service::{ApiFrontend, release_endpoints};
 
 pub(super) use status::Announcements;
 
@@ -34,37 +33,37 @@ const RETRY: Duration = Duration::from_secs(2);
 const HEALTH_HYSTERESIS: Duration = Duration::from_secs(15);
 const API_HYSTERESIS: Duration = Duration::from_secs(1);
 
-pub(super) fn start(
-    net: Networking,
-    session: SessionHandle,
-    shared: Announcements,
-    supervisor: &Supervisor,
-) {
-    let publish = shared
-        .clone()
-        .publish(net.view.state.clone(), session.clone());
-    supervisor.spawn_cancellable("announcement reports", Kind::Essential, publish);
-    let shutdown = supervisor.shutdown();
-    let runtime = net.main_runtime.clone();
-    let _entered = runtime.enter();
-    supervisor.spawn("announcements", Kind::Essential, async move {
+pub(super) fn start(net: &Networking, shared: &Announcements, supervisor: &Supervisor) {
+    let component = supervisor.component("node/announcement-reports");
+    component.restart_with((shared.clone(), net.clone()), |state| async move {
+        let (shared, net) = &*state;
+        shared.publish(&net.view.state, &*net.control_plane).await;
+    });
+    let task = Task {
+        net: net.clone(),
+        shared: shared.clone(),
+        services: BTreeMap::new(),
+        api_address: None,
+        api_backend: None,
+        health: Debounced::new(HEALTH_HYSTERESIS),
+        api_health: Debounced::new(API_HYSTERESIS),
+    };
+    let component = supervisor.component("node/announcements").graceful();
+    let component = component.on(net.main_runtime.clone());
+    component.restart_with((task, supervisor.shutdown()), |mut state| async move {
+        let (task, shutdown) = &mut *state;
+        let _running = task.net.view.health.running(Subsystem::Announcements);
         // Until the data path is in sync, the leases of an earlier agent age as if none were running.
-        let mut status = net.services.status();
+        let mut status = task.net.services.status();
         shutdown
             .run_until_cancelled(async { drop(status.wait_for(|it| it.synced).await) })
             .await;
-        let mut task = Task {
-            net,
-            session,
-            shared,
-            services: BTreeMap::new(),
-            api_address: None,
-            api_backend: None,
-            health: Debounced::new(HEALTH_HYSTERESIS),
-            api_health: Debounced::new(API_HYSTERESIS),
-        };
+        task.net
+            .view
+            .health
+            .set(Subsystem::Announcements, State::Ok);
         while !shutdown.is_cancelled() {
-            if let Err(error) = task.run(&shutdown).await {
+            if let Err(error) = Box::pin(task.run(shutdown)).await {
                 tracing::error!(error = chain(&error), "failed to announce addresses");
                 task.shared.set(None, vec![(None, chain(&error))], None);
                 shutdown
@@ -108,7 +107,6 @@ type Fitnesses = [Fitness; 2];
 
 struct Task {
     net: Networking,
-    session: SessionHandle,
     shared: Announcements,
     /// Those with an announcer.
     services: BTreeMap<String, Arc<Service>>,
@@ -130,8 +128,8 @@ impl Task {
             state.watch_peers(),
         );
         let (mut uplink, mut reserved) = (net.services.uplink(), net.services.reserved());
-        let (mut health, mut session) = (net.view.health.watch(), self.session.watch());
-        let (mut backend, mut keys) = (config.api_backend.clone(), self.session.election_key());
+        let (mut health, mut session) = (net.view.health.watch(), net.has_session.clone());
+        let (mut backend, mut keys) = (net.api_backend.clone(), net.election_key.clone());
         let mut bgp = state.watch_bgp();
         let mut links = LinkMonitor::open(&config.instance_id)?;
         let leaving = self.shared.leaving.clone();
@@ -207,10 +205,8 @@ impl Task {
     /// Returns whether the change may affect the plan.
     fn apply(&mut self, change: ClusterChange) -> bool {
         match change {
-            // A deleted `kubernetes` Service is recreated.
-            ClusterChange::Service(key, Some(service)) if key == API_SERVICE => {
-                let annotations = service.metadata.annotations.as_ref();
-                self.api_address = annotations.and_then(|it| it.get(API_ADDRESS)?.parse().ok());
+            ClusterChange::Settings(settings) => {
+                self.api_address = settings.api_address;
                 true
             }
             ClusterChange::Service(key, Some(service))
@@ -235,9 +231,9 @@ impl Task {
 
     fn fitness(&mut self) -> Fitnesses {
         let report = self.net.view.health.now();
-        let is_healthy = report.problems().is_empty() && self.session.watch().borrow().is_some();
+        let is_healthy = report.problems().is_empty() && *self.net.has_session.borrow();
         let is_leaving = self.shared.leaving.is_cancelled();
-        let backend = *self.net.config.api_backend.borrow();
+        let backend = *self.net.api_backend.borrow();
         self.api_backend = backend.or(self.api_backend);
         [
             Fitness {

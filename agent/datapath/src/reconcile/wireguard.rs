@@ -6,23 +6,19 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::{BoxFuture, OptionFuture};
 use k8s_openapi::api::core::v1::Node;
-use pintle_datapath::links::{HostLinks, LinkKind};
-use pintle_datapath::netlink::NetlinkError;
-use pintle_datapath::network::wireguard::{KeyError, Keys, Settings, device_name, sessions};
-use pintle_datapath::network::{Network, way_to};
-use pintle_datapath::service::Uplink;
 use pintle_kube_types::wireguard::{KEY, PublicKey, ROTATE, is_disconnected};
 use pintle_proto::admin::{Check, Health};
 use pintle_util::error::chain;
+use pintle_view::health::{State, Subsystem, check};
 use serde_json::json;
 
-use super::checks::check;
-use super::network::pod_cidrs;
 use super::{Networking, pod_cidr};
+use crate::links::{HostLinks, LinkKind};
+use crate::netlink::NetlinkError;
+use crate::network::wireguard::{KeyError, Keys, Settings, device_name, sessions};
+use crate::network::{Network, way_to};
+use crate::service::Uplink;
 
-/// The check, and the parts of the node's health that hold the problems of the key files and of the annotation.
-const NAME: &str = "wireguard";
-const PUBLICATION: &str = "wireguard annotation";
 /// The kernel sends no notification when another program changes the device's key or peers.
 const RESYNC: Duration = Duration::from_mins(1);
 const RETRY: Duration = Duration::from_secs(5);
@@ -32,8 +28,8 @@ const NAMED: usize = 5;
 const HINT: &str = "traffic that cannot be encrypted is dropped; each node needs a running agent of this release, the wireguard module and UDP 8473 (docs/wireguard.md)";
 
 pub(super) fn is_on(net: &Networking) -> bool {
-    let was_on = || Keys::exist(&net.config.agent_dir());
-    net.config.pod_plugins.is_none() && net.view.state.wireguard().unwrap_or_else(was_on)
+    let was_on = || Keys::exist(&net.config.agent_dir);
+    !net.config.has_plugins() && net.view.state.wireguard().unwrap_or_else(was_on)
 }
 
 /// Guards the links while the setting is on or the device exists. After a restart this must not wait for the pod network.
@@ -99,7 +95,7 @@ impl Encryption {
             tracing::error!("{error}");
             Some(error)
         });
-        net.view.health.set(NAME, problem.unwrap_or_default());
+        net.view.health.set(Subsystem::WireGuard, problem.into());
         network.set_wireguard(self.is_on.then(|| {
             Settings {
                 key: self.keys.as_ref().map(|it| it.current().clone()),
@@ -113,15 +109,12 @@ impl Encryption {
 
     /// Returns why a rotation is postponed.
     fn update_keys(&mut self, net: &Networking) -> Result<Option<String>, KeyError> {
-        let directory = net.config.agent_dir();
+        let directory = &net.config.agent_dir;
         if !self.is_on {
             self.keys = None;
-            return Keys::remove(&directory).map(|()| None);
+            return Keys::remove(directory).map(|()| None);
         }
-        let keys = self
-            .keys
-            .take()
-            .map_or_else(|| Keys::open(&directory), Ok)?;
+        let keys = self.keys.take().map_or_else(|| Keys::open(directory), Ok)?;
         let keys = self.keys.insert(keys);
         let (published, peers) = (self.published.unwrap_or_default(), net.view.state.peers());
         keys.confirm(published.key)?;
@@ -160,7 +153,9 @@ impl Encryption {
         let key = tunnel.index.and(self.keys.as_ref()).map(Keys::to_publish);
         if self.published.is_none_or(|it| it.key == key) {
             self.patch = None;
-            net.view.health.set(PUBLICATION, String::new());
+            net.view
+                .health
+                .set(Subsystem::WireGuardPublication, State::Ok);
         } else if self
             .patch
             .as_ref()
@@ -198,7 +193,9 @@ async fn publish(net: Networking, key: Option<PublicKey>) {
     if let Some(error) = patched.await.err() {
         let problem = format!("failed to publish the WireGuard key: {}", chain(&error));
         tracing::warn!("{problem}");
-        net.view.health.set(PUBLICATION, problem);
+        net.view
+            .health
+            .fail(Subsystem::WireGuardPublication, problem);
     }
     tokio::time::sleep(RETRY).await;
 }
@@ -213,7 +210,7 @@ fn unsupported_route(net: &Networking) -> Result<Option<String>, NetlinkError> {
     if unsupported.is_empty() {
         return Ok(None);
     }
-    for peer in &pod_cidrs(net).routes {
+    for peer in &net.pod_cidrs().routes {
         for address in peer.addresses() {
             let link = way_to(address, None)?.and_then(|it| it.interface);
             if let Some(link) = link.filter(|it| unsupported.contains(&it)) {
@@ -229,8 +226,8 @@ fn unsupported_route(net: &Networking) -> Result<Option<String>, NetlinkError> {
 
 /// `None` while the setting is off.
 pub(super) fn status(net: &Networking) -> Option<Check> {
-    let report = |health, detail, hint| Some(check("data path", NAME, health, detail, hint));
-    if net.config.pod_plugins.is_some() && net.view.state.wireguard() == Some(true) {
+    let report = |health, detail, hint| Some(check("data path", "wireguard", health, detail, hint));
+    if net.config.has_plugins() && net.view.state.wireguard() == Some(true) {
         let detail = "wireGuard is on, but with `podNetwork: cni` this node encrypts nothing";
         return report(
             Health::Failed,
@@ -240,17 +237,13 @@ pub(super) fn status(net: &Networking) -> Option<Check> {
     }
     let network = net.slot.get()?;
     let tunnel = network.tunnel()?;
-    let mut rooms = net.view.health.now().rooms;
+    let health = net.view.health.now();
     let own = [
         tunnel.failure,
-        rooms.remove(NAME),
-        rooms.remove(PUBLICATION),
+        health.problem(Subsystem::WireGuard),
+        health.problem(Subsystem::WireGuardPublication),
     ];
-    let mut problems: Vec<_> = own
-        .into_iter()
-        .flatten()
-        .filter(|it| !it.is_empty())
-        .collect();
+    let mut problems: Vec<_> = own.into_iter().flatten().collect();
     problems.extend(unsupported_route(net).unwrap_or_else(|error| Some(chain(&error))));
     if tunnel.index.is_none() {
         return report(Health::Failed, problems.join("; "), HINT);

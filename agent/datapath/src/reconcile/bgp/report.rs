@@ -1,24 +1,18 @@
-//! This node's BGP sessions: in `pintle status`, metrics, Events and the Node's annotation.
+//! This node's BGP sessions: in `pintle status`, metrics, Events and its report to the server.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use pintle_bgp::{State, Status};
-use pintle_kube_types::bgp::{self, ESTABLISHED, Neighbor, SESSIONS};
+use pintle_kube_types::bgp::{self, Neighbor, SessionState};
+use pintle_kube_types::node_session::NodeReport;
 use pintle_metrics::node::{BGP_ESTABLISHED, BGP_ROUTES, BGP_SESSION_UP};
 use pintle_proto::admin::{Check, Health};
-use pintle_view::{ClusterState, ControlPlane};
-use serde_json::json;
+use pintle_view::health::check;
+use pintle_view::{ClusterState, ControlPlane, View};
 use tokio::sync::watch;
 
 use super::plan::Plan;
-use crate::agent::View;
-use crate::agent::checks::check;
-
-/// Limits the rate of writes to the Node.
-const REPORT_DELAY: Duration = Duration::from_millis(200);
-const REPORT_RETRY: Duration = Duration::from_secs(2);
 
 /// By neighbor.
 pub(super) type Sessions = BTreeMap<String, Session>;
@@ -62,19 +56,21 @@ impl Session {
         session
     }
 
-    /// For the annotation. It has no count of routes, or each new Service would cause a write to every Node.
-    fn state(&self) -> String {
+    /// For the report. It has no count of routes, or each new Service would cause a write to every Node.
+    fn state(&self) -> SessionState {
         match (&self.error, &self.warning) {
-            (Some(error), _) => error.clone(),
-            _ if !self.is_up => "waiting for the data path or the router".to_owned(),
-            (_, Some(warning)) => format!("{ESTABLISHED}, but {warning}"),
-            _ => ESTABLISHED.to_owned(),
+            (Some(error), _) => SessionState::Down(error.clone()),
+            _ if !self.is_up => {
+                SessionState::Down("waiting for the data path or the router".to_owned())
+            }
+            (_, Some(warning)) => SessionState::Degraded(warning.clone()),
+            _ => SessionState::Established,
         }
     }
 
     pub(super) fn check(&self, name: &str, node: Option<&Node>) -> Check {
         let (name, router, state) = (format!("bgp {name}"), &self.router, self.state());
-        if state != ESTABLISHED {
+        if state != SessionState::Established {
             let hint = "compare `kubectl get bgpneighbors -o yaml` with the router's configuration and log";
             return check(
                 "data path",
@@ -95,7 +91,7 @@ impl Session {
                 "; the node is excluded from load balancers",
             ),
         ];
-        let mut detail = format!("{ESTABLISHED} with {router}, routes: {}", self.routes);
+        let mut detail = format!("{state} with {router}, routes: {}", self.routes);
         detail.extend(
             notes
                 .into_iter()
@@ -142,38 +138,15 @@ pub(super) fn record(view: &View, old: &Sessions, new: &Sessions) {
     }
 }
 
-/// Keeps the Node's annotation current. Never returns.
+/// Keeps the server's copy of the states current. Never returns.
 pub(super) async fn publish(
-    mut sessions: watch::Receiver<Sessions>,
+    sessions: watch::Receiver<Sessions>,
     state: &ClusterState,
     control_plane: &dyn ControlPlane,
 ) {
-    let mut nodes = state.watch_node();
-    loop {
-        control_plane.connected().await;
-        let states: BTreeMap<_, _> = sessions
-            .borrow_and_update()
-            .iter()
-            .map(|(name, it)| (name.clone(), it.state()))
-            .collect();
-        let text = (!states.is_empty()).then(|| json!(states).to_string());
-        if let Some(node) = state.node().filter(|it| bgp::report(it) != text.as_deref()) {
-            let name = node.metadata.name.as_deref().unwrap_or_default();
-            let patch = json!({"metadata": {"annotations": {SESSIONS: text}}});
-            if let Some(error) = control_plane
-                .patch::<Node>(None, name, &patch, None)
-                .await
-                .err()
-            {
-                tracing::warn!(%error, "failed to report the BGP sessions");
-                tokio::time::sleep(REPORT_RETRY).await;
-                continue;
-            }
-            tokio::time::sleep(REPORT_DELAY).await;
-        }
-        tokio::select! {
-            Ok(()) = sessions.changed() => {}
-            _ = nodes.changed() => {}
-        }
-    }
+    let report = |sessions: &Sessions| {
+        let states = sessions.iter().map(|(name, it)| (name.clone(), it.state()));
+        Some(NodeReport::Bgp(states.collect()))
+    };
+    pintle_view::report::publish(sessions, report, state, control_plane).await;
 }

@@ -5,11 +5,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use pintle_datapath::links::{HostLinks, InterfaceSettings, NodeRoutes};
-use pintle_datapath::netlink::NetlinkError;
 use pintle_util::error::chain;
 use tokio::sync::watch;
 use tracing::field::display;
+
+use super::{HostLinks, InterfaceSettings, NodeRoutes};
+use crate::netlink::NetlinkError;
 
 /// The addresses. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +25,7 @@ pub struct NodeAddress {
 
 /// The current addresses, and what they were derived from.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Selected {
+pub struct Selected {
     v4: Option<Ipv4Addr>,
     v6: Option<Ipv6Addr>,
     /// The index of the link that last had `v4`.
@@ -93,12 +94,12 @@ impl NodeAddress {
     }
 
     /// Notifies of each change of an address.
-    pub(crate) fn watch(&self) -> watch::Receiver<Selected> {
+    pub fn watch(&self) -> watch::Receiver<Selected> {
         self.selected.subscribe()
     }
 
     /// Selects again if a route has changed. Otherwise it lists no links.
-    pub(crate) fn check_routes(&self) {
+    pub fn check_routes(&self) {
         if matches!(self.given, Some(IpAddr::V4(_))) && !self.dual_stack {
             return;
         }
@@ -154,7 +155,7 @@ impl NodeAddress {
 
 #[cfg(test)]
 mod tests {
-    use pintle_datapath::links::{AddressState, HostAddress, HostLink};
+    use crate::links::{AddressState, HostAddress, HostLink};
 
     use super::*;
 

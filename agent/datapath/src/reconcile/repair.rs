@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use pintle_datapath::network::{Drift, DriftMonitor, Network};
 use pintle_util::backoff::Backoff;
 use pintle_util::error::chain;
 
 use super::Networking;
 use super::interfaces::uplink;
+use crate::network::{Drift, DriftMonitor, Network};
 
 const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 /// Items that a message names.
@@ -27,7 +27,9 @@ async fn run(net: &Networking, network: &Network) -> std::io::Result<()> {
     let mut drift = Drift::unknown();
     let mut retry = RETRY.first;
     loop {
+        let pass = pintle_supervisor::busy();
         let repair = network.repair(drift).await;
+        drop(pass);
         if !repair.restored.is_empty() {
             let message = message(&repair.restored);
             tracing::warn!("{message}");

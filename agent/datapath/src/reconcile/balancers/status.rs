@@ -1,22 +1,16 @@
-//! The addresses that this node holds: in `pintle status`, in the Node's annotation, and for a planned stop.
+//! The addresses that this node holds: in `pintle status`, in its report to the server, and for a planned stop.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
-use pintle_kube_types::announce::{ANNOUNCES, Report};
+use pintle_kube_types::announce::Report;
+use pintle_kube_types::node_session::NodeReport;
 use pintle_proto::admin::{Check, Health};
+use pintle_view::health::check;
 use pintle_view::{ClusterState, ControlPlane};
-use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::checks::check;
-use crate::session::SessionHandle;
-
-/// Limits the rate of writes to the Node.
-const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-const REPORT_RETRY: Duration = Duration::from_secs(2);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// For requests in flight, which the successor forwards here.
 const DRAIN: Duration = Duration::from_secs(2);
@@ -25,7 +19,7 @@ const SHOWN: usize = 5;
 
 /// Cheap to clone.
 #[derive(Clone, Default)]
-pub(in crate::agent) struct Announcements {
+pub(in crate::reconcile) struct Announcements {
     report: watch::Sender<Option<Report>>,
     problems: watch::Sender<Vec<String>>,
     api_problem: watch::Sender<Option<String>>,
@@ -64,7 +58,7 @@ impl Announcements {
     }
 
     /// Gives all addresses to other nodes, for good.
-    pub(in crate::agent) async fn hand_over(&self, state: &ClusterState) {
+    pub(in crate::reconcile) async fn hand_over(&self, state: &ClusterState) {
         if state.peers().is_empty() {
             return;
         }
@@ -84,7 +78,7 @@ impl Announcements {
     }
 
     /// Why other machines may not reach the API's address. A server reaches it even then.
-    pub(in crate::agent) fn api_check(&self) -> Option<Check> {
+    pub(in crate::reconcile) fn api_check(&self) -> Option<Check> {
         let detail = self.api_problem.borrow().clone()?;
         let hint = "it must be an unused address on the subnet of a running server, or a BGPNeighbor must announce it; see `kubectl get clusterconfig cluster -o yaml`";
         Some(check(
@@ -97,7 +91,7 @@ impl Announcements {
     }
 
     /// `None` if the node holds nothing and knows of no problem.
-    pub(in crate::agent) fn check(&self) -> Option<Check> {
+    pub(in crate::reconcile) fn check(&self) -> Option<Check> {
         let problems = self.problems.borrow().clone();
         let (health, detail, hint) = if problems.is_empty() {
             let report = self
@@ -115,33 +109,9 @@ impl Announcements {
         Some(check("data path", "announcements", health, detail, hint))
     }
 
-    /// Keeps the Node's annotation current.
-    pub(super) async fn publish(self, state: ClusterState, session: SessionHandle) {
-        let control_plane: &dyn ControlPlane = &session;
-        let (mut reports, mut nodes) = (self.report.subscribe(), state.watch_node());
-        loop {
-            control_plane.connected().await;
-            let text = reports.borrow_and_update().as_ref().map(Report::encode);
-            if let (Some(text), Some(node)) = (text, state.node())
-                && Report::text(&node) != Some(&text)
-            {
-                let name = node.metadata.name.as_deref().unwrap_or_default();
-                let patch = json!({"metadata": {"annotations": {ANNOUNCES: text}}});
-                let failure = control_plane
-                    .patch::<Node>(None, name, &patch, None)
-                    .await
-                    .err();
-                if let Some(error) = failure {
-                    tracing::warn!(%error, "failed to report the announced addresses");
-                    tokio::time::sleep(REPORT_RETRY).await;
-                    continue;
-                }
-                tokio::time::sleep(REPORT_INTERVAL).await;
-            }
-            tokio::select! {
-                _ = reports.changed() => {}
-                Ok(()) = nodes.changed() => {}
-            }
-        }
+    /// Keeps the server's copy of the report current. Never returns.
+    pub(super) async fn publish(&self, state: &ClusterState, control_plane: &dyn ControlPlane) {
+        let report = |it: &Option<Report>| it.clone().map(NodeReport::Announcements);
+        pintle_view::report::publish(self.report.subscribe(), report, state, control_plane).await;
     }
 }

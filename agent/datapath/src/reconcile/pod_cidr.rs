@@ -5,18 +5,22 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use pintle_datapath::cidr::{CidrError, ClusterCidr};
+use pintle_view::health::{State, Subsystem};
 
 use super::Networking;
+use crate::cidr::{CidrError, ClusterCidr};
 
 /// The node's `podCIDR`, or why it has none.
 pub(super) fn current(net: &Networking) -> Result<ClusterCidr, Option<String>> {
+    if let Some(fixed) = net.config.pod_cidr {
+        return Ok(fixed);
+    }
     let of_node = || {
         let spec = net.view.state.node()?.spec.clone()?;
         let all = spec.pod_cidrs.filter(|all| !all.is_empty());
         all.map(|all| all.join(",")).or(spec.pod_cidr)
     };
-    let text = net.config.pod_cidr.clone().or_else(of_node).ok_or(None)?;
+    let text = of_node().ok_or(None)?;
     text.parse()
         .map_err(|error: CidrError| Some(format!("PodCIDR `{text}`: {error}")))
 }
@@ -41,7 +45,7 @@ pub(super) async fn assigned(net: &Networking) -> ClusterCidr {
     loop {
         match current(net) {
             Ok(cidr) => return cidr,
-            Err(Some(problem)) => net.view.health.set("network", problem),
+            Err(Some(problem)) => net.view.health.fail(Subsystem::Network, problem),
             Err(None) => {}
         }
         // `net` keeps the sender alive.
@@ -60,7 +64,7 @@ pub(super) async fn replaced(
     loop {
         if is_assigned(net, built) {
             net.slot.suspend(false);
-            net.view.health.set("network", String::new());
+            net.view.health.set(Subsystem::Network, State::Ok);
             on_usable();
         }
         while is_assigned(net, built) {
@@ -71,7 +75,7 @@ pub(super) async fn replaced(
             "the podCIDR {} is no longer assigned to this node",
             built.v4
         );
-        net.view.health.set("network", problem);
+        net.view.health.fail(Subsystem::Network, problem);
         let cidr = assigned(net).await;
         if cidr != built {
             return cidr;

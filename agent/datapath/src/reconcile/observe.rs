@@ -1,0 +1,210 @@
+//! Lets people see the data path of this node.
+//!
+//! Watches what the BPF programs drop and what their maps have no room for. Hands drops and connections to those who
+//! follow them, and makes Events. Who reacts next: `pintle net`, `pintle status` and `kubectl`.
+
+use std::error::Error;
+use std::path::PathBuf;
+
+use pintle_proto::admin::{Check, Drop, Health as CheckHealth};
+use pintle_supervisor::Supervisor;
+use pintle_util::error::chain;
+use pintle_view::health::{self, Subsystem};
+use pintle_view::{Clock, View};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
+
+use crate::network::Network;
+use crate::observe::crowding::{self, Crowded};
+use crate::observe::denials::Denials;
+use crate::observe::flows::FlowReader;
+use crate::observe::names::FreshNames;
+use crate::observe::{Drops, Flows, LiveMaps, Names};
+use crate::service::{ServiceHandle, ServiceStatus, has_tcx, probe_ending};
+
+/// Drops that may wait for who follows them.
+const WAITING: usize = 64;
+/// The reason of Events about maps that are full, or nearly.
+const MAP_FULL: &str = "DataPathMapFull";
+
+/// The handles of the tasks that observe the data path. Cheap to clone.
+#[derive(Clone)]
+pub struct Observer {
+    /// Holds the pinned maps.
+    pub bpffs_dir: PathBuf,
+    /// For names and Events.
+    pub view: View,
+    /// The dropped packets.
+    pub drops: Drops,
+    /// The connections.
+    pub flows: Flows,
+}
+
+impl Observer {
+    /// Reports drops, full maps and, by `flows`, connections. The node works without that.
+    pub(super) fn start(
+        &self,
+        service: &ServiceHandle,
+        flows: FlowReader,
+        supervisor: &Supervisor,
+    ) {
+        let component = supervisor.component("node/drops");
+        component.restart_with(self.clone(), |it| async move { it.read_drops().await });
+        let component = supervisor.component("node/flows");
+        component.restart_with((flows, self.bpffs_dir.clone()), |state| async move {
+            state.0.run(&state.1, &Clock::system()).await
+        });
+        let state = (self.clone(), service.status(), Crowded::default());
+        let component = supervisor.component("node/map-usage");
+        component.restart_with(state, |mut state| async move {
+            let (this, status, crowded) = &mut *state;
+            let _running = this.view.health.running(Subsystem::Maps);
+            tokio::join!(this.report_full(status), this.report_pressure(crowded));
+        });
+    }
+
+    async fn read_drops(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let (maps, clock) = (LiveMaps::open(&self.bpffs_dir)?, Clock::system());
+        let denials = Denials::new(self.view.state.clone(), self.view.events.clone());
+        Ok(self.drops.clone().run(&maps, denials, &clock).await?)
+    }
+
+    async fn report_full(&self, status: &mut watch::Receiver<ServiceStatus>) {
+        status.mark_changed();
+        while status.changed().await.is_ok() {
+            let shortage = status.borrow_and_update().shortage.clone();
+            self.view
+                .health
+                .set(Subsystem::Maps, shortage.clone().into());
+            if let Some(shortage) = shortage {
+                self.view.warn(MAP_FULL, shortage);
+            }
+        }
+    }
+
+    /// Connection maps evict entries instead of refusing any, so nothing else reports them.
+    async fn report_pressure(&self, crowded: &mut Crowded) {
+        loop {
+            tokio::time::sleep(crowding::INTERVAL).await;
+            let (dir, _busy) = (self.bpffs_dir.clone(), pintle_supervisor::busy());
+            let read = spawn_blocking(move || crowding::read(&dir).map_err(|it| chain(&it)));
+            match read.await.unwrap_or_else(|error| Err(chain(&error))) {
+                Ok(maps) => {
+                    for news in crowded.note(&maps) {
+                        self.view.warn(MAP_FULL, news);
+                    }
+                    let problem = Some(crowded.words()).filter(|it| !it.is_empty());
+                    self.view.health.set(Subsystem::MapPressure, problem.into());
+                }
+                Err(error) => tracing::warn!("failed to read connection map usage: {error}"),
+            }
+        }
+    }
+
+    /// The latest drops, the oldest first; with `follow` also the later ones, until the receiver is dropped.
+    pub fn drops(&self, follow: bool) -> mpsc::Receiver<Drop> {
+        let (send, receive) = mpsc::channel(WAITING);
+        let (newest, mut news) = self.drops.follow();
+        let state = self.view.state.clone();
+        tokio::spawn(async move {
+            let names = Names::of(&state);
+            for seen in newest {
+                if send.send(seen.describe(&names)).await.is_err() {
+                    return;
+                }
+            }
+            if !follow {
+                return;
+            }
+            let mut names = FreshNames::new(state);
+            loop {
+                let seen = tokio::select! {
+                    seen = news.recv() => seen,
+                    () = send.closed() => return,
+                };
+                match seen {
+                    Ok(seen) => {
+                        if send.send(seen.describe(names.at(seen.at))).await.is_err() {
+                            return;
+                        }
+                    }
+                    // Of a flood some are enough.
+                    Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => return,
+                }
+            }
+        });
+        receive
+    }
+
+    /// What this kernel gives the data path, and how full the maps are.
+    pub(super) fn checks(&self, network: Option<&Network>) -> Vec<Check> {
+        let check = |name: &str, level: CheckHealth, detail: String, hint: &str| {
+            health::check("data path", name, level, detail, hint)
+        };
+        let packets = if has_tcx() {
+            "programs attached via TCX, alongside any third-party programs"
+        } else {
+            "programs attached via clsact filters; TCX requires Linux 6.6"
+        };
+        let mut checks = vec![check("packets", CheckHealth::Ok, packets.to_owned(), "")];
+        if let Some(has_netkit) = network.and_then(Network::has_netkit) {
+            let pods = if has_netkit {
+                "new pods are connected by netkit"
+            } else {
+                "new pods are connected by veth; netkit requires Linux 6.10 with CONFIG_NETKIT"
+            };
+            checks.push(check("pods", CheckHealth::Ok, pods.to_owned(), ""));
+        }
+        checks.push(match probe_ending() {
+            Ok(()) => {
+                let detail = "aborted when their backend is lost".to_owned();
+                check("connections", CheckHealth::Ok, detail, "")
+            }
+            Err(error) => check(
+                "connections",
+                CheckHealth::Degraded,
+                format!("hang until the TCP timeout when their backend is lost: {error}"),
+                "use a kernel with CONFIG_INET_DIAG_DESTROY",
+            ),
+        });
+        let jit = std::fs::read_to_string("/proc/sys/net/core/bpf_jit_enable");
+        if jit.is_ok_and(|jit| jit.trim() == "0") {
+            checks.push(check(
+                "compiler",
+                CheckHealth::Degraded,
+                "the JIT is disabled, so BPF programs run slowly".to_owned(),
+                "sysctl -w net.core.bpf_jit_enable=1",
+            ));
+        }
+        let report = self.view.health.now();
+        for (subsystem, name) in [
+            (Subsystem::PodCidrs, "pod CIDRs"),
+            (Subsystem::PolicyAddresses, "policy addresses"),
+            (Subsystem::MapPressure, "room"),
+        ] {
+            let degraded = |detail| check(name, CheckHealth::Degraded, detail, "");
+            checks.extend(report.problem(subsystem).map(degraded));
+        }
+        if let Some(shortage) = report.problem(Subsystem::Maps) {
+            checks.push(check("maps", CheckHealth::Degraded, shortage, ""));
+            return checks;
+        }
+        let usage = LiveMaps::open(&self.bpffs_dir).and_then(|maps| maps.usage());
+        let fullest = usage.ok().and_then(|usage| {
+            let fullness = |usage: &crate::observe::maps::MapUsage| {
+                usage.entries.saturating_mul(1_000) / usage.capacity.max(1)
+            };
+            usage.into_iter().max_by_key(fullness)
+        });
+        if let Some(usage) = fullest {
+            let detail = format!(
+                "highest usage: {}, {} of {} entries",
+                usage.map, usage.entries, usage.capacity
+            );
+            checks.push(check("maps", CheckHealth::Ok, detail, ""));
+        }
+        checks
+    }
+}
