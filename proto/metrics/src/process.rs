@@ -2,7 +2,9 @@
 
 use std::fs::read_to_string;
 
-use prometheus_client::metrics::counter::ConstCounter;
+use pintle_supervisor::Report;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
@@ -28,6 +30,36 @@ pub fn register(registry: &mut Registry, git_version: &str) {
     if let Some(bytes) = resident_bytes().map(ConstGauge::new) {
         registry.register("process_resident_memory_bytes", "Resident memory", bytes);
     }
+}
+
+/// Adds the health of these supervised components.
+pub fn register_components(registry: &mut Registry, components: &[Report]) {
+    let health = components.iter();
+    register_gauges(
+        registry,
+        "pintle_component_healthy",
+        "0 while the component is restarting, stalled or failed",
+        ["component"],
+        health.map(|it| ([it.id.as_str()], it.health.is_working().into())),
+    );
+    let mut counters = |name, help, value: fn(&Report) -> u64| {
+        let family = Family::<[(&str, String); 1], Counter>::default();
+        for component in components {
+            let labels = [("component", component.id.clone())];
+            family.get_or_create(&labels).inc_by(value(component));
+        }
+        registry.register(name, help, family);
+    };
+    counters(
+        "pintle_component_failures",
+        "Panics and unexpected exits of the component",
+        |it| it.failures,
+    );
+    counters(
+        "pintle_component_object_panics",
+        "Panics that ended only the work for one object",
+        |it| it.object_panics,
+    );
 }
 
 /// The page `/metrics/slis`, from each check's name, endpoint and result.
