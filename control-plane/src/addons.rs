@@ -76,17 +76,7 @@ impl Addons {
     }
 
     /// Follows the directory until the future is dropped, which is safe at any point.
-    pub(crate) async fn run(self, client: Client, members: ConfigFile) {
-        let Err(error) = Box::pin(self.follow(&client, &members)).await;
-        let problem = format!("failed to read the directory; restart the server: {error}");
-        *self.report.lock() = Some(Report::problem(problem));
-    }
-
-    async fn follow(
-        &self,
-        client: &Client,
-        members: &ConfigFile,
-    ) -> Result<std::convert::Infallible, JoinError> {
+    pub(crate) async fn run(&self, client: &Client, members: &ConfigFile) -> Result<(), JoinError> {
         let mut reconciler = Reconciler::new(client, self.inventory.clone());
         let mut directory = Directory::new(self.path.clone());
         let (mut prune_at, mut due, mut delay) = (Instant::now(), None, Duration::ZERO);

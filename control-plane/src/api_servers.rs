@@ -33,6 +33,8 @@ use pintle_store::{
     EventKind, LeaseId, Member, Op, RangeRequest, Rejection, Revision, Store, StoreError, Txn,
     WatchError, WatchEvent, WatchRequest, prefix_end,
 };
+use pintle_supervisor::Registry;
+use pintle_util::formats::SERVER_REGISTRATION;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -72,6 +74,9 @@ pub(crate) struct Announced {
     /// See [`crate::guards::enabled`].
     #[serde(default)]
     pub(crate) guards: BTreeSet<String>,
+    /// The health of its components that do not work, by ID. ComponentStatus reads it on any server.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) unhealthy: BTreeMap<String, String>,
     /// Its disk is full; see [`SPACE`].
     #[serde(skip)]
     pub(crate) is_full: bool,
@@ -87,6 +92,7 @@ impl Announced {
             etcd: None,
             listeners: BTreeSet::new(),
             guards: BTreeSet::new(),
+            unhealthy: BTreeMap::new(),
             is_full: false,
         }
     }
@@ -100,7 +106,7 @@ pub(crate) fn api_address(settings: &Informer<DynamicObject>) -> Option<IpAddr> 
 /// The registration of the server at `address`, from the local state.
 pub(crate) fn registration(store: &Datastore, address: &str) -> Option<Announced> {
     let stored = store.get(format!("{PREFIX}{address}").as_bytes()).ok()??;
-    serde_json::from_slice(&stored.value).ok()
+    SERVER_REGISTRATION.decode(&stored.value).ok()
 }
 
 /// The servers that are there now, without the one with this id.
@@ -109,6 +115,9 @@ pub(crate) async fn others(
     own: &str,
 ) -> Result<Vec<(SocketAddr, Announced)>, StoreError> {
     let range = store.range(&RangeRequest::prefix(PREFIX)).await?;
+    for kv in &range.kvs {
+        SERVER_REGISTRATION.check_json(&kv.value)?;
+    }
     let has_space = |server: &[u8]| {
         let mut keys = range.kvs.iter().map(|kv| &kv.key);
         keys.any(|key| key.strip_suffix(SPACE.as_bytes()) == Some(server))
@@ -209,7 +218,8 @@ pub(crate) async fn announce(
     store: Datastore,
     mut states: watch::Receiver<State>,
     own: SocketAddr,
-    announced: Announced,
+    mut announced: Announced,
+    components: &Registry,
     shutdown: CancellationToken,
 ) {
     let mut lease = None;
@@ -231,6 +241,11 @@ pub(crate) async fn announce(
                         error = &error as &dyn std::error::Error,
                         "failed to publish this server's disk status"
                     );
+                }
+                if let Err(error) =
+                    publish_health(&store, own, kept, &mut announced, components).await
+                {
+                    tracing::debug!(%error, "failed to publish the health of this server's components");
                 }
                 BEAT
             }
@@ -271,19 +286,46 @@ pub(crate) async fn register(
     own: SocketAddr,
     announced: &Announced,
 ) -> Result<LeaseId, StoreError> {
-    let value = serde_json::to_vec(announced).unwrap_or_default();
     let lease = store.grant_lease(0, LIFE).await?;
-    let put = Op::Put {
-        key: Bytes::from(format!("{PREFIX}{own}")),
-        value: value.into(),
-        lease,
-    };
     let txn = Txn {
-        success: vec![put, has_space(own, lease)],
+        success: vec![put(own, lease, announced), has_space(own, lease)],
         ..Txn::default()
     };
     store.txn(txn).await?;
     Ok(lease)
+}
+
+fn put(own: SocketAddr, lease: LeaseId, announced: &Announced) -> Op {
+    Op::Put {
+        key: Bytes::from(format!("{PREFIX}{own}")),
+        value: serde_json::to_vec(announced).unwrap_or_default().into(),
+        lease,
+    }
+}
+
+/// Rewrites the registration if the set of unhealthy components has changed.
+async fn publish_health(
+    store: &Datastore,
+    own: SocketAddr,
+    lease: LeaseId,
+    announced: &mut Announced,
+    components: &Registry,
+) -> Result<(), StoreError> {
+    let reports = components.reports().into_iter();
+    let unhealthy = reports.filter(|it| !it.health.is_working());
+    let current = Announced {
+        unhealthy: unhealthy.map(|it| (it.id, it.health.to_string())).collect(),
+        ..announced.clone()
+    };
+    if current.unhealthy != announced.unhealthy {
+        let txn = Txn {
+            success: vec![put(own, lease, &current)],
+            ..Txn::default()
+        };
+        store.txn(txn).await?;
+        *announced = current;
+    }
+    Ok(())
 }
 
 fn has_space(own: SocketAddr, lease: LeaseId) -> Op {
@@ -387,20 +429,17 @@ pub(crate) struct Following {
     pub(crate) servers: watch::Sender<Vec<String>>,
 }
 
-/// Keeps what agents are told in step with the keys until `shutdown`.
-pub(crate) async fn follow(following: Following, shutdown: CancellationToken) {
-    let work = async {
-        loop {
-            if let Err(error) = following.once().await {
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "failed to follow the list of servers"
-                );
-            }
-            tokio::time::sleep(RETRY).await;
+/// Keeps what agents are told in step with the keys.
+pub(crate) async fn follow(following: Following) {
+    loop {
+        if let Err(error) = following.once().await {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to follow the list of servers"
+            );
         }
-    };
-    shutdown.run_until_cancelled(work).await;
+        tokio::time::sleep(RETRY).await;
+    }
 }
 
 impl Following {
@@ -702,6 +741,14 @@ mod tests {
             "one minor version",
         ] {
             assert!(found.contains(part), "{found}");
+        }
+    }
+
+    #[test]
+    fn samples_of_the_registration() {
+        let samples = pintle_samples::of(SERVER_REGISTRATION, "json");
+        for server in samples.open(|json| SERVER_REGISTRATION.decode::<Announced>(json)) {
+            assert_eq!((&*server.server, &*server.node), ("1", "one"));
         }
     }
 }

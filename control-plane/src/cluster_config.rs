@@ -17,7 +17,6 @@ use pintle_kube_types::cluster_config::{GROUP, KIND, NAME, RESOURCE, Spec, VERSI
 use pintle_kube_types::{GroupVersionKind, Object, Status};
 use pintle_pki::{ADMIN_GROUP, ADMIN_USER};
 use pintle_proto::admin::{Check, Health};
-use tokio_util::sync::CancellationToken;
 
 use self::merge::File;
 use crate::api_servers::{self, Announced};
@@ -84,17 +83,14 @@ impl ConfigFile {
     }
 
     /// Imports the file whenever the object lacks it, until `shutdown`.
-    pub(crate) async fn run(self, shutdown: CancellationToken) {
+    pub(crate) async fn run(self) {
         let mut events = self.informer.subscribe();
-        let work = async {
-            while events.next().await.is_some() {
-                while !self.is_imported() {
-                    Box::pin(self.import()).await;
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
+        while events.next().await.is_some() {
+            while !self.is_imported() {
+                Box::pin(self.import()).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
-        };
-        shutdown.run_until_cancelled(work).await;
+        }
     }
 
     fn is_imported(&self) -> bool {

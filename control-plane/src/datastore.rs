@@ -23,6 +23,7 @@ use pintle_datastore::{EtcdAddress, EtcdConfig, EtcdStore, OpenError};
 use pintle_pki::{Pki, PkiError, ServingNames, clock, files};
 use pintle_session::node_keys::ClaimError;
 use pintle_store::{Compare, Op, StoreError, Txn};
+use pintle_util::formats;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
@@ -149,6 +150,9 @@ pub enum DatastoreError {
         /// The system's reason.
         source: io::Error,
     },
+    /// A newer release wrote the cluster's record.
+    #[error(transparent)]
+    Newer(#[from] formats::Newer),
     /// The keys cannot be made.
     #[error("failed to generate the cluster's keys")]
     Pki(#[from] PkiError),
@@ -185,12 +189,8 @@ impl Place {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(DatastoreError::Access { path, source }),
         };
-        serde_json::from_slice(&text)
-            .map(Some)
-            .map_err(|error| DatastoreError::Access {
-                path,
-                source: error.into(),
-            })
+        let place = formats::DATASTORE.decode(&text).map(Some);
+        place.map_err(|source| DatastoreError::Access { path, source })
     }
 }
 
@@ -245,6 +245,7 @@ impl Shared {
             tls: datastore.tls.clone(),
             patience: PATIENCE,
             history: HISTORY,
+            components: config.components.clone(),
         });
         let store = opened.await?;
         let cluster = Opening {
@@ -393,6 +394,7 @@ impl Opening<'_> {
 
     fn check_settings(&self) -> Result<(), DatastoreError> {
         let text = self.needed(CLUSTER)?;
+        formats::CLUSTER.check_json(&text)?;
         let cluster: Cluster =
             serde_json::from_slice(&text).map_err(|_error| DatastoreError::Record {
                 address: self.address.clone(),
@@ -497,5 +499,22 @@ fn remove(path: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_datastore() {
+        let dir = tempfile::tempdir().unwrap();
+        for place in pintle_samples::of(formats::DATASTORE, "json").open(|json| {
+            std::fs::write(dir.path().join(FILE), json).unwrap();
+            Place::load(dir.path())
+        }) {
+            let address = place.unwrap().address.to_string();
+            assert_eq!(address, "etcds://192.0.2.5:2379,192.0.2.6:2379/pintle");
+        }
     }
 }

@@ -158,4 +158,7 @@ pub enum RunError {
     /// The control plane runs already, or ran.
     #[error("the control plane was started twice")]
     Started,
+    /// A component that cannot restart has failed.
+    #[error(transparent)]
+    Component(#[from] pintle_supervisor::Failure),
 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 use pintle_pki::MemberTls;
 use pintle_proto::admin::Check;
 use pintle_store::{GrpcTransport, Store, StoreConfig, StoreHealth};
-use tokio_util::sync::CancellationToken;
 
 use crate::config::{ControlPlaneConfig, Joins};
 use crate::error::BuildError;
@@ -99,16 +98,13 @@ impl Group {
     }
 
     /// Makes this server's address known to the group and, when it is new, has it vote.
-    pub(crate) async fn take_part(&self, shutdown: &CancellationToken) {
+    pub(crate) async fn take_part(&self) {
         while let Err(error) = self.try_to_take_part().await {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
                 "failed to join the Raft group; retrying"
             );
-            let pause = shutdown.run_until_cancelled(tokio::time::sleep(PART_RETRY));
-            if pause.await.is_none() {
-                return;
-            }
+            tokio::time::sleep(PART_RETRY).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! What only the leader does: controllers, the scheduler and the `kubernetes` Service.
 //!
 //! Watches the datastore's leadership; starts the work when this server leads, stops it when it
-//! does not, and starts it again after a pause when it ended by itself. Who leads Pintle's own
+//! does not, and starts it again after a pause when it failed. Who leads Pintle's own
 //! store leads the cluster; on an etcd, the servers elect one among them. Each start raises a
 //! [`Fence`] at `/pintle/leader/NAME`, so that what an earlier leader still writes is refused: the work
 //! is given no client but one behind it.
@@ -15,11 +15,14 @@ use pintle_api::storage::fence::Fence;
 use pintle_client::Client;
 use pintle_datastore::Datastore;
 use pintle_store::StoreError;
+use pintle_supervisor::Busy;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Pause before work that ended by itself is started again.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// Work that has run this long after an error counts as progress.
+const RECOVERY: Duration = Duration::from_mins(1);
 /// The [grace period](Candidate::grace) of work whose restart reads every pod again and resets its timers.
 pub(crate) const GRACE: Duration = Duration::from_secs(5);
 
@@ -99,6 +102,15 @@ async fn deposed(mut leads: watch::Receiver<bool>, grace: Duration) {
     }
 }
 
+/// Never completes.
+async fn recover(failing: &mut Option<Busy>) {
+    if failing.is_some() {
+        tokio::time::sleep(RECOVERY).await;
+        *failing = None;
+    }
+    std::future::pending::<()>().await;
+}
+
 async fn follow<F, Fut, E>(
     mut leads: watch::Receiver<bool>,
     grace: Duration,
@@ -110,6 +122,8 @@ async fn follow<F, Fut, E>(
     Fut: Future<Output = Result<(), E>>,
     E: std::error::Error + 'static,
 {
+    // Errors are normal while leadership changes. If they never end, the component is stalled.
+    let mut failing = None;
     loop {
         let elected = shutdown
             .run_until_cancelled(leads.wait_for(|leads| *leads))
@@ -128,24 +142,25 @@ async fn follow<F, Fut, E>(
         let ended = tokio::select! {
             ended = work(stop.clone()) => ended,
             () = watch_leadership => return,
+            () = recover(&mut failing) => return,
         };
         if shutdown.is_cancelled() {
             return;
         }
         if stop.is_cancelled() || !*leads.borrow() {
             tracing::info!(name, "stopped: this member lost leadership");
+            failing = None;
             continue;
         }
-        match ended {
-            Ok(()) => tracing::error!(name, "leader task exited unexpectedly"),
-            Err(error) => {
-                tracing::error!(
-                    name,
-                    error = &error as &dyn std::error::Error,
-                    "leader task failed"
-                );
-            }
-        }
+        let Err(error) = ended else {
+            return;
+        };
+        tracing::error!(
+            name,
+            error = &error as &dyn std::error::Error,
+            "leader task failed"
+        );
+        failing.get_or_insert_with(pintle_supervisor::busy);
         let pause = tokio::time::sleep(RESTART_PAUSE);
         if shutdown.run_until_cancelled(pause).await.is_none() {
             return;

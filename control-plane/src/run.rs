@@ -5,6 +5,7 @@
 //! Nothing on the machine is changed before everything that could be refused was checked.
 
 mod backups;
+mod components;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,30 +24,27 @@ use pintle_backup::Backups;
 use pintle_client::Client;
 use pintle_controllers::ControllersConfig;
 use pintle_datastore::Datastore;
-use pintle_etcd::{Etcd, EtcdListen};
+use pintle_etcd::EtcdListen;
 use pintle_pki::service_account::ServiceAccountTokens;
 use pintle_pki::{MemberTls, Pki, ServingNames, clock, files};
 use pintle_proto::admin::{CaAction, CaResponse, Check, SecretsAction, SecretsResponse};
 use pintle_proto::node::ClusterSettings;
 use pintle_proto::node::join_server::JoinServer as JoinService;
 use pintle_proto::node::server_join_server::ServerJoinServer;
-use pintle_scheduler::SchedulerConfig;
 use pintle_session::node_keys::NodeKeys;
 use pintle_session::{SessionConfig, Sessions};
 use pintle_store::{MEMBER_NAME, Member, SnapshotInfo, StoreError};
+use pintle_supervisor::Supervisor;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::addons::Addons;
 use crate::api_address::ApiAddress;
-use crate::api_servers::{Announced, Publishing};
 use crate::ca::{Ca, CaError};
 use crate::certificates::Certificates;
 use crate::cluster_config::ConfigFile;
 use crate::config::{ControlPlaneConfig, Joins};
-use crate::connections::Connections;
 use crate::datastore::{self, DatastoreError, Shared};
 use crate::encryption::{Encryption, SecretsError};
 use crate::error::{BuildError, RunError};
@@ -57,17 +55,15 @@ use crate::identity::{BoundTokenVerifier, Minter};
 use crate::join::JoinServer;
 use crate::join_server::ServerJoiner;
 use crate::kubeconfig::KubeconfigError;
-use crate::leader::{Candidate, GRACE, while_leading};
 use crate::members::Members;
 use crate::peers::PeerError;
-use crate::server::{self, Services};
 use crate::signer::ClusterSigner;
 use crate::snapshot::{self, SnapshotError};
 use crate::state::{State, instead};
 use crate::token::JoinTokens;
 use crate::upgrade::Upgrades;
 use crate::volume_backups::VolumeBackups;
-use crate::{api_servers, conventions, etcd_listener, guards, kubeconfig, standby};
+use crate::{api_servers, guards, kubeconfig, server, standby};
 
 /// The Kubernetes version that is served.
 pub const KUBERNETES_VERSION: &str = "v1.36.0+pintle";
@@ -240,8 +236,10 @@ impl ControlPlane {
             audit: config.audit.clone(),
             version: version(config.commit),
             clock: Arc::new(SystemClock),
+            components: config.components.clone(),
         }))
         .await?;
+        let unless_built = api.stop_on_drop();
         let system = api.client(UserInfo::apiserver());
         let node_keys = NodeKeys::new(system.clone(), state.servers());
         if let State::Shared(shared) = &state {
@@ -280,6 +278,7 @@ impl ControlPlane {
         let public = config.public_endpoint(address.port());
         let servers = api_servers::in_order(public, endpoint, &known);
         let backups = backups::open(&config, &store).map_err(refused)?;
+        unless_built.disarm();
         Ok(Self {
             inner: Arc::new(Inner {
                 config,
@@ -317,67 +316,21 @@ impl ControlPlane {
     pub async fn run(&self, shutdown: CancellationToken) -> Result<(), RunError> {
         let inner = &self.inner;
         let listeners = inner.listeners.lock().take().ok_or(RunError::Started)?;
-        let tasks = TaskTracker::new();
-        let services = Services {
-            rest: inner.api.router(),
-            grpc: self.grpc(&shutdown, &tasks),
-            connections: Connections::default(),
-        };
-        let (api, stop) = (inner.api.clone(), shutdown.clone());
-        tasks.spawn(async move { api.run(stop).await });
-        let follow = Arc::clone(&inner.ca).follow(inner.state.server());
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(follow));
-        tasks.spawn(renew_certificates(self.clone(), shutdown.clone()));
-        tasks.spawn(follow_api_address(self.clone(), shutdown.clone()));
-        tasks.spawn(take_part(self.clone(), shutdown.clone()));
-        let (states, store) = (inner.api.serving().subscribe(), inner.store.clone());
-        let failover = inner
-            .failover
-            .clone()
-            .run(states.clone(), store, inner.state.server());
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(failover));
-        tasks.spawn(api_servers::announce(
-            inner.store.clone(),
-            states,
-            inner.endpoint,
-            Announced {
-                node: inner.config.node_name.clone(),
-                etcd: self.etcd_elsewhere().map(|listen| listen.to_string()),
-                listeners: inner.config.listeners(),
-                guards: guards::enabled(&inner.config),
-                ..Announced::by(inner.state.server())
-            },
-            shutdown.clone(),
-        ));
-        tasks.spawn(api_servers::follow(
-            api_servers::Following {
-                store: inner.store.clone(),
-                public: inner.config.public_endpoint(inner.address.port()),
-                own: inner.endpoint,
-                servers: inner.servers.clone(),
-            },
-            shutdown.clone(),
-        ));
-        tasks.spawn(inner.config_file.clone().run(shutdown.clone()));
-        if let Some(addons) = inner.addons.clone() {
-            let run = addons.run(
-                self.client(UserInfo::apiserver()),
-                inner.config_file.clone(),
-            );
-            tasks.spawn(shutdown.clone().run_until_cancelled_owned(run));
-        }
-        tasks.spawn(backups::run(self.clone(), shutdown.clone()));
-        self.spawn_leader_work(&shutdown, &tasks);
-        self.spawn_etcd(services.connections.clone(), &shutdown, &tasks);
+        let stop = shutdown.child_token();
+        let supervisor = Supervisor::new(inner.config.components.clone(), stop.clone());
+        self.start_components(listeners, &supervisor);
         inner.ready.send_replace(true);
         tracing::info!(address = %inner.address, "serving the API");
-        server::serve(listeners, inner.ca.tls.clone(), services, shutdown).await;
+        let api = async {
+            let outcome = inner.api.run(stop.clone()).await;
+            stop.cancel();
+            outcome
+        };
+        let (api, own) = tokio::join!(api, supervisor.drain());
         inner.ready.send_replace(false);
-        tasks.close();
-        tasks.wait().await;
         inner.state.close().await;
         inner.api.flush_audit_log().await;
-        Ok(())
+        Ok(api.and(own)?)
     }
 
     /// True while the API is served.
@@ -577,120 +530,12 @@ impl ControlPlane {
         self.inner.etcd?.reached_at(public.ip())
     }
 
-    /// The etcd API, where it is wanted.
-    fn spawn_etcd(&self, clients: Connections, shutdown: &CancellationToken, tasks: &TaskTracker) {
-        let inner = &self.inner;
-        let listener = inner.etcd_listener.lock().take();
-        let (Some(listen), Some(listener), Some(store)) = (inner.etcd, listener, inner.store.own())
-        else {
-            return;
-        };
-        let etcd = Etcd::new(
-            store.clone(),
-            &inner.config.node_name,
-            self.etcd_elsewhere().unwrap_or(listen).to_string(),
-            api_servers::registrations,
-            tasks.clone(),
-            shutdown.clone(),
-        );
-        let tls = (!listen.plain).then(|| inner.ca.tls.clone());
-        tracing::info!(address = %listen, "serving the etcd API");
-        tasks.spawn(etcd_listener::serve(
-            listener,
-            tls,
-            etcd,
-            clients,
-            shutdown.clone(),
-        ));
-    }
-
-    /// Controllers, scheduler and the `kubernetes` Service, while this member leads.
-    fn spawn_leader_work(&self, shutdown: &CancellationToken, tasks: &TaskTracker) {
-        let candidate = |name, user| Candidate {
-            store: self.inner.store.clone(),
-            server: self.inner.state.server(),
-            work: name,
-            client: self.client(user),
-            grace: Duration::ZERO,
-        };
-        let with_grace = |name, user| Candidate {
-            grace: GRACE,
-            ..candidate(name, user)
-        };
-        if let State::Shared(shared) = &*self.inner.state {
-            shared.store.stand_for_election(shared.server.clone());
-        }
-        let server = self.clone();
-        tasks.spawn(while_leading(
-            with_grace("controllers", UserInfo::apiserver()),
-            shutdown.clone(),
-            move |stop, client| pintle_controllers::run(server.controllers(client), stop),
-        ));
-        tasks.spawn(while_leading(
-            with_grace("scheduler", UserInfo::scheduler()),
-            shutdown.clone(),
-            |stop, client| pintle_scheduler::run(SchedulerConfig::new(client), stop),
-        ));
-        let api = self.inner.api.clone();
-        tasks.spawn(while_leading(
-            candidate("policy-status", UserInfo::apiserver()),
-            shutdown.clone(),
-            move |stop, client| {
-                let api = api.clone();
-                async move {
-                    api.check_policy_types(client, stop).await;
-                    Ok::<(), std::convert::Infallible>(())
-                }
-            },
-        ));
-        let ca = Arc::clone(&self.inner.ca);
-        tasks.spawn(while_leading(
-            candidate("ca", UserInfo::apiserver()),
-            shutdown.clone(),
-            move |stop, _client| Arc::clone(&ca).lead(stop),
-        ));
-        let encryption = self.inner.encryption.clone();
-        tasks.spawn(while_leading(
-            candidate("secrets", UserInfo::apiserver()),
-            shutdown.clone(),
-            move |stop, _client| Box::pin(encryption.clone().run(stop)),
-        ));
-        let api = self.inner.api.clone();
-        tasks.spawn(while_leading(
-            candidate("api-services", UserInfo::apiserver()),
-            shutdown.clone(),
-            move |stop, client| {
-                let api = api.clone();
-                async move {
-                    api.register_api_services(&client, stop).await;
-                    Ok::<(), std::convert::Infallible>(())
-                }
-            },
-        ));
-        let (store, dns) = (self.inner.store.clone(), self.inner.config.cluster_dns());
-        tasks.spawn(while_leading(
-            candidate("conventions", UserInfo::apiserver()),
-            shutdown.clone(),
-            move |stop, client| conventions::run(store.clone(), dns, stop, client),
-        ));
-        let publishing = Publishing {
-            store: self.inner.store.clone(),
-            api: self.inner.api.clone(),
-            own: self.inner.endpoint,
-            listeners: self.inner.config.listeners(),
-        };
-        tasks.spawn(while_leading(
-            candidate("api-servers", UserInfo::apiserver()),
-            shutdown.clone(),
-            move |stop, client| publishing.clone().run(stop, client),
-        ));
-    }
-
     /// What the controllers need to know, with the client that they are to use.
     fn controllers(&self, client: Client) -> ControllersConfig {
         let config = &self.inner.config;
         ControllersConfig {
             node_cidr_mask: config.node_cidr_mask(),
+            components: config.components.clone(),
             can_commit: self.inner.failover.can_commit.subscribe(),
             root_ca_pem: self.inner.ca.root_bundle.subscribe(),
             signer: Some(Arc::new(ClusterSigner {
@@ -707,7 +552,7 @@ impl ControlPlane {
         }
     }
 
-    fn grpc(&self, shutdown: &CancellationToken, tasks: &TaskTracker) -> axum::Router {
+    fn grpc(&self, supervisor: &Supervisor) -> axum::Router {
         let join = JoinServer {
             ca: Arc::clone(&self.inner.ca),
             pki: Arc::clone(&self.inner.pki),
@@ -734,8 +579,7 @@ impl ControlPlane {
             settings: self.inner.settings.clone(),
             server_version: KUBERNETES_VERSION.to_owned(),
             election_key: self.inner.pki.election_key(),
-            shutdown: shutdown.clone(),
-            tasks: tasks.clone(),
+            supervisor: supervisor.clone(),
         });
         let server_join = ServerJoiner {
             ca: Arc::clone(&self.inner.ca),
@@ -820,13 +664,6 @@ async fn open_state(
     Ok((pki, tls, state))
 }
 
-/// Takes part in the group of servers, where there is one.
-async fn take_part(control_plane: ControlPlane, shutdown: CancellationToken) {
-    if let State::Group(group) = &*control_plane.inner.state {
-        group.take_part(&shutdown).await;
-    }
-}
-
 /// Binds the API's address and, where pods could not reach that one, the pod gateway's.
 fn listen(config: &ControlPlaneConfig) -> Result<(SocketAddr, Vec<TcpListener>), BuildError> {
     let wanted = SocketAddr::new(config.bind, config.port);
@@ -898,27 +735,6 @@ fn check_creatable(path: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-async fn renew_certificates(control_plane: ControlPlane, shutdown: CancellationToken) {
-    let inner = &control_plane.inner;
-    let renewal = inner.certificates.run(
-        &inner.api,
-        inner.store.own(),
-        &inner.member_tls,
-        inner.ca.admin_bundle.subscribe(),
-    );
-    shutdown.run_until_cancelled(renewal).await;
-}
-
-async fn follow_api_address(control_plane: ControlPlane, shutdown: CancellationToken) {
-    let inner = &control_plane.inner;
-    let (address, outage) = (&inner.api_address, inner.failover.outage.subscribe());
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = address.follow(&inner.certificates, outage) => {}
-        () = address.probe(inner.member_tls.client.clone()) => {}
-    }
 }
 
 pub(crate) fn version(commit: Option<&str>) -> VersionInfo {

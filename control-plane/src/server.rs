@@ -83,18 +83,17 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let connections = TaskTracker::new();
-    let accepting = TaskTracker::new();
-    for listener in listeners {
-        accepting.spawn(accept(
+    let accepting = listeners.into_iter().map(|listener| {
+        let (acceptor, services) = (acceptor.clone(), services.clone());
+        accept(
             listener,
-            acceptor.clone(),
-            services.clone(),
+            acceptor,
+            services,
             connections.clone(),
             shutdown.clone(),
-        ));
-    }
-    accepting.close();
-    accepting.wait().await;
+        )
+    });
+    futures_util::future::join_all(accepting).await;
     connections.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, connections.wait())
         .await

@@ -36,6 +36,7 @@ impl TestApi {
         let key = rcgen::KeyPair::generate().unwrap();
         let tokens = Arc::new(ServiceAccountTokens::new("cluster.local", &key).unwrap());
         let server = Box::pin(ApiServer::build(ApiConfig {
+            components: pintle_supervisor::Registry::default(),
             store: store.clone().into(),
             keyring: Keyring::default(),
             service_cidr: "10.96.0.0/16".to_owned(),

@@ -16,8 +16,8 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, A
 use parking_lot::RwLock;
 use pintle_client::InformerEvent;
 use pintle_metrics::server::API_SERVICE_OUTAGES;
+use pintle_supervisor::Supervisor;
 use tokio::sync::watch;
-use tokio_util::task::TaskTracker;
 
 use self::backend::Backend;
 use self::priority::Priority;
@@ -47,7 +47,7 @@ pub const METRICS: (&str, &str) = ("metrics.k8s.io", "v1beta1");
 pub struct Aggregator {
     core: Arc<Core>,
     lister: Lister,
-    tasks: TaskTracker,
+    supervisor: Supervisor,
     /// Whether a group is built in, so that no Service may serve it.
     is_builtin: fn(&str) -> bool,
     /// By the name of the APIService.
@@ -64,7 +64,7 @@ impl Aggregator {
     pub async fn start(
         core: Arc<Core>,
         lister: Lister,
-        tasks: TaskTracker,
+        supervisor: Supervisor,
         is_builtin: fn(&str) -> bool,
     ) -> Arc<Self> {
         let services = lister.informer::<APIService>();
@@ -72,7 +72,7 @@ impl Aggregator {
         let this = Arc::new(Self {
             core,
             lister,
-            tasks,
+            supervisor,
             is_builtin,
             backends: RwLock::default(),
             priorities: RwLock::default(),
@@ -83,14 +83,12 @@ impl Aggregator {
         while let Some(event) = events.try_next() {
             this.apply(&event);
         }
-        let follower = this.clone();
-        let follow = async move {
-            while let Some(event) = events.next().await {
-                follower.apply(&event);
+        let component = this.supervisor.component("server/aggregator");
+        component.restart_with((this.clone(), events), |mut state| async move {
+            while let Some(event) = state.1.next().await {
+                state.0.apply(&event);
             }
-        };
-        let shutdown = this.core.shutdown().clone();
-        this.tasks.spawn(shutdown.run_until_cancelled_owned(follow));
+        });
         this
     }
 
@@ -133,9 +131,10 @@ impl Aggregator {
         if let Some(spec) = spec {
             let new = Arc::new(Backend::new(&self.core, name, spec, old.as_deref()));
             self.backends.write().insert(name.to_owned(), new.clone());
-            let retired = new.retired.clone();
-            let probing = Box::pin(probe::run(self.clone(), new));
-            self.tasks.spawn(retired.run_until_cancelled_owned(probing));
+            let (this, components) = (self.clone(), self.core.config.components.clone());
+            Supervisor::new(components, new.retired.clone())
+                .component(format!("server/aggregator/{name}"))
+                .restart(move || probe::run(this.clone(), new.clone()));
         } else {
             self.backends.write().remove(name);
             API_SERVICE_OUTAGES.retain(|[service, _]| service != name);

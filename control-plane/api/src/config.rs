@@ -77,6 +77,8 @@ pub struct ApiConfig {
     pub version: VersionInfo,
     /// The time.
     pub clock: SharedClock,
+    /// The components of this process.
+    pub components: pintle_supervisor::Registry,
 }
 
 impl ApiConfig {

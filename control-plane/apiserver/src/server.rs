@@ -24,8 +24,8 @@ use pintle_api::storage::persist::Storage;
 use pintle_client::{Client, Informers};
 use pintle_kube_types::Status;
 use pintle_store::StoreError;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use pintle_supervisor::{Failure, Supervisor};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::admission::webhook;
 use crate::kinds::apiextensions::definition;
@@ -74,7 +74,7 @@ pub struct ApiServer {
     frontend: Arc<Frontend>,
     informers: Informers,
     pools: Pools,
-    tasks: TaskTracker,
+    supervisor: Supervisor,
 }
 
 impl std::fmt::Debug for ApiServer {
@@ -98,28 +98,28 @@ impl ApiServer {
         let audit = config.audit.as_ref().map(open_audit).transpose()?;
         let hub = Arc::new(Hub::load(&config.store, config.keyring.clone()).await?);
         let store = config.store.clone();
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        let shutdown = CancellationToken::new();
+        let supervisor = Supervisor::new(config.components.clone(), shutdown.clone());
+        let unless_built = shutdown.clone().drop_guard();
         let storage = Arc::new(Storage::new(
             store.clone(),
             hub.clone(),
             config.clock.clone(),
         ));
-        let informers = Informers::new(Arc::new(HubSource {
-            hub: hub.clone(),
-            tasks: tasks.clone(),
-            shutdown: shutdown.clone(),
-        }));
+        let informers = Informers::new(Arc::new(HubSource::start(hub.clone(), &supervisor)));
         let lister = Lister::new(storage.clone(), informers.clone());
         let authorizers = chains::authorizers(&lister, storage.clone());
         let outbound = Outbound::new(lister.clone(), config.node_proxy.clone());
         let webhook_metrics = webhook::Metrics::default();
         let registry = Arc::new(SharedRegistry::new(crate::kinds::builtin(pools)));
         let custom = Definitions::load(storage.clone(), registry.clone(), outbound.clone());
-        let following = custom.clone().run();
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(following));
+        let following = custom.clone();
+        let component = supervisor.component("server/custom-resources");
+        component.restart(move || following.clone().run());
         let serving = Serving::new(shutdown.clone());
-        let monitor = Box::pin(serving.clone().monitor(storage.clone()));
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(monitor));
+        let (monitor, probed) = (serving.clone(), storage.clone());
+        let component = supervisor.component("server/readiness");
+        component.restart(move || monitor.clone().monitor(probed.clone()));
         let core = Arc::new(Core {
             serving,
             registry,
@@ -130,14 +130,14 @@ impl ApiServer {
             audit,
             config,
             storage,
-            shutdown: shutdown.clone(),
+            shutdown,
         });
-        let clock = core.config.clock.clone();
-        tasks.spawn(async move { hub.run(store, clock, shutdown).await });
+        hub.supervise(store, core.config.clock.clone(), &supervisor);
         let aggregator =
-            Aggregator::start(core.clone(), lister.clone(), tasks.clone(), is_builtin).await;
-        let definitions = definition::lifecycle::run(core.storage.clone());
-        tasks.spawn(core.shutdown.clone().run_until_cancelled_owned(definitions));
+            Aggregator::start(core.clone(), lister.clone(), supervisor.clone(), is_builtin).await;
+        let storage = core.storage.clone();
+        let component = supervisor.component("server/crd-lifecycle");
+        component.restart(move || definition::lifecycle::run(storage.clone()));
         let mut metrics = http::metrics::Metrics::default();
         webhook_metrics.register(&mut metrics.registry);
         let frontend = Frontend::new(
@@ -152,12 +152,13 @@ impl ApiServer {
             core,
             informers,
             pools,
-            tasks,
+            supervisor,
         };
         server
             .create_own_objects()
             .await
             .map_err(ApiError::Bootstrap)?;
+        unless_built.disarm();
         Ok(server)
     }
 
@@ -220,11 +221,16 @@ impl ApiServer {
         &self.core.registry
     }
 
-    /// Runs until `shutdown`, then ends watches and background tasks.
-    pub async fn run(&self, shutdown: CancellationToken) {
-        shutdown.cancelled().await;
-        self.core.shutdown().cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
+    /// Ends the background tasks when dropped, for a start that may yet fail.
+    pub fn stop_on_drop(&self) -> DropGuard {
+        self.supervisor.shutdown().drop_guard()
+    }
+
+    /// Runs until `shutdown` or a component's failure, then ends watches and background tasks.
+    pub async fn run(&self, shutdown: CancellationToken) -> Result<(), Failure> {
+        let own = self.supervisor.shutdown();
+        own.run_until_cancelled(shutdown.cancelled()).await;
+        own.cancel();
+        self.supervisor.drain().await
     }
 }

@@ -511,7 +511,9 @@ impl Inner {
                             known.meta().resource_version == object.meta().resource_version
                         });
                     if !unchanged {
-                        state.set(&key, Some(&object));
+                        // It runs the index functions of every controller.
+                        let set = || state.set(&key, Some(&object));
+                        drop(pintle_supervisor::contain_sync(&key, set));
                     }
                 }
                 Some(Err(error)) => {

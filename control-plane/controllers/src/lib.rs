@@ -61,6 +61,8 @@ pub struct ControllersConfig {
     pub can_commit: watch::Receiver<bool>,
     /// How often each HorizontalPodAutoscaler reads its metrics.
     pub autoscaler_sync_period: Duration,
+    /// Gets the health of each controller.
+    pub components: pintle_supervisor::Registry,
 }
 
 /// What becomes of nodes that fail, and of their pods. [`Default`] is as Kubernetes has it.
@@ -141,6 +143,7 @@ impl ControllersConfig {
             node_life: NodeLife::default(),
             can_commit: watch::channel(true).1,
             autoscaler_sync_period: Duration::from_secs(15),
+            components: pintle_supervisor::Registry::default(),
         }
     }
 }
@@ -158,9 +161,6 @@ pub enum ControllersError {
         /// What is wrong.
         reason: &'static str,
     },
-    /// A controller's task panicked; the log tells which.
-    #[error("a controller exited unexpectedly")]
-    Panicked,
 }
 
 /// Runs every controller until `shutdown`; returns when all have finished what they were doing.
@@ -174,7 +174,7 @@ pub async fn run(
     let Some(()) = shutdown.run_until_cancelled(settings.synced()).await else {
         return Ok(());
     };
-    let mut host = Host::new(config.client, Clock::system(), &shutdown);
+    let mut host = Host::new(config.client, Clock::system(), config.components, &shutdown);
     node::ipam::NodeIpam::start(&mut host, ranges);
     let uptime = node::uptime::Uptime::new();
     host.spawn(uptime.clone().run(config.can_commit));
@@ -209,9 +209,6 @@ pub async fn run(
     service::load_balancer::LoadBalancers::start(&mut host);
     service::bgp::BgpNeighbors::start(&mut host);
     service::network_policy::NetworkPolicies::start(&mut host);
-    if host.join().await {
-        Ok(())
-    } else {
-        Err(ControllersError::Panicked)
-    }
+    host.join().await;
+    Ok(())
 }

@@ -154,6 +154,7 @@ impl Cluster {
         .unwrap();
         let election = Election::new(store.clone().into());
         let server = Box::pin(ApiServer::build(ApiConfig {
+            components: pintle_supervisor::Registry::default(),
             store: store.into(),
             keyring: pintle_api::storage::encryption::Keyring::default(),
             service_cidr: "10.96.0.0/16".to_owned(),
@@ -197,11 +198,11 @@ impl Cluster {
         ));
         {
             let (config, stop) = (SchedulerConfig::new(client.clone()), stop.clone());
-            tasks.spawn(async move { pintle_scheduler::run(config, stop).await.unwrap() });
+            tasks.spawn(pintle_scheduler::run(config, stop));
         }
         {
             let (server, stop) = (server.clone(), stop.clone());
-            tasks.spawn(async move { server.run(stop).await });
+            tasks.spawn(async move { server.run(stop).await.unwrap() });
         }
         let alive = Alive::default();
         tasks.spawn(agent(client.clone(), alive.clone(), stop.clone()));

@@ -40,11 +40,11 @@ use pintle_store::{
     KeyValue, LeaseId, Op, RangeRequest, RangeResponse, Rejection, Revision, StoreError, Txn,
     TxnResponse, WatchRequest,
 };
+use pintle_supervisor::{Registry, Supervisor};
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::address::EtcdAddress;
 use client::{CallError, Client};
@@ -88,6 +88,8 @@ pub struct EtcdConfig {
     pub patience: Duration,
     /// How long what was superseded is kept: the server that leads compacts what is older.
     pub history: Duration,
+    /// Gets the health of the mirror and the election.
+    pub components: Registry,
 }
 
 /// Why an etcd cluster cannot be the store.
@@ -137,8 +139,7 @@ struct Inner {
     /// Announces that.
     lost: CancellationToken,
     leads: watch::Sender<bool>,
-    stop: CancellationToken,
-    tasks: TaskTracker,
+    supervisor: Supervisor,
 }
 
 impl std::fmt::Debug for EtcdStore {
@@ -170,8 +171,7 @@ impl EtcdStore {
                 ended: OnceLock::new(),
                 lost: CancellationToken::new(),
                 leads: watch::Sender::new(false),
-                stop: CancellationToken::new(),
-                tasks: TaskTracker::new(),
+                supervisor: Supervisor::new(config.components, CancellationToken::new()),
             }),
         };
         let deadline = Instant::now() + config.patience;
@@ -189,10 +189,9 @@ impl EtcdStore {
             tracing::warn!(address = %store.inner.address, cause, "waiting for etcd");
             tokio::time::sleep(RETRY).await;
         }
-        let (following, stop) = (store.clone(), store.inner.stop.clone());
-        store.inner.tasks.spawn(async move {
-            stop.run_until_cancelled(following.follow()).await;
-        });
+        let following = store.clone();
+        let mirror = store.inner.supervisor.component("server/etcd-mirror");
+        mirror.restart(move || following.clone().follow());
         Ok(store)
     }
 
@@ -260,7 +259,7 @@ impl EtcdStore {
     }
 
     /// Keeps the mirror in step with etcd, for ever.
-    async fn follow(&self) {
+    async fn follow(self) {
         loop {
             let mut stream = self.stream(Use::Mirror, self.revision(), false);
             let Compacted(revision) = loop {
@@ -294,9 +293,9 @@ impl EtcdStore {
 
     /// Stops following; a server that leads lets the next one lead.
     pub async fn shutdown(&self) {
-        self.inner.stop.cancel();
-        self.inner.tasks.close();
-        self.inner.tasks.wait().await;
+        self.inner.supervisor.shutdown().cancel();
+        // Its components restart, so there is no failure.
+        drop(self.inner.supervisor.drain().await);
     }
 
     /// Where it is.
@@ -530,8 +529,10 @@ impl EtcdStore {
     /// Stands for election among the cluster's servers from now on, as `server`: a name that stays
     /// the same over restarts and that nobody else has.
     pub fn stand_for_election(&self, server: String) {
-        let (store, stop) = (self.clone(), self.inner.stop.clone());
-        self.inner.tasks.spawn(election::run(store, server, stop));
+        let (store, stop) = (self.clone(), self.inner.supervisor.shutdown());
+        let component = self.inner.supervisor.component("server/etcd-election");
+        let run = move || election::run(store.clone(), server.clone(), stop.clone());
+        component.graceful().restart(run);
     }
 
     /// Why this process cannot go on until it is restarted.

@@ -45,6 +45,7 @@ async fn open_at(
         tls,
         patience,
         history: Duration::from_mins(5),
+        components: pintle_supervisor::Registry::default(),
     })
     .await
 }

@@ -6,6 +6,7 @@
 //! fit nowhere; deletes the victims of preemption; writes the Events `Scheduled`, `FailedScheduling`
 //! and `Preempted`. Who reacts next: the node a pod was bound to.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
@@ -14,11 +15,11 @@ use pintle_metrics::server::SCHEDULING_ALGORITHM;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::SchedulerConfig;
 use crate::cluster::Cluster;
 use crate::framework::{Framework, Input, Plugin, Policy};
 use crate::gang::Batch;
 use crate::gang::api::Live;
-use crate::{SchedulerConfig, SchedulerError};
 
 mod attempt;
 mod inputs;
@@ -54,15 +55,13 @@ struct Scheduler {
 }
 
 /// Runs the scheduler until `shutdown`; bindings and evictions that are due are finished.
-pub(crate) async fn run(
-    config: SchedulerConfig,
-    shutdown: CancellationToken,
-) -> Result<(), SchedulerError> {
+pub(crate) async fn run(config: SchedulerConfig, shutdown: CancellationToken) {
     let client = config.client.impersonate(UserInfo::scheduler());
     let mut cluster = Cluster::default();
     cluster.plugins = plugins(&client);
     let mut policy = Some(policy(&client, &config));
     let synced = async {
+        let _busy = pintle_supervisor::busy();
         let inputs = Inputs::synced(&client).await;
         for plugin in &mut cluster.plugins {
             plugin.synced().await;
@@ -73,10 +72,11 @@ pub(crate) async fn run(
         inputs
     };
     let Some(inputs) = shutdown.run_until_cancelled(synced).await else {
-        return Ok(());
+        return;
     };
     let mut framework = Framework::new(cluster, rand::random(), Instant::now());
     framework.name.clone_from(&config.scheduler_name);
+    framework.quarantine = config.quarantine;
     let mut scheduler = Box::new(Scheduler {
         framework,
         policy,
@@ -84,20 +84,15 @@ pub(crate) async fn run(
         writer: Writer::new(client, &config.scheduler_name),
         yielded: Instant::now(),
     });
-    if let Some(error) = shutdown.run_until_cancelled(scheduler.run()).await {
-        return Err(error);
-    }
-    scheduler.writer.finish().await
+    shutdown.run_until_cancelled(scheduler.run()).await;
+    scheduler.writer.finish().await;
 }
 
 impl Scheduler {
-    /// Ends only if a write panicked.
-    async fn run(&mut self) -> SchedulerError {
+    async fn run(&mut self) {
         let mut trim_at = None;
         loop {
-            if let Err(error) = self.read().await {
-                return error;
-            }
+            self.read().await;
             let has_capacity = self.writer.has_capacity();
             let began = Instant::now();
             let worked = has_capacity && self.framework.step(self.policy.as_deref_mut());
@@ -125,7 +120,7 @@ impl Scheduler {
     }
 
     /// Applies all that has happened, so that the next pod is placed on the newest state.
-    async fn read(&mut self) -> Result<(), SchedulerError> {
+    async fn read(&mut self) {
         self.tick().await;
         if let Some(policy) = &mut self.policy {
             policy.refresh(&mut self.framework);
@@ -135,7 +130,7 @@ impl Scheduler {
             self.apply(input);
             self.tick().await;
         }
-        for failed in self.writer.collect()? {
+        for failed in self.writer.collect() {
             self.apply(match failed {
                 Failed::Eviction { uid } => Input::EvictionFailed { uid },
                 Failed::Binding { pod, error } => match self.inputs.latest(&pod) {
@@ -152,11 +147,18 @@ impl Scheduler {
         if requeue {
             self.apply(Input::Plugin);
         }
-        Ok(())
     }
 
     fn apply(&mut self, input: Input) {
-        self.framework.apply(input, self.policy.as_deref_mut());
+        let pod = match &input {
+            Input::Pod(pod) => Some(Arc::clone(pod)),
+            _ => None,
+        };
+        let uid = pod.as_ref().and_then(|pod| pod.metadata.uid.as_deref());
+        let _suspect = uid.map(|uid| self.framework.quarantine.suspect(uid));
+        if uid.is_none_or(|uid| self.framework.quarantine.is_read(uid)) {
+            self.framework.apply(input, self.policy.as_deref_mut());
+        }
     }
 
     /// Waits until [`Self::read`] has something to do.

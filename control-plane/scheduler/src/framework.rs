@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::cluster::{Cluster, NodeId};
 use crate::pod::{Parser, PodInfo};
+use crate::quarantine::Quarantine;
 use crate::queue::Queue;
 
 mod cycle;
@@ -186,6 +187,7 @@ pub(crate) struct Framework {
     pub(crate) now: Instant,
     /// The `spec.schedulerName` of its pods.
     pub(crate) name: String,
+    pub(crate) quarantine: Quarantine,
     parser: Parser,
     queue: Queue,
     policy_went_last: bool,
@@ -201,6 +203,7 @@ impl Framework {
             cluster,
             now,
             name: crate::DEFAULT_NAME.to_owned(),
+            quarantine: Quarantine::default(),
             parser: Parser::default(),
             queue: Queue::default(),
             policy_went_last: false,

@@ -17,6 +17,9 @@ use tokio_util::sync::CancellationToken;
 mod pod;
 mod resources;
 
+// Layer: what outlives a restart
+mod quarantine;
+
 // Layer: the scheduling cycle and its state (cyclic)
 mod cluster;
 mod core;
@@ -41,6 +44,8 @@ mod test_objects;
 #[cfg(test)]
 mod test_random;
 
+pub use quarantine::Quarantine;
+
 const DEFAULT_NAME: &str = "default-scheduler";
 
 /// What the scheduler needs to know.
@@ -50,6 +55,8 @@ pub struct SchedulerConfig {
     pub client: Client,
     /// The pods it takes: those with this `spec.schedulerName`.
     pub scheduler_name: String,
+    /// Pass the same one to each restart.
+    pub quarantine: Quarantine,
 }
 
 impl SchedulerConfig {
@@ -58,22 +65,12 @@ impl SchedulerConfig {
         Self {
             client,
             scheduler_name: DEFAULT_NAME.to_owned(),
+            quarantine: Quarantine::default(),
         }
     }
 }
 
-/// Why the scheduler could not run.
-#[derive(Debug, thiserror::Error)]
-pub enum SchedulerError {
-    /// A task panicked; the log tells more.
-    #[error("the scheduler exited unexpectedly")]
-    Panicked,
-}
-
 /// Runs the scheduler until `shutdown`; returns when its last writes have ended.
-pub async fn run(
-    config: SchedulerConfig,
-    shutdown: CancellationToken,
-) -> Result<(), SchedulerError> {
-    driver::run(config, shutdown).await
+pub async fn run(config: SchedulerConfig, shutdown: CancellationToken) {
+    Box::pin(driver::run(config, shutdown)).await;
 }

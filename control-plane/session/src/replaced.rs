@@ -7,32 +7,23 @@
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use pintle_client::{Client, InformerEvent};
-use tokio_util::sync::CancellationToken;
 
 use super::table::Sessions;
 use crate::node_keys::{NodeKeys, node_of_record};
 
 /// Follows the records until `shutdown`.
-pub(crate) async fn end_replaced(
-    client: Client,
-    keys: NodeKeys,
-    sessions: Sessions,
-    shutdown: CancellationToken,
-) {
-    let follow = async {
-        let mut records = client.informer::<ConfigMap>().subscribe();
-        while let Some(event) = records.next().await {
-            let (InformerEvent::Added(record) | InformerEvent::Updated { new: record, .. }) = event
-            else {
-                // A node without a record keeps its session.
-                continue;
-            };
-            if let Some(node) = node_of_record(&record.metadata) {
-                check(node, &keys, &sessions).await;
-            }
+pub(crate) async fn end_replaced(client: Client, keys: NodeKeys, sessions: Sessions) {
+    let mut records = client.informer::<ConfigMap>().subscribe();
+    while let Some(event) = records.next().await {
+        let (InformerEvent::Added(record) | InformerEvent::Updated { new: record, .. }) = event
+        else {
+            // A node without a record keeps its session.
+            continue;
+        };
+        if let Some(node) = node_of_record(&record.metadata) {
+            check(node, &keys, &sessions).await;
         }
-    };
-    shutdown.run_until_cancelled(follow).await;
+    }
 }
 
 /// Looks at the record as it is now: a session may have begun with a key that is newer than the

@@ -141,6 +141,14 @@ impl Store {
         drop(stopped.wait_for(|stopped| *stopped).await);
     }
 
+    /// Completes if a panic has ended the store's thread. Only a new process can open the data again.
+    pub async fn panicked(&self) {
+        let mut stopped = self.inner.stopped.clone();
+        if stopped.wait_for(|stopped| *stopped).await.is_ok() {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// The cluster this data belongs to.
     pub fn cluster_id(&self) -> &str {
         &self.inner.cluster_id
@@ -547,7 +555,10 @@ fn run_thread(
                 return;
             }
         };
-        running.run().await;
+        // No last checkpoint follows a panic, since the state may be half written.
+        let panicked = crate::raft::runtime::PANICKED.with(CancellationToken::clone);
+        let ended = panicked.run_until_cancelled(Box::pin(running.run())).await;
+        assert!(ended.is_some(), "a task of the store panicked");
     });
 }
 

@@ -6,6 +6,7 @@ mod addons;
 mod backup;
 mod ca;
 mod cluster_config;
+mod components;
 mod datastore;
 mod encryption;
 #[path = "../../datastore/src/tests/server.rs"]

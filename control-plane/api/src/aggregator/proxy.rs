@@ -199,7 +199,8 @@ impl Aggregator {
             let spliced = splice(client_upgrade, hyper::upgrade::on(&mut response));
             let spliced = crate::audit::inherit(spliced);
             let shutdown = self.core.shutdown().clone();
-            self.tasks
+            self.supervisor
+                .requests()
                 .spawn(shutdown.run_until_cancelled_owned(spliced));
         }
         *response.version_mut() = Version::HTTP_11;

@@ -123,6 +123,9 @@ impl Metrics {
 pub(super) fn page(frontend: &Frontend) -> Response<Body> {
     let mut current = store_state(&frontend.core);
     process::register(&mut current, &frontend.core.config.version.git_version);
+    let mut components = frontend.core.config.components.reports();
+    components.retain(|it| it.id.starts_with("server/"));
+    process::register_components(&mut current, &components);
     frontend.aggregator.register_metrics(&mut current);
     render(&[&frontend.metrics.registry, &current])
 }

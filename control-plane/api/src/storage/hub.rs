@@ -20,6 +20,7 @@ use pintle_kube_types::status::Status;
 use pintle_store::{
     ALL_KEYS_END, EventKind, RangeRequest, StoreError, WatchError, WatchEvent, WatchRequest,
 };
+use pintle_supervisor::Supervisor;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -614,6 +615,28 @@ impl Hub {
         }
     }
 
+    /// Runs the cache as a component. A panic may leave a revision half applied, so a restart begins with a reload.
+    pub fn supervise(
+        self: Arc<Self>,
+        store: Datastore,
+        clock: SharedClock,
+        supervisor: &Supervisor,
+    ) {
+        let (shutdown, mut has_run) = (supervisor.shutdown(), false);
+        supervisor.component("server/watch-cache").restart(move || {
+            let (hub, store) = (self.clone(), store.clone());
+            let (clock, shutdown) = (clock.clone(), shutdown.clone());
+            let has_panicked = std::mem::replace(&mut has_run, true) && !hub.failed();
+            async move {
+                if has_panicked {
+                    hub.reload_when_there(&store).await?;
+                }
+                hub.run(store, clock, shutdown).await;
+                Ok::<(), StoreError>(())
+            }
+        });
+    }
+
     async fn follow(&self, store: &Datastore, clock: &CommitClock, shutdown: &CancellationToken) {
         loop {
             let mut watcher = match store.watch(WatchRequest {
@@ -650,7 +673,10 @@ impl Hub {
                     () = shutdown.cancelled() => return,
                 };
                 match next {
-                    Some(Ok(batch)) => self.apply(batch.revision, batch.events, clock.now()),
+                    Some(Ok(batch)) => {
+                        self.apply(batch.revision, batch.events, clock.now());
+                        self.failed.store(false, Ordering::Relaxed);
+                    }
                     Some(Err(WatchError::Closed)) | None => return,
                     // Opened again at the next revision; the store's history has what was missed.
                     Some(Err(error)) => {

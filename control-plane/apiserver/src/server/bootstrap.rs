@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Namespace, Service, ServicePort,
     ServiceSpec,
@@ -49,17 +50,22 @@ impl ApiServer {
             // A server with a full disk must still start and serve reads, also just after an upgrade.
             Err(status) if status.code == 503 => {
                 tracing::warn!(%status, "failed to write the default objects; retrying");
-                let retry = self.clone().retry_defaults(client.clone());
-                let shutdown = self.core.shutdown().clone();
-                self.tasks.spawn(shutdown.run_until_cancelled_owned(retry));
+                let (this, client) = (self.clone(), client.clone());
+                self.supervisor
+                    .component("server/default-objects")
+                    .restart(move || {
+                        let retry = this.clone().retry_defaults(client.clone());
+                        retry.then(|()| std::future::pending::<()>())
+                    });
             }
             result => result?,
         }
-        let flow_control = self.frontend.flow_control.clone();
-        let controller = flow_control.run(self.core.storage.clone());
-        let shutdown = self.core.shutdown().clone();
-        self.tasks
-            .spawn(shutdown.run_until_cancelled_owned(controller));
+        let (flow_control, storage) = (
+            self.frontend.flow_control.clone(),
+            self.core.storage.clone(),
+        );
+        let component = self.supervisor.component("server/flow-control");
+        component.restart(move || flow_control.clone().run(storage.clone()));
         ensure(&client, &self.own_service()).await
     }
 

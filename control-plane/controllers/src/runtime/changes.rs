@@ -25,7 +25,9 @@ impl Changes {
 
     pub(crate) fn publish(&self, resource: &ResourceInfo, event: &ObjectEvent) {
         for handler in self.0.read().iter() {
-            handler(resource, event);
+            drop(pintle_supervisor::contain_sync(&event.key, || {
+                handler(resource, event)
+            }));
         }
     }
 }

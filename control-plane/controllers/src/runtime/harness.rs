@@ -1,18 +1,24 @@
 //! Runs controllers: feeds informer events to handlers, hands keys to a bounded number of workers,
 //! retries what failed, and drains on shutdown. Also holds what every controller is built from.
+//!
+//! The workers of each queue are one component. A panic in a handler or a worker ends only the work for that object.
 
 use std::any::Any;
+use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_client::{
-    Client, EventRecorder, Informer, InformerEvent, InformerEvents, Kind, UserInfo,
+    Client, EventRecorder, Informer, InformerEvent, InformerEvents, Kind, UserInfo, object_key,
 };
 use pintle_kube_types::Status;
 use pintle_kube_types::cluster_config::{self, Spec};
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use pintle_supervisor::{Panicked, Registry, Supervisor, busy, contain, contain_sync};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
 
 use super::changes::{self, Changes};
 use super::clock::Clock;
@@ -24,6 +30,9 @@ pub(crate) enum ReconcileError {
     /// The API refused or failed.
     #[error(transparent)]
     Api(#[from] Status),
+    /// The controller has a bug.
+    #[error(transparent)]
+    Panicked(#[from] Panicked),
     /// Our caches do not show our own last writes yet.
     #[error("the informer cache has not observed the controller's writes yet")]
     Stale,
@@ -45,7 +54,7 @@ pub(crate) enum ReconcileError {
 
 /// Brings the object of one key in line with its spec.
 pub(crate) trait Reconcile: Send + Sync + 'static {
-    /// The controller's name in logs.
+    /// The controller's name in logs and metrics, and the end of its component ID.
     const NAME: &'static str;
 
     /// Does all that can be done for `key` now. Must be safe to repeat.
@@ -54,29 +63,46 @@ pub(crate) trait Reconcile: Send + Sync + 'static {
 
 type Handler<K> = Box<dyn FnMut(InformerEvent<K>) + Send>;
 
+/// [`Reconcile`] without its type, so that the workers are compiled once.
+trait DynReconcile: Send + Sync {
+    fn boxed<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), ReconcileError>>;
+}
+
+impl<R: Reconcile> DynReconcile for R {
+    fn boxed<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), ReconcileError>> {
+        Box::pin(self.reconcile(key))
+    }
+}
+
 /// What controllers are made of, and where their tasks live.
 pub(crate) struct Host {
     pub(crate) changes: Changes,
     client: Client,
     clock: Clock,
-    shutdown: CancellationToken,
-    tasks: JoinSet<()>,
+    supervisor: Supervisor,
+    /// Stops the controllers if the component that runs them fails.
+    _running: DropGuard,
     /// Most controllers watch pods. They share a subscription, so that a pod's change wakes one task.
     pod_events: InformerEvents<Pod>,
     pod_handlers: Vec<Handler<Pod>>,
 }
 
 impl Host {
-    pub(crate) fn new(client: Client, clock: Clock, shutdown: &CancellationToken) -> Self {
+    pub(crate) fn new(
+        client: Client,
+        clock: Clock,
+        components: Registry,
+        shutdown: &CancellationToken,
+    ) -> Self {
+        let shutdown = shutdown.child_token();
         Self {
             changes: Changes::default(),
             pod_events: client.informer().subscribe(),
             pod_handlers: Vec::new(),
             client,
             clock,
-            // Of our own, because a controller that panics stops the others too.
-            shutdown: shutdown.child_token(),
-            tasks: JoinSet::new(),
+            supervisor: Supervisor::new(components, shutdown.clone()),
+            _running: shutdown.drop_guard(),
         }
     }
 
@@ -94,36 +120,27 @@ impl Host {
         self.clock.clone()
     }
 
-    /// Runs a task until it ends or the host shuts down.
+    /// Runs a task until it ends or the host shuts down. Its panic restarts all controllers.
     pub(crate) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        let shutdown = self.shutdown.clone();
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                () = task => {}
-            }
-        });
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    fn spawn_boxed(&mut self, task: BoxFuture<'static, ()>) {
+        let task = self.supervisor.shutdown().run_until_cancelled_owned(task);
+        pintle_supervisor::spawn(self.supervisor.requests().track_future(task.map(drop)));
     }
 
     /// Calls `handle` for every change of a kind, beginning with all that exists.
     pub(crate) fn watch<K: Kind>(
         &mut self,
         informer: &Informer<K>,
-        mut handle: impl FnMut(InformerEvent<K>) + Send + 'static,
+        handle: impl FnMut(InformerEvent<K>) + Send + 'static,
     ) {
-        if let Some(shared) =
-            (&mut self.pod_handlers as &mut dyn Any).downcast_mut::<Vec<Handler<K>>>()
-        {
-            shared.push(Box::new(handle));
-            return;
+        let handle: Handler<K> = Box::new(handle);
+        match (&mut self.pod_handlers as &mut dyn Any).downcast_mut::<Vec<Handler<K>>>() {
+            Some(shared) => shared.push(handle),
+            None => self.spawn(dispatch(informer.subscribe(), vec![handle])),
         }
-        let mut events = informer.subscribe();
-        self.spawn(async move {
-            while let Some(event) = events.next().await {
-                handle(event);
-                tokio::task::coop::consume_budget().await;
-            }
-        });
     }
 
     /// Calls `handle` with the cluster's settings before it returns, and again after each change.
@@ -154,87 +171,111 @@ impl Host {
         workers: usize,
         ready: impl Future<Output = ()> + Send + 'static,
     ) {
-        let shutdown = self.shutdown.clone();
+        let reconciler = Arc::clone(reconciler);
+        self.start_workers(R::NAME, reconciler, queue.clone(), workers, Box::pin(ready));
+    }
+
+    fn start_workers(
+        &mut self,
+        name: &'static str,
+        reconciler: Arc<dyn DynReconcile>,
+        queue: WorkQueue,
+        workers: usize,
+        ready: BoxFuture<'static, ()>,
+    ) {
         let failed = queue.clone();
         self.changes.subscribe(move |resource, event| {
             if let Some(scope) = changes::admission_scope(resource, event) {
                 failed.retry_failed(|key| scope.is_empty() || key.split('/').next() == Some(scope));
             }
         });
-        let reconciler = Arc::clone(reconciler);
-        let queue = queue.clone();
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = ready => {}
-            }
-            queue.publish_metrics(R::NAME);
-            let mut running = JoinSet::new();
-            for _ in 0..workers {
-                running.spawn(worker(Arc::clone(&reconciler), queue.clone()));
-            }
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                // Workers end only by panicking before the queue is closed.
-                Some(Err(error)) = running.join_next() => {
-                    tracing::error!(controller = R::NAME, %error, "a controller worker failed");
-                    if let Ok(panic) = error.try_into_panic() {
-                        std::panic::resume_unwind(panic);
-                    }
+        let (shutdown, ready) = (self.supervisor.shutdown(), ready.shared());
+        let component = self
+            .supervisor
+            .component(format!("server/controllers/{name}"));
+        component.graceful().restart(move || {
+            let (shutdown, ready) = (shutdown.clone(), ready.clone());
+            let (reconciler, queue) = (Arc::clone(&reconciler), queue.clone());
+            async move {
+                let syncing = busy();
+                if shutdown.run_until_cancelled(ready).await.is_none() {
+                    return;
                 }
-            }
-            queue.close();
-            while let Some(ended) = running.join_next().await {
-                if let Err(error) = ended {
-                    tracing::error!(controller = R::NAME, %error, "a controller worker failed");
+                drop(syncing);
+                queue.publish_metrics(name);
+                let running = TaskTracker::new();
+                for _ in 0..workers {
+                    let worker = worker(Arc::clone(&reconciler), queue.clone());
+                    pintle_supervisor::spawn(running.track_future(worker));
                 }
+                shutdown.cancelled().await;
+                queue.close();
+                running.close();
+                running.wait().await;
             }
         });
     }
 
-    /// Starts the pod handlers, and waits until every task has ended after the shutdown; `false` if one panicked.
-    pub(crate) async fn join(mut self) -> bool {
-        let (mut events, mut handlers) = (self.pod_events, self.pod_handlers);
-        let dispatch = self.shutdown.clone().run_until_cancelled_owned(async move {
-            while let Some(event) = events.next().await {
-                for handle in &mut handlers {
-                    handle(event.clone());
-                }
-                tokio::task::coop::consume_budget().await;
-            }
-        });
-        self.tasks.spawn(async {
-            dispatch.await;
-        });
-        let mut clean = true;
-        while let Some(ended) = self.tasks.join_next().await {
-            if let Err(error) = ended {
-                tracing::error!(%error, "a controller task failed");
-                clean = false;
-                self.shutdown.cancel();
-            }
-        }
-        clean
+    /// Starts the pod handlers, and waits until every task has ended after the shutdown.
+    pub(crate) async fn join(self) {
+        let pods = dispatch(self.pod_events, self.pod_handlers);
+        let pods = self.supervisor.shutdown().run_until_cancelled_owned(pods);
+        pintle_supervisor::spawn(pods.map(drop));
+        // The workers restart, so there is no failure.
+        drop(self.supervisor.drain().await);
     }
 }
 
-async fn worker<R: Reconcile>(reconciler: Arc<R>, queue: WorkQueue) {
-    while let Some(key) = queue.get().await {
-        match reconciler.reconcile(&key).await {
-            Ok(()) => queue.forget(&key),
-            Err(error) => {
-                match &error {
-                    ReconcileError::Api(status) if !status.is_conflict() => {
-                        tracing::warn!(controller = R::NAME, key, %error, "failed to reconcile; retrying");
-                    }
-                    _ => {
-                        tracing::debug!(controller = R::NAME, key, %error, "failed to reconcile; retrying");
-                    }
-                }
-                queue.add_rate_limited(key.clone());
-            }
+async fn dispatch<K: Kind>(mut events: InformerEvents<K>, mut handlers: Vec<Handler<K>>) {
+    while let Some(event) = events.next().await {
+        let object = fmt::from_fn(|f| match &event {
+            InformerEvent::Added(it)
+            | InformerEvent::Updated { new: it, .. }
+            | InformerEvent::Deleted(it) => write!(f, "{} {}", K::KIND, object_key(it.metadata())),
+            InformerEvent::Synced => f.write_str(K::KIND),
+        });
+        for handle in &mut handlers {
+            drop(contain_sync(&object, || handle(event.clone())));
         }
-        queue.done(&key);
+        tokio::task::coop::consume_budget().await;
+    }
+}
+
+/// A key that a worker has taken. It returns to the queue for a retry unless it succeeded, also if the worker is dropped.
+struct Taken<'a> {
+    queue: &'a WorkQueue,
+    key: String,
+    has_succeeded: bool,
+}
+
+impl Drop for Taken<'_> {
+    fn drop(&mut self) {
+        if self.has_succeeded {
+            self.queue.forget(&self.key);
+        } else {
+            self.queue.add_rate_limited(self.key.clone());
+        }
+        self.queue.done(&self.key);
+    }
+}
+
+async fn worker(reconciler: Arc<dyn DynReconcile>, queue: WorkQueue) {
+    while let Some(key) = queue.get().await {
+        let mut taken = Taken {
+            queue: &queue,
+            key,
+            has_succeeded: false,
+        };
+        let (key, busy) = (&taken.key, busy());
+        let outcome = contain(key, reconciler.boxed(key)).await;
+        match outcome.unwrap_or_else(|panic| Err(panic.into())) {
+            Ok(()) => taken.has_succeeded = true,
+            Err(ReconcileError::Api(error)) if !error.is_conflict() => {
+                tracing::warn!(key, %error, "failed to reconcile; retrying");
+            }
+            Err(error) => tracing::debug!(key, %error, "failed to reconcile; retrying"),
+        }
+        drop((taken, busy));
         // Neither a ready key nor a sync without a write suspends the task, and the API shares its threads.
         tokio::task::coop::consume_budget().await;
     }
@@ -260,7 +301,8 @@ mod tests {
     impl Reconcile for AtomicUsize {
         const NAME: &'static str = "count";
 
-        async fn reconcile(&self, _key: &str) -> Result<(), ReconcileError> {
+        async fn reconcile(&self, key: &str) -> Result<(), ReconcileError> {
+            assert_ne!(key, "poison");
             self.fetch_add(1, Ordering::Relaxed);
             Ok(())
         }
@@ -272,9 +314,34 @@ mod tests {
         for key in 0..10_000 {
             queue.add(key.to_string());
         }
-        tokio::spawn(worker(Arc::clone(&synced), queue));
+        tokio::spawn(worker(synced.clone(), queue));
         let other = tokio::spawn(async move { synced.load(Ordering::Relaxed) });
         let before_other = other.await.unwrap();
         assert!((1..1000).contains(&before_other), "{before_other}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_object_that_panics_delays_no_other_and_is_retried_with_backoff() {
+        let (synced, queue) = (Arc::new(AtomicUsize::new(0)), WorkQueue::new());
+        for key in ["poison", "a", "b"] {
+            queue.add(key.to_owned());
+        }
+        let registry = Registry::default();
+        let supervisor = Supervisor::new(registry.clone(), CancellationToken::new());
+        supervisor
+            .component("count")
+            .exit(worker(synced.clone(), queue));
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        assert_eq!(synced.load(Ordering::Relaxed), 2);
+        tokio::time::sleep(std::time::Duration::from_secs(30)).await;
+        let report = registry.reports().remove(0);
+        assert!((2..20).contains(&report.object_panics), "{report:?}");
+        assert!(
+            report
+                .health
+                .to_string()
+                .starts_with("degraded: the work for poison panicked")
+        );
+        assert_eq!(report.failures, 0);
     }
 }

@@ -99,7 +99,8 @@ impl Binder {
                         continue;
                     }
                 };
-                this.change(|cache| store(cache, &key, object));
+                let change = || this.change(|cache| store(cache, &key, object));
+                drop(pintle_supervisor::contain_sync(&key, change));
             }
         });
         synced

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{
@@ -22,8 +23,8 @@ use pintle_client::{
 use pintle_kube_types::selector::Operator;
 use pintle_kube_types::{GroupVersionResource, LabelSelector, Status};
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::behavior::History;
 use self::metrics::Source;
@@ -62,7 +63,7 @@ pub(crate) struct Autoscalers {
 /// The task of one autoscaler.
 struct Worker {
     latest: watch::Sender<Arc<Hpa>>,
-    task: AbortHandle,
+    _running: DropGuard,
 }
 
 /// The scaled object.
@@ -90,21 +91,12 @@ impl Autoscalers {
         self.pods.synced().await;
         let mut events = self.client.informer::<Hpa>().subscribe();
         let mut workers: HashMap<String, Worker> = HashMap::new();
-        let mut tasks = JoinSet::new();
         let mut stagger = Some(Duration::ZERO);
-        loop {
-            let event = tokio::select! {
-                event = events.next() => event,
-                Some(ended) = tasks.join_next() => match ended.map_err(JoinError::try_into_panic) {
-                    Err(Ok(panic)) => std::panic::resume_unwind(panic),
-                    _ => continue,
-                },
-            };
+        while let Some(event) = events.next().await {
             match event {
-                None => return,
-                Some(InformerEvent::Synced) => stagger = None,
-                Some(InformerEvent::Deleted(hpa)) => self.stop(&mut workers, &hpa),
-                Some(InformerEvent::Added(hpa) | InformerEvent::Updated { new: hpa, .. }) => {
+                InformerEvent::Synced => stagger = None,
+                InformerEvent::Deleted(hpa) => self.stop(&mut workers, &hpa),
+                InformerEvent::Added(hpa) | InformerEvent::Updated { new: hpa, .. } => {
                     let key = object_key(&hpa.metadata);
                     if workers.get(&key).is_some_and(|it| it.update(&hpa)) {
                         continue;
@@ -117,16 +109,25 @@ impl Autoscalers {
                         next.unwrap_or_default()
                     });
                     let (latest, receiver) = watch::channel(hpa);
-                    let task = tasks.spawn(self.clone().work(receiver, delay));
-                    workers.insert(key, Worker { latest, task });
+                    let (work, stop) =
+                        (self.clone().work(receiver, delay), CancellationToken::new());
+                    pintle_supervisor::spawn(
+                        stop.clone().run_until_cancelled_owned(work).map(drop),
+                    );
+                    workers.insert(
+                        key,
+                        Worker {
+                            latest,
+                            _running: stop.drop_guard(),
+                        },
+                    );
                 }
             }
         }
     }
 
     fn stop(&self, workers: &mut HashMap<String, Worker>, hpa: &Hpa) {
-        if let Some(worker) = workers.remove(&object_key(&hpa.metadata)) {
-            worker.task.abort();
+        if workers.remove(&object_key(&hpa.metadata)).is_some() {
             self.selectors.remove(&hpa.metadata);
         }
     }
@@ -142,7 +143,9 @@ impl Autoscalers {
             let newer = written.filter(|it| objects::revision(&it.metadata) > revision);
             let hpa = newer.clone().unwrap_or(cached);
             // Boxed, so that a waiting task is small.
-            written = Box::pin(self.sync(&hpa, &mut history)).await.or(newer);
+            let sync = Box::pin(self.sync(&hpa, &mut history));
+            let synced = pintle_supervisor::contain(&object_key(&hpa.metadata), sync).await;
+            written = synced.ok().flatten().or(newer);
             if let Ok(Err(_)) = tokio::time::timeout(self.period, latest.changed()).await {
                 return;
             }

@@ -24,10 +24,10 @@ pub(super) fn crash_schedulers(cluster: &mut Cluster) -> Arc<AtomicUsize> {
     succession(cluster, |client, dead| async {
         let scheduler_name = "mortal".to_owned();
         let config = SchedulerConfig {
-            client,
             scheduler_name,
+            ..SchedulerConfig::new(client)
         };
-        pintle_scheduler::run(config, dead).await.unwrap();
+        pintle_scheduler::run(config, dead).await;
     })
 }
 

@@ -276,7 +276,7 @@ async fn lead(cluster: &Cluster) -> AbortOnDropHandle<()> {
         ..SchedulerConfig::new(cluster.client.fenced(fence(cluster).await))
     };
     let run = pintle_scheduler::run(config, cluster.stop.clone());
-    AbortOnDropHandle::new(tokio::spawn(async { run.await.unwrap() }))
+    AbortOnDropHandle::new(tokio::spawn(run))
 }
 
 async fn fence(cluster: &Cluster) -> Fence {

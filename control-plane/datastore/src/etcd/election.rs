@@ -34,6 +34,8 @@ struct Term {
 /// Stands for election until `stop`, then hands over.
 pub(super) async fn run(store: EtcdStore, server: String, stop: CancellationToken) {
     let own = Bytes::from(server);
+    // A run that panicked may have led.
+    store.inner.leads.send_replace(false);
     loop {
         let term = match stop.run_until_cancelled(Box::pin(win(&store, &own))).await {
             None => return,

@@ -57,7 +57,7 @@ impl Watcher {
 
     /// As [`pintle_store::Watcher::next`].
     pub(crate) async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
-        let stop = self.store.inner.stop.clone();
+        let stop = self.store.inner.supervisor.shutdown();
         while !self.ended {
             let batch = match stop.run_until_cancelled(self.step()).await {
                 Some(Ok(batch)) => batch,

@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::attempt::Attempt;
 use super::requests::{Api, Note, Report, Written};
-use crate::SchedulerError;
 use crate::framework::{Action, Binding, Input};
 use crate::pod::{PodInfo, node_name};
 
@@ -201,14 +200,16 @@ impl Writer {
             && let Some(write) = self.urgent.pop_front()
         {
             self.urgent_in_flight += 1;
-            let api = Arc::clone(&self.api);
+            let (api, busy) = (Arc::clone(&self.api), pintle_supervisor::busy());
             match write {
                 Urgent::Bind(pod, node, attempt) => self.tasks.spawn(async move {
+                    let _busy = busy;
                     let result = api.bind(&pod, &node).await;
                     attempt.finish(&api.name, result.is_ok());
                     Done::Bound(pod, result)
                 }),
                 Urgent::Evict(pod, condition, event) => self.tasks.spawn(async move {
+                    let _busy = busy;
                     let result = api.evict(&pod, &condition, event).await;
                     Done::Evicted(pod, result)
                 }),
@@ -256,16 +257,17 @@ impl Writer {
     }
 
     /// Handles the writes that have ended.
-    pub(super) fn collect(&mut self) -> Result<Vec<Failed>, SchedulerError> {
+    pub(super) fn collect(&mut self) -> Vec<Failed> {
         let mut failed = Vec::new();
         while let Some(joined) = self.joined.take().or_else(|| self.tasks.try_join_next()) {
-            let done = joined.map_err(|error| {
-                tracing::error!(%error, "a write of the scheduler panicked");
-                SchedulerError::Panicked
-            })?;
-            self.done(done, &mut failed);
+            match joined.map_err(JoinError::try_into_panic) {
+                Ok(done) => self.done(done, &mut failed),
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                // The runtime is shutting down.
+                Err(Err(_cancelled)) => {}
+            }
         }
-        Ok(failed)
+        failed
     }
 
     fn done(&mut self, done: Done, failed: &mut Vec<Failed>) {
@@ -330,15 +332,15 @@ impl Writer {
     }
 
     /// Finishes the bindings and evictions that are due, and a bounded number of Events.
-    pub(super) async fn finish(&mut self) -> Result<(), SchedulerError> {
+    pub(super) async fn finish(&mut self) {
         self.pre_binds.values().for_each(CancellationToken::cancel);
         self.events.truncate(SLOTS);
         loop {
-            self.collect()?;
+            self.collect();
             self.reports_due.clear();
             self.start();
             if self.tasks.is_empty() {
-                return Ok(());
+                return;
             }
             self.wait().await;
         }

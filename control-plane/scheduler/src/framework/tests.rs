@@ -86,6 +86,24 @@ fn pods_go_by_priority_and_age_and_only_ours() {
 }
 
 #[test]
+fn after_a_restart_the_pod_that_caused_a_panic_delays_no_other() {
+    let quarantine = Quarantine::default();
+    let start = || {
+        let mut it = framework(&["n1"]);
+        it.cluster
+            .plugins
+            .push(Box::new(Pinning(Arc::default(), Arc::default())));
+        it.quarantine = quarantine.clone();
+        it.add(pod("poison"));
+        it.add(pod("web"));
+        it.run()
+    };
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(start)).unwrap_err();
+    let skipped = "poison: the scheduler panicked on this pod and skips it; see the leader's log";
+    assert_eq!(start(), [skipped, "bind web n1"]);
+}
+
+#[test]
 fn a_change_wakes_only_the_waiting_pods_that_it_helps() {
     let mut it = framework(&["n1"]);
     it.add_on("n1", sized("big", "3", 0));
@@ -242,6 +260,7 @@ impl Plugin for Pinning {
     }
 
     fn pre_filter(&self, pod: &PodInfo) -> Result<Option<PluginState>, String> {
+        assert_ne!(pod.name(), "poison");
         let node = pod.labels().and_then(|labels| labels.get("node"));
         Ok(node.map(|node| Box::new(node.clone()) as PluginState))
     }

@@ -6,13 +6,31 @@
 //! ticker is the one user of [`AsyncRuntime::sleep_until`], so that sleep simply never ends.
 
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft::{AsyncRuntime, TokioRuntime};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Longer than any process lives, and within what the timer takes.
 const NEVER: Duration = Duration::from_hours(24 * 365);
+
+thread_local! {
+    /// Cancelled when a task of the member on this thread panics.
+    pub(crate) static PANICKED: CancellationToken = CancellationToken::new();
+}
+
+/// Makes a panic of `future` end the store's thread. The member cannot run without one of its tasks.
+pub(crate) fn essential<T: Future>(future: T) -> impl Future<Output = T::Output> {
+    AssertUnwindSafe(future).catch_unwind().map(|outcome| {
+        outcome.unwrap_or_else(|panic| {
+            PANICKED.with(CancellationToken::cancel);
+            resume_unwind(panic)
+        })
+    })
+}
 
 /// Starts a task of this member.
 pub(crate) fn spawn<T>(future: T) -> tokio::task::JoinHandle<T::Output>
@@ -23,7 +41,7 @@ where
     // What a simulated member starts crashes and pauses with it.
     #[cfg(test)]
     let future = crate::simulation::gate::within(future);
-    tokio::spawn(future)
+    tokio::spawn(essential(future))
 }
 
 /// Tokio without ticks.

@@ -11,9 +11,9 @@ use pintle_client::transport::Source;
 use pintle_datastore::{Datastore, EtcdAddress, EtcdConfig, EtcdStore};
 use pintle_kube_types::GroupVersionResource;
 use pintle_store::{Op, Txn};
+use pintle_supervisor::{Registry, Supervisor};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::select::tests::change;
 use super::*;
@@ -36,6 +36,7 @@ async fn a_store_that_lags_behind_is_waited_for() {
             tls: None,
             patience: Duration::from_mins(1),
             history: Duration::from_mins(5),
+            components: Registry::default(),
         })
     };
     let (store, other) = (open().await.unwrap(), open().await.unwrap());
@@ -83,6 +84,7 @@ async fn a_backlog_has_no_commit_times() {
         tls: None,
         patience: Duration::from_mins(1),
         history: Duration::from_mins(5),
+        components: Registry::default(),
     });
     let store = Datastore::from(store.await.unwrap());
     let write = async || loop {
@@ -148,11 +150,8 @@ fn write(hub: &Hub, name: &str, node: Option<&str>) {
 #[tokio::test]
 async fn an_informer_that_lost_the_history_decodes_only_what_changed() {
     let hub = empty_hub();
-    let source = Arc::new(HubSource {
-        hub: hub.clone(),
-        tasks: TaskTracker::new(),
-        shutdown: CancellationToken::new(),
-    });
+    let supervisor = Supervisor::new(Registry::default(), CancellationToken::new());
+    let source = Arc::new(HubSource::start(hub.clone(), &supervisor));
     let mut feed = source.feed(&GroupVersionResource::of("", "v1", "pods"));
     let mut relisted = async || {
         let batch = feed.next().await.unwrap();

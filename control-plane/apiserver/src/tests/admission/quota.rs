@@ -198,7 +198,7 @@ async fn a_stale_watch_cache_admits_nothing_past_a_new_quota() {
     let stale = second_server(&api).await;
     let stop = tokio_util::sync::CancellationToken::new();
     stop.cancel();
-    stale.server.run(stop).await;
+    stale.server.run(stop).await.unwrap();
     stale.create(CONFIG_MAPS, config_map("a")).await;
     limit(&api, "q", "hard: {configmaps: 1}").await;
     assert_eq!(

@@ -73,7 +73,8 @@ impl SnapshotApi {
                 | InformerEvent::Updated { new: it, .. }
                 | InformerEvent::Deleted(it) = event
                 {
-                    handle(&it);
+                    let name = it.object.name().unwrap_or_default();
+                    drop(pintle_supervisor::contain_sync(&name, || handle(&it)));
                 }
             }
         });
