@@ -74,6 +74,12 @@ pub(crate) enum Command {
         #[arg(long, short, value_enum, default_value_t = Output::Text)]
         output: Output,
     },
+    /// Make a supervised component panic, for fault tests
+    #[command(hide = true)]
+    InjectPanic {
+        /// An ID from `pintle status -o json`
+        component: String,
+    },
     /// Show how far a workload's rollout has come, and how long each step took
     ///
     /// The steps are STORED, ReplicaSet, Pods, BOUND, RUNNING, Ready and REACHABLE, each with the

@@ -589,6 +589,7 @@ impl Settings {
         let mut defaults = ControlPlaneConfig::default();
         defaults.startup.cluster_flags = self.cluster_flags.clone();
         ControlPlaneConfig {
+            components: crate::components::REGISTRY.clone(),
             advertise: self.advertise,
             more_names: self.tls_sans.clone(),
             node_certificate_life: self

@@ -5,6 +5,7 @@
 //! `pintle-cni` it is a CNI plugin. Everything else is parsed by [`cli`] and runs on tokio.
 
 // Layer: input and output
+mod components;
 mod duration;
 mod flags;
 mod notify;
@@ -18,7 +19,6 @@ mod addresses;
 mod config;
 mod erase;
 mod ranges;
-mod staged;
 
 // Layer: the running instance
 mod admin;
@@ -30,7 +30,6 @@ mod node;
 mod server;
 mod shutdown;
 mod systemd;
-mod upgrade_service;
 
 // Layer: commands
 mod agent;
@@ -52,7 +51,6 @@ mod token;
 mod ui;
 mod up;
 mod upgrade;
-mod watchdog;
 mod why;
 
 // Layer: the command line
@@ -63,11 +61,12 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser};
+use pintle_upgrade::staged::build::DESCRIBE;
+use pintle_upgrade::staged::restart::Mode;
 
 use crate::backup::BackupCommand;
 use crate::cli::{Cli, Command};
 use crate::snapshot::SnapshotCommand;
-use crate::staged::restart::Mode;
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
@@ -81,7 +80,7 @@ fn main() -> ExitCode {
     match args.next() {
         Some(word) if word == "shim" => return pintle_shim::main(args),
         Some(word) if word == "keep-sockets" => return pintle_shim::keep(args),
-        Some(word) if word == staged::build::DESCRIBE => return staged::build::describe(),
+        Some(word) if word == DESCRIBE => return version::describe(),
         Some(word) if word == pintle_volumes::freeze::WATCHDOG_COMMAND => {
             return pintle_volumes::freeze::watchdog(args);
         }
@@ -153,7 +152,7 @@ fn run(cli: Cli) -> Result<()> {
                 config::Settings::resolve(&cli.instance, &up, joined, &stored)?;
                 return Ok(());
             }
-            watchdog::launch(&cli.instance, |ready| {
+            upgrade::host::launch(&cli.instance, |ready| {
                 node_runtime()?.block_on(Box::pin(up::run(cli.instance.clone(), *up, ready)))
             })
         }
@@ -174,7 +173,7 @@ fn run(cli: Cli) -> Result<()> {
                 config::check::before_join(&cli.instance, &agent, &stored)?;
                 return Ok(());
             }
-            watchdog::launch(&cli.instance, |ready| {
+            upgrade::host::launch(&cli.instance, |ready| {
                 node_runtime()?.block_on(Box::pin(agent::run(cli.instance.clone(), *agent, ready)))
             })
         }
@@ -202,6 +201,10 @@ fn run(cli: Cli) -> Result<()> {
         Command::Status { output } => {
             need_root("status", "only root may access the admin socket")?;
             command_runtime()?.block_on(status::run(&cli.instance, output))
+        }
+        Command::InjectPanic { component } => {
+            need_root("inject-panic", "only root may access the admin socket")?;
+            command_runtime()?.block_on(status::inject_panic(&cli.instance, component))
         }
         Command::Journey(args) => {
             command_runtime()?.block_on(Box::pin(journey::run(&cli.instance, args)))

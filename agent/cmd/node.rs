@@ -12,6 +12,9 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
 use pintle_agent::{Agent, AgentConfig};
 use pintle_proto::admin::{Health, StatusRequest};
+use pintle_supervisor::Supervisor;
+use pintle_upgrade::machine::Machine;
+use pintle_upgrade::staged::Slot;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -19,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Role, Settings};
 use crate::instance::Running;
 use crate::server::Launch;
-use crate::{addresses, admin, erase, notify, start_flags};
+use crate::{addresses, admin, components, erase, notify, start_flags};
 
 /// How long the parts may take to end after a signal.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -206,18 +209,19 @@ async fn supervise(
         let (agent, stop) = (agent.clone(), shutdown.clone());
         async move { agent.run(stop).await.context("the agent exited") }
     };
-    let upgrades = crate::upgrade_service::machine::serve(
-        running.clone(),
-        crate::staged::Slot::of(&settings.data_dir),
-        agent.upgrade_calls(),
-    );
-    let upgrades = shutdown.clone().run_until_cancelled_owned(upgrades);
-    node.spawn(async { upgrades.await.unwrap_or(Ok(())) });
-    node.spawn_on(run_agent, agent_runtime);
-    node.spawn({
-        let (run_dir, stop) = (settings.run_dir.clone(), shutdown.clone());
-        async move { admin::serve(running, &run_dir, stop).await }
+    let slot = Slot::of(&settings.data_dir);
+    let machine = Machine::new(Box::new(running.clone()), slot, crate::version::COMMIT);
+    let supervisor = Supervisor::new(components::REGISTRY.clone(), shutdown.child_token());
+    let upgrades = supervisor.component("node/upgrade");
+    upgrades.restart_with((machine, agent.upgrade_calls()), |mut state| async move {
+        let (machine, calls) = &mut *state;
+        machine.serve(calls).await;
     });
+    let (run_dir, stop) = (settings.run_dir.clone(), supervisor.shutdown());
+    let admin = supervisor.component("node/admin-socket").graceful();
+    admin.exit(async move { admin::serve(running, &run_dir, stop).await });
+    node.spawn(async move { Ok(supervisor.drain().await?) });
+    node.spawn_on(run_agent, agent_runtime);
 
     let mut announced = false;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -336,6 +340,7 @@ pub(crate) fn offline_agent_config(
         allowed_sysctls: settings.allowed_sysctls.clone(),
         seccomp_default: settings.seccomp_default.unwrap_or(true),
         resources: settings.resources.clone(),
+        components: components::REGISTRY.clone(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Result;
-use pintle_proto::admin::{Check, Health, StatusRequest, StatusResponse};
+use pintle_proto::admin::{Check, Health, InjectPanicRequest, StatusRequest, StatusResponse};
 
 use crate::config::{Role, Settings};
 use crate::flags::{Instance, Output};
@@ -32,6 +32,12 @@ pub(crate) async fn run(instance: &Instance, output: Output) -> Result<()> {
         status.checks.len()
     );
     Ok(())
+}
+
+pub(crate) async fn inject_panic(instance: &Instance, component: String) -> Result<()> {
+    let mut client = admin::connect_running(&instance.run_dir).await?;
+    let response = client.inject_panic(InjectPanicRequest { component }).await;
+    response.map(drop).map_err(admin::refused)
 }
 
 async fn fetch(instance: &Instance) -> Result<StatusResponse> {
@@ -162,6 +168,19 @@ fn json(status: &StatusResponse) -> Result<()> {
             })
         })
         .collect();
+    let components: Vec<_> = status
+        .components
+        .iter()
+        .map(|component| {
+            serde_json::json!({
+                "id": component.id,
+                "policy": component.policy,
+                "state": component.state,
+                "detail": component.detail,
+                "failures": component.failures,
+            })
+        })
+        .collect();
     let value = serde_json::json!({
         "version": status.version,
         "node": status.node_name,
@@ -169,6 +188,7 @@ fn json(status: &StatusResponse) -> Result<()> {
         "api": status.api_address,
         "pid": status.pid,
         "checks": checks,
+        "components": components,
         "pods": pods,
     });
     writeln!(

@@ -198,7 +198,7 @@ impl Manager {
     /// A pod that panics here delays no other, and is tried again when it changes.
     fn pod(&mut self, pod: &Arc<Pod>, shutdown: &CancellationToken) {
         drop(contain_sync(&key(&pod.metadata), || {
-            self.sync_pod(pod, shutdown)
+            self.sync_pod(pod, shutdown);
         }));
     }
 

@@ -115,6 +115,8 @@ impl PageError {
 
 /// What the pages are made of.
 pub struct Sources {
+    /// The components of this process.
+    pub components: pintle_supervisor::Registry,
     /// The node's name.
     pub node_name: String,
     /// Its `kubeletVersion`.

@@ -73,6 +73,21 @@ groups:
         annotations:
           summary: A volume has had no backup for two intervals.
           description: "Run `pintle status` on a server for the volume and the cause."
+  - name: pintle-components
+    rules:
+      - alert: PintleComponentDown
+        expr: pintle_component_healthy == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A component is in a crash loop or stalled.
+          description: "Run `pintle status` on {{ $labels.instance }} for the cause of {{ $labels.component }}."
+      - alert: PintleComponentPanicked
+        expr: increase(pintle_component_failures_total[15m]) + increase(pintle_component_object_panics_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A component has panicked.
+          description: "Search the log of {{ $labels.instance }} for {{ $labels.component }}, and report the bug."
   - name: pintle-certificates
     rules:
       - alert: PintleCertificateExpiring

@@ -78,6 +78,21 @@ tests:
           - {labels: '{alertname="PintleStoreDiskSlow"}', value: 1}
           - {labels: '{alertname="PintleStoreElectionsFrequent"}', value: 1}
           - {labels: '{alertname="PintleAuditEventsLost"}', value: 1}
+  - name: one component is stalled, one has restarted, and one is well
+    interval: 1m
+    input_series:
+      - {series: 'pintle_component_healthy{component="a"}', values: '1x20 0x9'}
+      - {series: 'pintle_component_healthy{component="b"}', values: '1x29 0'}
+      - {series: 'pintle_component_failures_total{component="b"}', values: '0x29 1'}
+      - {series: 'pintle_component_object_panics_total{component="b"}', values: '0x30'}
+      - {series: 'pintle_component_failures_total{component="c"}', values: '1x30'}
+      - {series: 'pintle_component_object_panics_total{component="c"}', values: '0x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="PintleComponentDown"}', value: 1}
+          - {labels: '{alertname="PintleComponentPanicked"}', value: 1}
   - name: ten days left warn, and one day is also critical
     interval: 1m
     input_series:

@@ -21,6 +21,7 @@ mod autoscaling;
 mod bad_input;
 mod bandwidth;
 mod cni;
+mod components;
 mod conformance;
 mod crash;
 mod cri;

@@ -571,7 +571,9 @@ impl Reader {
         let pod_uid = &self.handle.spec.id;
         self.link
             .read(|message| {
-                self.handle.note(message);
+                drop(pintle_supervisor::contain_sync(pod_uid, || {
+                    self.handle.note(message)
+                }));
                 if let Message::Event(Event::ContainerExited { container, exit }) = message {
                     // Nobody may be listening yet.
                     let _no_listener = self.events.send(RuntimeEvent::ContainerExited {

@@ -30,6 +30,9 @@ pub(super) fn registry(sources: &Sources) -> Registry {
     let help = "Containers by state";
     registry.register("kubelet_running_containers", help, containers);
     process::register(&mut registry, &sources.kubernetes_version);
+    let mut components = sources.components.reports();
+    components.retain(|it| it.id.starts_with("node/"));
+    process::register_components(&mut registry, &components);
     pintle_metrics::node::register(&mut registry);
     register_volumes(sources, &mut registry);
     register_service_faults(sources, &mut registry);

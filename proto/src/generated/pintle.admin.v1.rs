@@ -27,11 +27,39 @@ pub struct StatusResponse {
     /// The Node is Ready and, on a server, the control plane has started.
     #[prost(bool, tag = "9")]
     pub ready: bool,
+    /// Ordered by ID. The check `components` sums them up. Empty before 0.4.0.
+    #[prost(message, repeated, tag = "10")]
+    pub components: ::prost::alloc::vec::Vec<Component>,
 }
+/// A supervised task.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Component {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// `restart` or `exit`.
+    #[prost(string, tag = "2")]
+    pub policy: ::prost::alloc::string::String,
+    /// `running`, `degraded`, `stalled`, `restarting` or `failed`.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// The state with its cause.
+    #[prost(string, tag = "4")]
+    pub detail: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub failures: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InjectPanicRequest {
+    #[prost(string, tag = "1")]
+    pub component: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InjectPanicResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Check {
     #[prost(string, tag = "1")]
     pub component: ::prost::alloc::string::String,
+    /// Its ID: scripts and upgrades select checks by it, so it never changes.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     #[prost(enumeration = "Health", tag = "3")]
@@ -1137,6 +1165,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("pintle.admin.v1.Admin", "RemoveMember"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes a component panic, for fault tests.
+        pub async fn inject_panic(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InjectPanicRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InjectPanicResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/pintle.admin.v1.Admin/InjectPanic",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("pintle.admin.v1.Admin", "InjectPanic"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1308,6 +1361,14 @@ pub mod admin_server {
             request: tonic::Request<super::RemoveMemberRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RemoveMemberResponse>,
+            tonic::Status,
+        >;
+        /// Makes a component panic, for fault tests.
+        async fn inject_panic(
+            &self,
+            request: tonic::Request<super::InjectPanicRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InjectPanicResponse>,
             tonic::Status,
         >;
     }
@@ -2213,6 +2274,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveMemberSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/pintle.admin.v1.Admin/InjectPanic" => {
+                    #[allow(non_camel_case_types)]
+                    struct InjectPanicSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::InjectPanicRequest>
+                    for InjectPanicSvc<T> {
+                        type Response = super::InjectPanicResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InjectPanicRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::inject_panic(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InjectPanicSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
