@@ -119,7 +119,9 @@ fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
                 vm::install(workspace)
             })?;
         }
-        anyhow::Ok(())
+        step("clippy: example controller (beside the build)", || {
+            lint::clippy_example(workspace)
+        })
     };
     let (built, downloaded) = beside(downloads, || {
         step("clippy: BPF programs", || lint::clippy_bpf(workspace))?;
@@ -132,8 +134,8 @@ fn lint_and_build(workspace: &Path, options: &Options) -> Result<()> {
     });
     built.and(downloaded)?;
     if options.full {
-        step("clippy: libraries and the example controller", || {
-            lint::clippy_rest(workspace, &PRODUCT)
+        step("clippy: libraries", || {
+            lint::clippy_libraries(workspace, &PRODUCT)
         })?;
     }
     Ok(())

@@ -74,15 +74,18 @@ pub(super) fn clippy_bpf(workspace: &Path) -> Result<()> {
         .current_dir(workspace.join("agent-ebpf")))
 }
 
-/// Lints what [`CLIPPY`] does not see: the example controller, and `packages` without `cfg(test)`, under which clippy
-/// skips a few lints. Both need their dependencies checked from scratch.
-pub(super) fn clippy_rest(workspace: &Path, packages: &[&str]) -> Result<()> {
-    let (clippy, deny) = (["clippy", "--locked", "--quiet"], ["--", "--deny=warnings"]);
-    run(operators::example(workspace).args(clippy).args(deny))?;
+/// Lints the example controller.
+pub(super) fn clippy_example(workspace: &Path) -> Result<()> {
+    run(operators::example(workspace)
+        .args(["clippy", "--locked", "--quiet", "--", "--deny", "warnings"]))
+}
+
+/// Lints `packages` without `cfg(test)`, under which clippy skips a few lints. That checks their dependencies from scratch.
+pub(super) fn clippy_libraries(workspace: &Path, packages: &[&str]) -> Result<()> {
     run(Command::new("cargo")
-        .args(clippy)
+        .args(["clippy", "--locked", "--quiet"])
         .args(packages)
-        .args(deny)
+        .args(["--", "--deny", "warnings"])
         .current_dir(workspace))
 }
 

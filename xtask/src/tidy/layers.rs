@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
+use super::tasks::{Spawns, is_spawn};
+
 const HEADING: &str = "// Layer:";
 const CYCLIC: &str = "(cyclic)";
 /// The crates that compose others. They may declare no cyclic layer.
@@ -25,12 +27,13 @@ const MAX_UNLISTED: usize = 8;
 /// Module → the modules that it imports, each with a file that does so.
 type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a Path>>;
 
-/// Checks the crate whose `lib.rs` or `main.rs` is `root`, relative to `workspace`.
-pub(super) fn check(workspace: &Path, root: &Path, faults: &mut Vec<String>) -> Result<()> {
+/// Checks the crate whose `lib.rs` or `main.rs` is `root`, relative to `workspace`. Returns the spawn calls that it passed.
+pub(super) fn check(workspace: &Path, root: &Path, faults: &mut Vec<String>) -> Result<Spawns> {
     let mut scan = Scan {
         workspace,
         directory: root.parent().unwrap_or(root),
         names: BTreeMap::new(),
+        spawns: Spawns::new(),
     };
     let text = scan.file(root, &[])?;
     let layers = layers(&text);
@@ -67,7 +70,7 @@ pub(super) fn check(workspace: &Path, root: &Path, faults: &mut Vec<String>) -> 
             faults.push(format!("import cycle: {}", cycle.join(", ")));
         }
     }
-    Ok(())
+    Ok(scan.spawns)
 }
 
 /// The imports that lead from `start` back to it.
@@ -139,6 +142,7 @@ struct Scan<'a> {
     directory: &'a Path,
     /// Top-level module → the names of the crate's root that it mentions, each with a file that does so.
     names: BTreeMap<String, BTreeMap<String, PathBuf>>,
+    spawns: Spawns,
 }
 
 impl Scan<'_> {
@@ -178,6 +182,9 @@ impl Scan<'_> {
                     tail
                 }
                 [_, tail @ ..] => {
+                    if is_spawn(&tokens[..tokens.len() - tail.len()], tail) {
+                        *self.spawns.entry(file.to_owned()).or_default() += 1;
+                    }
                     if let Some(names) = module.first().and_then(|it| self.names.get_mut(it)) {
                         for name in root_names(rest, module.len()) {
                             names.entry(name).or_insert_with(|| file.to_owned());
