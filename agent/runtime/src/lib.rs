@@ -572,7 +572,7 @@ impl Reader {
         self.link
             .read(|message| {
                 drop(pintle_supervisor::contain_sync(pod_uid, || {
-                    self.handle.note(message)
+                    self.handle.note(message);
                 }));
                 if let Message::Event(Event::ContainerExited { container, exit }) = message {
                     // Nobody may be listening yet.

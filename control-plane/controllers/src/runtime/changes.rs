@@ -26,7 +26,7 @@ impl Changes {
     pub(crate) fn publish(&self, resource: &ResourceInfo, event: &ObjectEvent) {
         for handler in self.0.read().iter() {
             drop(pintle_supervisor::contain_sync(&event.key, || {
-                handler(resource, event)
+                handler(resource, event);
             }));
         }
     }
