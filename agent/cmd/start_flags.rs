@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use pintle_util::atomic::{self, Durability};
+use pintle_util::formats::START_FLAGS;
 
 const FILE: &str = "start-flags.json";
 
@@ -25,8 +26,7 @@ pub(crate) fn read(run_dir: &Path, unit: &str) -> Result<Vec<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         read => read.with_context(failed)?,
     };
-    let (owner, flags): (String, Vec<String>) =
-        serde_json::from_slice(&json).with_context(failed)?;
+    let (owner, flags): (String, Vec<String>) = START_FLAGS.decode(&json).with_context(failed)?;
     Ok(if owner == unit { flags } else { Vec::new() })
 }
 
@@ -35,5 +35,29 @@ pub(crate) fn remove(run_dir: &Path) -> Result<()> {
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.with_context(|| format!("failed to remove {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_start_flags() {
+        let (dir, flags) = (tempfile::tempdir().unwrap(), ["--bind", "192.0.2.1"]);
+        let (path, samples) = (
+            dir.path().join(FILE),
+            pintle_samples::of(START_FLAGS, "json"),
+        );
+        write(dir.path(), "pintle", &flags.map(str::to_owned)).unwrap();
+        samples.assert_written_json(&std::fs::read(&path).unwrap());
+        let open = |json: &[u8]| {
+            std::fs::write(&path, json).unwrap();
+            read(dir.path(), "pintle")
+        };
+        samples.assert_later_is_refused(open);
+        for sample in samples.read() {
+            assert_eq!(open(&sample).unwrap(), flags);
+        }
     }
 }

@@ -38,7 +38,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 pub use allocate::AllocateError;
-pub use checkpoint::{CheckpointError, VERSION as CHECKPOINT_VERSION};
+pub use checkpoint::CheckpointError;
 pub use claims::{ClaimError, DraDrivers};
 pub use edits::StartError;
 

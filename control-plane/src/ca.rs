@@ -20,7 +20,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pintle_api::storage::key;
 use pintle_datastore::{Datastore, Watcher};
-pub use pintle_pki::rotation::FORMAT;
 use pintle_pki::rotation::{Phase, Rotation};
 use pintle_pki::{Pki, PkiError, clock};
 use pintle_proto::admin::{CaAction, CaResponse};
@@ -31,6 +30,7 @@ use pintle_store::{
     prefix_end,
 };
 use pintle_util::error::chain;
+use pintle_util::formats::{CA_ROTATION, Newer};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
@@ -61,8 +61,8 @@ pub enum CaError {
     #[error("failed to decode {RECORD}")]
     Decode(#[from] serde_json::Error),
     /// A newer release wrote the record.
-    #[error("{RECORD} has format {0}, which this version does not support; use a newer pintle")]
-    Format(u32),
+    #[error(transparent)]
+    Newer(#[from] Newer),
     /// A key or certificate cannot be created or read.
     #[error(transparent)]
     Pki(#[from] PkiError),
@@ -82,7 +82,7 @@ impl From<CaError> for Status {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    format: u32,
+    format: u8,
     rotation: Rotation,
     /// Pauses before [`Phase::Revoke`].
     hold: bool,
@@ -94,6 +94,11 @@ struct Record {
 }
 
 impl Record {
+    fn decode(json: &[u8]) -> Result<Self, CaError> {
+        CA_ROTATION.check_json(json)?;
+        Ok(serde_json::from_slice(json)?)
+    }
+
     /// What a server stores once it has applied this record.
     fn step(&self) -> String {
         format!(
@@ -163,10 +168,7 @@ impl Ca {
         let mut applied = self.applied.lock();
         let stored = self.store.get(RECORD.as_bytes())?;
         if let Some(stored) = stored.filter(|it| Some(it.mod_revision) != applied.revision) {
-            let mut record: Record = serde_json::from_slice(&stored.value)?;
-            if record.format != FORMAT {
-                return Err(CaError::Format(record.format));
-            }
+            let mut record = Record::decode(&stored.value)?;
             record.revision = Some(stored.mod_revision);
             self.apply(&record)?;
             *applied = Arc::new(record);
@@ -281,7 +283,7 @@ impl Ca {
     /// Starts or continues the replacement of the generation `last`; false if the record changed meanwhile.
     async fn rotate(&self, last: usize, hold: bool) -> Result<bool, CaError> {
         let mut next = Record {
-            format: FORMAT,
+            format: CA_ROTATION.version,
             hold,
             ..Arc::unwrap_or_clone(self.sync()?)
         };
@@ -367,5 +369,18 @@ fn node_key(name: &str) -> bytes::Bytes {
 fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
     if *sender.borrow() != value {
         sender.send_replace(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_ca_rotation() {
+        for record in pintle_samples::of(CA_ROTATION, "json").open(Record::decode) {
+            assert!(record.is_held() && record.pending_nodes().eq(["two"]));
+            assert_eq!(record.step(), "1/1");
+        }
     }
 }

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use pintle_pki::{clock, files};
 pub use pintle_store::{Recovered, Restored, SnapshotInfo};
 use pintle_store::{SnapshotFile, StoreError, read_snapshot, recover_member, restore_snapshot};
+use pintle_util::formats;
 use place::Place;
 pub use rejoin::Rejoin;
 use serde::{Deserialize, Serialize};
@@ -351,7 +352,9 @@ impl Held {
             ca: ca.ok_or(SnapshotError::Incomplete(CA))?,
             service_account_key: service_account_key
                 .ok_or(SnapshotError::Incomplete(SERVICE_ACCOUNT_KEY))?,
-            cluster: serde_json::from_slice(&cluster).map_err(|error| malformed(&error))?,
+            cluster: formats::CLUSTER
+                .decode(&cluster)
+                .map_err(|error| malformed(&error))?,
         })
     }
 
@@ -422,7 +425,7 @@ fn access(operation: &'static str, path: &Path, source: io::Error) -> SnapshotEr
     }
 }
 
-fn malformed(error: &serde_json::Error) -> SnapshotError {
+fn malformed(error: &dyn std::error::Error) -> SnapshotError {
     SnapshotError::Malformed {
         name: CLUSTER,
         reason: error.to_string(),

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use k8s_openapi::api::core::v1::Node;
-use pintle_api::storage::{encryption, value};
 use pintle_api::stream::NodeProxy as _;
 use pintle_client::{Client, ListParams};
 use pintle_datastore::Datastore;
@@ -34,15 +33,6 @@ const LOCK: &str = "/pintle/upgrade/lock";
 const LOCK_TTL: Duration = Duration::from_mins(1);
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
-
-/// The versions of the formats that a control plane writes.
-pub fn formats() -> impl Iterator<Item = (&'static str, u64)> {
-    pintle_store::FORMATS.into_iter().chain([
-        ("object", value::FORMAT.into()),
-        ("caRotation", pintle_pki::rotation::FORMAT.into()),
-        ("encryptedObject", encryption::FORMAT.into()),
-    ])
-}
 
 /// The summary of an upgrade that could still be rolled back. No new replicated format may be written meanwhile.
 pub(crate) fn unfinalized(store: &Datastore) -> Result<Option<String>, StoreError> {
@@ -221,4 +211,23 @@ async fn response(frames: &mut mpsc::Receiver<StreamFrame>) -> Result<Vec<u8>, S
         }
     }
     Err(Status::unavailable("the node disconnected"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_upgrade_state() {
+        let state = UpgradeState {
+            summary: "finalizing 0.4.0".to_owned(),
+            hint: "if `pintle upgrade --finalize` is not running, repeat it".to_owned(),
+            finalizing: true,
+        };
+        let samples = pintle_samples::of(pintle_util::formats::UPGRADE_STATE, "bin");
+        samples.assert_written(&state.encode_to_vec());
+        for sample in samples.read() {
+            assert_eq!(UpgradeState::decode(&*sample).unwrap(), state);
+        }
+    }
 }

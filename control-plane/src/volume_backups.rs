@@ -49,6 +49,8 @@ enum VolumeError {
     #[error(transparent)]
     Api(#[from] Status),
     #[error(transparent)]
+    Newer(#[from] pintle_util::formats::Newer),
+    #[error(transparent)]
     NotConnected(Status),
     #[error("{0}")]
     Node(String),
@@ -337,10 +339,11 @@ impl VolumeBackups {
         worker.run(&self.config, move |it| work(it, &cluster)).await
     }
 
-    async fn list(&self) -> Result<Vec<Volume>, Status> {
+    async fn list(&self) -> Result<Vec<Volume>, VolumeError> {
         self.synced().await;
         let (all, _) = self.client.list(None, &ListParams::default()).await?;
-        Ok(all.iter().filter_map(Volume::of).collect())
+        let volumes = all.iter().filter_map(Volume::of);
+        volumes.map(|it| Ok(it.format.map(|()| it)?)).collect()
     }
 
     async fn annotate(

@@ -172,4 +172,22 @@ mod tests {
         let refused = Stored::load(&instance).unwrap_err().to_string();
         assert!(refused.contains("is corrupt"), "{refused}");
     }
+
+    #[test]
+    fn samples_of_the_instance() {
+        let dir = tempfile::tempdir().unwrap();
+        let instance = Instance {
+            data_dir: dir.path().to_owned(),
+            run_dir: dir.path().to_owned(),
+        };
+        std::fs::create_dir_all(dir.path().join("agent/pods")).unwrap();
+        for settings in pintle_samples::of(pintle_util::formats::INSTANCE, "json").open(|json| {
+            std::fs::write(dir.path().join("instance.json"), json).unwrap();
+            Stored::load(&instance).map(|stored| stored.0)
+        }) {
+            let settings = settings.unwrap();
+            assert_eq!((settings.role, &*settings.node_name), (Role::Server, "n0"));
+            assert_eq!(settings.pod_cidr.to_string(), "10.244.0.0/16");
+        }
+    }
 }

@@ -677,3 +677,22 @@ pub(super) enum Content {
     /// By chain ID.
     Snapshot(Digest),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_index() {
+        let samples = pintle_samples::of(pintle_util::formats::IMAGE_INDEX, "json");
+        // The parts of an image's configuration, which OCI defines.
+        let samples = samples.omitting(&["ImageConfiguration", "Config", "History"]);
+        for (json, index) in samples.read().iter().zip(samples.decode::<Index>()) {
+            assert_eq!((index.images.len(), index.snapshots.len()), (1, 1));
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("index.json"), json).unwrap();
+            let images = Disk::open(dir.path()).unwrap().list();
+            assert_eq!(images[0].repo_tags, ["docker.io/library/busybox:1.36"]);
+        }
+    }
+}

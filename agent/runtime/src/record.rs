@@ -96,3 +96,16 @@ pub(super) fn read_all(dir: &Path) -> Result<BTreeMap<String, Record>, RuntimeEr
     }
     Ok(records)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_a_container_record() {
+        let samples = pintle_samples::of(pintle_util::formats::SHIM, "container.json");
+        for record in samples.decode::<Record>() {
+            assert_eq!((record.spec.name.as_str(), record.exit), ("main", None));
+        }
+    }
+}

@@ -13,7 +13,7 @@ use crate::spec::{ContainerSpec, Device, ExecSpec, Mount, ResolvedUser};
 
 /// Format version of a sandbox's files and of its shim's messages. A shim keeps its version for
 /// the life of its pod, across upgrades of the agent.
-pub const FORMAT: u64 = 1;
+pub const FORMAT: u64 = pintle_util::formats::SHIM.version as u64;
 /// What this build's shim can do; see [`unsupported`]. Unlike a new [`FORMAT`], a new revision only
 /// adds fields, so an older agent can still drive the shim.
 ///

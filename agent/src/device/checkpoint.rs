@@ -6,14 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use pintle_util::atomic::{self, Durability};
+use pintle_util::formats::{DEVICES, Newer};
 use serde::{Deserialize, Serialize};
 
 use super::Devices;
 use super::claims::Records;
 use super::ledger::Ledger;
-
-/// The version of the stored format.
-pub const VERSION: u64 = 1;
 
 /// Why the checkpoint cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -29,15 +27,8 @@ pub enum CheckpointError {
         source: io::Error,
     },
     /// A later release wrote it.
-    #[error(
-        "unsupported format version {found} in {path}: expected at most {VERSION}; hint: run the newer Pintle release that wrote it"
-    )]
-    Newer {
-        /// The file.
-        path: PathBuf,
-        /// Its version.
-        found: u64,
-    },
+    #[error(transparent)]
+    Newer(#[from] Newer),
     /// It was not replaced.
     #[error("failed to write the device allocations to {path}")]
     Write {
@@ -48,16 +39,12 @@ pub enum CheckpointError {
     },
 }
 
-#[derive(Deserialize)]
-struct Header {
-    version: u64,
-}
-
 #[derive(Serialize, Deserialize)]
 struct Content {
-    version: u64,
+    version: u8,
     resources: Vec<String>,
     pods: Ledger,
+    /// 0.3.0 added it to version 1. 0.2.0 reads such a file, and drops the claims when it writes.
     #[serde(default, skip_serializing_if = "Records::is_empty")]
     dra: Records,
 }
@@ -71,12 +58,7 @@ pub(super) fn read(path: &Path) -> Result<(Vec<String>, Ledger, Records), Checkp
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Default::default()),
         bytes => bytes.map_err(failed)?,
     };
-    let Header { version: found } =
-        serde_json::from_slice(&bytes).map_err(|it| failed(it.into()))?;
-    if found > VERSION {
-        let path = path.to_owned();
-        return Err(CheckpointError::Newer { path, found });
-    }
+    DEVICES.check_json(&bytes)?;
     let content: Content = serde_json::from_slice(&bytes).map_err(|it| failed(it.into()))?;
     Ok((content.resources, content.pods, content.dra))
 }
@@ -89,7 +71,7 @@ impl Devices {
         let pods = self.0.ledger.borrow().clone();
         let dra = self.0.claims.borrow().clone();
         let content = Content {
-            version: VERSION,
+            version: DEVICES.version,
             resources,
             pods,
             dra,
@@ -110,5 +92,29 @@ impl Devices {
             path: self.0.config.checkpoint.clone(),
             source,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_device_allocations() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("devices.json");
+        let open = |json: &[u8]| {
+            std::fs::write(&path, json).unwrap();
+            read(&path).map(|(resources, pods, dra)| Content {
+                version: DEVICES.version,
+                resources,
+                pods,
+                dra,
+            })
+        };
+        let all = pintle_samples::of(DEVICES, "json").open(open);
+        assert!(all.iter().all(|it| it.pods.of("u")[0].resource == "a.io/b"));
+        assert!(all[0].dra.is_empty() && all[1].dra.pods().eq(["v"]));
+        assert!(matches!(open(b"{"), Err(CheckpointError::Read { .. })));
     }
 }

@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use pintle_proto::node::ClusterSettings;
+use pintle_util::formats::{MEMBERSHIP, Newer};
 use serde::{Deserialize, Serialize};
 
 use super::identity::{self, IdentityError};
@@ -42,6 +43,9 @@ pub enum MembershipError {
     /// It cannot be read or written.
     #[error(transparent)]
     File(#[from] IdentityError),
+    /// A newer release wrote it.
+    #[error(transparent)]
+    Newer(#[from] Newer),
     /// It holds something else.
     #[error(
         "{path} is corrupt; move this file away and start the agent with --join, --token and the same --node-name, which keeps its pods and volumes"
@@ -81,6 +85,7 @@ impl Membership {
         let Some(text) = identity::read(&path)? else {
             return Ok(None);
         };
+        MEMBERSHIP.check_json(text.as_bytes())?;
         serde_json::from_str(&text)
             .map(Some)
             .map_err(|source| MembershipError::Damaged { path, source })
@@ -124,5 +129,17 @@ mod tests {
         std::fs::write(agent_dir.join(FILE), "{").unwrap();
         let error = Membership::load(&agent_dir).unwrap_err();
         assert!(matches!(error, MembershipError::Damaged { .. }));
+    }
+
+    #[test]
+    fn samples_of_the_membership() {
+        let dir = tempfile::tempdir().unwrap();
+        for membership in pintle_samples::of(MEMBERSHIP, "json").open(|json| {
+            std::fs::write(dir.path().join(FILE), json).unwrap();
+            Membership::load(dir.path())
+        }) {
+            let addresses = membership.unwrap().addresses();
+            assert_eq!(addresses, ["192.0.2.2:6443", "192.0.2.1:6443"]);
+        }
     }
 }

@@ -1,53 +1,29 @@
-//! Format versions of the state that one agent leaves for the next.
+//! The version markers of the node state whose readers discard what they cannot parse, as the remains of a crash.
 //!
-//! | state | files | version marker |
-//! |---|---|---|
-//! | pod records | `agent/pods/UID/{pod,state}.json` | `podRecords` in `agent/formats.json` |
-//! | IPAM | `agent/ipam/` | `ipam` in `agent/formats.json` |
-//! | checkpoint | `agent/state.log` | `checkpoint` in `agent/formats.json` |
-//! | volume records | `agent/mounts/` | `version` in each file |
-//! | shim state and protocol | `RUN_DIR/pods/ID/` | `format` in each `sandbox.json` |
-//! | device allocations | `agent/devices.json` | `version` in the file |
-//!
-//! A missing marker means version 1, which Pintle 0.1.0 wrote. Each sandbox has its own marker
-//! because shims of several releases run side by side after an upgrade. What a shim can do within
-//! one format is its [`protocol::REVISION`].
-//!
-//! The readers of this state discard what they cannot parse, as the remains of a crash. [`check`]
-//! therefore runs before any of them. When a change would make the previous release misread a
-//! format, raise its version, keep reading the older ones, and add fixtures beside `agent/src/formats/v1`.
+//! [`check`] runs before any of those readers. Each sandbox has its own marker, because shims of several releases run
+//! side by side after an upgrade. What a shim can do within one format is its [`pintle_shim::protocol::REVISION`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use pintle_shim::protocol::{self, SANDBOX_FILE};
+use pintle_shim::protocol::SANDBOX_FILE;
 use pintle_util::atomic::{self, Durability};
-use serde::Deserialize;
+use pintle_util::formats::{ALL, Format, NODE_MARKER, Newer, SHIM};
 
 const FILE: &str = "formats.json";
 
-/// The versions that this build writes, by their key in `formats.json`.
-pub const CURRENT: [(&str, u64); 3] = [("checkpoint", 1), ("ipam", 1), ("podRecords", 1)];
+/// The formats whose versions are in [`FILE`].
+fn marked() -> impl Iterator<Item = &'static Format> {
+    ALL.iter().filter(|it| it.marker == NODE_MARKER)
+}
 
 /// Why the node's state must not be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     /// A later release wrote the state.
-    #[error(
-        "unsupported {name} format version {found} in {path}: expected at most {supported}; \
-         hint: run the newer Pintle release that wrote it"
-    )]
-    Newer {
-        /// The format.
-        name: &'static str,
-        /// The file with the marker.
-        path: PathBuf,
-        /// The version on disk.
-        found: u64,
-        /// The latest version that this build reads.
-        supported: u64,
-    },
+    #[error(transparent)]
+    Newer(#[from] Newer),
     /// The versions are unknown.
     #[error("failed to read format versions from {path}")]
     Read {
@@ -77,10 +53,8 @@ pub fn check_data(agent_dir: &Path) -> Result<BTreeMap<String, u64>, FormatError
     let path = agent_dir.join(FILE);
     let parsed = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     let recorded: BTreeMap<String, u64> = if_present(&path, parsed)?.unwrap_or_default();
-    for (name, supported) in CURRENT {
-        if let Some(&found) = recorded.get(name) {
-            refuse_newer(name, &path, found, supported)?;
-        }
+    for format in marked() {
+        format.check(recorded.get(format.name).copied().unwrap_or(1))?;
     }
     Ok(recorded)
 }
@@ -88,12 +62,13 @@ pub fn check_data(agent_dir: &Path) -> Result<BTreeMap<String, u64>, FormatError
 /// Durably records this build's versions, before it writes any state. Keeps the entries of
 /// formats that it does not know.
 pub fn record(agent_dir: &Path) -> Result<(), FormatError> {
-    let recorded = check_data(agent_dir)?;
-    let mut versions = recorded.clone();
-    versions.extend(CURRENT.map(|(name, version)| (name.to_owned(), version)));
-    if versions == recorded {
+    let mut versions = check_data(agent_dir)?;
+    // The disk may be full, so a file is not replaced only to list version 1.
+    let is_current = |it: &Format| *versions.get(it.name).unwrap_or(&1) == u64::from(it.version);
+    if !versions.is_empty() && marked().all(is_current) {
         return Ok(());
     }
+    versions.extend(marked().map(|it| (it.name.to_owned(), it.version.into())));
     let path = agent_dir.join(FILE);
     serde_json::to_vec(&versions)
         .map_err(io::Error::from)
@@ -102,40 +77,13 @@ pub fn record(agent_dir: &Path) -> Result<(), FormatError> {
 }
 
 fn check_shims(sandboxes: &Path) -> Result<(), FormatError> {
-    /// The one field that every later version of the file keeps.
-    #[derive(Deserialize)]
-    struct Marker {
-        format: u64,
-    }
-
     let entries = fs::read_dir(sandboxes).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     for entry in if_present(sandboxes, entries)?.unwrap_or_default() {
         let path = entry.path().join(SANDBOX_FILE);
         // A missing or torn file belongs to a shim that never started; adoption removes it.
-        if let Some(bytes) = if_present(&path, fs::read(&path))?
-            && let Ok(Marker { format }) = serde_json::from_slice(&bytes)
-        {
-            refuse_newer("shim", &path, format, protocol::FORMAT)?;
-        }
+        SHIM.check_json(&if_present(&path, fs::read(&path))?.unwrap_or_default())?;
     }
     Ok(())
-}
-
-fn refuse_newer(
-    name: &'static str,
-    path: &Path,
-    found: u64,
-    supported: u64,
-) -> Result<(), FormatError> {
-    if found <= supported {
-        return Ok(());
-    }
-    Err(FormatError::Newer {
-        name,
-        path: path.to_owned(),
-        found,
-        supported,
-    })
 }
 
 fn if_present<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, FormatError> {
@@ -161,9 +109,12 @@ mod tests {
             record(dir.path()).unwrap();
             fs::read_to_string(dir.path().join(FILE)).unwrap()
         };
-        assert_eq!(recorded(), r#"{"checkpoint":1,"ipam":1,"podRecords":1}"#);
-        fs::write(dir.path().join(FILE), r#"{"volumes":4}"#).unwrap();
-        assert!(recorded().ends_with(r#""podRecords":1,"volumes":4}"#));
+        assert!(recorded().starts_with(r#"{"checkpoint":1,"#));
+        let released = r#"{"checkpoint":1,"ipam":1,"podRecords":1}"#;
+        fs::write(dir.path().join(FILE), released).unwrap();
+        assert_eq!(recorded(), released);
+        fs::write(dir.path().join(FILE), r#"{"ipam":0,"volumes":4}"#).unwrap();
+        assert!(recorded().contains(r#""ipam":1,"podRecords":1,"volumes":4"#));
     }
 
     #[test]
@@ -174,6 +125,9 @@ mod tests {
             (r#"{"checkpoint":2}"#, "checkpoint format version 2 in"),
             (r#"{"ipam":2}"#, "ipam format version 2 in"),
             (r#"{"podRecords":2}"#, "podRecords format version 2 in"),
+            (r#"{"cniAttachments":2}"#, "cniAttachments format version 2"),
+            (r#"{"imageIndex":2}"#, "imageIndex format version 2 in"),
+            (r#"{"wireGuardKeys":2}"#, "wireGuardKeys format version 2"),
             (r#"{"ipam":"two"}"#, "failed to read format versions"),
             ("", "failed to read format versions"),
         ] {

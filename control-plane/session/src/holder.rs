@@ -19,6 +19,7 @@ use pintle_datastore::Datastore;
 use pintle_proto::node::open_stream::Target;
 use pintle_proto::node::{Hello, MetricsTarget};
 use pintle_store::{Compare, Op, Priority, RangeRequest, Revision, StoreError, Txn};
+use pintle_util::formats::{NODE_HOLDER, Newer};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -37,6 +38,14 @@ struct Record {
     registered: bool,
 }
 
+impl Record {
+    /// A damaged record names no holder.
+    fn decode(json: &[u8]) -> Result<Self, Newer> {
+        NODE_HOLDER.check_json(json)?;
+        Ok(serde_json::from_slice(json).unwrap_or_default())
+    }
+}
+
 /// One session's claim to its node.
 pub(crate) struct Claim {
     store: Datastore,
@@ -52,8 +61,7 @@ impl Claim {
         let Some(stored) = self.store.get(self.key.as_bytes())? else {
             return Ok(Default::default());
         };
-        let record = serde_json::from_slice(&stored.value).unwrap_or_default();
-        Ok((record, stored.mod_revision))
+        Ok((Record::decode(&stored.value)?, stored.mod_revision))
     }
 
     /// Returns false if the record is no longer at `revision`.
@@ -244,4 +252,16 @@ fn is_unreachable(node: &Node) -> bool {
         .iter()
         .flat_map(|it| it.conditions.iter().flatten());
     conditions.any(|it| it.type_ == "Ready" && it.status == "Unknown")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_node_holder() {
+        for record in pintle_samples::of(NODE_HOLDER, "json").open(Record::decode) {
+            assert!(record.registered && record.agent.starts_with("0123"));
+        }
+    }
 }

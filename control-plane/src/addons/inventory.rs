@@ -7,6 +7,7 @@ use std::fmt;
 
 use pintle_datastore::Datastore;
 use pintle_store::{Compare, Op, Revision, StoreError, Txn};
+use pintle_util::formats::{ADDONS, Newer};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_config::ConfigFile;
@@ -21,6 +22,8 @@ pub(super) enum InventoryError {
     Store(#[from] StoreError),
     #[error("invalid inventory: {0}")]
     Format(#[from] serde_json::Error),
+    #[error(transparent)]
+    Newer(#[from] Newer),
     #[error("too many objects: their inventory exceeds 1 MiB")]
     TooLarge,
 }
@@ -135,8 +138,10 @@ impl Shared {
         let Some(stored) = self.store.get(KEY.as_bytes())? else {
             return Ok((Inventory::new(), 0));
         };
-        let entries: Vec<(Id, Entry)> = serde_json::from_slice(&stored.value)?;
-        Ok((entries.into_iter().collect(), stored.mod_revision))
+        Ok((
+            decode(&stored.value)?.into_iter().collect(),
+            stored.mod_revision,
+        ))
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -197,6 +202,25 @@ impl Shared {
     }
 }
 
+fn decode(json: &[u8]) -> Result<Vec<(Id, Entry)>, InventoryError> {
+    ADDONS.check_json(json)?;
+    Ok(serde_json::from_slice(json)?)
+}
+
 fn claims(inventory: &Inventory) -> usize {
     inventory.values().map(|entry| entry.claims.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_inventory() {
+        for entries in pintle_samples::of(ADDONS, "json").open(decode) {
+            let (id, entry) = &entries[0];
+            assert_eq!(id.to_string(), "Deployment default/web");
+            assert_eq!(entry.claims["1"].file, "web.yaml");
+        }
+    }
 }

@@ -10,6 +10,7 @@ use pintle_backup::{Backup, BackupError, Repository};
 use pintle_client::from_object;
 use pintle_kube_types::snapshot::{is_snapshot, is_unpopulated};
 use pintle_kube_types::storage::{self, LOCAL_CREATED, RESTORE_REQUESTED};
+use pintle_util::formats::{Newer, VOLUME_BACKUP};
 use serde::{Deserialize, Serialize};
 
 /// Annotation of a volume: a [`Saved`] as JSON.
@@ -37,6 +38,8 @@ pub struct Volume {
     pub claim: Option<String>,
     /// Its backup.
     pub saved: Option<Saved>,
+    /// An error if a newer release wrote [`LAST_BACKUP`]: the volume then has a backup that `saved` does not name.
+    pub(super) format: Result<(), Newer>,
     pub(super) uid: Option<String>,
     /// The object that gets its Events.
     pub(super) regarding: ObjectReference,
@@ -64,13 +67,15 @@ impl Volume {
             .claim_ref
             .clone()
             .filter(|_| is_bound && !is_snapshot(volume));
+        let last_backup = annotation(LAST_BACKUP).unwrap_or_default().as_bytes();
         Some(Self {
             name: meta.name.clone()?,
             node: storage::local_node(volume)?.to_owned(),
             claim: claim
                 .as_ref()
                 .and_then(|it| Some(format!("{}/{}", it.namespace.as_ref()?, it.name.as_ref()?))),
-            saved: annotation(LAST_BACKUP).and_then(|text| serde_json::from_str(text).ok()),
+            saved: VOLUME_BACKUP.decode(last_backup).ok(),
+            format: VOLUME_BACKUP.check_json(last_backup),
             uid: meta.uid.clone(),
             regarding: claim.unwrap_or_else(|| ObjectReference {
                 api_version: Some("v1".to_owned()),
@@ -117,5 +122,28 @@ pub fn volumes_in(repository: &Repository, backup: &Backup) -> Result<Vec<Volume
             reason: "failed to decode a PersistentVolume".to_owned(),
         })?));
     }
+    let formats = volumes.iter().try_for_each(|it| it.format);
+    formats.map_err(pintle_store::StoreError::from)?;
     Ok(volumes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_volume_backup() {
+        for saved in pintle_samples::of(VOLUME_BACKUP, "json").open(|json| {
+            let annotations =
+                serde_json::json!({LAST_BACKUP: str::from_utf8(json).unwrap(), storage::LOCAL_NODE: "one"});
+            let volume = serde_json::from_value(serde_json::json!({
+                "metadata": {"name": "pvc-1", "annotations": annotations},
+                "spec": {"csi": {"driver": storage::LOCAL_DRIVER, "volumeHandle": "pvc-1"}},
+            }));
+            let volume = Volume::of(&volume.unwrap()).unwrap();
+            volume.format.map(|()| volume.saved)
+        }) {
+            assert_eq!(saved.unwrap().repository, "pvc-1-1a2b3c4d");
+        }
+    }
 }

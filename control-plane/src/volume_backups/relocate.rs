@@ -174,7 +174,10 @@ impl Edit<'_> {
                 );
             }
             let volume = Volume::of(&from_object(&object).map_err(malformed)?);
-            if volume.as_ref().is_some_and(|it| it.saved.is_some()) {
+            if volume
+                .as_ref()
+                .is_some_and(|it| it.saved.is_some() || it.format.is_err())
+            {
                 object.set_annotation(RESTORE_REQUESTED, "true");
                 // It keeps every node from creating an empty directory, and the lost node could remove it.
                 object.set_annotation(LOCAL_CREATED, "true");

@@ -36,7 +36,7 @@ use crate::request::{DecodeError, put_bytes, skip_bytes, take_byte};
 
 const MAGIC: &[u8; 8] = b"PINTLESN";
 /// Newest format of a snapshot.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = pintle_util::formats::SNAPSHOT.version as u32;
 /// A longer frame is none of ours: a chunk is closed at 256 KiB, and no row is this long.
 const MAX_FRAME: usize = 64 << 20;
 /// Chunks that are read while one is written.

@@ -27,7 +27,7 @@ use crate::error::{REPLACE, StoreError};
 use crate::wal::sync_directory;
 
 /// Newest format of the directory as a whole.
-pub(crate) const FORMAT: u64 = 1;
+pub(crate) const FORMAT: u64 = pintle_util::formats::STORE_IDENTITY.version as u64;
 
 /// Whose data it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -73,6 +73,9 @@ pub enum StoreError {
         /// The newest this program reads.
         supported: u64,
     },
+    /// A value was written by a newer version.
+    #[error(transparent)]
+    Newer(#[from] pintle_util::formats::Newer),
     /// The data directory belongs to another cluster or member.
     #[error(
         "{} belongs to {field} {found}, not {expected}; use a different --data-dir, or replace this \

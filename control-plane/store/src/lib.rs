@@ -87,6 +87,8 @@ mod store;
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(test)]
+mod samples;
+#[cfg(test)]
 mod simulation;
 
 pub use backup::read::{
@@ -113,11 +115,3 @@ pub use store::condition::Condition;
 pub use watch::{
     EventKind, Said, WatchBatch, WatchError, WatchEvent, WatchRequest, WatchSet, Watcher,
 };
-
-/// The versions of the formats that the store writes.
-pub const FORMATS: [(&str, u64); 4] = [
-    ("storeIdentity", data_dir::FORMAT),
-    ("wal", wal::frame::FORMAT as u64),
-    ("state", mvcc::FORMAT),
-    ("snapshot", backup::FORMAT as u64),
-];

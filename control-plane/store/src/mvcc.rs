@@ -65,7 +65,7 @@ use recent::Recent;
 use tables::{META, StateRow};
 
 /// Newest format of `state.redb` this program writes and reads.
-pub(crate) const FORMAT: u64 = 3;
+pub(crate) const FORMAT: u64 = pintle_util::formats::STATE.version as u64;
 
 /// What may be applied in memory before it is written to the database.
 pub(crate) const RECENT_BYTES: usize = 2 << 20;

@@ -275,13 +275,20 @@ mod tests {
     }
 
     #[test]
-    fn version_1_leases_open() {
+    fn samples_of_a_lease() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Ipam::open(dir.path(), cidr("10.244.0.0/24")).unwrap();
+        let samples = pintle_samples::of(pintle_util::formats::IPAM, "lease");
+        let lease = dir.path().join("leases/old");
+        open().lease("old").unwrap();
+        samples.assert_written(&std::fs::read(&lease).unwrap());
+        for sample in samples.read() {
+            std::fs::write(&lease, &sample).unwrap();
+            assert_eq!(open().get("old"), Some(Ipv4Addr::new(10, 244, 0, 2)));
+        }
+        std::fs::remove_file(&lease).unwrap();
         std::fs::write(dir.path().join("last-lease"), b"10.244.0.7\n").unwrap();
         assert_eq!(open().lease("new").unwrap(), Ipv4Addr::new(10, 244, 0, 8));
-        std::fs::write(dir.path().join("leases/old"), b"10.244.0.2\n").unwrap();
-        assert_eq!(open().get("old"), Some(Ipv4Addr::new(10, 244, 0, 2)));
     }
 
     #[test]

@@ -627,4 +627,15 @@ mod tests {
         clean_up().await.unwrap();
         assert!(!config.state_dir.exists() && !config.netns_dir.exists());
     }
+
+    #[test]
+    fn samples_of_an_attachment() {
+        let samples = pintle_samples::of(pintle_util::formats::CNI_ATTACHMENTS, "json");
+        for (json, joined) in samples.read().into_iter().zip(samples.decode::<Joined>()) {
+            assert_eq!((&*joined.network.name, &*joined.interface), ("lan", "eth0"));
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::write(dir.path().join("u"), json).unwrap();
+            assert_eq!(read_all(dir.path()).unwrap(), [("u".to_owned(), joined)]);
+        }
+    }
 }

@@ -13,6 +13,7 @@ use pintle_kube_types::snapshot::{self, COPY_BYTES, COPY_ERROR, COPY_METHOD, COP
 use pintle_kube_types::storage;
 use pintle_util::atomic::{self, Durability};
 use pintle_util::backoff::Backoff;
+use pintle_util::formats::VOLUME_COPY;
 use pintle_view::StorageChange;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -154,8 +155,8 @@ impl Local {
                 })?;
             }
         }
-        let read = || Ok(serde_json::from_slice(&std::fs::read(&path)?)?);
-        Ok(read().map_err(super::store::failed("read", &path))?)
+        let read = std::fs::read(&path).and_then(|json| VOLUME_COPY.decode(&json));
+        Ok(read.map_err(super::store::failed("read", &path))?)
     }
 
     /// A volume that has yet to be copied from this one.
@@ -167,5 +168,19 @@ impl Local {
                 && it.metadata.deletion_timestamp.is_none()
         });
         found?.metadata.name.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_a_receipt() {
+        let samples = pintle_samples::of(VOLUME_COPY, "json");
+        for receipt in samples.open(|json| VOLUME_COPY.decode::<Receipt>(json)) {
+            assert_eq!(receipt.method.to_string(), "reflink");
+            assert_eq!(receipt.bytes, 4096);
+        }
     }
 }

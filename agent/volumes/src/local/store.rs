@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use pintle_host::remove;
 use pintle_kube_types::quantity::{Format, Quantity};
 use pintle_util::atomic::{self, Durability};
+use pintle_util::formats::{LOCAL_VOLUME, Newer};
 use serde::{Deserialize, Serialize};
 
 use super::project;
@@ -51,6 +52,9 @@ pub enum StoreError {
         /// The file that records that it had a disk.
         note: PathBuf,
     },
+    /// A newer release wrote the record.
+    #[error(transparent)]
+    Newer(#[from] Newer),
     /// A system call failed.
     #[error("failed to {action} {}", path.display())]
     File {
@@ -184,6 +188,7 @@ impl Store {
         let path = self.root.join(name).join(RECORD);
         match fs::read(&path) {
             Ok(bytes) => {
+                LOCAL_VOLUME.check_json(&bytes)?;
                 let record = serde_json::from_slice::<Record>(&bytes).ok();
                 Ok(record.filter(|record| record.volume == name))
             }
@@ -370,5 +375,24 @@ impl Store {
             })
         };
         measure().map(Some).map_err(failed("measure", &data))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_a_local_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::new(dir.path());
+        fs::create_dir_all(store.data("pvc-1")).unwrap();
+        for record in pintle_samples::of(LOCAL_VOLUME, "json").open(|json| {
+            fs::write(store.root.join("pvc-1").join(RECORD), json).unwrap();
+            store.record("pvc-1")
+        }) {
+            let record = record.unwrap();
+            assert_eq!((&*record.claim, record.bytes), ("default/data", 1 << 20));
+        }
     }
 }

@@ -8,15 +8,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 use pintle_util::atomic::{self, Durability};
-use pintle_view::formats::FormatError;
+use pintle_util::formats::VOLUME_RECORDS;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::VolumeError;
 use crate::plugin::{Publication, Volume};
-
-/// The version of the stored format.
-pub const VERSION: u64 = 1;
 
 /// How far the staging or a publication has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +57,7 @@ pub(super) struct Record {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct File {
-    version: u64,
+    version: u8,
     boot_id: String,
     record: Record,
 }
@@ -104,7 +101,7 @@ impl Records {
             fs::File::open(self.directory.join(".."))?.sync_all()?;
         }
         let file = File {
-            version: VERSION,
+            version: VOLUME_RECORDS.version,
             boot_id: self.boot_id.clone(),
             record,
         };
@@ -114,24 +111,39 @@ impl Records {
 
 /// A damaged record is skipped: its mounts stay, and a pod that needs them publishes them again.
 fn read(path: &Path) -> Result<Option<File>, VolumeError> {
-    #[derive(Deserialize)]
-    struct Header {
-        version: u64,
-    }
-
     let bytes = fs::read(path).map_err(VolumeError::file("read", path))?;
-    if let Ok(Header { version }) = serde_json::from_slice(&bytes)
-        && version > VERSION
-    {
-        return Err(VolumeError::Format(Box::new(FormatError::Newer {
-            name: "volume record",
-            path: path.to_owned(),
-            found: version,
-            supported: VERSION,
-        })));
-    }
+    VOLUME_RECORDS
+        .check_json(&bytes)
+        .map_err(VolumeError::Format)?;
     let file = serde_json::from_slice(&bytes).inspect_err(|error| {
         tracing::error!(path = %path.display(), %error, "ignored a malformed volume record");
     });
     Ok(file.ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_a_volume_record() {
+        let dir = tempfile::tempdir().unwrap();
+        let records = Records {
+            directory: dir.path().to_owned(),
+            boot_id: "boot".to_owned(),
+        };
+        let write = |name: &str, json: &[u8]| fs::write(dir.path().join(name), json).unwrap();
+        write("torn.json", b"{");
+        let open = |json: &[u8]| {
+            write("a.json", json);
+            write("a.new", json);
+            records.load()
+        };
+        let samples = pintle_samples::of(VOLUME_RECORDS, "json");
+        samples.assert_later_is_refused(open);
+        for (json, file) in samples.read().into_iter().zip(samples.decode::<File>()) {
+            assert_eq!(file.record.uses[0].progress, Progress::Uncertain);
+            assert_eq!(open(&json).unwrap(), [(file.record, true)]);
+        }
+    }
 }

@@ -26,7 +26,7 @@ pub const SECRETS: &str = "/registry/secrets/";
 pub const ACTIVE_KEY: &str = "/pintle/encryption/key";
 
 /// The first byte of an encrypted value.
-pub const FORMAT: u8 = 2;
+const FORMAT: u8 = pintle_util::formats::ENCRYPTED_OBJECT.version;
 const HKDF_SALT: &[u8] = b"pintle secrets v1";
 
 /// Identifies a root key without revealing it.
@@ -239,15 +239,9 @@ impl Keyring {
 
 #[cfg(test)]
 mod tests {
-    use base64::Engine as _;
-    use base64::engine::general_purpose::STANDARD;
-
     use super::*;
 
     const KEY: &str = "/registry/secrets/default/a";
-    /// Made with Python's `cryptography` from the description above. Users' stores hold this format.
-    const STORED: &str =
-        "AjsLrWPpK1q7AAECAwQFBgcICQoLDA0ODwABAgMEBQYHCAkKCwoWKR9QN8f1lvXWxDISRR7Q4g0C9PM=";
 
     fn keyring(byte: u8) -> Keyring {
         vec![RootKey::new(&[byte; 32])].into()
@@ -267,7 +261,8 @@ mod tests {
 
     #[test]
     fn the_stored_format_decrypts_only_unchanged_and_in_its_place() {
-        let (keys, stored) = (keyring(7), STANDARD.decode(STORED).unwrap());
+        let samples = pintle_samples::of(pintle_util::formats::ENCRYPTED_OBJECT, "bin");
+        let (keys, stored) = (keyring(7), samples.read().swap_remove(0));
         assert_eq!(decrypt(&keys, KEY, &stored).unwrap(), "\x01plain");
         let moved = decrypt(&keys, "/registry/secrets/default/b", &stored);
         assert!(matches!(moved, Err(EncryptionError::Corrupt)));
@@ -291,5 +286,20 @@ mod tests {
         assert_eq!(decrypt(&keys, KEY, &encrypt()).unwrap(), "\x01a");
         assert_eq!(decrypt(&keys, KEY, b"\x01a").unwrap(), "\x01a");
         assert_eq!(decrypt(&keys, "/etcd/a", b"\x02a").unwrap(), "\x02a");
+    }
+
+    #[test]
+    fn samples_of_an_encrypted_secret() {
+        let samples = pintle_samples::of(pintle_util::formats::ENCRYPTED_OBJECT, "bin");
+        let (keys, plain) = (keyring(7), Bytes::from("\x01plain"));
+        let id = keys.fingerprints().next().map(|root| KeyId {
+            root,
+            salt: [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15],
+        });
+        let written = keys.encrypt(id, KEY.as_bytes(), plain.clone()).unwrap();
+        samples.assert_written_as(&written, |it| (it[..25].to_vec(), it.len()));
+        for value in samples.read().into_iter().chain([written.to_vec()]) {
+            assert_eq!(decrypt(&keys, KEY, &value).unwrap(), plain);
+        }
     }
 }

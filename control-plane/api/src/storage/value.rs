@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::scan::Scanner;
 
 /// The first byte of a plain value.
-pub const FORMAT: u8 = 1;
+const FORMAT: u8 = pintle_util::formats::OBJECT.version;
 const HEADER: usize = 5;
 const MANAGED_FIELDS: &str = "managedFields";
 
@@ -28,7 +28,7 @@ const MANAGED_FIELDS: &str = "managedFields";
 #[derive(Debug, thiserror::Error)]
 pub enum ValueError {
     /// The header is missing or of another format.
-    #[error("the stored value has no valid header")]
+    #[error("the stored value has no valid header: it is corrupt, or a newer release wrote it")]
     Header,
     /// The JSON does not decode.
     #[error("the stored value is not an object")]
@@ -329,6 +329,28 @@ mod tests {
     fn foreign_bytes_are_refused() {
         for bytes in [&b""[..], b"{}", b"\x01\xff\xff\xff\xff{}"] {
             assert!(Encoded::from_stored(Bytes::copy_from_slice(bytes)).is_err());
+        }
+    }
+
+    #[test]
+    fn samples_of_an_object() {
+        let samples = pintle_samples::of(pintle_util::formats::OBJECT, "bin");
+        let written = Encoded::encode(&object(json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "data": {"a": "b"},
+            "metadata": {
+                "labels": {"app": "web"}, "name": "x", "resourceVersion": "7",
+                "managedFields": [{"manager": "kubectl", "operation": "Update"}],
+            },
+        })));
+        samples.assert_written(&written.stored());
+        for mut sample in samples.read() {
+            let stored = Encoded::from_stored(sample.clone().into()).unwrap();
+            let read: Value = serde_json::from_slice(&stored.json(42)).unwrap();
+            assert_eq!(read["metadata"]["resourceVersion"], "42");
+            assert_eq!(read["metadata"]["name"], "x");
+            assert_eq!(read["data"], json!({"a": "b"}));
+            sample[0] = 3;
+            Encoded::from_stored(sample.into()).unwrap_err();
         }
     }
 }

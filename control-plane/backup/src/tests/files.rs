@@ -153,3 +153,45 @@ async fn a_hung_destination_times_out_and_threads_do_not_pile_up() {
     );
     fails(worker.run(&config, |_| Ok(())).await, "still blocked");
 }
+
+#[test]
+fn samples_of_a_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let (key, runtime) = (directory.path().join("key"), Runtime::new().unwrap());
+    fs::write(&key, format!("{}=", "A".repeat(43))).unwrap();
+    let store = runtime.block_on(Store::open(StoreConfig {
+        data_dir: directory.path().join("data"),
+        cluster_id: Some("c1".to_owned()),
+        ..StoreConfig::default()
+    }));
+    let store = store.unwrap();
+    let put = store.txn(Txn {
+        success: vec![Op::put("key", "value")],
+        ..Txn::default()
+    });
+    runtime.block_on(put).unwrap();
+    // The length of the magic number of zstd, and of age up to the salt.
+    for (extension, key_file, magic) in [("pintle.zst", None, 4), ("pintle.zst.age", Some(key), 32)]
+    {
+        let config = BackupConfig {
+            key_file,
+            ..BackupConfig::local(directory.path())
+        };
+        let (repository, time) = (Repository::open(&config).unwrap(), Timestamp::UNIX_EPOCH);
+        let saved = repository.save("c1", time, &mut |out| {
+            let written = store.write_snapshot(time.into(), &[], out);
+            written.map(drop).map_err(std::io::Error::other)
+        });
+        let backup = saved.unwrap().0;
+        let path = repository.location(&backup);
+        assert!(path.contains("/backups/c1/000001-19700101T000000Z-"));
+        assert!(path.ends_with(extension), "{path}");
+        let samples = pintle_samples::of(pintle_util::formats::BACKUP, extension);
+        samples.assert_written_as(&fs::read(&path).unwrap(), |it| it[..magic].to_vec());
+        for sample in samples.read() {
+            fs::write(&path, sample).unwrap();
+            repository.verify(&backup).unwrap();
+            assert_eq!(repository.scan(&backup, "key").unwrap(), ["value"]);
+        }
+    }
+}

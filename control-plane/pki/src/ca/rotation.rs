@@ -24,8 +24,6 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{CA_NAME, Pki, PkiError, ca_params, generate, read_file, write_file};
 
-/// Version of the stored form of a rotation.
-pub const FORMAT: u32 = 1;
 const CACHE: &str = "rotation.json";
 /// Cross-signed CAs in a serving chain. webpki and Java limit a path's length, and OpenSSL tries only one path.
 const MAX_CHAIN: usize = 4;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
+use pintle_util::formats::{GANG_PROGRESS, Newer};
 use serde_json::{Value, json};
 
 pub(super) const ANNOTATION: &str = "scheduling.pintle.io/progress";
@@ -19,6 +20,11 @@ const MAX_ABSENT_OWNERS: usize = 64;
 
 pub(super) fn stored(group: &PodGroup) -> Option<&String> {
     group.metadata.annotations.as_ref()?.get(ANNOTATION)
+}
+
+/// Refuses the annotation of a newer release, which is neither read nor replaced.
+pub(super) fn check(group: &PodGroup) -> Result<(), Newer> {
+    stored(group).map_or(Ok(()), |it| GANG_PROGRESS.check_json(it.as_bytes()))
 }
 
 fn uid(pod: &Pod) -> &str {
@@ -50,6 +56,10 @@ pub(super) struct Progress {
 impl Progress {
     /// Does nothing without a valid annotation.
     pub(super) fn load(&mut self, group: &PodGroup) -> Option<()> {
+        let refuse = |error: &Newer| {
+            tracing::warn!(group = group.metadata.name, %error, "failed to read a gang's progress");
+        };
+        check(group).inspect_err(refuse).ok()?;
         let value: Value = serde_json::from_str(stored(group)?).ok()?;
         let number = |it: &Value| usize::try_from(it.as_u64()?.min(u32::MAX.into())).ok();
         let owners = value["owners"].as_object()?.iter();
@@ -140,5 +150,34 @@ impl Progress {
             self.owners
                 .retain(|owner, _| self.present.contains_key(owner));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn group(json: &[u8]) -> PodGroup {
+        let text = String::from_utf8(json.to_vec()).unwrap();
+        let mut group = PodGroup::default();
+        group.metadata.annotations = Some([(ANNOTATION.to_owned(), text)].into());
+        group
+    }
+
+    #[test]
+    fn samples_of_the_gang_progress() {
+        let (samples, mut progress) = (
+            pintle_samples::of(GANG_PROGRESS, "json"),
+            Progress::default(),
+        );
+        for sample in samples.read() {
+            progress.load(&group(&sample)).unwrap();
+            assert_eq!((progress.started, progress.succeeded), (true, 3));
+        }
+        progress.seen = Some(HashSet::new());
+        samples.assert_written_json(progress.encode().unwrap().as_bytes());
+        samples.assert_later_is_refused(|json| check(&group(json)));
+        let later = group(br#"{"format":2,"owners":{},"succeeded":9}"#);
+        assert_eq!(progress.load(&later), None);
     }
 }

@@ -23,7 +23,7 @@ use crate::request::{DecodeError, put_bytes, put_number, take_byte, take_bytes, 
 /// Starts every segment.
 pub(crate) const MAGIC: &[u8; 8] = b"PNTLWAL1";
 /// Newest format this program writes and reads.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = pintle_util::formats::WAL.version as u32;
 /// Bytes before a frame's body.
 pub(crate) const FRAME_HEAD: usize = 16;
 /// Bytes before a header's body.

@@ -101,3 +101,16 @@ pub(super) fn restore(state_dir: &Path) -> Result<(), NetworkError> {
     }
     std::fs::remove_file(&path).map_err(|source| NetworkError::Sysctl { path, source })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_of_the_settings_before_forwarding() {
+        let samples = pintle_samples::of(pintle_util::formats::IPAM, "accept_ra.json");
+        for interfaces in samples.decode::<BTreeMap<String, Conf>>() {
+            assert!(interfaces["eth0"].needs_override());
+        }
+    }
+}

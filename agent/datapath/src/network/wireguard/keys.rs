@@ -177,4 +177,18 @@ mod tests {
         Keys::remove(dir.path()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
+
+    #[test]
+    fn samples_of_a_key() {
+        let samples = pintle_samples::of(pintle_util::formats::WIREGUARD_KEYS, "key");
+        let dir = tempfile::tempdir().unwrap();
+        let (path, open) = (dir.path().join(CURRENT), || Keys::open(dir.path()).unwrap());
+        open();
+        samples.assert_written_as(&fs::read(&path).unwrap(), <[u8]>::len);
+        for sample in samples.read() {
+            fs::write(&path, sample).unwrap();
+            // Alice's key in RFC 7748, section 6.1.
+            assert_eq!(open().to_publish().0[..4], [0x85, 0x20, 0xf0, 0x09]);
+        }
+    }
 }

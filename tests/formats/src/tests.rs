@@ -1,0 +1,168 @@
+//! The list of formats against the samples, the tests and the manual; and the formats that need no private code.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::panic::catch_unwind;
+use std::time::Duration;
+
+use pintle_kube_types::cluster_config::{self, Scoring, Spec};
+use pintle_util::formats::{ALL, BPF_MAPS, CLUSTER_CONFIG, JOINED};
+use serde::Deserialize;
+
+use super::*;
+use crate as samples;
+
+fn workspace() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten();
+    entries.map(|it| it.unwrap().path())
+}
+
+/// The constants that sources pass to [`of`], in lower case and without underscores.
+fn find_tested(path: &Path, tested: &mut BTreeSet<String>) {
+    if path.extension().is_some_and(|it| it == "rs") {
+        for call in fs::read_to_string(path)
+            .unwrap()
+            .split("samples::of(")
+            .skip(1)
+        {
+            let argument = call.split(',').next().unwrap().trim();
+            let constant = argument.rsplit("::").next().unwrap();
+            tested.insert(constant.replace('_', "").to_lowercase());
+        }
+    } else if !path.ends_with("target") && !path.ends_with("node_modules") {
+        entries(path).for_each(|it| find_tested(&it, tested));
+    }
+}
+
+#[test]
+fn every_format_has_samples_and_a_test() {
+    let (root, mut tested) = (workspace().join("tests/formats"), BTreeSet::new());
+    for directory in ["agent", "control-plane", "tests/formats/src"] {
+        find_tested(&workspace().join(directory), &mut tested);
+    }
+    for Format { name, version, .. } in ALL {
+        assert!(tested.contains(&name.to_lowercase()), "{name} has no test");
+        let versions = entries(&root.join(name)).map(|path| {
+            let parsed = parse_name(path.file_name().unwrap().to_str().unwrap());
+            parsed.expect("a name such as v1-0.3.0.json").0[0]
+        });
+        let (newest, version) = (versions.max(), u32::from(*version));
+        assert_eq!(newest, Some(version), "the samples of {name}. {ADVICE}");
+    }
+    for directory in entries(&root).filter(|it| it.is_dir() && !it.ends_with("src")) {
+        let formats = ALL.iter().filter(|it| directory.ends_with(it.name));
+        assert_eq!(formats.count(), 1, "{}", directory.display());
+    }
+}
+
+#[test]
+fn the_manual_lists_every_format() {
+    let mut table = String::from("|---|---|---|---|\n");
+    for it in ALL {
+        let (name, version, place, marker) = (it.name, it.version, it.place, it.marker);
+        writeln!(table, "| `{name}` | {version} | {place} | {marker} |").unwrap();
+    }
+    let page = fs::read_to_string(workspace().join("docs/upgrade.md")).unwrap();
+    let is_listed = page.contains(&format!("{table}\n"));
+    assert!(is_listed, "docs/upgrade.md needs this table:\n{table}");
+}
+
+#[test]
+fn a_change_fails_and_no_sample_is_overwritten() {
+    let directory = tempfile::tempdir().unwrap();
+    let passes = |version, release: Option<&str>, written: &str| {
+        let samples = Samples {
+            directory: directory.path().to_owned(),
+            write_as: release.map(str::to_owned),
+            ..of(Format { version, ..JOINED }, "txt")
+        };
+        catch_unwind(|| samples.assert_written(written.as_bytes())).is_ok()
+    };
+    assert!(!passes(1, None, "old"));
+    assert!(passes(1, Some("0.9.0"), "old"));
+    assert!(passes(1, Some("0.10.0"), "old"));
+    assert!(!passes(1, None, "new"));
+    assert!(!passes(1, Some("0.9.0"), "new"));
+    assert!(passes(1, None, "old"));
+    assert!(!passes(2, None, "old"));
+    assert!(passes(1, Some("0.10.0"), "new"));
+    assert!(passes(1, None, "new"));
+}
+
+#[test]
+fn a_field_that_is_left_out_while_empty_is_noticed() {
+    #[derive(Serialize, Deserialize)]
+    struct Tree {
+        children: Option<Vec<Tree>>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        claims: Vec<u8>,
+    }
+
+    let missing = fields::missing::<BTreeMap<String, Tree>>;
+    let without = json!({"a": {"children": [{"children": null}]}});
+    assert_eq!(missing(without), [("Tree", "claims")]);
+    let with = json!({"a": {"children": [{"children": null, "claims": [1]}]}});
+    assert!(missing(with).is_empty());
+}
+
+/// A line for each map: its pin, type, key size and value size.
+#[test]
+fn samples_of_the_bpf_maps() {
+    assert_eq!(pintle_ebpf_abi::VERSION, u32::from(BPF_MAPS.version));
+    let object = read(&workspace().join("agent-ebpf/pintle.bpf.o"));
+    let mut shapes = BTreeMap::new();
+    for (name, map) in aya_obj::Object::parse(&object).unwrap().maps {
+        if !name.starts_with('.') {
+            let shape = format!("{} {} {}", map.map_type(), map.key_size(), map.value_size());
+            shapes.insert(pintle_ebpf_abi::Pin(&name).to_string(), shape);
+        }
+    }
+    let mut written = String::new();
+    for (pin, shape) in &shapes {
+        writeln!(written, "{pin} {shape}").unwrap();
+    }
+    let samples = samples::of(BPF_MAPS, "txt");
+    samples.assert_written(written.as_bytes());
+    for sample in samples.read() {
+        for line in String::from_utf8(sample).unwrap().lines() {
+            let (pin, shape) = line.split_once(' ').unwrap();
+            let is_kept = shapes.get(pin).is_none_or(|it| it == shape);
+            assert!(is_kept, "{pin} has another layout and needs a new version");
+        }
+    }
+}
+
+#[test]
+fn samples_of_the_cluster_config() {
+    let spec = Spec {
+        api_address: Some([192, 0, 2, 10].into()),
+        load_balancer_ranges: vec!["192.0.2.128/25".parse().unwrap()],
+        scoring: Some(Scoring::MostAllocated),
+        grace: Some(Duration::from_secs(50)),
+        startup_grace: Some(Duration::from_millis(90_500)),
+        eviction_rate: Some(0.5),
+        secondary_eviction_rate: Some(0.25),
+        unhealthy_zone_threshold: Some(0.75),
+        large_zone: Some(20),
+        terminated_pods: Some(100),
+        not_ready_seconds: Some(30),
+        unreachable_seconds: Some(40),
+        anonymous_auth: Some(false),
+        wireguard: Some(true),
+    };
+    let written = json!({
+        "apiVersion": format!("{}/{}", cluster_config::GROUP, cluster_config::VERSION),
+        "kind": cluster_config::KIND,
+        "metadata": {"name": cluster_config::NAME},
+        "spec": spec.to_json(),
+    });
+    let samples = samples::of(CLUSTER_CONFIG, "json");
+    samples.assert_written_json(written.to_string().as_bytes());
+    for sample in samples.read() {
+        assert_eq!(Spec::from_json(&value(&sample)["spec"]), spec);
+    }
+}
