@@ -38,7 +38,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::maps::{Array, HashMap, MapData, MapError, PerCpuHashMap};
+use aya::maps::{Array, HashMap, Map, MapData, MapError};
 use aya::programs::tc::TcAttachType;
 use aya::sys::SyscallError;
 use aya::{Ebpf, Pod as Plain};
@@ -274,22 +274,22 @@ impl DataPath {
             frontends: take(&mut ebpf, map::FRONTENDS)?,
             backends: take(&mut ebpf, map::BACKENDS)?,
             places: take(&mut ebpf, map::PLACES)?,
-            sources: take_trie(&mut ebpf, map::SOURCES)?,
-            sources_6: take_trie(&mut ebpf, map::SOURCES_6)?,
+            sources: take(&mut ebpf, map::SOURCES)?,
+            sources_6: take(&mut ebpf, map::SOURCES_6)?,
             peers: take(&mut ebpf, map::PEERS)?,
             udp_flows: take(&mut ebpf, map::UDP_FLOWS)?,
             connected: take(&mut ebpf, map::CONNECTED)?,
             flows: take(&mut ebpf, map::FLOWS)?,
             pod_flows: take(&mut ebpf, map::POD_FLOWS)?,
-            node: take_array(&mut ebpf, map::NODE)?,
-            node_6: take_array(&mut ebpf, map::NODE_6)?,
-            quiet: take_array(&mut ebpf, map::QUIET)?,
+            node: take(&mut ebpf, map::NODE)?,
+            node_6: take(&mut ebpf, map::NODE_6)?,
+            quiet: take(&mut ebpf, map::QUIET)?,
             addresses: take(&mut ebpf, map::ADDRESSES)?,
             pods: take(&mut ebpf, map::PODS)?,
             namespaces: take(&mut ebpf, map::NAMESPACES)?,
             links: LinkMaps::take(&mut ebpf)?,
             policy: PolicyMaps::take(&mut ebpf)?,
-            counts: counts::take(&mut ebpf)?,
+            counts: take(&mut ebpf, map::SERVICES)?,
             aliases: AliasMaps::take(&mut ebpf)?,
         };
         let aliases = AliasBook::default();
@@ -670,12 +670,12 @@ fn remove_range<K: Plain>(
     }
 }
 
-fn take<K: Plain, V: Plain>(
+fn take<M: TryFrom<Map, Error = MapError>>(
     ebpf: &mut Ebpf,
     name: &'static str,
-) -> Result<HashMap<MapData, K, V>, DataPathError> {
+) -> Result<M, DataPathError> {
     let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
-    HashMap::try_from(map).map_err(|source| map_error(name, source))
+    M::try_from(map).map_err(|source| map_error(name, source))
 }
 
 /// Bits of a [`Source`] before its address, which all count.
@@ -699,27 +699,6 @@ fn source_range(key: &Key<<Source as Entry>::Bytes>) -> (u32, Ipv4Net) {
     let network = Ipv4Addr::from(source.address.to_ne_bytes());
     let range = network.net(u8::try_from(length).unwrap_or(32));
     (source.service, range)
-}
-
-fn take_trie<K: Plain, V: Plain>(
-    ebpf: &mut Ebpf,
-    name: &'static str,
-) -> Result<LpmTrie<MapData, K, V>, DataPathError> {
-    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
-    LpmTrie::try_from(map).map_err(|source| map_error(name, source))
-}
-
-fn take_array(ebpf: &mut Ebpf, name: &'static str) -> Result<Array<MapData, u32>, DataPathError> {
-    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
-    Array::try_from(map).map_err(|source| map_error(name, source))
-}
-
-fn take_counters(
-    ebpf: &mut Ebpf,
-    name: &'static str,
-) -> Result<PerCpuHashMap<MapData, u32, u64>, DataPathError> {
-    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
-    PerCpuHashMap::try_from(map).map_err(|source| map_error(name, source))
 }
 
 fn collect<T>(

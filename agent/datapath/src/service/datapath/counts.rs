@@ -3,19 +3,12 @@
 //! Watches nothing. Removes those of numbers that are no service's any more, before another one has them.
 //! Who reads them: [`observe`](crate::observe).
 
-use aya::Ebpf;
 use aya::maps::{MapData, PerCpuHashMap};
 use pintle_ebpf_abi::{Entry, ServiceCount, map};
 
 use super::{DataPath, DataPathError, collect, is_not_found, map_error};
 
 pub(super) type Counts = PerCpuHashMap<MapData, u32, <ServiceCount as Entry>::Bytes>;
-
-pub(super) fn take(ebpf: &mut Ebpf) -> Result<Counts, DataPathError> {
-    let name = map::SERVICES;
-    let map = ebpf.take_map(name).ok_or(DataPathError::Missing(name))?;
-    PerCpuHashMap::try_from(map).map_err(|source| map_error(name, source))
-}
 
 impl DataPath {
     /// Forgets the counters of services other than those that `is_kept`.

@@ -19,7 +19,7 @@ use pintle_ebpf_abi::{
 
 use super::{
     DataPath, DataPathError, Loaded, PodLink, aliases, collect, is_not_found, map_error, put_range,
-    remove_range, take_array, take_counters, take_trie, wire,
+    remove_range, take, wire,
 };
 use crate::cidr::Address;
 use crate::service::hook::Hook;
@@ -81,12 +81,12 @@ pub(super) struct PolicyMaps {
 impl PolicyMaps {
     pub(super) fn take(ebpf: &mut aya::Ebpf) -> Result<Self, DataPathError> {
         Ok(Self {
-            remotes: take_trie(ebpf, map::REMOTES)?,
-            remotes_6: take_trie(ebpf, map::REMOTES_6)?,
-            ports: take_trie(ebpf, map::PORTS)?,
-            local: take_trie(ebpf, map::LOCAL_ADDRESSES)?,
-            generation: take_array(ebpf, map::GENERATION)?,
-            drops: take_counters(ebpf, map::DROPS)?,
+            remotes: take(ebpf, map::REMOTES)?,
+            remotes_6: take(ebpf, map::REMOTES_6)?,
+            ports: take(ebpf, map::PORTS)?,
+            local: take(ebpf, map::LOCAL_ADDRESSES)?,
+            generation: take(ebpf, map::GENERATION)?,
+            drops: take(ebpf, map::DROPS)?,
         })
     }
 

@@ -11,9 +11,7 @@ use pintle_ebpf_abi::link::{
 };
 use pintle_ebpf_abi::{Entry, FlowKey};
 
-use super::{
-    DataPath, DataPathError, collect, map_error, remove_range, take, take_array, take_trie,
-};
+use super::{DataPath, DataPathError, collect, map_error, remove_range, take};
 use crate::links::HostLink;
 use crate::service::uplink::{ClusterAccess, ServedLink, Uplink};
 
@@ -32,9 +30,9 @@ impl LinkMaps {
     pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, DataPathError> {
         Ok(Self {
             links: take(ebpf, MAP)?,
-            plain: take_array(ebpf, PLAIN_MAP)?,
+            plain: take(ebpf, PLAIN_MAP)?,
             is_guarded: false,
-            tunnelled: take_trie(ebpf, TUNNELLED_MAP)?,
+            tunnelled: take(ebpf, TUNNELLED_MAP)?,
         })
     }
 
