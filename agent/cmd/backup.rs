@@ -202,11 +202,7 @@ fn list(instance: &Instance, source: &Source, output: Output) -> Result<()> {
                     "clusterId": it.cluster, "location": repository.location(it),
                 })
             });
-            Ok(writeln!(
-                stdout(),
-                "{:#}",
-                items.collect::<serde_json::Value>()
-            )?)
+            table::print_json(&items.collect::<serde_json::Value>())
         }
         Output::Text if backups.is_empty() => {
             eprintln!(

@@ -203,12 +203,7 @@ async fn list(client: &mut AdminClient<Channel>, output: Output) -> Result<()> {
                 })
             })
             .collect();
-        writeln!(
-            std::io::stdout(),
-            "{}",
-            serde_json::to_string_pretty(&list)?
-        )?;
-        return Ok(());
+        return table::print_json(&list);
     }
     let mut rows = vec![["IMAGE".to_owned(), "ID".to_owned(), "SIZE".to_owned()]];
     for image in &images {

@@ -163,10 +163,5 @@ fn json(members: &[Member]) -> Result<()> {
             })
         })
         .collect();
-    writeln!(
-        std::io::stdout(),
-        "{}",
-        serde_json::to_string_pretty(&members)?
-    )?;
-    Ok(())
+    table::print_json(&members)
 }

@@ -161,11 +161,6 @@ fn view(instance: &Instance) -> Result<View> {
     )?)
 }
 
-fn print_json(value: &impl Serialize) -> Result<()> {
-    let text = serde_json::to_string_pretty(value)?;
-    Ok(writeln!(std::io::stdout(), "{text}")?)
-}
-
 /// Prints those rows that have the filter's text in one of their cells; in JSON with what no cell has
 /// room for.
 fn print<T: Serialize, const N: usize>(
@@ -180,7 +175,7 @@ fn print<T: Serialize, const N: usize>(
     };
     let rows: Vec<T> = rows.into_iter().filter(fits).collect();
     if list.output == Output::Json {
-        return print_json(&rows);
+        return table::print_json(&rows);
     }
     let mut lines = vec![head.map(str::to_owned)];
     lines.extend(rows.iter().map(cells));
@@ -329,7 +324,7 @@ impl Wanted {
                 .map(|(reason, count)| (reason.name().to_owned(), json!(count)))
                 .collect();
             let newest: Vec<_> = newest.iter().map(drop_json).collect();
-            return print_json(&json!({"counts": counts, "newest": newest}));
+            return table::print_json(&json!({"counts": counts, "newest": newest}));
         }
         let mut lines = vec![["REASON", "COUNT", "MEANING"].map(str::to_owned)];
         lines.extend(counts.iter().map(|(reason, count)| {
@@ -433,7 +428,7 @@ fn drop_json(drop: &Drop) -> serde_json::Value {
 /// An error, and so a non-zero exit, when nothing gets through.
 fn trace(trace: &Trace, output: Output) -> Result<()> {
     if output == Output::Json {
-        print_json(trace)?;
+        table::print_json(trace)?;
     } else {
         let rows: Vec<[String; 4]> = trace
             .steps

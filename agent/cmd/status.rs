@@ -191,12 +191,7 @@ fn json(status: &StatusResponse) -> Result<()> {
         "components": components,
         "pods": pods,
     });
-    writeln!(
-        std::io::stdout(),
-        "{}",
-        serde_json::to_string_pretty(&value)?
-    )?;
-    Ok(())
+    table::print_json(&value)
 }
 
 /// A check's name in text output. Scripts select checks by the names in JSON, which stay as released.

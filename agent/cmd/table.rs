@@ -1,8 +1,9 @@
-//! Aligned columns for people.
+//! Command output: aligned columns, or JSON.
 
 use std::io::Write;
 
 use anyhow::Result;
+use serde::Serialize;
 
 /// Prints rows with columns as wide as their widest cell, three spaces apart.
 pub(crate) fn print<const N: usize>(rows: &[[String; N]]) -> Result<()> {
@@ -11,6 +12,12 @@ pub(crate) fn print<const N: usize>(rows: &[[String; N]]) -> Result<()> {
         writeln!(out, "{line}")?;
     }
     Ok(())
+}
+
+/// Prints a value as indented JSON.
+pub(crate) fn print_json(value: &impl Serialize) -> Result<()> {
+    let text = serde_json::to_string_pretty(value)?;
+    Ok(writeln!(std::io::stdout(), "{text}")?)
 }
 
 fn lines<const N: usize>(rows: &[[String; N]]) -> Vec<String> {

@@ -159,10 +159,5 @@ fn json(tokens: &[Token]) -> Result<()> {
             })
         })
         .collect();
-    writeln!(
-        std::io::stdout(),
-        "{}",
-        serde_json::to_string_pretty(&tokens)?
-    )?;
-    Ok(())
+    table::print_json(&tokens)
 }
