@@ -68,9 +68,9 @@ pub(crate) struct ConfigFile {
     close_interfaces: Vec<InterfacePattern>,
     #[serde(default)]
     node_labels: BTreeMap<String, String>,
-    #[serde(default, deserialize_with = "cidr_text::option::deserialize")]
+    #[serde(default, deserialize_with = "parsed")]
     pod_cidr: Option<ClusterCidr>,
-    #[serde(default, deserialize_with = "cidr_text::option::deserialize")]
+    #[serde(default, deserialize_with = "parsed")]
     service_cidr: Option<ClusterCidr>,
     #[serde(default, deserialize_with = "cidr_text::list::deserialize")]
     load_balancer_ranges: Vec<IpNet>,

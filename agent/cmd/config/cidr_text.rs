@@ -18,16 +18,6 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         .map_err(D::Error::custom)
 }
 
-pub(super) mod option {
-    use super::{ClusterCidr, Deserializer};
-
-    pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<ClusterCidr>, D::Error> {
-        super::deserialize(deserializer).map(Some)
-    }
-}
-
 pub(super) mod list {
     use super::{Deserialize, Deserializer, Error, IpNet, cidr};
 

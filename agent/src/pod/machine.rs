@@ -297,7 +297,7 @@ impl Machine {
     }
 
     /// `name_namespace(uid)`, as the kubelet's messages name a pod.
-    fn full_name(&self) -> String {
+    pub(crate) fn full_name(&self) -> String {
         let meta = &self.pod.metadata;
         format!(
             "{}_{}({})",

@@ -284,7 +284,7 @@ fn container_status(
                     "back-off {} restarting failed container={} pod={}",
                     duration::go(container.backoff.delay()),
                     container.name,
-                    full_name(machine)
+                    machine.full_name()
                 );
                 status.state = Some(waiting("CrashLoopBackOff", Some(message)));
                 status.last_state = Some(terminated(exit));
@@ -356,16 +356,6 @@ fn waiting_status(machine: &Machine, index: usize, status: &mut ContainerStatus)
     };
     let refusal = support::check(machine.pod()).err();
     status.state = Some(waiting(reason, refusal.map(|it| it.to_string())));
-}
-
-fn full_name(machine: &Machine) -> String {
-    let meta = &machine.pod().metadata;
-    format!(
-        "{}_{}({})",
-        meta.name.as_deref().unwrap_or_default(),
-        meta.namespace.as_deref().unwrap_or_default(),
-        meta.uid.as_deref().unwrap_or_default()
-    )
 }
 
 fn waiting(reason: &str, message: Option<String>) -> ContainerState {

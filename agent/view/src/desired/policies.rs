@@ -11,7 +11,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use pintle_proto::node::{Change, Delta, Resource};
 use tokio::sync::mpsc;
 
-use super::{encode, missing, put};
+use super::{encode, in_namespace, missing, put};
 use crate::PolicyChange;
 
 #[derive(Debug, Default)]
@@ -52,11 +52,7 @@ impl Policies {
 
     /// The policies of a namespace.
     pub(super) fn of_namespace(&self, namespace: &str) -> Vec<Arc<NetworkPolicy>> {
-        let prefix = format!("{namespace}/");
-        let own = self.objects.range(prefix.clone()..);
-        own.take_while(|(key, _)| key.starts_with(&prefix))
-            .map(|(_, object)| object.clone())
-            .collect()
+        in_namespace(&self.objects, namespace)
     }
 
     pub(super) fn subscribe(&mut self, subscriber: mpsc::UnboundedSender<Vec<PolicyChange>>) {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use pintle_kube_types::cluster_dns::{self, ClusterDns};
 use pintle_view::PolicyChange;
+use pintle_view::pod::is_host_network;
 
 use super::rules::{NamedPort, Policy, container_port};
 use crate::network::{PodCidrCache, PodCidrs};
@@ -110,7 +111,7 @@ impl Cluster {
                 self.peer(key, object.map(|object| member(&object)), touched);
             }
             PolicyChange::Pod(key, object) => {
-                let object = object.filter(|pod| !has_nodes_network(pod));
+                let object = object.filter(|pod| !is_host_network(pod));
                 self.pod(key, object.map(|object| member(&object)), touched);
             }
             PolicyChange::Nodes(own, others) if self.cidrs.has_cluster_cidrs() => {
@@ -221,10 +222,6 @@ impl Cluster {
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.by_address.keys().copied()
     }
-}
-
-fn has_nodes_network(pod: &Pod) -> bool {
-    pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true)
 }
 
 fn member(pod: &Pod) -> Member {
