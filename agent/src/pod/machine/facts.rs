@@ -321,6 +321,13 @@ impl Step {
         matches!(self, Self::Working { .. })
     }
 
+    /// Counts a failure, and schedules the retry.
+    pub(super) fn fail(&mut self, now: Timestamp) {
+        let failures = self.failures() + 1;
+        let retry_at = super::retry_at(now, failures);
+        *self = Self::Failed { failures, retry_at };
+    }
+
     /// Begins, when it is time to; true when the action must be sent.
     pub fn begin(&mut self, now: Timestamp) -> bool {
         match self {

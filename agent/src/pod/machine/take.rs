@@ -158,12 +158,8 @@ impl Machine {
         if !self.facts.sandbox.step.is_working() {
             return;
         }
-        let failures = self.facts.sandbox.step.failures() + 1;
         self.facts.sandbox.remains = true;
-        self.facts.sandbox.step = Step::Failed {
-            failures,
-            retry_at: retry_at(now, failures),
-        };
+        self.facts.sandbox.step.fail(now);
         self.announce(out, None, true, reason, message);
     }
 
@@ -188,11 +184,7 @@ impl Machine {
             self.facts.network = Step::Absent;
             return;
         }
-        let failures = self.facts.network.failures() + 1;
-        self.facts.network = Step::Failed {
-            failures,
-            retry_at: retry_at(now, failures),
-        };
+        self.facts.network.fail(now);
         let message = format!(
             "Failed to create pod sandbox: failed to set up network for sandbox: {message}"
         );
@@ -203,11 +195,7 @@ impl Machine {
         if !self.facts.volumes.is_working() {
             return;
         }
-        let failures = self.facts.volumes.failures() + 1;
-        self.facts.volumes = Step::Failed {
-            failures,
-            retry_at: retry_at(now, failures),
-        };
+        self.facts.volumes.fail(now);
         self.announce(out, None, true, "FailedMount", message);
     }
 
